@@ -67,7 +67,7 @@ async fn enabled(ctx: &CaseContext) -> Result<Target> {
         client
             .range(RangeRequest {
                 serializable,
-                ..ask::get("secret/k")
+                ..request::get("secret/k")
             })
             .await?;
     }
@@ -87,10 +87,10 @@ async fn login(target: &Target, name: &str) -> Result<Client> {
 fn reads(key: &'static str) -> [RangeRequest; 3] {
     let local = RangeRequest {
         serializable: true,
-        ..ask::get(key)
+        ..request::get(key)
     };
     [
-        ask::get(key),
+        request::get(key),
         local.clone(),
         RangeRequest {
             count_only: true,
@@ -102,13 +102,13 @@ fn reads(key: &'static str) -> [RangeRequest; 3] {
 async fn expect_denied(client: &Client, key: &'static str, code: Code, text: &str) -> Result<()> {
     for request in reads(key) {
         expect::refused(client.range(request.clone()).await, code, text)?;
-        let txn = ask::txn(vec![ask::op_range(request)]);
+        let txn = request::txn(vec![request::op_range(request)]);
         expect::refused(client.txn(txn).await, code, text)?;
     }
-    expect::refused(client.put(ask::put(key, "")).await, code, text)?;
-    expect::refused(client.delete(ask::delete(key)).await, code, text)?;
+    expect::refused(client.put(request::put(key, "")).await, code, text)?;
+    expect::refused(client.delete(request::delete(key)).await, code, text)?;
     expect::refused(
-        client.txn(ask::txn(vec![ask::op_put(key, "")])).await,
+        client.txn(request::txn(vec![request::op_put(key, "")])).await,
         code,
         text,
     )
@@ -151,13 +151,13 @@ async fn token_grants_the_permissions_of_its_roles(ctx: CaseContext) -> Result<(
     let wide = RangeRequest {
         range_end: "z".into(),
         serializable: true,
-        ..ask::get("open/")
+        ..request::get("open/")
     };
     expect::refused(eve.range(wide).await, Code::PermissionDenied, DENIED)?;
     let root = login(&target, "root").await?;
     expect::same(
         "root reads",
-        root.range(ask::get("secret/k")).await?.count,
+        root.range(request::get("secret/k")).await?.count,
         1,
     )?;
     let list = root.user_list(AuthUserListRequest {}).await?;
@@ -202,7 +202,7 @@ async fn watches_are_checked_when_created(ctx: CaseContext) -> Result<()> {
     let (mut watch, _) = WatchStream::start(&eve, watching::of_prefix(&"open/".into())).await?;
     login(&target, "root")
         .await?
-        .put(ask::put("open/k", "new"))
+        .put(request::put("open/k", "new"))
         .await?;
     expect::same(
         "value",
@@ -218,13 +218,13 @@ async fn enabling_directly_at_the_home_takes_effect(ctx: CaseContext) -> Result<
     let target = ctx.start_target().await?;
     let (client, home) = (target.connect()?, target.connect_home()?);
     prepare(&home).await?;
-    client.range(ask::get("secret/k")).await?;
+    client.range(request::get("secret/k")).await?;
     home.auth_enable(AuthEnableRequest {}).await?;
     // A gateway detects the change asynchronously.
     eventually(TIMEOUT, "anonymous local reads are refused", || async {
         let local = RangeRequest {
             serializable: true,
-            ..ask::get("secret/k")
+            ..request::get("secret/k")
         };
         expect::refused(client.range(local).await, Code::InvalidArgument, NO_USER)
     })
@@ -316,7 +316,7 @@ async fn authentication_is_disabled_by_default(ctx: CaseContext) -> Result<()> {
     // Tokens are ignored while authentication is disabled.
     let client = ctx.client()?.with("token", "made-up.7")?;
     client
-        .range(ask::get(ctx.key("k")))
+        .range(request::get(ctx.key("k")))
         .await?;
     Ok(())
 }

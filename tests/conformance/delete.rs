@@ -11,7 +11,7 @@ cases!("delete";
 async fn deletes_a_single_key(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let before = client.revision().await?;
-    let response = client.delete(ask::delete(ctx.key("a"))).await?;
+    let response = client.delete(request::delete(ctx.key("a"))).await?;
     expect::same("deleted", (response.deleted, response.prev_kvs.len()), (1, 0))?;
     expect::same(
         "revision",
@@ -20,7 +20,7 @@ async fn deletes_a_single_key(ctx: CaseContext) -> Result<()> {
     )?;
     expect::same(
         "left",
-        client.range(ask::list(&ctx.prefix())).await?.count,
+        client.range(request::list(&ctx.prefix())).await?.count,
         2,
     )
 }
@@ -28,7 +28,7 @@ async fn deletes_a_single_key(ctx: CaseContext) -> Result<()> {
 async fn missing_key_uses_no_revision(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let before = client.revision().await?;
-    let response = client.delete(ask::delete(ctx.key("missing"))).await?;
+    let response = client.delete(request::delete(ctx.key("missing"))).await?;
     expect::same("deleted", response.deleted, 0)?;
     expect::same(
         "revision",
@@ -40,7 +40,7 @@ async fn missing_key_uses_no_revision(ctx: CaseContext) -> Result<()> {
 async fn deletes_a_range_in_one_revision(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let before = client.revision().await?;
-    let response = client.delete(ask::delete_all(&ctx.prefix())).await?;
+    let response = client.delete(request::delete_all(&ctx.prefix())).await?;
     expect::same("deleted", response.deleted, 3)?;
     expect::same(
         "revision",
@@ -49,17 +49,17 @@ async fn deletes_a_range_in_one_revision(ctx: CaseContext) -> Result<()> {
     )?;
     expect::same(
         "left",
-        client.range(ask::list(&ctx.prefix())).await?.count,
+        client.range(request::list(&ctx.prefix())).await?.count,
         0,
     )
 }
 
 async fn prev_kvs_are_the_deleted_values(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let before = client.range(ask::list(&ctx.prefix())).await?.kvs;
+    let before = client.range(request::list(&ctx.prefix())).await?.kvs;
     let request = DeleteRangeRequest {
         prev_kv: true,
-        ..ask::delete_all(&ctx.prefix())
+        ..request::delete_all(&ctx.prefix())
     };
     expect::same("prev_kvs", client.delete(request).await?.prev_kvs, before)
 }
@@ -68,12 +68,12 @@ async fn interval_is_half_open(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let request = DeleteRangeRequest {
         range_end: ctx.key("c"),
-        ..ask::delete(ctx.key("a"))
+        ..request::delete(ctx.key("a"))
     };
     expect::same("deleted", client.delete(request).await?.deleted, 2)?;
     expect::same(
         "left",
-        client.range(ask::get(ctx.key("c"))).await?.count,
+        client.range(request::get(ctx.key("c"))).await?.count,
         1,
     )
 }
@@ -82,12 +82,12 @@ async fn end_below_the_key_deletes_nothing(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let request = DeleteRangeRequest {
         range_end: ctx.key("a"),
-        ..ask::delete(ctx.key("c"))
+        ..request::delete(ctx.key("c"))
     };
     expect::same("deleted", client.delete(request).await?.deleted, 0)?;
     expect::same(
         "left",
-        client.range(ask::list(&ctx.prefix())).await?.count,
+        client.range(request::list(&ctx.prefix())).await?.count,
         3,
     )
 }
@@ -100,18 +100,18 @@ async fn end_of_zero_byte_deletes_to_the_last_key(ctx: CaseContext) -> Result<()
     }
     let request = DeleteRangeRequest {
         range_end: Bytes::from_static(b"\0"),
-        ..ask::delete("\u{7f}z2")
+        ..request::delete("\u{7f}z2")
     };
     expect::same("deleted", client.delete(request).await?.deleted, 2)?;
     expect::same(
         "left",
-        client.range(ask::list(&"\u{7f}z".into())).await?.count,
+        client.range(request::list(&"\u{7f}z".into())).await?.count,
         1,
     )
 }
 
 async fn empty_key_is_refused(ctx: CaseContext) -> Result<()> {
-    let response = ctx.client()?.delete(ask::delete("")).await;
+    let response = ctx.client()?.delete(request::delete("")).await;
     expect::refused(
         response,
         Code::InvalidArgument,

@@ -44,29 +44,29 @@ async fn serializable_read_sees_a_write_made_elsewhere(ctx: CaseContext) -> Resu
     client.write(key.clone(), "old").await?;
     // Repeat the read, so that any cache stores it.
     for _ in 0..3 {
-        client.range(local(ask::get(key.clone()))).await?;
+        client.range(local(request::get(key.clone()))).await?;
     }
     let at = write_at_home(&ctx, &key, "new").await?;
-    wait_for_value(&client, &ask::get(key), "new", at).await
+    wait_for_value(&client, &request::get(key), "new", at).await
 }
 
 async fn serializable_read_is_fresh_after_a_compaction(ctx: CaseContext) -> Result<()> {
     let (client, key) = (ctx.client()?, ctx.key("k"));
     let at = client.write(key.clone(), "old").await?;
-    client.range(local(ask::get(key.clone()))).await?;
+    client.range(local(request::get(key.clone()))).await?;
     client
         .compact_at(at)
         .await?;
-    client.range(local(ask::get(key.clone()))).await?;
+    client.range(local(request::get(key.clone()))).await?;
     let at = write_at_home(&ctx, &key, "new").await?;
-    wait_for_value(&client, &ask::get(key), "new", at).await
+    wait_for_value(&client, &request::get(key), "new", at).await
 }
 
 async fn open_range_read_sees_the_clients_put(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let from = RangeRequest {
         range_end: Bytes::from_static(b"\0"),
-        ..ask::get("\u{7f}from")
+        ..request::get("\u{7f}from")
     };
     client.write("\u{7f}from 1", "old").await?;
     client.range(local(from.clone())).await?;
@@ -83,7 +83,7 @@ async fn open_range_read_sees_the_clients_put(ctx: CaseContext) -> Result<()> {
         true,
     )?;
     client
-        .delete(ask::delete_all(&"\u{7f}from".into()))
+        .delete(request::delete_all(&"\u{7f}from".into()))
         .await?;
     Ok(())
 }
@@ -105,10 +105,10 @@ async fn empty_result_is_not_cached(ctx: CaseContext) -> Result<()> {
     for _ in 0..3 {
         expect::same(
             "count",
-            client.range(local(ask::get(key.clone()))).await?.count,
+            client.range(local(request::get(key.clone()))).await?.count,
             0,
         )?;
     }
     let at = write_at_home(&ctx, &key, "new").await?;
-    wait_for_value(&client, &ask::get(key), "new", at).await
+    wait_for_value(&client, &request::get(key), "new", at).await
 }

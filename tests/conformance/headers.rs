@@ -14,7 +14,7 @@ async fn collect_headers(
     ctx: &CaseContext,
     client: &Client,
 ) -> Result<Vec<(&'static str, ResponseHeader)>> {
-    let lease = client.lease_grant(ask::lease(100)).await?;
+    let lease = client.lease_grant(request::lease(3600)).await?;
     let lookup = LeaseTimeToLiveRequest {
         id: lease.id,
         keys: false,
@@ -23,31 +23,31 @@ async fn collect_headers(
     let range = |serializable| {
         client.range(RangeRequest {
             serializable,
-            ..ask::get(ctx.key("k"))
+            ..request::get(ctx.key("k"))
         })
     };
     let headers = [
         (
             "put",
-            client.put(ask::put(ctx.key("k"), "")).await?.header,
+            client.put(request::put(ctx.key("k"), "")).await?.header,
         ),
         ("range", range(false).await?.header),
         ("serializable range", range(true).await?.header),
         (
             "delete",
-            client.delete(ask::delete(ctx.key("k"))).await?.header,
+            client.delete(request::delete(ctx.key("k"))).await?.header,
         ),
         (
             "txn",
             client
-                .txn(ask::txn(vec![ask::op_put(ctx.key("k"), "")]))
+                .txn(request::txn(vec![request::op_put(ctx.key("k"), "")]))
                 .await?
                 .header,
         ),
         (
             "read-only txn",
             client
-                .txn(ask::txn(vec![ask::op_range(ask::get("k"))]))
+                .txn(request::txn(vec![request::op_range(request::get("k"))]))
                 .await?
                 .header,
         ),
@@ -114,7 +114,7 @@ async fn reads_carry_the_current_revision(ctx: CaseContext) -> Result<()> {
     let response = client
         .range(RangeRequest {
             revision: old,
-            ..ask::get(ctx.key("k"))
+            ..request::get(ctx.key("k"))
         })
         .await?;
     expect::same("revision", expect::revision(response.header.as_ref())?, new)
@@ -123,7 +123,7 @@ async fn reads_carry_the_current_revision(ctx: CaseContext) -> Result<()> {
 async fn lease_calls_carry_the_current_revision(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let now = client.write(ctx.key("k"), "1").await?;
-    let lease = client.lease_grant(ask::lease(100)).await?;
+    let lease = client.lease_grant(request::lease(3600)).await?;
     expect::same("grant", expect::revision(lease.header.as_ref())?, now)?;
     let lookup = LeaseTimeToLiveRequest {
         id: lease.id,
@@ -166,14 +166,14 @@ async fn revision_is_monotonic_per_connection(ctx: CaseContext) -> Result<()> {
     let mut latest = 0;
     for n in 0..60 {
         let response = if n % 3 == 0 {
-            client.put(ask::put(ctx.key("k"), "")).await?.header
+            client.put(request::put(ctx.key("k"), "")).await?.header
         } else {
             // Mix in writes of another client, and both kinds of read.
             writer.write(ctx.key("k"), "").await?;
             client
                 .range(RangeRequest {
                     serializable: n % 3 == 1,
-                    ..ask::get(ctx.key("k"))
+                    ..request::get(ctx.key("k"))
                 })
                 .await?
                 .header
@@ -191,15 +191,15 @@ async fn revision_is_monotonic_per_connection(ctx: CaseContext) -> Result<()> {
 async fn calls_without_changes_create_no_revision(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let before = client.write(ctx.key("k"), "1").await?;
-    let lease = client.grant(100).await?;
-    client.delete(ask::delete(ctx.key("missing"))).await?;
+    let lease = client.grant(3600).await?;
+    client.delete(request::delete(ctx.key("missing"))).await?;
     client
         .revoke(lease)
         .await?;
-    let put = ask::op_put(ctx.key("k"), "");
+    let put = request::op_put(ctx.key("k"), "");
     client
-        .txn(ask::txn_if(
-            vec![ask::unchanged_since(ctx.key("k"), 1)],
+        .txn(request::txn_if(
+            vec![request::unchanged_since(ctx.key("k"), 1)],
             vec![put],
             vec![],
         ))

@@ -23,14 +23,14 @@ async fn old_revision_shows_the_old_value(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let mut revisions = Vec::new();
     for n in 0..4 {
-        let response = client.put(ask::put(ctx.key("k"), n.to_string())).await?;
+        let response = client.put(request::put(ctx.key("k"), n.to_string())).await?;
         revisions.push(expect::revision(response.header.as_ref())?);
     }
     for serializable in [false, true] {
         for (n, revision) in revisions.iter().enumerate() {
             let request = RangeRequest {
                 serializable,
-                ..at_revision(*revision, ask::get(ctx.key("k")))
+                ..at_revision(*revision, request::get(ctx.key("k")))
             };
             let response = client.range(request).await?;
             expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
@@ -50,7 +50,7 @@ async fn negative_revision_is_the_newest(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "1").await?;
     for revision in [-1, i64::MIN] {
-        let response = client.range(at_revision(revision, ask::get(ctx.key("k")))).await?;
+        let response = client.range(at_revision(revision, request::get(ctx.key("k")))).await?;
         expect::same("keys", response.kvs.len(), 1)?;
     }
     Ok(())
@@ -63,7 +63,7 @@ async fn deleted_key_is_readable_at_earlier_revisions(ctx: CaseContext) -> Resul
     expect::same(
         "then",
         client
-            .range(at_revision(created, ask::get(ctx.key("k"))))
+            .range(at_revision(created, request::get(ctx.key("k"))))
             .await?
             .kvs
             .len(),
@@ -72,7 +72,7 @@ async fn deleted_key_is_readable_at_earlier_revisions(ctx: CaseContext) -> Resul
     expect::same(
         "after",
         client
-            .range(at_revision(gone, ask::get(ctx.key("k"))))
+            .range(at_revision(gone, request::get(ctx.key("k"))))
             .await?
             .kvs
             .len(),
@@ -81,7 +81,7 @@ async fn deleted_key_is_readable_at_earlier_revisions(ctx: CaseContext) -> Resul
     expect::same(
         "before",
         client
-            .range(at_revision(created - 1, ask::get(ctx.key("k"))))
+            .range(at_revision(created - 1, request::get(ctx.key("k"))))
             .await?
             .kvs
             .len(),
@@ -89,7 +89,7 @@ async fn deleted_key_is_readable_at_earlier_revisions(ctx: CaseContext) -> Resul
     )?;
     expect::same(
         "now",
-        client.range(ask::get(ctx.key("k"))).await?.kvs.len(),
+        client.range(request::get(ctx.key("k"))).await?.kvs.len(),
         0,
     )
 }
@@ -98,9 +98,9 @@ async fn recreated_key_starts_at_version_one(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "1").await?;
     client.write(ctx.key("k"), "2").await?;
-    client.delete(ask::delete(ctx.key("k"))).await?;
+    client.delete(request::delete(ctx.key("k"))).await?;
     let again = client.write(ctx.key("k"), "3").await?;
-    let kv = client.range(ask::get(ctx.key("k"))).await?.kvs.remove(0);
+    let kv = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
     expect::same(
         "metadata",
         (kv.create_revision, kv.mod_revision, kv.version),
@@ -112,14 +112,14 @@ async fn count_applies_to_the_requested_revision(ctx: CaseContext) -> Result<()>
     let client = ctx.client()?;
     let mut revisions = Vec::new();
     for name in ["a", "b", "c"] {
-        let response = client.put(ask::put(ctx.key(name), "")).await?;
+        let response = client.put(request::put(ctx.key(name), "")).await?;
         revisions.push(expect::revision(response.header.as_ref())?);
     }
-    client.delete(ask::delete(ctx.key("a"))).await?;
+    client.delete(request::delete(ctx.key("a"))).await?;
     for (n, revision) in revisions.into_iter().enumerate() {
         let request = RangeRequest {
             count_only: true,
-            ..at_revision(revision, ask::list(&ctx.prefix()))
+            ..at_revision(revision, request::list(&ctx.prefix()))
         };
         expect::same(
             "count",
@@ -134,17 +134,17 @@ async fn old_states_can_be_sorted_and_limited(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let then = expect::revision(
         client
-            .range(ask::list(&ctx.prefix()))
+            .range(request::list(&ctx.prefix()))
             .await?
             .header
             .as_ref(),
     )?;
     client.write(ctx.key("d"), "").await?;
-    client.delete(ask::delete(ctx.key("c"))).await?;
+    client.delete(request::delete(ctx.key("c"))).await?;
     let request = RangeRequest {
         limit: 2,
         sort_order: SortOrder::Descend.into(),
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     let response = client.range(at_revision(then, request)).await?;
     let found: Vec<_> = response.kvs.iter().map(|kv| kv.key.clone()).collect();
@@ -159,7 +159,7 @@ async fn put_five_versions(ctx: &CaseContext) -> Result<(Client, Vec<i64>)> {
     let client = ctx.client()?;
     let mut revisions = Vec::new();
     for n in 0..5 {
-        let response = client.put(ask::put(ctx.key("k"), n.to_string())).await?;
+        let response = client.put(request::put(ctx.key("k"), n.to_string())).await?;
         revisions.push(expect::revision(response.header.as_ref())?);
     }
     Ok((client, revisions))
@@ -174,7 +174,7 @@ async fn only_reads_below_the_compaction_are_refused(ctx: CaseContext) -> Result
                 revision,
                 serializable,
                 count_only,
-                ..ask::get(ctx.key("k"))
+                ..request::get(ctx.key("k"))
             };
             expect::refused(
                 client.range(request(at[1])).await,
@@ -188,7 +188,7 @@ async fn only_reads_below_the_compaction_are_refused(ctx: CaseContext) -> Result
     let old = client
         .range(RangeRequest {
             revision: at[2],
-            ..ask::get(ctx.key("k"))
+            ..request::get(ctx.key("k"))
         })
         .await?;
     expect::same("value at it", &old.kvs[0].value[..], &b"2"[..])
@@ -221,7 +221,7 @@ async fn future_compaction_is_refused(ctx: CaseContext) -> Result<()> {
     let old = client
         .range(RangeRequest {
             revision: at[3],
-            ..ask::get(ctx.key("k"))
+            ..request::get(ctx.key("k"))
         })
         .await?;
     expect::same("nothing compacted", old.count, 1)
@@ -235,7 +235,7 @@ async fn compaction_creates_no_revision(ctx: CaseContext) -> Result<()> {
         expect::revision(response.header.as_ref())?,
         at[4],
     )?;
-    let after = client.range(ask::get(ctx.key("k"))).await?;
+    let after = client.range(request::get(ctx.key("k"))).await?;
     expect::same(
         "revision after",
         expect::revision(after.header.as_ref())?,
@@ -245,11 +245,11 @@ async fn compaction_creates_no_revision(ctx: CaseContext) -> Result<()> {
 
 async fn compaction_keeps_the_current_state(ctx: CaseContext) -> Result<()> {
     let (client, at) = put_five_versions(&ctx).await?;
-    let before = client.range(ask::list(&ctx.prefix())).await?.kvs;
+    let before = client.range(request::list(&ctx.prefix())).await?.kvs;
     client.compact_at(at[4]).await?;
     expect::same(
         "keys",
-        client.range(ask::list(&ctx.prefix())).await?.kvs,
+        client.range(request::list(&ctx.prefix())).await?.kvs,
         before,
     )
 }
@@ -264,7 +264,7 @@ async fn physical_compaction_removes_history(ctx: CaseContext) -> Result<()> {
         .await?;
     let request = RangeRequest {
         revision: at[1],
-        ..ask::get(ctx.key("k"))
+        ..request::get(ctx.key("k"))
     };
     expect::refused(client.range(request).await, Code::OutOfRange, COMPACTED)
 }
@@ -277,7 +277,7 @@ async fn compaction_does_not_revive_a_deleted_key(ctx: CaseContext) -> Result<()
         let response = client
             .range(RangeRequest {
                 revision,
-                ..ask::get(ctx.key("k"))
+                ..request::get(ctx.key("k"))
             })
             .await?;
         expect::same("keys", response.count, 0)?;
@@ -290,14 +290,14 @@ async fn compacting_the_current_revision_removes_all_history(ctx: CaseContext) -
     client.compact_at(at[4]).await?;
     let request = RangeRequest {
         revision: at[3],
-        ..ask::get(ctx.key("k"))
+        ..request::get(ctx.key("k"))
     };
     expect::refused(client.range(request).await, Code::OutOfRange, COMPACTED)?;
     let next = client.write(ctx.key("k"), "next").await?;
     let old = client
         .range(RangeRequest {
             revision: next - 1,
-            ..ask::get(ctx.key("k"))
+            ..request::get(ctx.key("k"))
         })
         .await?;
     expect::same("value at it", &old.kvs[0].value[..], &b"4"[..])

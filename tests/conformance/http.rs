@@ -94,7 +94,7 @@ async fn watch_streams_json_lines(ctx: CaseContext) -> Result<()> {
     let event = &lines.next().await?["result"]["events"][0];
     expect::same("prev_kv", &event["prev_kv"]["value"], &json!(b64("1")))?;
     ensure!(event.get("type").is_none(), "the default type PUT must be omitted: {event}");
-    client.delete(ask::delete(ctx.key("k"))).await?;
+    client.delete(request::delete(ctx.key("k"))).await?;
     let event = &lines.next().await?["result"]["events"][0];
     expect::same("type", &event["type"], &json!("DELETE"))
 }
@@ -118,12 +118,12 @@ async fn refused_watch_is_a_line(ctx: CaseContext) -> Result<()> {
 }
 
 async fn keepalive_is_a_line(ctx: CaseContext) -> Result<()> {
-    let id = ctx.client()?.grant(100).await?;
+    let id = ctx.client()?.grant(3600).await?;
     let body = json!({"ID": id.to_string()}).to_string();
     let mut lines = JsonLines::post(ctx.target.address(), "/v3/lease/keepalive", &body).await?;
     let line = lines.next().await?;
     let found = (&line["result"]["ID"], &line["result"]["TTL"]);
-    expect::same("line", found, (&json!(id.to_string()), &json!("100")))?;
+    expect::same("line", found, (&json!(id.to_string()), &json!("3600")))?;
     // The end of the request body half-closes the stream, so the response ends.
     let end = lines.next().await.err().map(|error| error.to_string());
     expect::same("end", end.as_deref(), Some("the response ended"))
@@ -133,7 +133,7 @@ async fn locks_and_elections(ctx: CaseContext) -> Result<()> {
     let address = ctx.target.address();
     let lease = ctx
         .client()?
-        .grant(100).await?
+        .grant(3600).await?
         .to_string();
     let call = |path: &'static str, body: Value| async move {
         let response = plain_http::post(address, path, body.to_string()).await?;

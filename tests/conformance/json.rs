@@ -154,13 +154,13 @@ async fn leases(ctx: CaseContext) -> Result<()> {
     let granted = ok(
         &ctx,
         "/v3/lease/grant",
-        json!({"TTL": "100", "ID": 7_654_321}),
+        json!({"TTL": "3600", "ID": 7_654_321}),
     )
     .await?;
     expect::same(
         "granted",
         (&granted["ID"], &granted["TTL"]),
-        (&json!("7654321"), &json!("100")),
+        (&json!("7654321"), &json!("3600")),
     )?;
     let key = b64(ctx.key("k"));
     ok(
@@ -175,7 +175,7 @@ async fn leases(ctx: CaseContext) -> Result<()> {
         expect::same(
             "found",
             shape,
-            (&json!("7654321"), &json!("100"), &json!([key])),
+            (&json!("7654321"), &json!("3600"), &json!([key])),
         )?;
     }
     for path in ["/v3/lease/leases", "/v3/kv/lease/leases"] {
@@ -326,13 +326,13 @@ async fn failed_precondition_is_bad_request(ctx: CaseContext) -> Result<()> {
     ok(
         &ctx,
         "/v3/lease/grant",
-        json!({"TTL": "100", "ID": "7654322"}),
+        json!({"TTL": "3600", "ID": "7654322"}),
     )
     .await?;
     let again = post(
         &ctx,
         "/v3/lease/grant",
-        json!({"TTL": "100", "ID": "7654322"}),
+        json!({"TTL": "3600", "ID": "7654322"}),
     )
     .await?;
     is_error(

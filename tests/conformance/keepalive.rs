@@ -19,13 +19,13 @@ fn keep_alive(client: &Client) -> KeepAlive {
 
 async fn responses_follow_request_order(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (first, second) = (client.grant(100).await?, client.grant(200).await?);
+    let (first, second) = (client.grant(3600).await?, client.grant(200).await?);
     let mut stream = keep_alive(&client);
     let order = [
-        (first, 100),
+        (first, 3600),
         (second, 200),
-        (first, 100),
-        (first, 100),
+        (first, 3600),
+        (first, 3600),
         (second, 200),
     ];
     order
@@ -40,9 +40,9 @@ async fn responses_follow_request_order(ctx: CaseContext) -> Result<()> {
 
 async fn unknown_lease_gets_zero_and_the_stream_stays_open(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let known = client.grant(100).await?;
+    let known = client.grant(3600).await?;
     let mut stream = keep_alive(&client);
-    for (id, ttl) in [(0x2345_6701, 0), (known, 100), (0, 0)] {
+    for (id, ttl) in [(0x2345_6701, 0), (known, 3600), (0, 0)] {
         stream.send(LeaseKeepAliveRequest { id });
         let response = stream.next().await?;
         expect::same("id and ttl", (response.id, response.ttl), (id, ttl))?;
@@ -52,10 +52,10 @@ async fn unknown_lease_gets_zero_and_the_stream_stays_open(ctx: CaseContext) -> 
 
 async fn revoked_lease_gets_zero(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let id = client.grant(100).await?;
+    let id = client.grant(3600).await?;
     let mut stream = keep_alive(&client);
     stream.send(LeaseKeepAliveRequest { id });
-    expect::same("ttl", stream.next().await?.ttl, 100)?;
+    expect::same("ttl", stream.next().await?.ttl, 3600)?;
     client
         .revoke(id)
         .await?;
@@ -65,12 +65,12 @@ async fn revoked_lease_gets_zero(ctx: CaseContext) -> Result<()> {
 
 async fn half_close_delivers_pending_responses(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let id = client.grant(100).await?;
+    let id = client.grant(3600).await?;
     let mut stream = keep_alive(&client);
     (0..3).for_each(|_| stream.send(LeaseKeepAliveRequest { id }));
     stream.half_close();
     for _ in 0..3 {
-        expect::same("ttl", stream.next().await?.ttl, 100)?;
+        expect::same("ttl", stream.next().await?.ttl, 3600)?;
     }
     expect::same(
         "end",
@@ -91,7 +91,7 @@ async fn half_close_without_requests(ctx: CaseContext) -> Result<()> {
 
 async fn responses_are_immediate(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let id = client.grant(100).await?;
+    let id = client.grant(3600).await?;
     let mut stream = keep_alive(&client);
     // A proxy that sends keepalives on a timer takes half a second for each.
     let mut shortest = Duration::MAX;
@@ -114,7 +114,7 @@ async fn many_leases_on_one_stream(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let mut leases = Vec::new();
     for n in 0..50 {
-        leases.push((client.grant(100 + n).await?, 100 + n));
+        leases.push((client.grant(3600 + n).await?, 3600 + n));
     }
     let mut stream = keep_alive(&client);
     leases
@@ -130,8 +130,8 @@ async fn many_leases_on_one_stream(ctx: CaseContext) -> Result<()> {
 /// Returns the headers of a put and of a keepalive that follows it.
 async fn written_and_renewed(ctx: &CaseContext) -> Result<(ResponseHeader, ResponseHeader)> {
     let client = ctx.client()?;
-    let id = client.grant(100).await?;
-    let put = client.put(ask::put(ctx.key("k"), "")).await?;
+    let id = client.grant(3600).await?;
+    let put = client.put(request::put(ctx.key("k"), "")).await?;
     let mut stream = keep_alive(&client);
     stream.send(LeaseKeepAliveRequest { id });
     let response = stream.next().await?;

@@ -17,8 +17,8 @@ fn optimistic(
     op: RequestOp,
     get_on_failure: Option<RequestOp>,
 ) -> TxnRequest {
-    ask::txn_if(
-        vec![ask::unchanged_since(key.clone(), seen)],
+    request::txn_if(
+        vec![request::unchanged_since(key.clone(), seen)],
         vec![op],
         get_on_failure.into_iter().collect(),
     )
@@ -26,7 +26,7 @@ fn optimistic(
 
 async fn create(client: &Client, key: &Bytes, value: &'static str) -> Result<i64> {
     let response = client
-        .txn(optimistic(key, 0, ask::op_put(key.clone(), value), None))
+        .txn(optimistic(key, 0, request::op_put(key.clone(), value), None))
         .await?;
     ensure!(response.succeeded, "it exists");
     expect::revision(response.header.as_ref())
@@ -50,7 +50,7 @@ async fn create_fails_on_an_existing_object(ctx: CaseContext) -> Result<()> {
     let (client, key) = (ctx.client()?, ctx.key("pod"));
     let at = create(&client, &key, "1").await?;
     let again = client
-        .txn(optimistic(&key, 0, ask::op_put(key.clone(), "2"), None))
+        .txn(optimistic(&key, 0, request::op_put(key.clone(), "2"), None))
         .await?;
     expect::same(
         "again",
@@ -63,9 +63,9 @@ async fn create_fails_on_an_existing_object(ctx: CaseContext) -> Result<()> {
 async fn conflicting_update_returns_the_object(ctx: CaseContext) -> Result<()> {
     let (client, key) = (ctx.client()?, ctx.key("pod"));
     let seen = create(&client, &key, "1").await?;
-    let get = || Some(ask::op_range(ask::get(key.clone())));
+    let get = || Some(request::op_range(request::get(key.clone())));
     let won = client
-        .txn(optimistic(&key, seen, ask::op_put(key.clone(), "2"), get()))
+        .txn(optimistic(&key, seen, request::op_put(key.clone(), "2"), get()))
         .await?;
     expect::same(
         "won",
@@ -73,7 +73,7 @@ async fn conflicting_update_returns_the_object(ctx: CaseContext) -> Result<()> {
         (true, seen + 1),
     )?;
     let lost = client
-        .txn(optimistic(&key, seen, ask::op_put(key.clone(), "3"), get()))
+        .txn(optimistic(&key, seen, request::op_put(key.clone(), "3"), get()))
         .await?;
     expect::same(
         "the object",
@@ -85,8 +85,8 @@ async fn conflicting_update_returns_the_object(ctx: CaseContext) -> Result<()> {
 async fn conflicting_delete_returns_the_object(ctx: CaseContext) -> Result<()> {
     let (client, key) = (ctx.client()?, ctx.key("pod"));
     let seen = create(&client, &key, "1").await?;
-    let get = || Some(ask::op_range(ask::get(key.clone())));
-    let delete = || ask::op_delete(ask::delete(key.clone()));
+    let get = || Some(request::op_range(request::get(key.clone())));
+    let delete = || request::op_delete(request::delete(key.clone()));
     let lost = client
         .txn(optimistic(&key, seen - 1, delete(), get()))
         .await?;
@@ -110,7 +110,7 @@ async fn lists_are_paginated_at_one_revision(ctx: CaseContext) -> Result<()> {
     }
     let mut request = RangeRequest {
         limit: 10,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     let (mut sizes, mut revision) = (Vec::new(), 0);
     loop {
@@ -141,7 +141,7 @@ async fn current_revision_is_a_cheap_read(ctx: CaseContext) -> Result<()> {
         .range(RangeRequest {
             limit: 1,
             keys_only: true,
-            ..ask::list(&ctx.prefix())
+            ..request::list(&ctx.prefix())
         })
         .await?;
     expect::same("revision", expect::revision(response.header.as_ref())?, at)
@@ -152,7 +152,7 @@ async fn objects_can_be_counted(ctx: CaseContext) -> Result<()> {
     let response = client
         .range(RangeRequest {
             count_only: true,
-            ..ask::list(&ctx.prefix())
+            ..request::list(&ctx.prefix())
         })
         .await?;
     expect::same("count", response.count, 3)
@@ -162,13 +162,13 @@ async fn watch_continues_from_a_list(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let listed = expect::revision(
         client
-            .range(ask::list(&ctx.prefix()))
+            .range(request::list(&ctx.prefix()))
             .await?
             .header
             .as_ref(),
     )?;
     client.write(ctx.key("a"), "2").await?;
-    client.delete(ask::delete(ctx.key("b"))).await?;
+    client.delete(request::delete(ctx.key("b"))).await?;
     let request = WatchCreateRequest {
         start_revision: listed + 1,
         prev_kv: true,
@@ -206,16 +206,16 @@ async fn progress_reaches_a_write_elsewhere(ctx: CaseContext) -> Result<()> {
 async fn compactor_is_elected_by_a_txn(ctx: CaseContext) -> Result<()> {
     let (client, key) = (ctx.client()?, ctx.key("compact_rev_key"));
     let turn = |version: i64| {
-        let condition = ask::compare(
+        let condition = request::compare(
             key.clone(),
             CompareResult::Equal,
             TargetUnion::Version(version),
         );
         let (put, get) = (
-            ask::op_put(key.clone(), version.to_string()),
-            ask::op_range(ask::get(key.clone())),
+            request::op_put(key.clone(), version.to_string()),
+            request::op_range(request::get(key.clone())),
         );
-        ask::txn_if(vec![condition], vec![put], vec![get])
+        request::txn_if(vec![condition], vec![put], vec![get])
     };
     let first = client.txn(turn(0)).await?;
     expect::same("the first", first.succeeded, true)?;
@@ -237,7 +237,7 @@ async fn health_check_reads_a_missing_key(ctx: CaseContext) -> Result<()> {
         .client()?
         .range(RangeRequest {
             limit: 1,
-            ..ask::get("/registry/health")
+            ..request::get("/registry/health")
         })
         .await?;
     expect::same("count", response.count, 0)
@@ -249,16 +249,16 @@ async fn event_objects_use_leases(ctx: CaseContext) -> Result<()> {
         .lease_grant(LeaseGrantRequest { ttl: 3600, id: 0 })
         .await?
         .id;
-    let put = ask::op_put_request(PutRequest {
+    let put = request::op_put_request(PutRequest {
         lease,
-        ..ask::put(ctx.key("event"), "v")
+        ..request::put(ctx.key("event"), "v")
     });
     client
         .txn(optimistic(&ctx.key("event"), 0, put, None))
         .await?;
     expect::same(
         "lease",
-        client.range(ask::get(ctx.key("event"))).await?.kvs[0].lease,
+        client.range(request::get(ctx.key("event"))).await?.kvs[0].lease,
         lease,
     )
 }

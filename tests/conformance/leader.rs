@@ -52,7 +52,7 @@ async fn required(ctx: &CaseContext) -> Result<()> {
     watch.events(1).await?;
     expect::same(
         "count",
-        client.range(ask::get(ctx.key("k"))).await?.count,
+        client.range(request::get(ctx.key("k"))).await?.count,
         1,
     )
 }
@@ -77,11 +77,11 @@ async fn require_leader_fails_watches_and_calls(ctx: CaseContext) -> Result<()> 
     for serializable in [false, true] {
         let call = client.range(RangeRequest {
             serializable,
-            ..ask::get("k")
+            ..request::get("k")
         });
         expect::refused(call.await, Code::Unavailable, NO_LEADER)?;
     }
-    let call = client.put(ask::put("k", ""));
+    let call = client.put(request::put("k", ""));
     expect::refused(call.await, Code::Unavailable, NO_LEADER)
 }
 
@@ -101,7 +101,7 @@ async fn plain_watch_survives_the_outage(ctx: CaseContext) -> Result<()> {
     requiring.ends(NO_LEADER_TIMEOUT).await?;
     restore_quorum(&mut target).await?;
     eventually(TIMEOUT, "writes are accepted again", || {
-        client.put(ask::put("k", "after"))
+        client.put(request::put("k", "after"))
     })
     .await?;
     let event = plain.batch().await?.events.remove(0);
@@ -114,7 +114,7 @@ async fn serializable_reads_continue(ctx: CaseContext) -> Result<()> {
     let at = client.write("k", "1").await?;
     let local = || RangeRequest {
         serializable: true,
-        ..ask::get("k")
+        ..request::get("k")
     };
     eventually(TIMEOUT, "the write is seen", || async {
         let response = client.range(local()).await?;
@@ -140,7 +140,7 @@ async fn linearizable_calls_fail_in_time(ctx: CaseContext) -> Result<()> {
     client.write("k", "1").await?;
     lose_quorum(&mut target)?;
     // etcd's own timeout is 5 s plus two election timeouts.
-    let (read, write) = tokio::join!(client.range(ask::get("k")), client.put(ask::put("k", "2")));
+    let (read, write) = tokio::join!(client.range(request::get("k")), client.put(request::put("k", "2")));
     expect::refused_with(read, Code::Unavailable, |_| true)?;
     expect::refused_with(write, Code::Unavailable, |_| true)
 }

@@ -18,7 +18,7 @@ async fn attach(client: &Client, ctx: &CaseContext, name: &str, lease: i64) -> R
     client
         .put(PutRequest {
             lease,
-            ..ask::put(ctx.key(name), "")
+            ..request::put(ctx.key(name), "")
         })
         .await?;
     Ok(())
@@ -26,16 +26,16 @@ async fn attach(client: &Client, ctx: &CaseContext, name: &str, lease: i64) -> R
 
 async fn server_chooses_an_id(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (first, second) = (client.grant(100).await?, client.grant(100).await?);
+    let (first, second) = (client.grant(3600).await?, client.grant(3600).await?);
     ensure!(
         first > 0 && second > 0 && first != second,
         "ids {first} and {second}"
     );
-    let response = client.lease_grant(ask::lease(100)).await?;
+    let response = client.lease_grant(request::lease(3600)).await?;
     expect::same(
         "ttl and error",
         (response.ttl, response.error.as_str()),
-        (100, ""),
+        (3600, ""),
     )
 }
 
@@ -43,7 +43,7 @@ async fn chosen_id_is_kept(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let id = 0x1234_5601;
     let response = client
-        .lease_grant(LeaseGrantRequest { ttl: 100, id })
+        .lease_grant(LeaseGrantRequest { ttl: 3600, id })
         .await?;
     expect::same("id", response.id, id)
 }
@@ -51,7 +51,7 @@ async fn chosen_id_is_kept(ctx: CaseContext) -> Result<()> {
 async fn id_is_granted_once(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let request = LeaseGrantRequest {
-        ttl: 100,
+        ttl: 3600,
         id: 0x1234_5602,
     };
     client.lease_grant(request).await?;
@@ -72,25 +72,25 @@ async fn id_is_granted_once(ctx: CaseContext) -> Result<()> {
 
 async fn short_ttl_is_raised(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let least = client.lease_grant(ask::lease(0)).await?.ttl;
+    let least = client.lease_grant(request::lease(0)).await?.ttl;
     ensure!((1..=5).contains(&least), "the shortest lease is {least} s");
     for ttl in [-7, i64::MIN] {
         expect::same(
             "raised",
-            client.lease_grant(ask::lease(ttl)).await?.ttl,
+            client.lease_grant(request::lease(ttl)).await?.ttl,
             least,
         )?;
     }
     expect::same(
         "kept",
-        client.lease_grant(ask::lease(least + 1)).await?.ttl,
+        client.lease_grant(request::lease(least + 1)).await?.ttl,
         least + 1,
     )
 }
 
 async fn longest_ttl_is_nine_billion_seconds(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let response = client.lease_grant(ask::lease(9_000_000_000)).await?;
+    let response = client.lease_grant(request::lease(9_000_000_000)).await?;
     expect::same("ttl", response.ttl, 9_000_000_000)?;
     client
         .revoke(response.id)
@@ -101,7 +101,7 @@ async fn longest_ttl_is_nine_billion_seconds(ctx: CaseContext) -> Result<()> {
 async fn longer_ttl_is_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     for ttl in [9_000_000_001, i64::MAX] {
-        let response = client.lease_grant(ask::lease(ttl)).await;
+        let response = client.lease_grant(request::lease(ttl)).await;
         expect::refused(response, Code::OutOfRange, "etcdserver: too large lease TTL")?;
     }
     Ok(())
@@ -109,7 +109,7 @@ async fn longer_ttl_is_refused(ctx: CaseContext) -> Result<()> {
 
 async fn time_to_live_of_a_lease(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let id = client.grant(100).await?;
+    let id = client.grant(3600).await?;
     attach(&client, &ctx, "k", id).await?;
     let response = client
         .lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false })
@@ -117,11 +117,11 @@ async fn time_to_live_of_a_lease(ctx: CaseContext) -> Result<()> {
     expect::same(
         "lease",
         (response.id, response.granted_ttl, response.keys.len()),
-        (id, 100, 0),
+        (id, 3600, 0),
     )?;
     ensure!(
-        (70..=100).contains(&response.ttl),
-        "{} s are left of 100",
+        (3570..=3600).contains(&response.ttl),
+        "{} s are left of 3600",
         response.ttl
     );
     Ok(())
@@ -129,11 +129,11 @@ async fn time_to_live_of_a_lease(ctx: CaseContext) -> Result<()> {
 
 async fn time_to_live_lists_keys_when_asked(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let id = client.grant(100).await?;
+    let id = client.grant(3600).await?;
     for name in ["b", "a", "c"] {
         attach(&client, &ctx, name, id).await?;
     }
-    client.delete(ask::delete(ctx.key("c"))).await?;
+    client.delete(request::delete(ctx.key("c"))).await?;
     let mut keys = client
         .lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true })
         .await?
@@ -158,7 +158,7 @@ async fn time_to_live_of_an_unknown_lease_is_minus_one(ctx: CaseContext) -> Resu
 
 async fn revoking_deletes_the_keys_in_one_revision(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let id = client.grant(100).await?;
+    let id = client.grant(3600).await?;
     for name in ["b", "a", "c"] {
         attach(&client, &ctx, name, id).await?;
     }
@@ -182,14 +182,14 @@ async fn revoking_deletes_the_keys_in_one_revision(ctx: CaseContext) -> Result<(
     )?;
     expect::same(
         "left",
-        client.range(ask::list(&ctx.prefix())).await?.count,
+        client.range(request::list(&ctx.prefix())).await?.count,
         0,
     )
 }
 
 async fn revoking_without_keys_uses_no_revision(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let id = client.grant(100).await?;
+    let id = client.grant(3600).await?;
     let before = client.revision().await?;
     let response = client.revoke(id).await?;
     expect::same(
@@ -211,7 +211,7 @@ async fn revoking_an_unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
 
 async fn leases_are_listed(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (first, second) = (client.grant(100).await?, client.grant(100).await?);
+    let (first, second) = (client.grant(3600).await?, client.grant(3600).await?);
     client
         .revoke(second)
         .await?;
@@ -231,7 +231,7 @@ async fn leases_are_listed(ctx: CaseContext) -> Result<()> {
 
 async fn key_belongs_to_its_latest_lease(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (first, second) = (client.grant(100).await?, client.grant(100).await?);
+    let (first, second) = (client.grant(3600).await?, client.grant(3600).await?);
     attach(&client, &ctx, "k", first).await?;
     attach(&client, &ctx, "k", second).await?;
     client
@@ -239,7 +239,7 @@ async fn key_belongs_to_its_latest_lease(ctx: CaseContext) -> Result<()> {
         .await?;
     expect::same(
         "after the first",
-        client.range(ask::get(ctx.key("k"))).await?.count,
+        client.range(request::get(ctx.key("k"))).await?.count,
         1,
     )?;
     client
@@ -247,7 +247,7 @@ async fn key_belongs_to_its_latest_lease(ctx: CaseContext) -> Result<()> {
         .await?;
     expect::same(
         "after the second",
-        client.range(ask::get(ctx.key("k"))).await?.count,
+        client.range(request::get(ctx.key("k"))).await?.count,
         0,
     )
 }
@@ -258,7 +258,7 @@ async fn negative_id_is_accepted(ctx: CaseContext) -> Result<()> {
     expect::same(
         "id",
         client
-            .lease_grant(LeaseGrantRequest { ttl: 100, id })
+            .lease_grant(LeaseGrantRequest { ttl: 3600, id })
             .await?
             .id,
         id,
@@ -266,7 +266,7 @@ async fn negative_id_is_accepted(ctx: CaseContext) -> Result<()> {
     attach(&client, &ctx, "k", id).await?;
     expect::same(
         "lease",
-        client.range(ask::get(ctx.key("k"))).await?.kvs[0].lease,
+        client.range(request::get(ctx.key("k"))).await?.kvs[0].lease,
         id,
     )?;
     client
@@ -315,8 +315,8 @@ async fn expiry_deletes_the_keys_in_one_revision(ctx: CaseContext) -> Result<()>
     expect::same("time to live", gone.ttl, -1)?;
     let late = PutRequest {
         lease: id,
-        ..ask::put(ctx.key("late"), "")
+        ..request::put(ctx.key("late"), "")
     };
     expect::refused(client.put(late).await, Code::NotFound, NOT_FOUND)?;
-    expect::same("keys", client.range(ask::list(&ctx.prefix())).await?.count, 0)
+    expect::same("keys", client.range(request::list(&ctx.prefix())).await?.count, 0)
 }

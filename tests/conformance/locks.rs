@@ -12,7 +12,7 @@ cases!("locks";
 
 async fn lock_is_a_key_under_its_name(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let lease = client.grant(100).await?;
+    let lease = client.grant(3600).await?;
     let response = client
         .lock(LockRequest {
             name: ctx.key("lock"),
@@ -27,7 +27,7 @@ async fn lock_is_a_key_under_its_name(ctx: CaseContext) -> Result<()> {
     );
     expect::same(
         "lease",
-        client.range(ask::get(response.key.clone())).await?.kvs[0].lease,
+        client.range(request::get(response.key.clone())).await?.kvs[0].lease,
         lease,
     )?;
     client
@@ -35,7 +35,7 @@ async fn lock_is_a_key_under_its_name(ctx: CaseContext) -> Result<()> {
             key: response.key.clone(),
         })
         .await?;
-    expect::same("after", client.range(ask::get(response.key)).await?.count, 0)
+    expect::same("after", client.range(request::get(response.key)).await?.count, 0)
 }
 
 async fn second_locker_waits_for_the_first(ctx: CaseContext) -> Result<()> {
@@ -43,15 +43,15 @@ async fn second_locker_waits_for_the_first(ctx: CaseContext) -> Result<()> {
     let first = client
         .lock(LockRequest {
             name: ctx.key("lock"),
-            lease: client.grant(100).await?,
+            lease: client.grant(3600).await?,
         })
         .await?;
     let second = tokio::spawn({
-        let (client, name, lease) = (client.clone(), ctx.key("lock"), client.grant(100).await?);
+        let (client, name, lease) = (client.clone(), ctx.key("lock"), client.grant(3600).await?);
         async move { client.lock(LockRequest { name, lease }).await }
     });
     eventually(TIMEOUT, "the second one queues", || async {
-        let queued = client.range(ask::list(&ctx.key("lock"))).await?.count;
+        let queued = client.range(request::list(&ctx.key("lock"))).await?.count;
         ensure!(queued == 2, "{queued} in the queue");
         Ok(())
     })
@@ -64,7 +64,7 @@ async fn second_locker_waits_for_the_first(ctx: CaseContext) -> Result<()> {
 
 async fn revoking_the_lease_releases_the_lock(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let id = client.grant(100).await?;
+    let id = client.grant(3600).await?;
     client
         .lock(LockRequest {
             name: ctx.key("lock"),
@@ -74,7 +74,7 @@ async fn revoking_the_lease_releases_the_lock(ctx: CaseContext) -> Result<()> {
     client.revoke(id).await?;
     let again = client.lock(LockRequest {
         name: ctx.key("lock"),
-        lease: client.grant(100).await?,
+        lease: client.grant(3600).await?,
     });
     within(TIMEOUT, "the lock is free", again).await??;
     Ok(())
@@ -90,7 +90,7 @@ async fn lock_without_lease_is_given_one(ctx: CaseContext) -> Result<()> {
         .await?
         .key;
     ensure!(
-        client.range(ask::get(key.clone())).await?.kvs[0].lease != 0,
+        client.range(request::get(key.clone())).await?.kvs[0].lease != 0,
         "no lease"
     );
     client
@@ -104,7 +104,7 @@ async fn unlock_is_idempotent(ctx: CaseContext) -> Result<()> {
     let key = client
         .lock(LockRequest {
             name: ctx.key("lock"),
-            lease: client.grant(100).await?,
+            lease: client.grant(3600).await?,
         })
         .await?
         .key;
@@ -120,11 +120,11 @@ async fn waiting_lock_can_be_cancelled(ctx: CaseContext) -> Result<()> {
     client
         .lock(LockRequest {
             name: ctx.key("lock"),
-            lease: client.grant(100).await?,
+            lease: client.grant(3600).await?,
         })
         .await?;
     let waiting = tokio::spawn({
-        let (client, name, lease) = (ctx.client()?, ctx.key("lock"), client.grant(100).await?);
+        let (client, name, lease) = (ctx.client()?, ctx.key("lock"), client.grant(3600).await?);
         async move { client.lock(LockRequest { name, lease }).await }
     });
     let queued = |n: i64| {
@@ -132,7 +132,7 @@ async fn waiting_lock_can_be_cancelled(ctx: CaseContext) -> Result<()> {
         eventually(TIMEOUT, "the length of the queue", move || {
             let (client, ctx) = (client.clone(), ctx.clone());
             async move {
-                let queued = client.range(ask::list(&ctx.key("lock"))).await?.count;
+                let queued = client.range(request::list(&ctx.key("lock"))).await?.count;
                 ensure!(queued == n, "{queued} in the queue, not {n}");
                 Ok(())
             }
@@ -151,7 +151,7 @@ async fn campaign(
 ) -> Result<LeaderKey> {
     let request = CampaignRequest {
         name: ctx.key("election"),
-        lease: client.grant(100).await?,
+        lease: client.grant(3600).await?,
         value: value.into(),
     };
     client
@@ -226,7 +226,7 @@ async fn proclaiming_changes_the_value(ctx: CaseContext) -> Result<()> {
         .await?;
     expect::same(
         "value",
-        &client.range(ask::get(leader.key)).await?.kvs[0].value[..],
+        &client.range(request::get(leader.key)).await?.kvs[0].value[..],
         &b"after"[..],
     )
 }

@@ -93,19 +93,19 @@ async fn nospace_alarm_refuses_puts_but_not_deletes(ctx: CaseContext) -> Result<
     client.alarm(alarm(AlarmAction::Activate, 7)).await?;
     let text = "etcdserver: mvcc: database space exceeded";
     expect::refused(
-        client.put(ask::put("k", "2")).await,
+        client.put(request::put("k", "2")).await,
         Code::ResourceExhausted,
         text,
     )?;
-    let txn = ask::txn(vec![ask::op_put("k", "2")]);
+    let txn = request::txn(vec![request::op_put("k", "2")]);
     expect::refused(client.txn(txn).await, Code::ResourceExhausted, text)?;
     expect::refused(
-        client.lease_grant(ask::lease(100)).await,
+        client.lease_grant(request::lease(3600)).await,
         Code::ResourceExhausted,
         text,
     )?;
-    expect::same("read", client.range(ask::get("k")).await?.count, 1)?;
-    expect::same("deleted", client.delete(ask::delete("k")).await?.deleted, 1)?;
+    expect::same("read", client.range(request::get("k")).await?.count, 1)?;
+    expect::same("deleted", client.delete(request::delete("k")).await?.deleted, 1)?;
     let listed = client
         .alarm(AlarmRequest {
             action: AlarmAction::Get.into(),
@@ -163,11 +163,11 @@ async fn hash_kv_of_a_compacted_revision_is_refused(ctx: CaseContext) -> Result<
 
 async fn defragment_leaves_the_keys(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let before = client.range(ask::list(&ctx.prefix())).await?.kvs;
+    let before = client.range(request::list(&ctx.prefix())).await?.kvs;
     client.defragment(DefragmentRequest {}).await?;
     expect::same(
         "keys",
-        client.range(ask::list(&ctx.prefix())).await?.kvs,
+        client.range(request::list(&ctx.prefix())).await?.kvs,
         before,
     )
 }
@@ -243,7 +243,7 @@ async fn member_urls_lead_to_the_target(ctx: CaseContext) -> Result<()> {
     ensure!(urls.contains(&own), "{urls:?} would lead away from {own}");
     for url in urls {
         Client::connect(&url)?
-            .range(ask::get(ctx.key("k")))
+            .range(request::get(ctx.key("k")))
             .await?;
     }
     Ok(())
@@ -253,7 +253,7 @@ async fn member_list_has_the_cluster_id(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let listed = client.member_list(MemberListRequest::default()).await?;
     let read = client
-        .range(ask::get(ctx.key("k")))
+        .range(request::get(ctx.key("k")))
         .await?;
     let (listed, read) = (
         expect::header(listed.header.as_ref())?,

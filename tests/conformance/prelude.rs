@@ -14,7 +14,7 @@ pub(crate) use meridian_etcd_api::{
     v3lockpb::*,
 };
 pub(crate) use meridian_tests::{
-    ask, client::Client, cluster::PROGRESS_INTERVAL, conversation::GrpcStream, expect, plain_http::{self, JsonLines},
+    request, client::Client, cluster::PROGRESS_INTERVAL, stream::GrpcStream, expect, plain_http::{self, JsonLines},
     release::Version, target::Target, wait::{TIMEOUT, eventually, within}, watching::{self, WatchStream},
 };
 pub(crate) use prost::Message;

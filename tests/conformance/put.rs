@@ -21,22 +21,22 @@ async fn every_put_is_one_revision(ctx: CaseContext) -> Result<()> {
 async fn prev_kv_is_the_previous_value(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "1").await?;
-    let before = client.range(ask::get(ctx.key("k"))).await?.kvs.remove(0);
+    let before = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
     let response = client
         .put(PutRequest {
             prev_kv: true,
-            ..ask::put(ctx.key("k"), "2")
+            ..request::put(ctx.key("k"), "2")
         })
         .await?;
     expect::same("prev_kv", response.prev_kv, Some(before))?;
-    let response = client.put(ask::put(ctx.key("k"), "3")).await?;
+    let response = client.put(request::put(ctx.key("k"), "3")).await?;
     expect::same("prev_kv unasked", response.prev_kv, None)
 }
 
 async fn prev_kv_of_a_new_key_is_absent(ctx: CaseContext) -> Result<()> {
     let request = PutRequest {
         prev_kv: true,
-        ..ask::put(ctx.key("k"), "1")
+        ..request::put(ctx.key("k"), "1")
     };
     expect::same("prev_kv", ctx.client()?.put(request).await?.prev_kv, None)
 }
@@ -44,22 +44,22 @@ async fn prev_kv_of_a_new_key_is_absent(ctx: CaseContext) -> Result<()> {
 async fn empty_value_is_stored(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "").await?;
-    let response = client.range(ask::get(ctx.key("k"))).await?;
+    let response = client.range(request::get(ctx.key("k"))).await?;
     expect::same("value", (response.count, response.kvs[0].value.len()), (1, 0))
 }
 
 async fn ignore_value_keeps_the_value(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let lease = client.grant(100).await?;
+    let lease = client.grant(3600).await?;
     client.write(ctx.key("k"), "kept").await?;
     client
         .put(PutRequest {
             ignore_value: true,
             lease,
-            ..ask::put(ctx.key("k"), "")
+            ..request::put(ctx.key("k"), "")
         })
         .await?;
-    let kv = client.range(ask::get(ctx.key("k"))).await?.kvs.remove(0);
+    let kv = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
     expect::same(
         "key-value",
         (&kv.value[..], kv.lease, kv.version),
@@ -69,20 +69,20 @@ async fn ignore_value_keeps_the_value(ctx: CaseContext) -> Result<()> {
 
 async fn ignore_lease_keeps_the_lease(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let lease = client.grant(100).await?;
+    let lease = client.grant(3600).await?;
     client
         .put(PutRequest {
             lease,
-            ..ask::put(ctx.key("k"), "1")
+            ..request::put(ctx.key("k"), "1")
         })
         .await?;
     client
         .put(PutRequest {
             ignore_lease: true,
-            ..ask::put(ctx.key("k"), "2")
+            ..request::put(ctx.key("k"), "2")
         })
         .await?;
-    let kv = client.range(ask::get(ctx.key("k"))).await?.kvs.remove(0);
+    let kv = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
     expect::same(
         "key-value",
         (&kv.value[..], kv.lease, kv.version),
@@ -92,17 +92,17 @@ async fn ignore_lease_keeps_the_lease(ctx: CaseContext) -> Result<()> {
 
 async fn put_without_lease_detaches(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let lease = client.grant(100).await?;
+    let lease = client.grant(3600).await?;
     client
         .put(PutRequest {
             lease,
-            ..ask::put(ctx.key("k"), "1")
+            ..request::put(ctx.key("k"), "1")
         })
         .await?;
     client.write(ctx.key("k"), "2").await?;
     expect::same(
         "lease",
-        client.range(ask::get(ctx.key("k"))).await?.kvs[0].lease,
+        client.range(request::get(ctx.key("k"))).await?.kvs[0].lease,
         0,
     )?;
     client
@@ -110,13 +110,13 @@ async fn put_without_lease_detaches(ctx: CaseContext) -> Result<()> {
         .await?;
     expect::same(
         "keys",
-        client.range(ask::get(ctx.key("k"))).await?.count,
+        client.range(request::get(ctx.key("k"))).await?.count,
         1,
     )
 }
 
 async fn empty_key_is_refused(ctx: CaseContext) -> Result<()> {
-    let response = ctx.client()?.put(ask::put("", "v")).await;
+    let response = ctx.client()?.put(request::put("", "v")).await;
     expect::refused(
         response,
         Code::InvalidArgument,
@@ -129,7 +129,7 @@ async fn value_with_ignore_value_is_refused(ctx: CaseContext) -> Result<()> {
     client.write(ctx.key("k"), "1").await?;
     let request = PutRequest {
         ignore_value: true,
-        ..ask::put(ctx.key("k"), "2")
+        ..request::put(ctx.key("k"), "2")
     };
     expect::refused(
         client.put(request).await,
@@ -144,7 +144,7 @@ async fn lease_with_ignore_lease_is_refused(ctx: CaseContext) -> Result<()> {
     let request = PutRequest {
         ignore_lease: true,
         lease: 7,
-        ..ask::put(ctx.key("k"), "2")
+        ..request::put(ctx.key("k"), "2")
     };
     expect::refused(
         client.put(request).await,
@@ -158,12 +158,12 @@ async fn ignoring_on_a_missing_key_is_refused(ctx: CaseContext) -> Result<()> {
     let text = "etcdserver: key not found";
     let request = PutRequest {
         ignore_value: true,
-        ..ask::put(ctx.key("missing"), "")
+        ..request::put(ctx.key("missing"), "")
     };
     expect::refused(client.put(request).await, Code::InvalidArgument, text)?;
     let request = PutRequest {
         ignore_lease: true,
-        ..ask::put(ctx.key("missing"), "v")
+        ..request::put(ctx.key("missing"), "v")
     };
     expect::refused(client.put(request).await, Code::InvalidArgument, text)
 }
@@ -171,7 +171,7 @@ async fn ignoring_on_a_missing_key_is_refused(ctx: CaseContext) -> Result<()> {
 async fn unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
     let request = PutRequest {
         lease: 0x7777_0001,
-        ..ask::put(ctx.key("k"), "v")
+        ..request::put(ctx.key("k"), "v")
     };
     let response = ctx.client()?.put(request).await;
     expect::refused(
@@ -186,14 +186,14 @@ async fn put_checks_the_lease_first_but_txn_the_key(ctx: CaseContext) -> Result<
     let put = PutRequest {
         lease: 0x7777_0003,
         ignore_value: true,
-        ..ask::put(ctx.key("missing"), "")
+        ..request::put(ctx.key("missing"), "")
     };
     let (no_key, no_lease) = (
         "etcdserver: key not found",
         "etcdserver: requested lease not found",
     );
     expect::refused(client.put(put.clone()).await, Code::NotFound, no_lease).context("a put")?;
-    let txn = ask::txn(vec![ask::op_put_request(put)]);
+    let txn = request::txn(vec![request::op_put_request(put)]);
     expect::refused(client.txn(txn).await, Code::InvalidArgument, no_key).context("a txn")
 }
 
@@ -202,10 +202,10 @@ async fn refused_put_uses_no_revision(ctx: CaseContext) -> Result<()> {
     let before = client.revision().await?;
     let request = PutRequest {
         lease: 0x7777_0001,
-        ..ask::put(ctx.key("k"), "v")
+        ..request::put(ctx.key("k"), "v")
     };
     client.put(request).await.err().context("it is refused")?;
-    let response = client.range(ask::get(ctx.key("k"))).await?;
+    let response = client.range(request::get(ctx.key("k"))).await?;
     expect::same("keys", response.count, 0)?;
     expect::same(
         "revision",

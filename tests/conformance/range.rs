@@ -28,7 +28,7 @@ async fn key_comes_with_its_metadata(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let first = client.write(ctx.key("k"), "1").await?;
     let second = client.write(ctx.key("k"), "2").await?;
-    let response = client.range(ask::get(ctx.key("k"))).await?;
+    let response = client.range(request::get(ctx.key("k"))).await?;
     expect::same("keys", response.kvs.len(), 1)?;
     let kv = &response.kvs[0];
     expect::same("key", &kv.key, &ctx.key("k"))?;
@@ -41,7 +41,7 @@ async fn key_comes_with_its_metadata(ctx: CaseContext) -> Result<()> {
 async fn missing_key_returns_nothing(ctx: CaseContext) -> Result<()> {
     let response = ctx
         .client()?
-        .range(ask::get(ctx.key("missing")))
+        .range(request::get(ctx.key("missing")))
         .await?;
     expect::same(
         "response",
@@ -55,7 +55,7 @@ async fn interval_is_half_open(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let request = RangeRequest {
         range_end: ctx.key("c"),
-        ..ask::get(ctx.key("a"))
+        ..request::get(ctx.key("a"))
     };
     expect::same(
         "keys",
@@ -66,7 +66,7 @@ async fn interval_is_half_open(ctx: CaseContext) -> Result<()> {
 
 async fn prefix_selects_matching_keys(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let response = keys_of(&client, ask::list(&ctx.prefix())).await?;
+    let response = keys_of(&client, request::list(&ctx.prefix())).await?;
     expect::same("keys", response, ctx.keys(&["a", "b", "c"]))
 }
 
@@ -75,7 +75,7 @@ async fn end_of_zero_byte_means_to_the_last_key(ctx: CaseContext) -> Result<()> 
     client.write("\u{7f}the last key", "").await?;
     let request = RangeRequest {
         range_end: Bytes::from_static(b"\0"),
-        ..ask::get(ctx.key("b"))
+        ..request::get(ctx.key("b"))
     };
     let response = client.range(request).await?;
     let found: Vec<Bytes> = response.kvs.iter().map(|kv| kv.key.clone()).collect();
@@ -95,7 +95,7 @@ async fn zero_byte_to_zero_byte_is_everything(ctx: CaseContext) -> Result<()> {
     let response = client
         .range(RangeRequest {
             range_end: zero.clone(),
-            ..ask::get(zero)
+            ..request::get(zero)
         })
         .await?;
     let found: Vec<Bytes> = response.kvs.iter().map(|kv| kv.key.clone()).collect();
@@ -111,7 +111,7 @@ async fn end_at_or_below_the_key_is_empty(ctx: CaseContext) -> Result<()> {
     for end in ["b", "a"] {
         let request = RangeRequest {
             range_end: ctx.key(end),
-            ..ask::get(ctx.key("b"))
+            ..request::get(ctx.key("b"))
         };
         let response = client.range(request).await?;
         expect::same(
@@ -128,7 +128,7 @@ async fn limit_sets_more(ctx: CaseContext) -> Result<()> {
     let response = client
         .range(RangeRequest {
             limit: 2,
-            ..ask::list(&ctx.prefix())
+            ..request::list(&ctx.prefix())
         })
         .await?;
     expect::same("response", (response.kvs.len(), response.more), (2, true))
@@ -140,7 +140,7 @@ async fn unreached_limit_does_not_set_more(ctx: CaseContext) -> Result<()> {
         let response = client
             .range(RangeRequest {
                 limit,
-                ..ask::list(&ctx.prefix())
+                ..request::list(&ctx.prefix())
             })
             .await?;
         expect::same(
@@ -157,7 +157,7 @@ async fn negative_limit_is_ignored(ctx: CaseContext) -> Result<()> {
     let response = client
         .range(RangeRequest {
             limit: -1,
-            ..ask::list(&ctx.prefix())
+            ..request::list(&ctx.prefix())
         })
         .await?;
     expect::same(
@@ -172,7 +172,7 @@ async fn limit_does_not_affect_the_count(ctx: CaseContext) -> Result<()> {
     let response = client
         .range(RangeRequest {
             limit: 1,
-            ..ask::list(&ctx.prefix())
+            ..request::list(&ctx.prefix())
         })
         .await?;
     expect::same("response", (response.kvs.len(), response.count), (1, 3))
@@ -180,11 +180,11 @@ async fn limit_does_not_affect_the_count(ctx: CaseContext) -> Result<()> {
 
 async fn keys_only_keeps_the_metadata(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let full = client.range(ask::list(&ctx.prefix())).await?.kvs;
+    let full = client.range(request::list(&ctx.prefix())).await?.kvs;
     let bare = client
         .range(RangeRequest {
             keys_only: true,
-            ..ask::list(&ctx.prefix())
+            ..request::list(&ctx.prefix())
         })
         .await?
         .kvs;
@@ -198,7 +198,7 @@ async fn count_only_returns_no_keys(ctx: CaseContext) -> Result<()> {
     let response = client
         .range(RangeRequest {
             count_only: true,
-            ..ask::list(&ctx.prefix())
+            ..request::list(&ctx.prefix())
         })
         .await?;
     expect::same(
@@ -213,7 +213,7 @@ async fn count_only_ignores_the_limit(ctx: CaseContext) -> Result<()> {
     let request = RangeRequest {
         count_only: true,
         limit: 1,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     let response = client.range(request).await?;
     expect::same(
@@ -230,7 +230,7 @@ async fn keys_are_bytes_in_byte_order(ctx: CaseContext) -> Result<()> {
         let key = [&ctx.prefix()[..], tail].concat();
         client.write(key, tail.to_vec()).await?;
     }
-    let found = client.range(ask::list(&ctx.prefix())).await?.kvs;
+    let found = client.range(request::list(&ctx.prefix())).await?.kvs;
     let values: Vec<Bytes> = found.into_iter().map(|kv| kv.value).collect();
     expect::same(
         "values in key order",
@@ -248,7 +248,7 @@ async fn response_may_exceed_grpc_default_limits(ctx: CaseContext) -> Result<()>
         let response = client
             .range(RangeRequest {
                 serializable,
-                ..ask::list(&ctx.prefix())
+                ..request::list(&ctx.prefix())
             })
             .await?;
         expect::same(
@@ -257,18 +257,18 @@ async fn response_may_exceed_grpc_default_limits(ctx: CaseContext) -> Result<()>
             6 << 20,
         )?;
     }
-    client.delete(ask::delete_all(&ctx.prefix())).await?;
+    client.delete(request::delete_all(&ctx.prefix())).await?;
     Ok(())
 }
 
 async fn serializable_read_matches_an_earlier_linearizable_one(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     // After a linearizable read, the connection must not see an older state.
-    let fresh = client.range(ask::list(&ctx.prefix())).await?;
+    let fresh = client.range(request::list(&ctx.prefix())).await?;
     let settled = client
         .range(RangeRequest {
             serializable: true,
-            ..ask::list(&ctx.prefix())
+            ..request::list(&ctx.prefix())
         })
         .await?;
     expect::same("keys", settled.kvs, fresh.kvs)
@@ -276,12 +276,12 @@ async fn serializable_read_matches_an_earlier_linearizable_one(ctx: CaseContext)
 
 async fn pages_at_one_revision_are_consistent(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let unpaged = client.range(ask::list(&ctx.prefix())).await?;
+    let unpaged = client.range(request::list(&ctx.prefix())).await?;
     let revision = expect::revision(unpaged.header.as_ref())?;
     let mut request = RangeRequest {
         limit: 1,
         revision,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     let mut found = Vec::new();
     loop {
@@ -304,13 +304,13 @@ async fn empty_key_is_refused(ctx: CaseContext) -> Result<()> {
     for serializable in [false, true] {
         let request = RangeRequest {
             serializable,
-            ..ask::get("")
+            ..request::get("")
         };
         expect::refused(client.range(request).await, Code::InvalidArgument, text)?;
         let request = RangeRequest {
             serializable,
             range_end: "z".into(),
-            ..ask::get("")
+            ..request::get("")
         };
         expect::refused(client.range(request).await, Code::InvalidArgument, text)?;
     }
@@ -326,14 +326,14 @@ async fn future_revision_is_refused(ctx: CaseContext) -> Result<()> {
             let request = RangeRequest {
                 revision,
                 serializable,
-                ..ask::get(ctx.key("k"))
+                ..request::get(ctx.key("k"))
             };
             expect::refused(client.range(request).await, Code::OutOfRange, text)?;
             let request = RangeRequest {
                 revision,
                 serializable,
                 count_only: true,
-                ..ask::get(ctx.key("k"))
+                ..request::get(ctx.key("k"))
             };
             expect::refused(client.range(request).await, Code::OutOfRange, text)?;
         }
@@ -344,7 +344,7 @@ async fn future_revision_is_refused(ctx: CaseContext) -> Result<()> {
 async fn unknown_sort_order_is_refused(ctx: CaseContext) -> Result<()> {
     let request = RangeRequest {
         sort_order: 9,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     let text = "etcdserver: invalid sort option";
     expect::refused(
@@ -360,7 +360,7 @@ async fn unknown_sort_target_is_refused(ctx: CaseContext) -> Result<()> {
     let target = ctx.start_target().await?;
     let request = RangeRequest {
         sort_target: 9,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     let text = "etcdserver: invalid sort option";
     expect::refused(
@@ -372,17 +372,17 @@ async fn unknown_sort_target_is_refused(ctx: CaseContext) -> Result<()> {
 
 async fn unknown_sort_target_inside_a_txn_is_refused(ctx: CaseContext) -> Result<()> {
     let target = ctx.start_target().await?;
-    let read = ask::op_range(RangeRequest {
+    let read = request::op_range(RangeRequest {
         sort_target: 9,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     });
     let text = "etcdserver: invalid sort option";
     for txn in [
         vec![read.clone()],
-        vec![ask::op_put(ctx.key("k"), ""), read],
+        vec![request::op_put(ctx.key("k"), ""), read],
     ] {
         expect::refused(
-            target.connect()?.txn(ask::txn(txn)).await,
+            target.connect()?.txn(request::txn(txn)).await,
             Code::InvalidArgument,
             text,
         )?;

@@ -27,7 +27,7 @@ async fn different_orders(ctx: &CaseContext) -> Result<(Client, Vec<i64>)> {
         ("c", "2"),
         ("c", "y"),
     ] {
-        let response = client.put(ask::put(ctx.key(key), value)).await?;
+        let response = client.put(request::put(ctx.key(key), value)).await?;
         revisions.push(expect::revision(response.header.as_ref())?);
     }
     Ok((client, revisions))
@@ -46,7 +46,7 @@ fn sorted(ctx: &CaseContext, target: SortTarget, order: SortOrder) -> RangeReque
     RangeRequest {
         sort_target: target.into(),
         sort_order: order.into(),
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     }
 }
 
@@ -119,7 +119,7 @@ async fn sorting_comes_before_the_limit(ctx: CaseContext) -> Result<()> {
 
 async fn mod_revision_bounds_are_inclusive(ctx: CaseContext) -> Result<()> {
     let (client, at) = different_orders(&ctx).await?;
-    let all = ask::list(&ctx.prefix());
+    let all = request::list(&ctx.prefix());
     // b changed at at[2], a at at[3], c at at[5].
     let min = client
         .range(RangeRequest {
@@ -145,7 +145,7 @@ async fn mod_revision_bounds_are_inclusive(ctx: CaseContext) -> Result<()> {
 
 async fn create_revision_bounds_are_inclusive(ctx: CaseContext) -> Result<()> {
     let (client, at) = different_orders(&ctx).await?;
-    let all = ask::list(&ctx.prefix());
+    let all = request::list(&ctx.prefix());
     // c was created at at[0], a at at[1], b at at[2].
     let min = client
         .range(RangeRequest {
@@ -174,7 +174,7 @@ async fn filters_leave_the_count_alone(ctx: CaseContext) -> Result<()> {
     let response = client
         .range(RangeRequest {
             min_mod_revision: at[5],
-            ..ask::list(&ctx.prefix())
+            ..request::list(&ctx.prefix())
         })
         .await?;
     expect::same(
@@ -189,7 +189,7 @@ async fn filtering_out_everything_does_not_set_more(ctx: CaseContext) -> Result<
     let request = RangeRequest {
         min_mod_revision: at[5] + 1,
         limit: 1,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     let response = client.range(request).await?;
     expect::same(
@@ -205,7 +205,7 @@ async fn limit_applies_after_the_filters(ctx: CaseContext) -> Result<()> {
     let request = RangeRequest {
         max_mod_revision: at[2],
         limit: 1,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     let response = client.range(request).await?;
     expect::same(
@@ -216,7 +216,7 @@ async fn limit_applies_after_the_filters(ctx: CaseContext) -> Result<()> {
     let request = RangeRequest {
         min_mod_revision: at[3],
         limit: 1,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     let response = client.range(request).await?;
     expect::same(

@@ -20,6 +20,8 @@ const GROUPS: [(Isolation, usize); 3] = [(Isolation::Exclusive, 1), (Isolation::
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Isolation {
     /// The case counts revisions or compacts, so no other case may run at the same time.
+    ///
+    /// Leases that have keys must outlive the whole run, or their expiry would add a revision during a later case.
     Exclusive,
     /// The case depends only on its own keys.
     Shared,

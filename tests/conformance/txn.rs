@@ -19,17 +19,17 @@ async fn branch_follows_the_conditions(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let txn = |mod_revision| {
         let (yes, no) = (
-            ask::op_put(ctx.key("yes"), ""),
-            ask::op_put(ctx.key("no"), ""),
+            request::op_put(ctx.key("yes"), ""),
+            request::op_put(ctx.key("no"), ""),
         );
-        ask::txn_if(
-            vec![ask::unchanged_since(ctx.key("k"), mod_revision)],
+        request::txn_if(
+            vec![request::unchanged_since(ctx.key("k"), mod_revision)],
             vec![yes],
             vec![no],
         )
     };
     expect::same("succeeded", client.txn(txn(0)).await?.succeeded, true)?;
-    let found = |key| client.range(ask::get(ctx.key(key)));
+    let found = |key| client.range(request::get(ctx.key(key)));
     expect::same(
         "written",
         (found("yes").await?.count, found("no").await?.count),
@@ -42,14 +42,14 @@ async fn branch_follows_the_conditions(ctx: CaseContext) -> Result<()> {
 async fn all_changes_share_one_revision(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let before = client.revision().await?;
-    let txn = ask::txn(vec![
-        ask::op_put(ctx.key("x"), "1"),
-        ask::op_delete(ask::delete(ctx.key("a"))),
-        ask::op_put(ctx.key("y"), "2"),
+    let txn = request::txn(vec![
+        request::op_put(ctx.key("x"), "1"),
+        request::op_delete(request::delete(ctx.key("a"))),
+        request::op_put(ctx.key("y"), "2"),
     ]);
     let response = client.txn(txn).await?;
     expect::same("revision", revision(&response)?, before + 1)?;
-    let kvs = client.range(ask::list(&ctx.key(""))).await?.kvs;
+    let kvs = client.range(request::list(&ctx.key(""))).await?.kvs;
     let changed: Vec<_> = kvs
         .iter()
         .filter(|kv| kv.mod_revision == before + 1)
@@ -61,15 +61,15 @@ async fn all_changes_share_one_revision(ctx: CaseContext) -> Result<()> {
 async fn txn_without_change_uses_no_revision(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let before = client.revision().await?;
-    let reading = ask::txn(vec![ask::op_range(ask::get(ctx.key("a")))]);
+    let reading = request::txn(vec![request::op_range(request::get(ctx.key("a")))]);
     expect::same(
         "revision of a read",
         revision(&client.txn(reading).await?)?,
         before,
     )?;
-    let put = ask::op_put(ctx.key("a"), "");
-    let failing = ask::txn_if(
-        vec![ask::unchanged_since(ctx.key("a"), 1)],
+    let put = request::op_put(ctx.key("a"), "");
+    let failing = request::txn_if(
+        vec![request::unchanged_since(ctx.key("a"), 1)],
         vec![put],
         vec![],
     );
@@ -96,10 +96,10 @@ async fn empty_txn_succeeds(ctx: CaseContext) -> Result<()> {
 async fn operations_see_those_before_them(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "old").await?;
-    let txn = ask::txn(vec![
-        ask::op_range(ask::get(ctx.key("k"))),
-        ask::op_put(ctx.key("k"), "new"),
-        ask::op_range(ask::get(ctx.key("k"))),
+    let txn = request::txn(vec![
+        request::op_range(request::get(ctx.key("k"))),
+        request::op_put(ctx.key("k"), "new"),
+        request::op_range(request::get(ctx.key("k"))),
     ]);
     let response = client.txn(txn).await?;
     expect::same(
@@ -124,11 +124,11 @@ fn range(op: &ResponseOp) -> Result<&RangeResponse> {
 
 async fn responses_follow_operation_order(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let txn = ask::txn(vec![
-        ask::op_delete(ask::delete(ctx.key("a"))),
-        ask::op_txn(TxnRequest::default()),
-        ask::op_range(ask::get(ctx.key("b"))),
-        ask::op_put(ctx.key("z"), ""),
+    let txn = request::txn(vec![
+        request::op_delete(request::delete(ctx.key("a"))),
+        request::op_txn(TxnRequest::default()),
+        request::op_range(request::get(ctx.key("b"))),
+        request::op_put(ctx.key("z"), ""),
     ]);
     let kinds = client
         .txn(txn)
@@ -151,12 +151,12 @@ async fn responses_follow_operation_order(ctx: CaseContext) -> Result<()> {
 
 async fn inner_responses_have_headers(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let txn = ask::txn(vec![
-        ask::op_range(ask::get(ctx.key("b"))),
-        ask::op_put(ctx.key("z"), ""),
-        ask::op_delete(ask::delete(ctx.key("a"))),
-        ask::op_range(ask::get(ctx.key("b"))),
-        ask::op_txn(ask::txn(vec![ask::op_put(ctx.key("y"), "")])),
+    let txn = request::txn(vec![
+        request::op_range(request::get(ctx.key("b"))),
+        request::op_put(ctx.key("z"), ""),
+        request::op_delete(request::delete(ctx.key("a"))),
+        request::op_range(request::get(ctx.key("b"))),
+        request::op_txn(request::txn(vec![request::op_put(ctx.key("y"), "")])),
     ]);
     let response = client.txn(txn).await?;
     let at = revision(&response)?;
@@ -186,12 +186,12 @@ async fn inner_responses_have_headers(ctx: CaseContext) -> Result<()> {
 
 async fn nested_conditions_see_the_initial_state(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let inner = ask::txn_if(
-        vec![ask::unchanged_since(ctx.key("k"), 0)],
-        vec![ask::op_put(ctx.key("inner yes"), "")],
-        vec![ask::op_put(ctx.key("inner no"), "")],
+    let inner = request::txn_if(
+        vec![request::unchanged_since(ctx.key("k"), 0)],
+        vec![request::op_put(ctx.key("inner yes"), "")],
+        vec![request::op_put(ctx.key("inner no"), "")],
     );
-    let outer = ask::txn(vec![ask::op_put(ctx.key("k"), ""), ask::op_txn(inner)]);
+    let outer = request::txn(vec![request::op_put(ctx.key("k"), ""), request::op_txn(inner)]);
     let response = client.txn(outer).await?;
     expect::same("outer", response.succeeded, true)?;
     // etcd evaluates all conditions, including nested ones, before it applies any operation.
@@ -201,24 +201,24 @@ async fn nested_conditions_see_the_initial_state(ctx: CaseContext) -> Result<()>
     }
     expect::same(
         "inner yes",
-        client.range(ask::get(ctx.key("inner yes"))).await?.count,
+        client.range(request::get(ctx.key("inner yes"))).await?.count,
         1,
     )
 }
 
 async fn both_branches_may_put_one_key(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let put = || vec![ask::op_put(ctx.key("k"), "")];
-    let inner = ask::txn_if(vec![], put(), put());
+    let put = || vec![request::op_put(ctx.key("k"), "")];
+    let inner = request::txn_if(vec![], put(), put());
     expect::same(
         "outer",
-        client.txn(ask::txn_if(vec![], put(), put())).await?.succeeded,
+        client.txn(request::txn_if(vec![], put(), put())).await?.succeeded,
         true,
     )?;
     expect::same(
         "inner",
         client
-            .txn(ask::txn(vec![ask::op_txn(inner)]))
+            .txn(request::txn(vec![request::op_txn(inner)]))
             .await?
             .succeeded,
         true,
@@ -227,13 +227,13 @@ async fn both_branches_may_put_one_key(ctx: CaseContext) -> Result<()> {
 
 fn puts(ctx: &CaseContext, from: usize, n: usize) -> Vec<RequestOp> {
     (from..from + n)
-        .map(|n| ask::op_put(ctx.key(&format!("{n:05}")), ""))
+        .map(|n| request::op_put(ctx.key(&format!("{n:05}")), ""))
         .collect()
 }
 
 async fn up_to_128_operations_are_allowed(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let response = client.txn(ask::txn(puts(&ctx, 0, 128))).await?;
+    let response = client.txn(request::txn(puts(&ctx, 0, 128))).await?;
     expect::same("responses", response.responses.len(), 128)
 }
 
@@ -241,14 +241,14 @@ async fn nesting_lifts_the_limit(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let before = client.revision().await?;
     let inner = (0..64)
-        .map(|n| ask::op_txn(ask::txn(puts(&ctx, n * 64, 64))))
+        .map(|n| request::op_txn(request::txn(puts(&ctx, n * 64, 64))))
         .collect();
-    let response = client.txn(ask::txn(inner)).await?;
+    let response = client.txn(request::txn(inner)).await?;
     expect::same("revision", revision(&response)?, before + 1)?;
     let count = RangeRequest {
         count_only: true,
         min_mod_revision: 0,
-        ..ask::list(&ctx.prefix())
+        ..request::list(&ctx.prefix())
     };
     expect::same("keys", client.range(count).await?.count, 64 * 64)
 }
@@ -257,7 +257,7 @@ async fn delete_that_finds_nothing_uses_no_revision(ctx: CaseContext) -> Result<
     let client = ctx.client()?;
     let before = client.revision().await?;
     let response = client
-        .txn(ask::txn(vec![ask::op_delete(ask::delete(
+        .txn(request::txn(vec![request::op_delete(request::delete(
             ctx.key("missing"),
         ))]))
         .await?;
@@ -271,19 +271,19 @@ async fn read_may_use_a_past_revision(ctx: CaseContext) -> Result<()> {
     client.write(ctx.key("k"), "new").await?;
     let back = RangeRequest {
         revision: then,
-        ..ask::get(ctx.key("k"))
+        ..request::get(ctx.key("k"))
     };
     let reading = client
-        .txn(ask::txn(vec![ask::op_range(back.clone())]))
+        .txn(request::txn(vec![request::op_range(back.clone())]))
         .await?;
     expect::same(
         "in a read",
         &range(&reading.responses[0])?.kvs[0].value[..],
         &b"old"[..],
     )?;
-    let writing = ask::txn(vec![
-        ask::op_put(ctx.key("other"), ""),
-        ask::op_range(back),
+    let writing = request::txn(vec![
+        request::op_put(ctx.key("other"), ""),
+        request::op_range(back),
     ]);
     expect::same(
         "with a write",
@@ -294,32 +294,32 @@ async fn read_may_use_a_past_revision(ctx: CaseContext) -> Result<()> {
 
 async fn read_only_txn_can_be_serializable(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    client.range(ask::get(ctx.key("a"))).await?;
+    client.range(request::get(ctx.key("a"))).await?;
     let reads = ["a", "b"].map(|key| {
-        ask::op_range(RangeRequest {
+        request::op_range(RangeRequest {
             serializable: true,
-            ..ask::get(ctx.key(key))
+            ..request::get(ctx.key(key))
         })
     });
-    let response = client.txn(ask::txn(reads.to_vec())).await?;
+    let response = client.txn(request::txn(reads.to_vec())).await?;
     expect::same("count", range(&response.responses[1])?.count, 1)
 }
 
 async fn operations_return_prev_kv(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let before = client.range(ask::list(&ctx.prefix())).await?.kvs;
+    let before = client.range(request::list(&ctx.prefix())).await?.kvs;
     let put = PutRequest {
         prev_kv: true,
-        ..ask::put(ctx.key("a"), "new")
+        ..request::put(ctx.key("a"), "new")
     };
     let delete = DeleteRangeRequest {
         prev_kv: true,
-        ..ask::delete(ctx.key("b"))
+        ..request::delete(ctx.key("b"))
     };
     let response = client
-        .txn(ask::txn(vec![
-            ask::op_put_request(put),
-            ask::op_delete(delete),
+        .txn(request::txn(vec![
+            request::op_put_request(put),
+            request::op_delete(delete),
         ]))
         .await?;
     match (&response.responses[0].response, &response.responses[1].response) {

@@ -18,7 +18,7 @@ const RELATIONS: [CompareResult; 4] = [
 
 async fn holds(client: &Client, condition: Compare) -> Result<bool> {
     Ok(client
-        .txn(ask::txn_if(vec![condition], vec![], vec![]))
+        .txn(request::txn_if(vec![condition], vec![], vec![]))
         .await?
         .succeeded)
 }
@@ -35,7 +35,7 @@ async fn check(
         (1, [false, false, true, true]),
     ] {
         for (relation, expected) in RELATIONS.into_iter().zip(expected) {
-            let condition = ask::compare(key.clone(), relation, union(offset));
+            let condition = request::compare(key.clone(), relation, union(offset));
             let what = format!("{relation:?} at {offset}: {condition:?}");
             expect::same(&what, holds(client, condition).await?, expected)?;
         }
@@ -45,16 +45,16 @@ async fn check(
 
 async fn every_target_with_every_relation(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let lease = client.grant(100).await?;
+    let lease = client.grant(3600).await?;
     let key = ctx.key("k");
     client.write(key.clone(), "m").await?;
     client
         .put(PutRequest {
             lease,
-            ..ask::put(key.clone(), "m")
+            ..request::put(key.clone(), "m")
         })
         .await?;
-    let kv = client.range(ask::get(key.clone())).await?.kvs.remove(0);
+    let kv = client.range(request::get(key.clone())).await?.kvs.remove(0);
     check(&client, &key, |by| TargetUnion::Version(kv.version + by)).await?;
     check(&client, &key, |by| {
         TargetUnion::CreateRevision(kv.create_revision + by)
@@ -83,7 +83,7 @@ async fn value_comparison_fails_on_a_missing_key(ctx: CaseContext) -> Result<()>
     let client = ctx.client()?;
     for relation in RELATIONS {
         for value in ["", "v"] {
-            let condition = ask::compare(
+            let condition = request::compare(
                 ctx.key("missing"),
                 relation,
                 TargetUnion::Value(value.into()),
@@ -112,7 +112,7 @@ async fn condition_must_hold_for_the_whole_range(ctx: CaseContext) -> Result<()>
     let once = || {
         over_all(
             &ctx,
-            ask::compare("", CompareResult::Equal, TargetUnion::Version(1)),
+            request::compare("", CompareResult::Equal, TargetUnion::Version(1)),
         )
     };
     expect::same("all once", holds(&client, once()).await?, true)?;
@@ -120,7 +120,7 @@ async fn condition_must_hold_for_the_whole_range(ctx: CaseContext) -> Result<()>
     expect::same("one twice", holds(&client, once()).await?, false)?;
     let below = over_all(
         &ctx,
-        ask::compare("", CompareResult::Less, TargetUnion::Version(3)),
+        request::compare("", CompareResult::Less, TargetUnion::Version(3)),
     );
     expect::same("all below three", holds(&client, below).await?, true)
 }
@@ -129,17 +129,17 @@ async fn empty_range_is_a_missing_key(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let never = over_all(
         &ctx,
-        ask::compare("", CompareResult::Equal, TargetUnion::Version(0)),
+        request::compare("", CompareResult::Equal, TargetUnion::Version(0)),
     );
     expect::same("version 0", holds(&client, never).await?, true)?;
     let once = over_all(
         &ctx,
-        ask::compare("", CompareResult::Greater, TargetUnion::Version(0)),
+        request::compare("", CompareResult::Greater, TargetUnion::Version(0)),
     );
     expect::same("above 0", holds(&client, once).await?, false)?;
     let value = over_all(
         &ctx,
-        ask::compare("", CompareResult::NotEqual, TargetUnion::Value("v".into())),
+        request::compare("", CompareResult::NotEqual, TargetUnion::Value("v".into())),
     );
     expect::same("value", holds(&client, value).await?, false)
 }
@@ -152,7 +152,7 @@ async fn values_compare_as_bytes(ctx: CaseContext) -> Result<()> {
         ("abc", CompareResult::Less),
         ("\u{ff}", CompareResult::Less),
     ] {
-        let condition = ask::compare(ctx.key("k"), relation, TargetUnion::Value(other.into()));
+        let condition = request::compare(ctx.key("k"), relation, TargetUnion::Value(other.into()));
         expect::same(other, holds(&client, condition).await?, true)?;
     }
     Ok(())
@@ -161,21 +161,21 @@ async fn values_compare_as_bytes(ctx: CaseContext) -> Result<()> {
 async fn all_conditions_must_hold(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let version = |key, n| {
-        ask::compare(
+        request::compare(
             ctx.key(key),
             CompareResult::Equal,
             TargetUnion::Version(n),
         )
     };
-    let both = ask::txn_if(vec![version("a", 1), version("b", 1)], vec![], vec![]);
+    let both = request::txn_if(vec![version("a", 1), version("b", 1)], vec![], vec![]);
     expect::same("both", client.txn(both).await?.succeeded, true)?;
-    let one = ask::txn_if(vec![version("a", 1), version("b", 2)], vec![], vec![]);
+    let one = request::txn_if(vec![version("a", 1), version("b", 2)], vec![], vec![]);
     expect::same("one", client.txn(one).await?.succeeded, false)
 }
 
 async fn condition_without_a_value_means_zero(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let mut condition = ask::compare(
+    let mut condition = request::compare(
         ctx.key("missing"),
         CompareResult::Equal,
         TargetUnion::Version(9),
@@ -196,7 +196,7 @@ async fn condition_without_a_value_means_zero(ctx: CaseContext) -> Result<()> {
 
 async fn unknown_relation_holds(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let mut condition = ask::compare(
+    let mut condition = request::compare(
         ctx.key("a"),
         CompareResult::Equal,
         TargetUnion::Version(9),
@@ -207,7 +207,7 @@ async fn unknown_relation_holds(ctx: CaseContext) -> Result<()> {
 
 async fn unknown_target_is_equal(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let mut condition = ask::compare(
+    let mut condition = request::compare(
         ctx.key("a"),
         CompareResult::Equal,
         TargetUnion::Version(9),

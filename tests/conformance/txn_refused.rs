@@ -22,28 +22,28 @@ const NO_KEY: &str = "etcdserver: key is not provided";
 
 fn puts(ctx: &CaseContext, n: usize) -> Vec<RequestOp> {
     (0..n)
-        .map(|n| ask::op_put(ctx.key(&n.to_string()), ""))
+        .map(|n| request::op_put(ctx.key(&n.to_string()), ""))
         .collect()
 }
 
 async fn too_many_operations_are_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    invalid(&client, ask::txn(puts(&ctx, 129)), TOO_MANY).await?;
+    invalid(&client, request::txn(puts(&ctx, 129)), TOO_MANY).await?;
     invalid(
         &client,
-        ask::txn_if(vec![], vec![], puts(&ctx, 129)),
+        request::txn_if(vec![], vec![], puts(&ctx, 129)),
         TOO_MANY,
     )
     .await?;
-    let reads = (0..129).map(|_| ask::op_range(ask::get("k"))).collect();
-    invalid(&client, ask::txn(reads), TOO_MANY).await
+    let reads = (0..129).map(|_| request::op_range(request::get("k"))).collect();
+    invalid(&client, request::txn(reads), TOO_MANY).await
 }
 
 async fn too_many_conditions_are_refused(ctx: CaseContext) -> Result<()> {
-    let condition = ask::unchanged_since(ctx.key("k"), 0);
+    let condition = request::unchanged_since(ctx.key("k"), 0);
     invalid(
         &ctx.client()?,
-        ask::txn_if(vec![condition; 129], vec![], vec![]),
+        request::txn_if(vec![condition; 129], vec![], vec![]),
         TOO_MANY,
     )
     .await
@@ -53,21 +53,21 @@ async fn nesting_is_counted_along_the_path(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     // 64 outer operations leave a budget of 64 for the nested transaction.
     let outer = |inner: usize| {
-        let mut ops = vec![ask::op_txn(ask::txn(puts(&ctx, inner)))];
-        ops.extend((0..63).map(|_| ask::op_range(ask::get("k"))));
-        ask::txn(ops)
+        let mut ops = vec![request::op_txn(request::txn(puts(&ctx, inner)))];
+        ops.extend((0..63).map(|_| request::op_range(request::get("k"))));
+        request::txn(ops)
     };
     client.txn(outer(64)).await?;
     invalid(&client, outer(65), TOO_MANY).await
 }
 
 async fn empty_operation_is_refused(ctx: CaseContext) -> Result<()> {
-    let txn = ask::txn(vec![RequestOp { request: None }]);
+    let txn = request::txn(vec![RequestOp { request: None }]);
     let client = ctx.client()?;
     invalid(&client, txn, "etcdserver: key not found").await?;
     // This request crashes `etcd grpc-proxy`, so check that the server still runs.
     client
-        .range(ask::get(ctx.key("k")))
+        .range(request::get(ctx.key("k")))
         .await?;
     Ok(())
 }
@@ -75,28 +75,28 @@ async fn empty_operation_is_refused(ctx: CaseContext) -> Result<()> {
 async fn empty_keys_are_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     for op in [
-        ask::op_put("", "v"),
-        ask::op_range(ask::get("")),
-        ask::op_delete(ask::delete("")),
+        request::op_put("", "v"),
+        request::op_range(request::get("")),
+        request::op_delete(request::delete("")),
     ] {
-        invalid(&client, ask::txn(vec![op.clone()]), NO_KEY).await?;
-        invalid(&client, ask::txn_if(vec![], vec![], vec![op.clone()]), NO_KEY).await?;
+        invalid(&client, request::txn(vec![op.clone()]), NO_KEY).await?;
+        invalid(&client, request::txn_if(vec![], vec![], vec![op.clone()]), NO_KEY).await?;
         invalid(
             &client,
-            ask::txn(vec![ask::op_txn(ask::txn(vec![op]))]),
+            request::txn(vec![request::op_txn(request::txn(vec![op]))]),
             NO_KEY,
         )
         .await?;
     }
-    let condition = ask::compare("", CompareResult::Equal, TargetUnion::Version(0));
-    invalid(&client, ask::txn_if(vec![condition], vec![], vec![]), NO_KEY).await
+    let condition = request::compare("", CompareResult::Equal, TargetUnion::Version(0));
+    invalid(&client, request::txn_if(vec![condition], vec![], vec![]), NO_KEY).await
 }
 
 async fn one_key_put_twice_is_refused(ctx: CaseContext) -> Result<()> {
-    let put = ask::op_put(ctx.key("k"), "");
+    let put = request::op_put(ctx.key("k"), "");
     invalid(
         &ctx.client()?,
-        ask::txn(vec![put.clone(), put]),
+        request::txn(vec![put.clone(), put]),
         DUPLICATE,
     )
     .await
@@ -104,32 +104,32 @@ async fn one_key_put_twice_is_refused(ctx: CaseContext) -> Result<()> {
 
 async fn put_inside_a_deleted_range_is_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let put = || ask::op_put(ctx.key("k"), "");
+    let put = || request::op_put(ctx.key("k"), "");
     let range = DeleteRangeRequest {
         range_end: ctx.key("l"),
-        ..ask::delete(ctx.key("a"))
+        ..request::delete(ctx.key("a"))
     };
-    for delete in [ask::delete(ctx.key("k")), range] {
-        let delete = ask::op_delete(delete);
-        invalid(&client, ask::txn(vec![put(), delete.clone()]), DUPLICATE).await?;
-        invalid(&client, ask::txn(vec![delete, put()]), DUPLICATE).await?;
+    for delete in [request::delete(ctx.key("k")), range] {
+        let delete = request::op_delete(delete);
+        invalid(&client, request::txn(vec![put(), delete.clone()]), DUPLICATE).await?;
+        invalid(&client, request::txn(vec![delete, put()]), DUPLICATE).await?;
     }
     // The range end is exclusive.
     let adjacent = DeleteRangeRequest {
         range_end: ctx.key("k"),
-        ..ask::delete(ctx.key("a"))
+        ..request::delete(ctx.key("a"))
     };
     client
-        .txn(ask::txn(vec![ask::op_delete(adjacent), put()]))
+        .txn(request::txn(vec![request::op_delete(adjacent), put()]))
         .await?;
     Ok(())
 }
 
 async fn one_key_put_in_nested_txns_is_refused(ctx: CaseContext) -> Result<()> {
-    let inner = || ask::op_txn(ask::txn(vec![ask::op_put(ctx.key("k"), "")]));
+    let inner = || request::op_txn(request::txn(vec![request::op_put(ctx.key("k"), "")]));
     invalid(
         &ctx.client()?,
-        ask::txn(vec![inner(), inner()]),
+        request::txn(vec![inner(), inner()]),
         DUPLICATE,
     )
     .await
@@ -137,21 +137,21 @@ async fn one_key_put_in_nested_txns_is_refused(ctx: CaseContext) -> Result<()> {
 
 async fn conflict_with_a_nested_put_is_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let put = || ask::op_put(ctx.key("k"), "");
+    let put = || request::op_put(ctx.key("k"), "");
     for inner in [
-        ask::txn(vec![put()]),
-        ask::txn_if(vec![], vec![], vec![put()]),
+        request::txn(vec![put()]),
+        request::txn_if(vec![], vec![], vec![put()]),
     ] {
         invalid(
             &client,
-            ask::txn(vec![put(), ask::op_txn(inner.clone())]),
+            request::txn(vec![put(), request::op_txn(inner.clone())]),
             DUPLICATE,
         )
         .await?;
-        let delete = ask::op_delete(ask::delete(ctx.key("k")));
+        let delete = request::op_delete(request::delete(ctx.key("k")));
         invalid(
             &client,
-            ask::txn(vec![delete, ask::op_txn(inner)]),
+            request::txn(vec![delete, request::op_txn(inner)]),
             DUPLICATE,
         )
         .await?;
@@ -161,18 +161,18 @@ async fn conflict_with_a_nested_put_is_refused(ctx: CaseContext) -> Result<()> {
 
 async fn deleting_twice_is_allowed(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let delete = ask::op_delete(ask::delete(ctx.key("a")));
+    let delete = request::op_delete(request::delete(ctx.key("a")));
     let response = client
-        .txn(ask::txn(vec![delete.clone(), delete]))
+        .txn(request::txn(vec![delete.clone(), delete]))
         .await?;
     expect::same("responses", response.responses.len(), 2)
 }
 
 async fn other_branch_is_checked_too(ctx: CaseContext) -> Result<()> {
-    let put = ask::op_put(ctx.key("k"), "");
+    let put = request::op_put(ctx.key("k"), "");
     invalid(
         &ctx.client()?,
-        ask::txn_if(vec![], vec![], vec![put.clone(), put]),
+        request::txn_if(vec![], vec![], vec![put.clone(), put]),
         DUPLICATE,
     )
     .await
@@ -181,11 +181,11 @@ async fn other_branch_is_checked_too(ctx: CaseContext) -> Result<()> {
 async fn unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
     let put = PutRequest {
         lease: 0x7777_0002,
-        ..ask::put(ctx.key("k"), "v")
+        ..request::put(ctx.key("k"), "v")
     };
-    let txn = ask::txn(vec![
-        ask::op_put(ctx.key("other"), ""),
-        ask::op_put_request(put),
+    let txn = request::txn(vec![
+        request::op_put(ctx.key("other"), ""),
+        request::op_put_request(put),
     ]);
     let client = ctx.client()?;
     expect::refused(
@@ -195,7 +195,7 @@ async fn unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
     )?;
     expect::same(
         "written",
-        client.range(ask::list(&ctx.prefix())).await?.count,
+        client.range(request::list(&ctx.prefix())).await?.count,
         0,
     )
 }
@@ -204,22 +204,22 @@ async fn put_flags_are_checked(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let put = PutRequest {
         ignore_value: true,
-        ..ask::put(ctx.key("k"), "v")
+        ..request::put(ctx.key("k"), "v")
     };
     invalid(
         &client,
-        ask::txn(vec![ask::op_put_request(put)]),
+        request::txn(vec![request::op_put_request(put)]),
         "etcdserver: value is provided",
     )
     .await?;
     let put = PutRequest {
         ignore_lease: true,
         lease: 7,
-        ..ask::put(ctx.key("k"), "v")
+        ..request::put(ctx.key("k"), "v")
     };
     invalid(
         &client,
-        ask::txn(vec![ask::op_put_request(put)]),
+        request::txn(vec![request::op_put_request(put)]),
         "etcdserver: lease is provided",
     )
     .await
@@ -228,21 +228,21 @@ async fn put_flags_are_checked(ctx: CaseContext) -> Result<()> {
 async fn missing_key_for_ignore_value_is_refused(ctx: CaseContext) -> Result<()> {
     let put = PutRequest {
         ignore_value: true,
-        ..ask::put(ctx.key("missing"), "")
+        ..request::put(ctx.key("missing"), "")
     };
     invalid(
         &ctx.client()?,
-        ask::txn(vec![ask::op_put_request(put)]),
+        request::txn(vec![request::op_put_request(put)]),
         "etcdserver: key not found",
     )
     .await
 }
 
 fn with_and_without_a_write(ctx: &CaseContext, read: RangeRequest) -> [TxnRequest; 2] {
-    let read = ask::op_range(read);
+    let read = request::op_range(read);
     [
-        ask::txn(vec![read.clone()]),
-        ask::txn(vec![ask::op_put(ctx.key("k"), ""), read]),
+        request::txn(vec![read.clone()]),
+        request::txn(vec![request::op_put(ctx.key("k"), ""), read]),
     ]
 }
 
@@ -250,7 +250,7 @@ async fn future_revision_is_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let read = RangeRequest {
         revision: i64::MAX,
-        ..ask::get(ctx.key("k"))
+        ..request::get(ctx.key("k"))
     };
     let text = "etcdserver: mvcc: required revision is a future revision";
     for txn in with_and_without_a_write(&ctx, read) {
@@ -258,7 +258,7 @@ async fn future_revision_is_refused(ctx: CaseContext) -> Result<()> {
     }
     expect::same(
         "written",
-        client.range(ask::list(&ctx.prefix())).await?.count,
+        client.range(request::list(&ctx.prefix())).await?.count,
         0,
     )
 }
@@ -271,7 +271,7 @@ async fn compacted_revision_is_refused(ctx: CaseContext) -> Result<()> {
         .await?;
     let read = RangeRequest {
         revision: at - 1,
-        ..ask::get(ctx.key("x"))
+        ..request::get(ctx.key("x"))
     };
     let text = "etcdserver: mvcc: required revision has been compacted";
     for txn in with_and_without_a_write(&ctx, read) {
@@ -279,7 +279,7 @@ async fn compacted_revision_is_refused(ctx: CaseContext) -> Result<()> {
     }
     expect::same(
         "written",
-        client.range(ask::get(ctx.key("k"))).await?.count,
+        client.range(request::get(ctx.key("k"))).await?.count,
         0,
     )
 }
@@ -288,16 +288,16 @@ async fn refused_txn_changes_nothing(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let before = client.revision().await?;
     let (first, second) = (
-        ask::op_put(ctx.key("a"), ""),
-        ask::op_put(ctx.key("b"), ""),
+        request::op_put(ctx.key("a"), ""),
+        request::op_put(ctx.key("b"), ""),
     );
     invalid(
         &client,
-        ask::txn(vec![first, second.clone(), second]),
+        request::txn(vec![first, second.clone(), second]),
         DUPLICATE,
     )
     .await?;
-    let response = client.range(ask::list(&ctx.prefix())).await?;
+    let response = client.range(request::list(&ctx.prefix())).await?;
     expect::same(
         "keys and revision",
         (response.count, expect::revision(response.header.as_ref())?),

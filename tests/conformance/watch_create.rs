@@ -233,7 +233,7 @@ async fn unknown_filter_is_ignored(ctx: CaseContext) -> Result<()> {
     };
     let (mut watch, _) = WatchStream::start(&client, request).await?;
     client.write(ctx.key("k"), "").await?;
-    client.delete(ask::delete(ctx.key("k"))).await?;
+    client.delete(request::delete(ctx.key("k"))).await?;
     watch.events(2).await.map(drop)
 }
 

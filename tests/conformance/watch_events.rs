@@ -19,17 +19,17 @@ fn kv(event: &Event) -> Result<&KeyValue> {
 
 async fn put_event_has_the_full_key_value(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let lease = client.grant(100).await?;
+    let lease = client.grant(3600).await?;
     let (mut watch, created) =
         WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
     client.write(ctx.key("k"), "1").await?;
     client
         .put(PutRequest {
             lease,
-            ..ask::put(ctx.key("k"), "2")
+            ..request::put(ctx.key("k"), "2")
         })
         .await?;
-    let stored = client.range(ask::get(ctx.key("k"))).await?.kvs.remove(0);
+    let stored = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
     let events = watch.events(2).await?;
     expect::same("type", events[1].r#type(), EventType::Put)?;
     expect::same("key-value", kv(&events[1])?, &stored)?;
@@ -65,9 +65,9 @@ async fn prev_kv_is_the_value_before(ctx: CaseContext) -> Result<()> {
     let mut states = vec![None];
     for value in ["1", "2"] {
         client.write(ctx.key("k"), value).await?;
-        states.push(client.range(ask::get(ctx.key("k"))).await?.kvs.pop());
+        states.push(client.range(request::get(ctx.key("k"))).await?.kvs.pop());
     }
-    client.delete(ask::delete(ctx.key("k"))).await?;
+    client.delete(request::delete(ctx.key("k"))).await?;
     states.push(None);
     client.write(ctx.key("k"), "3").await?;
     let found: Vec<_> = watch
@@ -131,10 +131,10 @@ async fn revision_arrives_in_one_response(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&ctx.prefix())).await?;
     for round in 0..20 {
-        let txn = ask::txn(vec![
-            ask::op_put(ctx.key("z"), round.to_string()),
-            ask::op_delete(ask::delete(ctx.key("a"))),
-            ask::op_txn(ask::txn(vec![ask::op_put(
+        let txn = request::txn(vec![
+            request::op_put(ctx.key("z"), round.to_string()),
+            request::op_delete(request::delete(ctx.key("a"))),
+            request::op_txn(request::txn(vec![request::op_put(
                 ctx.key("b"),
                 round.to_string(),
             )])),
@@ -158,19 +158,19 @@ async fn large_revision_arrives_in_one_response(ctx: CaseContext) -> Result<()> 
     let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&ctx.prefix())).await?;
     let puts = |from: usize, n: usize| -> Vec<_> {
         (from..from + n)
-            .map(|n| ask::op_put(ctx.key(&format!("{n:05}")), "v"))
+            .map(|n| request::op_put(ctx.key(&format!("{n:05}")), "v"))
             .collect()
     };
     let middle = |m: usize| {
-        ask::txn(
+        request::txn(
             (0..20)
-                .map(|n| ask::op_txn(ask::txn(puts(m * 1000 + n * 50, 50))))
+                .map(|n| request::op_txn(request::txn(puts(m * 1000 + n * 50, 50))))
                 .collect(),
         )
     };
     client
-        .txn(ask::txn(
-            (0..5).map(|m| ask::op_txn(middle(m))).collect(),
+        .txn(request::txn(
+            (0..5).map(|m| request::op_txn(middle(m))).collect(),
         ))
         .await?;
     let response = watch.batch().await?;
@@ -214,7 +214,7 @@ async fn recreated_key_starts_at_version_one(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let (mut watch, _) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
     client.write(ctx.key("k"), "").await?;
-    client.delete(ask::delete(ctx.key("k"))).await?;
+    client.delete(request::delete(ctx.key("k"))).await?;
     client.write(ctx.key("k"), "").await?;
     let events = watch.events(3).await?;
     let last = kv(&events[2])?;
@@ -229,9 +229,9 @@ async fn big_revisions_split_only_when_asked(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     // 1.4 MB of new values and 1.4 MB of previous values exceed etcd's fragment size of 2 MiB.
     let puts = |fill: u8| {
-        ask::txn(
+        request::txn(
             (0..10)
-                .map(|n| ask::op_put(ctx.key(&n.to_string()), vec![fill; 140_000]))
+                .map(|n| request::op_put(ctx.key(&n.to_string()), vec![fill; 140_000]))
                 .collect(),
         )
     };
@@ -269,7 +269,7 @@ async fn big_revisions_split_only_when_asked(ctx: CaseContext) -> Result<()> {
     ensure!(parts > 1, "not split");
     expect::same("events", events, response.events)?;
     client
-        .delete(ask::delete_all(&ctx.prefix()))
+        .delete(request::delete_all(&ctx.prefix()))
         .await?;
     Ok(())
 }
@@ -379,9 +379,9 @@ async fn empty_key_to_zero_byte_is_everything(ctx: CaseContext) -> Result<()> {
         let found = seen(&client, &mut watch, &writes, &ctx.key("k")).await?;
         expect::same("seen", found, [&writes[..], &[ctx.key("k")]].concat())?;
     }
-    client.delete(ask::delete("\0first")).await?;
+    client.delete(request::delete("\0first")).await?;
     client
-        .delete(ask::delete(Bytes::from_static(b"\xff\xff")))
+        .delete(request::delete(Bytes::from_static(b"\xff\xff")))
         .await?;
     Ok(())
 }
@@ -403,11 +403,11 @@ async fn filtered(ctx: &CaseContext, filters: &[FilterType]) -> Result<Vec<(Even
         .await?
         .watch_id;
     client.write(ctx.key("k"), "").await?;
-    client.delete(ask::delete(ctx.key("k"))).await?;
+    client.delete(request::delete(ctx.key("k"))).await?;
     client
-        .txn(ask::txn(vec![ask::op_put(ctx.key("k2"), "")]))
+        .txn(request::txn(vec![request::op_put(ctx.key("k2"), "")]))
         .await?;
-    client.delete(ask::delete(ctx.key("k2"))).await?;
+    client.delete(request::delete(ctx.key("k2"))).await?;
     client.write(ctx.key("marker"), "").await?;
     let mut found = Vec::new();
     loop {

@@ -28,7 +28,7 @@ fn revisions(events: &[Event]) -> Vec<i64> {
 async fn write(client: &Client, ctx: &CaseContext, n: usize) -> Result<Vec<i64>> {
     let mut revisions = Vec::new();
     for n in 0..n {
-        let response = client.put(ask::put(ctx.key("k"), n.to_string())).await?;
+        let response = client.put(request::put(ctx.key("k"), n.to_string())).await?;
         revisions.push(expect::revision(response.header.as_ref())?);
     }
     Ok(revisions)
@@ -62,7 +62,7 @@ async fn start_is_inclusive(ctx: CaseContext) -> Result<()> {
 async fn old_events_carry_old_prev_kv(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let at = write(&client, &ctx, 4).await?;
-    client.delete(ask::delete(ctx.key("k"))).await?;
+    client.delete(request::delete(ctx.key("k"))).await?;
     let request = WatchCreateRequest {
         prev_kv: true,
         ..from(at[0], watching::of_key(ctx.key("k")))
@@ -107,9 +107,9 @@ async fn past_revisions_are_not_split(ctx: CaseContext) -> Result<()> {
     let mut first = None;
     for round in 0..300 {
         let puts = (0..7)
-            .map(|n| ask::op_put(ctx.key(&n.to_string()), round.to_string()))
+            .map(|n| request::op_put(ctx.key(&n.to_string()), round.to_string()))
             .collect();
-        let at = expect::revision(client.txn(ask::txn(puts)).await?.header.as_ref())?;
+        let at = expect::revision(client.txn(request::txn(puts)).await?.header.as_ref())?;
         first.get_or_insert(at);
     }
     let first = first.context("rounds were written")?;

@@ -115,7 +115,7 @@ async fn idle_watch_gets_notifications(ctx: CaseContext) -> Result<()> {
     expect::same("id", created.watch_id, 1)?;
     let mut latest = expect::revision(created.header.as_ref())?;
     for _ in 0..2 {
-        let put = client.put(ask::put(ctx.key("other"), "")).await?;
+        let put = client.put(request::put(ctx.key("other"), "")).await?;
         let now = expect::revision(put.header.as_ref())?;
         // An older notification may already be in flight.
         while latest < now {
@@ -147,7 +147,7 @@ async fn busy_watch_gets_no_notifications(ctx: CaseContext) -> Result<()> {
     let mut pace = tokio::time::interval(PROGRESS_INTERVAL / 8);
     while started.elapsed() < PROGRESS_INTERVAL * 4 {
         pace.tick().await;
-        let put = client.put(ask::put(ctx.key("k"), "")).await?;
+        let put = client.put(request::put(ctx.key("k"), "")).await?;
         let now = expect::revision(put.header.as_ref())?;
         while seen < now {
             let response = watch.next().await?;

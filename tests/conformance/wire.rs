@@ -30,7 +30,7 @@ async fn broken_message_is_refused(ctx: CaseContext) -> Result<()> {
         }
     }
     client
-        .range(ask::get(ctx.key("k")))
+        .range(request::get(ctx.key("k")))
         .await?;
     Ok(())
 }
@@ -47,7 +47,7 @@ async fn broken_message_on_a_stream_ends_it(ctx: CaseContext) -> Result<()> {
         expect::same(path, code, Code::Internal)?;
     }
     client
-        .range(ask::get(ctx.key("k")))
+        .range(request::get(ctx.key("k")))
         .await?;
     Ok(())
 }
@@ -55,7 +55,7 @@ async fn broken_message_on_a_stream_ends_it(ctx: CaseContext) -> Result<()> {
 async fn unknown_fields_are_skipped(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "v").await?;
-    let mut message = ask::get(ctx.key("k")).encode_to_vec();
+    let mut message = request::get(ctx.key("k")).encode_to_vec();
     // Field 999, a varint, and field 1000, three bytes.
     message.extend(b"\xb8\x3e\x05\xc2\x3e\x03abc");
     let response = client.unary_bytes(RANGE, message.into()).await?;
@@ -105,7 +105,7 @@ async fn unknown_metadata_is_accepted(ctx: CaseContext) -> Result<()> {
         .client()?
         .with("x-nobody-knows", "some text; \"quoted\"")?;
     client
-        .range(ask::get(ctx.key("k")))
+        .range(request::get(ctx.key("k")))
         .await?;
     Ok(())
 }
@@ -114,7 +114,7 @@ async fn client_api_version_is_accepted(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?.with("client-api-version", "3.5.0")?;
     client.write(ctx.key("k"), "").await?;
     client
-        .range(ask::get(ctx.key("k")))
+        .range(request::get(ctx.key("k")))
         .await?;
     Ok(())
 }
@@ -149,13 +149,13 @@ async fn value_near_the_limit_is_stored(ctx: CaseContext) -> Result<()> {
         let response = client
             .range(RangeRequest {
                 serializable,
-                ..ask::get(ctx.key("k"))
+                ..request::get(ctx.key("k"))
             })
             .await?;
         expect::same("bytes", response.kvs[0].value.len(), value.len())?;
     }
     client
-        .delete(ask::delete(ctx.key("k")))
+        .delete(request::delete(ctx.key("k")))
         .await?;
     Ok(())
 }
@@ -164,28 +164,28 @@ async fn request_above_the_limit_is_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     for bytes in [REQUEST_BYTES_MAX + 1, 1_600_000, 2_000_000] {
         let response = client
-            .put(ask::put(ctx.key("k"), vec![b'v'; bytes]))
+            .put(request::put(ctx.key("k"), vec![b'v'; bytes]))
             .await;
         expect::refused(response, Code::InvalidArgument, TOO_LARGE)?;
     }
     expect::same(
         "stored",
-        client.range(ask::get(ctx.key("k"))).await?.count,
+        client.range(request::get(ctx.key("k"))).await?.count,
         0,
     )
 }
 
 async fn txn_above_the_limit_is_refused(ctx: CaseContext) -> Result<()> {
     let puts = (0..2)
-        .map(|n| ask::op_put(ctx.key(&n.to_string()), vec![b'v'; 800_000]))
+        .map(|n| request::op_put(ctx.key(&n.to_string()), vec![b'v'; 800_000]))
         .collect();
-    let response = ctx.client()?.txn(ask::txn(puts)).await;
+    let response = ctx.client()?.txn(request::txn(puts)).await;
     expect::refused(response, Code::InvalidArgument, TOO_LARGE)
 }
 
 async fn message_above_the_transport_limit_is_refused(ctx: CaseContext) -> Result<()> {
     // gRPC rejects a message that exceeds the request limit by more than 512 KiB, without decoding it.
-    let request = ask::put(ctx.key("k"), vec![b'v'; 3 << 20]);
+    let request = request::put(ctx.key("k"), vec![b'v'; 3 << 20]);
     let size = prost::Message::encoded_len(&request);
     let text = format!("grpc: received message larger than max ({size} vs. 2097152)");
     expect::refused(
@@ -200,7 +200,7 @@ async fn large_read_request_is_allowed(ctx: CaseContext) -> Result<()> {
     let key = vec![b'k'; 1_900_000];
     expect::same(
         "count",
-        ctx.client()?.range(ask::get(key)).await?.count,
+        ctx.client()?.range(request::get(key)).await?.count,
         0,
     )
 }
@@ -209,7 +209,7 @@ async fn connection_survives_an_oversized_message(ctx: CaseContext) -> Result<()
     let client = ctx.client()?;
     for _ in 0..3 {
         let response = client
-            .put(ask::put(ctx.key("k"), vec![b'v'; 3 << 20]))
+            .put(request::put(ctx.key("k"), vec![b'v'; 3 << 20]))
             .await;
         expect::refused_with(response, Code::ResourceExhausted, |_| true)?;
         client.write(ctx.key("small"), "v").await?;

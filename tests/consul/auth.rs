@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use anyhow::{Context, Result, ensure};
 use http::{Method, StatusCode};
 use meridian_tests::{
-    ask,
+    request,
     cluster::Cluster,
     consul::{Consul, ConsulGateway},
     expect,
@@ -95,7 +95,7 @@ async fn frontend_with_an_etcd_user_works_with_authentication_enabled() -> Resul
     wait_for_auth(gateway.gateway.admin).await?;
     wait_until_readable(gateway.consul, "/v1/catalog/nodes").await?;
     exercise_api(gateway.consul).await.context("a user of its own")?;
-    let written = ask::get("meridian/v1/consul/kv/lock");
+    let written = request::get("meridian/v1/consul/kv/lock");
     let found = root.range(written).await?;
     expect::same("at the home", found.kvs.len(), 1)?;
     // A gateway that starts later and requires a token. Its anonymous etcd clients still get nothing.
@@ -109,7 +109,7 @@ async fn frontend_with_an_etcd_user_works_with_authentication_enabled() -> Resul
         .get("/v1/kv/lock?stale&token=0c7d3a2e-1f0b")
         .await?;
     expect::same("stale", &stale[0]["Value"], &json!("eQ=="))?;
-    let nobody = own.gateway.connect()?.range(ask::get("x")).await;
+    let nobody = own.gateway.connect()?.range(request::get("x")).await;
     ensure!(nobody.is_err(), "an etcd client without a user was served");
     Ok(())
 }
@@ -174,7 +174,7 @@ async fn frontend_behind_a_hub_uses_its_own_user() -> Result<()> {
     wait_for_auth(node.machine.admin).await?;
     wait_until_readable(consul, "/v1/catalog/nodes").await?;
     exercise_api(consul).await.context("over the link")?;
-    let nobody = node.connect()?.range(ask::get("x")).await;
+    let nobody = node.connect()?.range(request::get("x")).await;
     ensure!(nobody.is_err(), "an etcd client without a user was served");
     Ok(())
 }

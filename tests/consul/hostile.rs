@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use http::{Method, StatusCode};
 use meridian_tests::{
-    ask,
+    request,
     consul::ConsulGateway,
     expect, plain_http,
     wait::{TIMEOUT, eventually},
@@ -49,7 +49,7 @@ async fn forbidden_checks_are_neither_registered_nor_run() -> Result<()> {
     for (n, (kind, check)) in checks.iter_mut().enumerate() {
         check["Interval"] = json!("1s");
         let record = json!({"Node": "gw-1", "CheckID": n.to_string(), "Origin": "agent", "Type": kind.to_lowercase(), "Definition": check});
-        etcd.put(ask::put(
+        etcd.put(request::put(
             format!("{PREFIX}/check/dc1/gw-1/{n}"),
             record.to_string(),
         ))
@@ -89,11 +89,11 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
     let (cluster, gateway) = single().await?;
     let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
     let (stranger, target) = (Target::start().await?, Target::start().await?);
-    let lease = etcd.lease_grant(ask::lease(600)).await?.id;
+    let lease = etcd.lease_grant(request::lease(600)).await?.id;
     for n in 0..8 {
         let record =
             json!({"HTTP": stranger.address.to_string(), "Node": "gw-1", "IndexFloor": u64::MAX});
-        let mut put = ask::put(format!("{PREFIX}/gateway/dc1/fake-{n}"), record.to_string());
+        let mut put = request::put(format!("{PREFIX}/gateway/dc1/fake-{n}"), record.to_string());
         put.lease = lease;
         etcd.put(put).await?;
     }
@@ -120,17 +120,17 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
         ),
     ]);
     for (key, value) in &invalid {
-        etcd.put(ask::put(format!("{PREFIX}/{key}"), value.clone()))
+        etcd.put(request::put(format!("{PREFIX}/{key}"), value.clone()))
             .await?;
     }
-    etcd.put(ask::put(format!("{PREFIX}/kv/{}", "k".repeat(1 << 20)), ""))
+    etcd.put(request::put(format!("{PREFIX}/kv/{}", "k".repeat(1 << 20)), ""))
         .await?;
     let thief = json!({"ID": "thief", "Lease": lease}).to_string();
-    etcd.put(ask::put(format!("{PREFIX}/session/dc1/thief"), thief))
+    etcd.put(request::put(format!("{PREFIX}/session/dc1/thief"), thief))
         .await?;
     consul.put("/v1/session/destroy/thief", "").await?;
     let leased = etcd
-        .range(ask::get(format!("{PREFIX}/gateway/dc1/fake-0")))
+        .range(request::get(format!("{PREFIX}/gateway/dc1/fake-0")))
         .await?;
     expect::same("keys on the lease that the session named", leased.count, 1)?;
 
@@ -182,7 +182,7 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
 async fn no_name_leads_out_of_the_consul_keys() -> Result<()> {
     let (cluster, gateway) = single().await?;
     let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
-    etcd.put(ask::put("meridian/v1/secret", "kept")).await?;
+    etcd.put(request::put("meridian/v1/secret", "kept")).await?;
     for name in [
         "../../secret",
         "a%2f..%2f..%2f..%2fsecret",
@@ -204,7 +204,7 @@ async fn no_name_leads_out_of_the_consul_keys() -> Result<()> {
         .put("/v1/txn", r#"[{"KV": {"Verb": "delete-tree", "Key": ""}}]"#)
         .await?;
     consul.request(Method::DELETE, "/v1/kv/?recurse", "").await?;
-    let kept = etcd.range(ask::get("meridian/v1/secret")).await?;
+    let kept = etcd.range(request::get("meridian/v1/secret")).await?;
     ensure!(
         kept.kvs.first().is_some_and(|found| found.version == 1),
         "{kept:?}"
@@ -260,7 +260,7 @@ async fn a_check_without_room_for_its_output_still_changes_status() -> Result<()
         .await?;
     eventually(TIMEOUT, "the home has the status", || async {
         let found = etcd
-            .range(ask::get(format!("{PREFIX}/check/dc1/gw-1/big")))
+            .range(request::get(format!("{PREFIX}/check/dc1/gw-1/big")))
             .await?;
         let record = found.kvs.first().context("the check")?;
         ensure!(String::from_utf8_lossy(&record.value).contains("warning"));

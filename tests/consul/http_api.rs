@@ -125,10 +125,10 @@ async fn etcd_clients_read_what_consul_clients_write() -> Result<()> {
     gateway.consul.put("/v1/kv/plain", "hello").await?;
     let home = Client::connect(&cluster.endpoint(0))?;
     let read = home
-        .range(meridian_tests::ask::get("meridian/v1/consul/kv/plain"))
+        .range(meridian_tests::request::get("meridian/v1/consul/kv/plain"))
         .await?;
     expect::same("value", &read.kvs[0].value[..], &b"hello"[..])?;
-    home.put(meridian_tests::ask::put(
+    home.put(meridian_tests::request::put(
         "meridian/v1/consul/kv/by-etcd",
         "there",
     ))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use http::{Method, StatusCode};
 use meridian_tests::{
-    ask,
+    request,
     cluster::Cluster,
     consul::{Consul, ConsulGateway},
     expect,
@@ -217,7 +217,7 @@ async fn checks_of_an_earlier_release_still_run() -> Result<()> {
     let tcp = json!({"TCP": service.local_addr()?.to_string(), "Interval": "1s"});
     for (kind, definition) in [("tcp", tcp), ("ttl", json!({"TTL": "1s"}))] {
         let record = json!({"Node": "old", "CheckID": kind, "Status": "passing", "Origin": "agent", "Type": kind, "Definition": definition});
-        etcd.put(ask::put(
+        etcd.put(request::put(
             format!("meridian/v1/consul/check/dc1/old/{kind}"),
             record.to_string(),
         ))

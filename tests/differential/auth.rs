@@ -10,7 +10,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use meridian_etcd_api::{authpb::Permission, etcdserverpb as pb};
 use meridian_tests::{
-    ask,
+    request,
     campaign::{Campaign, env_number},
     client::Client,
     cluster::{Cluster, EtcdConfig, EtcdTls},
@@ -168,7 +168,7 @@ impl Sequence<'_> {
             }
             let caller = self.caller().await?;
             // A gateway that has not checked the token yet forwards, and would prove nothing.
-            if caller.etcd.range(ask::get(PUBLIC)).await.is_ok() {
+            if caller.etcd.range(request::get(PUBLIC)).await.is_ok() {
                 users::reads_locally(&caller.gateway, PUBLIC).await?;
             }
             // Only etcd can decide about a range that ends before it starts, and that needs a token.
@@ -296,7 +296,7 @@ impl Sequence<'_> {
             limit: 10,
             // etcd itself would correct a wrong verdict on most linearizable reads.
             serializable: self.random.u8(..4) > 0,
-            ..ask::get(key)
+            ..request::get(key)
         }
     }
 
@@ -310,15 +310,15 @@ impl Sequence<'_> {
                 ..watching::of_key(get.key)
             }),
             1 => {
-                let mut txn = ask::txn(vec![ask::op_range(get)]);
+                let mut txn = request::txn(vec![request::op_range(get)]);
                 let other = self.get();
                 match self.random.u8(..3) {
-                    0 => txn.compare.push(ask::unchanged_since(other.key, 3)),
+                    0 => txn.compare.push(request::unchanged_since(other.key, 3)),
                     1 if is_fixed => {
-                        let nested = ask::txn(vec![ask::op_range(other)]);
-                        txn.failure.push(ask::op_txn(nested));
+                        let nested = request::txn(vec![request::op_range(other)]);
+                        txn.failure.push(request::op_txn(nested));
                     }
-                    _ => txn.failure.push(ask::op_range(other)),
+                    _ => txn.failure.push(request::op_range(other)),
                 }
                 Read::Txn(txn)
             }

@@ -14,7 +14,7 @@ use meridian_etcd_api::etcdserverpb::{
     WatchCreateRequest, compare::TargetUnion, request_op::Request,
 };
 
-use meridian_tests::ask::prefix_end;
+use meridian_tests::request::prefix_end;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
@@ -276,7 +276,7 @@ impl Generator {
             3 => TargetUnion::Value(self.rng.u16(..).to_string().into()),
             _ => TargetUnion::Lease(self.rng.i64(0..=LEASES)),
         };
-        let mut compare = meridian_tests::ask::compare(
+        let mut compare = meridian_tests::request::compare(
             key,
             meridian_etcd_api::etcdserverpb::compare::CompareResult::Equal,
             union,

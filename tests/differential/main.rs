@@ -13,7 +13,7 @@ use std::time::Instant;
 use anyhow::{Result, bail, ensure};
 use meridian_etcd_api::EtcdError;
 use meridian_tests::{
-    ask,
+    request,
     campaign::{Campaign, env_number},
     client::Client,
     release::Release,
@@ -58,13 +58,13 @@ async fn gateway_with_reserved_keys_matches_an_etcd_without_them() -> Result<()>
         gateway.connect()?,
         gateway.connect_home()?,
     );
-    let mut puts = vec![ask::op_put("meridian.", "v"), ask::op_put("meridian0", "v")];
-    plain.txn(ask::txn(puts.clone())).await?;
-    puts.extend((0..100).map(|n| ask::op_put(format!("meridian/test/{n}"), "secret")));
-    home.txn(ask::txn(puts)).await?;
-    let reserved = ask::list(&"meridian/".into());
+    let mut puts = vec![request::op_put("meridian.", "v"), request::op_put("meridian0", "v")];
+    plain.txn(request::txn(puts.clone())).await?;
+    puts.extend((0..100).map(|n| request::op_put(format!("meridian/test/{n}"), "secret")));
+    home.txn(request::txn(puts)).await?;
+    let reserved = request::list(&"meridian/".into());
     let before = home.range(reserved.clone()).await?.kvs;
-    client.range(ask::get("a")).await?;
+    client.range(request::get("a")).await?;
 
     let seed = Campaign::from_env().seed;
     let mut source = Generator::new(seed);

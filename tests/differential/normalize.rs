@@ -11,7 +11,7 @@ use meridian_etcd_api::{
     },
     mvccpb::{Event, event::EventType},
 };
-use meridian_tests::{ask, client::Client, expect, watching::WatchStream};
+use meridian_tests::{request, client::Client, expect, watching::WatchStream};
 use tonic::{Code, Status};
 
 use crate::generate::Step;
@@ -199,7 +199,7 @@ impl History {
 /// Makes a final write and returns the history up to it.
 pub(crate) async fn history(client: &Client) -> Result<History> {
     let zero = Bytes::from_static(b"\0");
-    let put = client.put(ask::put("a", "the very end")).await?;
+    let put = client.put(request::put("a", "the very end")).await?;
     let last = expect::revision(put.header.as_ref())?;
     let all = WatchCreateRequest {
         key: zero.clone(),
@@ -231,7 +231,7 @@ pub(crate) async fn history(client: &Client) -> Result<History> {
     let mut state = client
         .range(RangeRequest {
             range_end: zero.clone(),
-            ..ask::get(zero)
+            ..request::get(zero)
         })
         .await?;
     state.header = None;
@@ -247,7 +247,7 @@ pub(crate) async fn keys(client: &Client) -> Result<Vec<(Bytes, i64, i64, i64)>,
     let zero = Bytes::from_static(b"\0");
     let all = RangeRequest {
         range_end: zero.clone(),
-        ..ask::get(zero)
+        ..request::get(zero)
     };
     let kvs = client.range(all).await?.kvs.into_iter();
     Ok(kvs

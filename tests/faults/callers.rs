@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     expect,
     regions::Regions,
@@ -65,7 +65,7 @@ async fn call(name: usize, write: Client, read: Client, stopped: Arc<AtomicBool>
     };
     while !stopped.load(Ordering::Relaxed) {
         let key = key(name, log.acks.len());
-        let put = write.put(ask::put(key.clone(), "once"));
+        let put = write.put(request::put(key.clone(), "once"));
         let revision = match tokio::time::timeout(CALL_TIMEOUT, put).await {
             Ok(Ok(response)) => Some(expect::revision(response.header.as_ref())?),
             Ok(Err(status)) => {
@@ -89,7 +89,7 @@ async fn call(name: usize, write: Client, read: Client, stopped: Arc<AtomicBool>
 
 /// Checks that a linearizable read sees an acknowledged write. Returns `false` if the read was inconclusive.
 async fn read_back(read: &Client, key: &str, revision: i64) -> Result<bool> {
-    let range = read.range(ask::get(key.to_owned()));
+    let range = read.range(request::get(key.to_owned()));
     let Ok(Ok(response)) = tokio::time::timeout(CALL_TIMEOUT, range).await else {
         return Ok(false);
     };
@@ -109,7 +109,7 @@ pub(crate) async fn verify(regions: &Regions, callers: Callers) -> Result<()> {
     for task in callers.tasks {
         let log = within(TIMEOUT, "a caller ends", task).await???;
         let prefix = format!("via/{}/", log.name);
-        let response = home.range(ask::list(&prefix.into())).await?;
+        let response = home.range(request::list(&prefix.into())).await?;
         let stored: std::collections::HashMap<_, _> = response
             .kvs
             .iter()

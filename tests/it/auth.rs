@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use http::{Method, header::AUTHORIZATION};
 use meridian_etcd_api::etcdserverpb::{AuthUserRevokeRoleRequest, WatchCreateRequest};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
@@ -118,7 +118,7 @@ async fn changes_made_directly_at_the_home_reach_the_gateway() -> Result<()> {
         users::revoke(&root, "ann", "b", "").await?;
         // At once for a linearizable read.
         expect::refused(
-            ann.range(ask::get("b")).await,
+            ann.range(request::get("b")).await,
             Code::PermissionDenied,
             DENIED,
         )?;
@@ -160,7 +160,7 @@ async fn expired_token_is_refused_on_its_first_use() -> Result<()> {
             true
         })?;
         // Local reads renew a simple token, as reads at etcd do. Nothing renews a JWT.
-        let is_valid = busy.range(ask::get("a")).await.is_ok();
+        let is_valid = busy.range(request::get("a")).await.is_ok();
         expect::same(tokens, is_valid, !tokens.contains("jwt"))?;
     }
     Ok(())
@@ -219,7 +219,7 @@ async fn enabling_authentication_closes_all_gateways_and_old_revisions_stay_watc
     for release in Release::installed()? {
         let home = Cluster::start(&EtcdConfig::new(release, 1)).await?;
         // Older than both replicas.
-        home.connect(0)?.put(ask::put("a", "1")).await?;
+        home.connect(0)?.put(request::put("a", "1")).await?;
         let with_login = gateway(&home, "").await?;
         let without_login = Gateway::start(&GatewayPlan::new(home.endpoints())).await?;
         users::enable_through(&with_login.connect()?).await?;

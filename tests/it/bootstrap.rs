@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb::{CompactionRequest, RangeRequest, WatchCreateRequest};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::Cluster,
     expect,
@@ -24,8 +24,8 @@ const KEYS: i64 = 3_000;
 
 async fn fill(client: &Client) -> Result<()> {
     for from in (0..KEYS).step_by(100) {
-        let puts = (from..from + 100).map(|n| ask::op_put(format!("k{n:05}"), vec![b'v'; 500]));
-        client.txn(ask::txn(puts.collect())).await?;
+        let puts = (from..from + 100).map(|n| request::op_put(format!("k{n:05}"), vec![b'v'; 500]));
+        client.txn(request::txn(puts.collect())).await?;
     }
     Ok(())
 }
@@ -41,7 +41,7 @@ async fn partial_replica_is_never_served() -> Result<()> {
     let count = |serializable| RangeRequest {
         serializable,
         count_only: true,
-        ..ask::list(&"k".into())
+        ..request::list(&"k".into())
     };
     let (client, mut refused) = (gateway.connect()?, 0);
     let started = Instant::now();
@@ -88,12 +88,12 @@ async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result
     let client = gateway.connect()?;
     let read = || RangeRequest {
         count_only: true,
-        ..ask::list(&"k".into())
+        ..request::list(&"k".into())
     };
     let response = eventually(TIMEOUT, "it is forwarded", || client.range(read())).await?;
     expect::same("count", response.count, KEYS)?;
     client.write("new", "v").await?;
-    expect::same("own write", client.range(ask::get("new")).await?.count, 1)?;
+    expect::same("own write", client.range(request::get("new")).await?.count, 1)?;
     // There is still no replica, so serializable reads fail.
     expect::refused_with(
         client.range(local("new")).await,
@@ -115,14 +115,14 @@ async fn replica_is_rebuilt_after_missing_compacted_history() -> Result<()> {
         home.write(format!("k{n}"), "before").await?;
     }
     // A linearizable read brings the replica up to date.
-    client.range(ask::get("k0")).await?;
+    client.range(request::get("k0")).await?;
     let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
     region.wan.set(Network::Cut);
     let mut last = 0;
     for n in 0..50 {
         last = home.write(format!("k{n}"), "away").await?;
     }
-    home.delete(ask::delete("k3")).await?;
+    home.delete(request::delete("k3")).await?;
     let last = last + 1;
     home.compact(CompactionRequest {
         revision: last,
@@ -140,7 +140,7 @@ async fn replica_is_rebuilt_after_missing_compacted_history() -> Result<()> {
         let response = client
             .range(RangeRequest {
                 serializable: true,
-                ..ask::list(&"k".into())
+                ..request::list(&"k".into())
             })
             .await?;
         ensure!(expect::revision(response.header.as_ref())? >= last, "not yet");
@@ -200,7 +200,7 @@ async fn history_older_than_the_replicas_comes_from_the_home() -> Result<()> {
     let old = client
         .range(RangeRequest {
             revision: first,
-            ..ask::get("k")
+            ..request::get("k")
         })
         .await?;
     expect::same("old value", &old.kvs[0].value[..], &b"0"[..])?;

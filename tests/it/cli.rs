@@ -4,7 +4,7 @@ use std::{fs, net::TcpListener, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    ask, expect,
+    request, expect,
     gateway::{binary, run_cli},
     wait::{TIMEOUT, eventually},
     wan::Network,
@@ -29,7 +29,7 @@ fn number(status: &Value, path: &str) -> Result<i64> {
 async fn status_reports_identity_and_contents() -> Result<()> {
     let region = Region::start("").await?;
     let client = region.gateway.connect()?;
-    let put = client.put(ask::put("k", "v")).await?;
+    let put = client.put(request::put("k", "v")).await?;
     let revision = expect::revision(put.header.as_ref())?;
     let (_watching, _) = WatchStream::start(&client, watching::of_key("k")).await?;
     let admin = format!("http://{}", region.gateway.admin);

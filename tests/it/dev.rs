@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{etcdserverpb::PutRequest, mvccpb::KeyValue};
 use meridian_tests::{
-    ask,
+    request,
     campaign::Campaign,
     client::Client,
     expect,
@@ -98,7 +98,7 @@ async fn write(
         let put = PutRequest {
             // Leases must survive too.
             lease: if n % 3 == 0 { lease } else { 0 },
-            ..ask::put(key.clone(), value(&key))
+            ..request::put(key.clone(), value(&key))
         };
         match client.put(put).await {
             Ok(response) => writes.push((key, Some(expect::revision(response.header.as_ref())?))),
@@ -141,7 +141,7 @@ async fn write_until_killed(dev: &mut Dev, round: u64, rng: &mut fastrand::Rng) 
 }
 
 async fn stored(client: &Client) -> Result<(i64, BTreeMap<String, KeyValue>)> {
-    let response = client.range(ask::list(&"k/".into())).await?;
+    let response = client.range(request::list(&"k/".into())).await?;
     let at = expect::revision(response.header.as_ref())?;
     let by_key = response.kvs.into_iter().map(|kv| {
         let key = String::from_utf8(kv.key.to_vec()).context("the key is not UTF-8")?;

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     expect, plain_http,
     wait::{TIMEOUT, eventually},
@@ -28,7 +28,7 @@ async fn write(client: Client, writer: u64, acknowledged: Arc<AtomicU64>) -> Res
     let mut keys = Vec::new();
     for n in 0_u64.. {
         let key = format!("w{writer}/{n:06}");
-        match client.put(ask::put(key.clone(), "v")).await {
+        match client.put(request::put(key.clone(), "v")).await {
             Ok(_) => {
                 acknowledged.fetch_add(1, Ordering::SeqCst);
                 keys.push(key);
@@ -75,7 +75,7 @@ async fn sigterm_loses_no_accepted_write() -> Result<()> {
         region.gateway.process().log_tail()
     );
     let home = region.home()?;
-    let stored = home.range(ask::list(&"w".into())).await?.kvs;
+    let stored = home.range(request::list(&"w".into())).await?.kvs;
     let stored: BTreeSet<String> = stored
         .iter()
         .map(|kv| String::from_utf8_lossy(&kv.key).into_owned())
@@ -119,7 +119,7 @@ async fn second_signal_aborts_the_drain() -> Result<()> {
     let mut region = Region::start_with("", &[drain_timeout]).await?;
     let client = region.gateway.connect()?;
     region.wan.set(Network::Blackhole);
-    let stuck = tokio::spawn(async move { client.put(ask::put("k", "v")).await });
+    let stuck = tokio::spawn(async move { client.put(request::put("k", "v")).await });
     tokio::task::yield_now().await;
     region.gateway.terminate()?;
     // The kernel merges pending signals, so wait until the first has been handled.

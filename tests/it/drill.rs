@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::{HashKvRequest, LeaseGrantRequest, PutRequest};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::Cluster,
     expect, gateway,
@@ -86,7 +86,7 @@ async fn standby(release: &'static Release) -> Result<(Cluster, Client)> {
     }
     let leased = PutRequest {
         lease: 71,
-        ..ask::put("leased", "value")
+        ..request::put("leased", "value")
     };
     client.put(leased).await?;
     Ok((cluster, client))

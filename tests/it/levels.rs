@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::Cluster,
     gateway::{Gateway, GatewayPlan},
@@ -38,7 +38,7 @@ async fn response_reports_staleness_and_source() -> Result<()> {
     let region = Region::start("").await?;
     let client = region.gateway.connect()?;
     client.write("k", "v").await?;
-    for request in [ask::get("k"), local("k")] {
+    for request in [request::get("k"), local("k")] {
         let response = read(&client, request).await?;
         expect::same("served by", metadata(&response, "meridian-served-by")?, "local")?;
         let staleness: u64 = metadata(&response, "meridian-staleness-ms")?.parse()?;
@@ -54,7 +54,7 @@ async fn linearizable_sees_every_acknowledged_write() -> Result<()> {
     let (home, client) = (region.home()?, region.gateway.connect()?);
     for n in 0..40 {
         home.write("k", n.to_string()).await?;
-        let response = client.range(ask::get("k")).await?;
+        let response = client.range(request::get("k")).await?;
         expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
     }
     Ok(())
@@ -68,7 +68,7 @@ async fn session_sees_at_least_its_revision() -> Result<()> {
     for n in 0..40 {
         let at = home.write("k", n.to_string()).await?;
         let session = client.with("meridian-min-revision", &at.to_string())?;
-        for request in [ask::get("k"), local("k")] {
+        for request in [request::get("k"), local("k")] {
             let response = session.range(request).await?;
             ensure!(
                 expect::revision(response.header.as_ref())? >= at,
@@ -86,7 +86,7 @@ async fn session_in_the_future_is_refused_in_time() -> Result<()> {
         .gateway
         .connect()?
         .with("meridian-min-revision", "1000000")?;
-    let response = within(REJECTION_TIMEOUT, "a response", session.range(ask::get("k"))).await?;
+    let response = within(REJECTION_TIMEOUT, "a response", session.range(request::get("k"))).await?;
     ensure!(response.is_err(), "answered {response:?}");
     Ok(())
 }
@@ -99,7 +99,7 @@ async fn bounded_waits_or_refuses_when_too_stale() -> Result<()> {
     let bounded = client.with("meridian-max-staleness", "800ms")?;
     // The read correctly fails if the test machine has just stalled.
     let response = eventually(TIMEOUT, "a bounded read is answered", || {
-        read(&bounded, ask::get("k"))
+        read(&bounded, request::get("k"))
     })
     .await?;
     ensure!(
@@ -108,7 +108,7 @@ async fn bounded_waits_or_refuses_when_too_stale() -> Result<()> {
     );
     region.wan.set(Network::Blackhole);
     eventually(REJECTION_TIMEOUT, "bounded reads are refused", || async {
-        match read(&bounded, ask::get("k")).await {
+        match read(&bounded, request::get("k")).await {
             Ok(response) => {
                 let staleness: u64 = metadata(&response, "meridian-staleness-ms")?.parse()?;
                 ensure!(staleness <= 800, "answered {staleness} ms stale");
@@ -120,7 +120,7 @@ async fn bounded_waits_or_refuses_when_too_stale() -> Result<()> {
     .await?;
     region.wan.set(Network::Normal);
     eventually(TIMEOUT, "bounded reads are answered again", || {
-        bounded.range(ask::get("k"))
+        bounded.range(request::get("k"))
     })
     .await
     .map(drop)
@@ -134,7 +134,7 @@ async fn malformed_level_is_refused() -> Result<()> {
         ("meridian-min-revision", "soon"),
         ("meridian-max-staleness", "never"),
     ] {
-        let response = client.with(name, value)?.range(ask::get("k")).await;
+        let response = client.with(name, value)?.range(request::get("k")).await;
         expect::refused_with(response, Code::InvalidArgument, |text| text.contains(name))?;
     }
     Ok(())
@@ -146,11 +146,11 @@ async fn only_serializable_reads_succeed_without_the_network() -> Result<()> {
         let region = Region::start("").await?;
         let client = region.gateway.connect()?;
         client.write("k", "v").await?;
-        expect::same("before", client.range(ask::get("k")).await?.count, 1)?;
+        expect::same("before", client.range(request::get("k")).await?.count, 1)?;
         region.wan.set(network);
         let started = Instant::now();
         let (strict, write) =
-            tokio::join!(client.range(ask::get("k")), client.put(ask::put("k", "w")));
+            tokio::join!(client.range(request::get("k")), client.put(request::put("k", "w")));
         ensure!(
             started.elapsed() < REJECTION_TIMEOUT,
             "refused only after {:?}",
@@ -169,7 +169,7 @@ async fn only_serializable_reads_succeed_without_the_network() -> Result<()> {
         };
         within(LOCAL_READS_TIMEOUT, "local reads", reads).await??;
         region.wan.set(Network::Normal);
-        eventually(TIMEOUT, "linearizable reads succeed again", || client.range(ask::get("k"))).await?;
+        eventually(TIMEOUT, "linearizable reads succeed again", || client.range(request::get("k"))).await?;
     }
     Ok(())
 }
@@ -213,7 +213,7 @@ async fn session_carries_a_write_from_one_gateway_to_the_other() -> Result<()> {
     let (near, far) = (&gateways.near, &gateways.far);
     let mut behind = 0;
     for n in 0..25 {
-        let put = near.put(ask::put("k", n.to_string())).await?;
+        let put = near.put(request::put("k", n.to_string())).await?;
         let at = expect::revision(put.header.as_ref())?;
         // Without a session, the far gateway may return an older state.
         let bare = far.range(local("k")).await?;
@@ -243,7 +243,7 @@ async fn linearizable_read_at_one_sees_what_the_other_wrote() -> Result<()> {
     for n in 0..10 {
         for (writer, reader) in directions {
             writer.write("k", n.to_string()).await?;
-            let response = reader.range(ask::get("k")).await?;
+            let response = reader.range(request::get("k")).await?;
             expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
         }
     }
@@ -253,9 +253,9 @@ async fn linearizable_read_at_one_sees_what_the_other_wrote() -> Result<()> {
 #[tokio::test]
 async fn session_is_refused_when_the_other_side_is_unreachable() -> Result<()> {
     let gateways = TwoGateways::start().await?;
-    gateways.far.range(ask::get("k")).await?;
+    gateways.far.range(request::get("k")).await?;
     gateways.wan.set(Network::Blackhole);
-    let put = gateways.near.put(ask::put("k", "v")).await?;
+    let put = gateways.near.put(request::put("k", "v")).await?;
     let at = expect::revision(put.header.as_ref())?;
     let session = gateways
         .far

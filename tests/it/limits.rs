@@ -19,7 +19,7 @@ use meridian_etcd_api::{
     v3electionpb::LeaderRequest,
 };
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::Cluster,
     consul::ConsulGateway,
@@ -72,10 +72,10 @@ impl Fixture {
     async fn fill(&self, count: usize) -> Result<RangeRequest> {
         for n in 0..count {
             self.client
-                .put(ask::put(format!("big/{n}"), vec![b'v'; MIB]))
+                .put(request::put(format!("big/{n}"), vec![b'v'; MIB]))
                 .await?;
         }
-        Ok(ask::list(&Bytes::from("big/")))
+        Ok(request::list(&Bytes::from("big/")))
     }
 
     /// Waits until the sum of `meridian_client_limit_{metric}` for limits that start with `limit` is `expected`.
@@ -108,7 +108,7 @@ impl Fixture {
         // Several times, to use every connection to the home.
         for _ in 0..8 {
             client.write("normal", vec![b'v'; 20_000]).await?;
-            ensure!(client.range(ask::get("normal")).await?.kvs.len() == 1);
+            ensure!(client.range(request::get("normal")).await?.kvs.len() == 1);
             watch.events(1).await?;
         }
         self.node.consul.get("/v1/catalog/services").await?;
@@ -175,7 +175,7 @@ async fn each_protocol_reports_too_many_requests_to_the_client_over_its_limit() 
     let idle = try_join_all((0..8).map(|_| connect(1, etcd))).await?;
     let mut ninth = fixture.stalled(1).await?;
     ninth
-        .send(1, Method::KvRange, &framed(&ask::get("k")), true)
+        .send(1, Method::KvRange, &framed(&request::get("k")), true)
         .await?;
     assert_eq!(ninth.errors().await?, [TOO_MANY]);
     let refused = dns_over_tcp(1, &fixture, "consul.").await?;
@@ -183,7 +183,7 @@ async fn each_protocol_reports_too_many_requests_to_the_client_over_its_limit() 
 
     let mut streams = fixture.stalled(2).await?;
     streams
-        .send(18, Method::KvRange, &framed(&ask::get("k")), true)
+        .send(18, Method::KvRange, &framed(&request::get("k")), true)
         .await?;
     assert_eq!(streams.errors().await?, [TOO_MANY; 2]);
     for (client, expected) in [(1, 429), (2, 429), (3, 200)] {
@@ -288,7 +288,7 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
 
     // Small requests with huge responses, and requests that grow when they are decoded.
     let repeated =
-        |range: &RangeRequest, times| ask::txn(vec![ask::op_range(range.clone()); times]);
+        |range: &RangeRequest, times| request::txn(vec![request::op_range(range.clone()); times]);
     let mut amplifier = fixture.stalled(1).await?;
     for txn in [
         repeated(
@@ -298,7 +298,7 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
             },
             128,
         ),
-        ask::txn(vec![RequestOp::default(); 700_000]),
+        request::txn(vec![RequestOp::default(); 700_000]),
     ] {
         amplifier
             .send(1, Method::KvTxn, &framed(&txn), true)
@@ -330,7 +330,7 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
     }
 
     // Requests that are never finished, and requests on streams whose responses are never read.
-    let half = framed(&ask::put("k", vec![0; MIB + 1000])).slice(..MIB);
+    let half = framed(&request::put("k", vec![0; MIB + 1000])).slice(..MIB);
     let (mut clients, mut sockets) = (vec![amplifier], Vec::new());
     for client in 2..5 {
         let mut sender = fixture.stalled(client).await?;
@@ -380,7 +380,7 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
             .send(100, Method::KvRange, &framed(&list), true)
             .await?;
         reader
-            .send(100, Method::KvRange, &framed(&ask::get("big/1")), true)
+            .send(100, Method::KvRange, &framed(&request::get("big/1")), true)
             .await?;
     }
     for reader in &mut clients[4..] {
@@ -479,8 +479,8 @@ async fn pathological_requests_are_answered() -> Result<()> {
         );
     }
     for (depth, accepted) in [(45, true), (120, false)] {
-        let txn = (0..depth).fold(ask::txn(Vec::new()), |inner, _| {
-            ask::txn(vec![ask::op_txn(inner)])
+        let txn = (0..depth).fold(request::txn(Vec::new()), |inner, _| {
+            request::txn(vec![request::op_txn(inner)])
         });
         assert_eq!(fixture.client.txn(txn).await.is_ok(), accepted);
     }
@@ -499,7 +499,7 @@ async fn pathological_requests_are_answered() -> Result<()> {
         .await_metric("used", "watches", |used| used == 2.0)
         .await?;
     Client::connect(&fixture.home.endpoint(0))?
-        .put(ask::put(
+        .put(request::put(
             format!("meridian/v1/consul/kv/{}", "k".repeat(MIB)),
             "",
         ))

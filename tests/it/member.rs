@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb as pb;
 use meridian_tests::{
-    ask,
+    request,
     cluster::{Cluster, EtcdConfig},
     expect,
     gateway::{Gateway, GatewayPlan},
@@ -32,14 +32,14 @@ async fn acknowledged_write_is_visible_on_every_connection() -> Result<()> {
     let (writer, reader) = (region.gateway.connect()?, region.gateway.connect()?);
     for n in 0..300 {
         let written = match n % 3 {
-            0 => writer.put(ask::put("k", "v")).await?.header,
+            0 => writer.put(request::put("k", "v")).await?.header,
             1 => {
                 writer
-                    .txn(ask::txn(vec![ask::op_put("k", "w")]))
+                    .txn(request::txn(vec![request::op_put("k", "w")]))
                     .await?
                     .header
             }
-            _ => writer.delete(ask::delete("k")).await?.header,
+            _ => writer.delete(request::delete("k")).await?.header,
         };
         expect::same("header", reader.range(local("k")).await?.header, written)?;
     }
@@ -55,13 +55,13 @@ async fn limits_of_the_home_apply_and_its_http_paths_exist() -> Result<()> {
     let gateway = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
     let client = gateway.connect()?;
     client.write("large", vec![0; 3_000_000]).await?;
-    let too_large = client.put(ask::put("large", vec![0; 4_100_000])).await;
+    let too_large = client.put(request::put("large", vec![0; 4_100_000])).await;
     expect::refused(
         too_large,
         Code::InvalidArgument,
         "etcdserver: request is too large",
     )?;
-    let reads = |n| client.txn(ask::txn(vec![ask::op_range(local("k")); n]));
+    let reads = |n| client.txn(request::txn(vec![request::op_range(local("k")); n]));
     reads(300).await?;
     expect::refused(
         reads(301).await,
@@ -94,7 +94,7 @@ async fn compaction_at_the_home_is_followed() -> Result<()> {
     let at = |revision, serializable| pb::RangeRequest {
         revision,
         serializable,
-        ..ask::get("k")
+        ..request::get("k")
     };
     compact(3).await?;
     expect::refused(
@@ -104,7 +104,7 @@ async fn compaction_at_the_home_is_followed() -> Result<()> {
     )?;
     compact(4).await?;
     let txn = client
-        .txn(ask::txn(vec![ask::op_range(at(3, false))]))
+        .txn(request::txn(vec![request::op_range(at(3, false))]))
         .await;
     expect::refused(txn, Code::OutOfRange, COMPACTED)?;
     compact(5).await?;
@@ -121,7 +121,7 @@ async fn history_is_watched_without_a_leader() -> Result<()> {
     let mut cluster = Cluster::start(&EtcdConfig::new(Release::newest()?, 2)).await?;
     let plan = GatewayPlan::new(vec![cluster.endpoint(0)]);
     let early = Gateway::start(&plan).await?;
-    early.connect()?.put(ask::put("k", "v")).await?;
+    early.connect()?.put(request::put("k", "v")).await?;
     let late = Gateway::start(&plan).await?;
     cluster.kill(1);
     let client = late.connect()?;
@@ -180,7 +180,7 @@ async fn members_are_the_gateways_of_the_region() -> Result<()> {
     for n in 0..2 {
         eventually(TIMEOUT, "both are listed", || lists(n, &expected)).await?;
     }
-    let header = regions.home()?.range(ask::get("k")).await?.header;
+    let header = regions.home()?.range(request::get("k")).await?.header;
     expect::same("revision", expect::revision(header.as_ref())?, 1)?;
     for &(target_id, _) in &expected {
         clients[0]

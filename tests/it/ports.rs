@@ -4,7 +4,7 @@ use std::{fs, net::SocketAddr, os::unix::fs::PermissionsExt, path::Path, sync::A
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect, gateway,
@@ -161,7 +161,7 @@ async fn web_pages_reach_no_http_port_unless_allowed() -> Result<()> {
         let version = async || {
             anyhow::Ok(
                 client
-                    .range(ask::get("k"))
+                    .range(request::get("k"))
                     .await?
                     .kvs
                     .first()

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::Cluster,
     gateway::{Gateway, GatewayPlan},
@@ -59,7 +59,7 @@ pub(crate) fn plan(wan: &Wan, replica: &str) -> GatewayPlan {
 pub(crate) fn local(key: &str) -> RangeRequest {
     RangeRequest {
         serializable: true,
-        ..ask::get(key.to_owned())
+        ..request::get(key.to_owned())
     }
 }
 

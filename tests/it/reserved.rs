@@ -6,7 +6,7 @@ use meridian_etcd_api::{
     Method, authpb, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock,
 };
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::Cluster,
     expect,
@@ -96,7 +96,7 @@ async fn only_operators_reach_reserved_keys() -> Result<()> {
             let (mut watch, _) = WatchStream::start(&operator, watching::of_key(KEY)).await?;
             operator.write(KEY, name).await?;
             watch.events(1).await?;
-            expect::same(name, operator.range(ask::list(&"m".into())).await?.count, 1)?;
+            expect::same(name, operator.range(request::list(&"m".into())).await?.count, 1)?;
         }
     }
     Ok(())
@@ -131,13 +131,13 @@ async fn add_user_of_all_keys(home: &Client, name: &str) -> Result<()> {
 /// Writes a reserved key and a key on either side of it, in one revision.
 async fn seed(home: &Client) -> Result<i64> {
     let put = |key| {
-        ask::op_put_request(pb::PutRequest {
+        request::op_put_request(pb::PutRequest {
             lease: LEASE,
-            ..ask::put(key, "v")
+            ..request::put(key, "v")
         })
     };
     let written = home
-        .txn(ask::txn(["a", KEY, "z"].map(put).into()))
+        .txn(request::txn(["a", KEY, "z"].map(put).into()))
         .await?;
     expect::revision(written.header.as_ref())
 }
@@ -151,21 +151,21 @@ async fn is_denied(client: &Client) -> Result<()> {
         })
     };
     let nested =
-        |op| ask::txn_if(vec![], vec![], vec![ask::op_txn(ask::txn(vec![op]))]).encode_to_vec();
-    let compare = ask::txn_if(vec![ask::unchanged_since(KEY, 1)], vec![], vec![]);
+        |op| request::txn_if(vec![], vec![], vec![request::op_txn(request::txn(vec![op]))]).encode_to_vec();
+    let compare = request::txn_if(vec![request::unchanged_since(KEY, 1)], vec![], vec![]);
     for (method, message) in [
         (Method::KvRange, crate::region::local(KEY).encode_to_vec()),
         (
             Method::KvRange,
-            ask::list(&"meridian/".into()).encode_to_vec(),
+            request::list(&"meridian/".into()).encode_to_vec(),
         ),
-        (Method::KvRangeStream, ask::get(KEY).encode_to_vec()),
-        (Method::KvPut, ask::put(KEY, "").encode_to_vec()),
-        (Method::KvDeleteRange, ask::delete(KEY).encode_to_vec()),
-        (Method::KvTxn, nested(ask::op_put(KEY, ""))),
-        (Method::KvTxn, nested(ask::op_range(ask::get(KEY)))),
-        (Method::KvTxn, nested(ask::op_delete(ask::delete(KEY)))),
-        (Method::KvTxn, nested(ask::op_txn(compare))),
+        (Method::KvRangeStream, request::get(KEY).encode_to_vec()),
+        (Method::KvPut, request::put(KEY, "").encode_to_vec()),
+        (Method::KvDeleteRange, request::delete(KEY).encode_to_vec()),
+        (Method::KvTxn, nested(request::op_put(KEY, ""))),
+        (Method::KvTxn, nested(request::op_range(request::get(KEY)))),
+        (Method::KvTxn, nested(request::op_delete(request::delete(KEY)))),
+        (Method::KvTxn, nested(request::op_txn(compare))),
         (
             Method::LeaseRevoke,
             pb::LeaseRevokeRequest { id: LEASE }.encode_to_vec(),
@@ -250,7 +250,7 @@ async fn crafted_encoding_reads_nothing(client: &Client) -> Result<()> {
 async fn is_hidden(client: &Client, home: &Client, old: i64) -> Result<()> {
     let all = pb::RangeRequest {
         range_end: ALL,
-        ..ask::get(ALL)
+        ..request::get(ALL)
     };
     for revision in [0, old] {
         let read = pb::RangeRequest {
@@ -297,7 +297,7 @@ async fn is_hidden(client: &Client, home: &Client, old: i64) -> Result<()> {
 
     let delete = pb::DeleteRangeRequest {
         range_end: ALL,
-        ..ask::delete(ALL)
+        ..request::delete(ALL)
     };
     expect::same("deleted", client.delete(delete).await?.deleted, 2)?;
     expect::same("left at the home", home.range(all).await?.count, 1)

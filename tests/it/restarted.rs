@@ -11,9 +11,9 @@ use meridian_etcd_api::{
     mvccpb::Event,
 };
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
-    conversation::GrpcStream,
+    stream::GrpcStream,
     expect,
     wait::{TIMEOUT, eventually},
     watching::{self, WatchStream},
@@ -47,7 +47,7 @@ async fn lease_is_kept_alive_across_a_restart() -> Result<()> {
     let id = client.grant(TTL).await?;
     let leased = PutRequest {
         lease: id,
-        ..ask::put("tied", "v")
+        ..request::put("tied", "v")
     };
     client.put(leased).await?;
     let mut stream = keep_alive(&client);
@@ -79,11 +79,11 @@ async fn lease_is_kept_alive_across_a_restart() -> Result<()> {
         );
         tokio::time::sleep(Duration::from_millis(900)).await;
     }
-    expect::same("tied keys", client.range(ask::get("tied")).await?.count, 1)?;
+    expect::same("tied keys", client.range(request::get("tied")).await?.count, 1)?;
     // When the client stops, the gateway must stop renewing, although its stream to the home stays open.
     drop(open_stream);
     eventually(TIMEOUT, "the lease expires", || async {
-        ensure!(home.range(ask::get("tied")).await?.count == 0, "the key still exists");
+        ensure!(home.range(request::get("tied")).await?.count == 0, "the key still exists");
         anyhow::Ok(())
     })
     .await
@@ -123,7 +123,7 @@ async fn resumed_watch_has_no_gap_and_no_duplicate() -> Result<()> {
     const WRITES: i64 = 600;
     let mut region = Region::start("history_revisions = 100").await?;
     let home = region.home()?;
-    let put = home.put(ask::put("before", "")).await?;
+    let put = home.put(request::put("before", "")).await?;
     let first = expect::revision(put.header.as_ref())? + 1;
     let last = first + WRITES - 1;
     let mut followers = Vec::new();
@@ -160,7 +160,7 @@ async fn restarted_gateway_shows_nothing_older_than_it_did() -> Result<()> {
     let client = region.gateway.connect()?;
     let mut last_revision = 0;
     for round in 0..3 {
-        let put = client.put(ask::put("k", round.to_string())).await?;
+        let put = client.put(request::put("k", round.to_string())).await?;
         last_revision = last_revision.max(expect::revision(put.header.as_ref())?);
         region.gateway.restart()?;
         let local = eventually(TIMEOUT, "it serves again", || {

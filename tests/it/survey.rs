@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect, gateway,
@@ -90,7 +90,7 @@ async fn wait_for_data(url: &str, revision: i64) -> Result<()> {
     eventually(TIMEOUT, "the rebuilt cluster serves", || async {
         let all = RangeRequest {
             count_only: true,
-            ..ask::list(&"k".into())
+            ..request::list(&"k".into())
         };
         let response = client.range(all).await?;
         expect::same("keys", response.count, KEYS)?;
@@ -105,7 +105,7 @@ async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
     let client = cluster.connect(0)?;
     let mut revision = 0;
     for n in 0..KEYS {
-        let put = client.put(ask::put(format!("k{n:02}"), "value")).await?;
+        let put = client.put(request::put(format!("k{n:02}"), "value")).await?;
         revision = put.header.context("no header")?.revision;
     }
     eventually(TIMEOUT, "it serves", || async {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::{Cluster, EtcdConfig, EtcdTls},
     expect,
@@ -82,12 +82,12 @@ async fn calls_succeed_with_valid_certificates() -> Result<()> {
     let client = Client::connect_tls(&url(&gateway), &fixture.frontend.file(), Some(&own))?;
     let (mut watch, _) = WatchStream::start(&client, watching::of_key("k")).await?;
     client.write("k", "v").await?;
-    expect::same("count", client.range(ask::get("k")).await?.count, 1)?;
+    expect::same("count", client.range(request::get("k")).await?.count, 1)?;
     watch.events(1).await?;
     expect::same("local count", client.range(local("k")).await?.count, 1)?;
     expect::same(
         "at the home",
-        fixture.cluster.connect(0)?.range(ask::get("k")).await?.count,
+        fixture.cluster.connect(0)?.range(request::get("k")).await?.count,
         1,
     )?;
     let members = client
@@ -125,11 +125,11 @@ async fn home_certificate_with_a_common_name_is_refused_at_start_and_on_reload()
         // The files are read for a new connection, at most every two seconds.
         tries += 1;
         ensure!(tries < 20, "the certificate was not reloaded");
-        let _ = meridian_tests::wait::retry_unavailable(|| client.range(ask::get("k"))).await;
+        let _ = meridian_tests::wait::retry_unavailable(|| client.range(request::get("k"))).await;
         fixture.cluster.kill(0);
         fixture.cluster.restart(0)?;
     }
-    for request in [ask::get("k"), local("k")] {
+    for request in [request::get("k"), local("k")] {
         let response = meridian_tests::wait::retry_unavailable(|| client.range(request.clone())).await;
         expect::refused_with(response, Code::PermissionDenied, |_| true)?;
     }
@@ -161,7 +161,7 @@ async fn clients_without_the_right_certificate_get_nothing() -> Result<()> {
         ("no TLS at all", Client::connect(&gateway.endpoint())?),
     ];
     for (case, client) in refused {
-        for request in [ask::get("k"), local("k")] {
+        for request in [request::get("k"), local("k")] {
             let response = client.range(request).await;
             ensure!(response.is_err(), "{case} was answered");
         }
@@ -195,13 +195,13 @@ async fn status_reports_a_failed_handshake_with_the_home() -> Result<()> {
         })
         .await?;
         let client = Client::connect_tls(&url(&gateway), &fixture.frontend.file(), Some(&own))?;
-        for request in [ask::get("k"), local("k")] {
+        for request in [request::get("k"), local("k")] {
             expect::refused_with(client.range(request).await, Code::Unavailable, |_| true)?;
         }
     }
     expect::same(
         "writes at the home",
-        fixture.cluster.connect(0)?.range(ask::get("k")).await?.count,
+        fixture.cluster.connect(0)?.range(request::get("k")).await?.count,
         0,
     )
 }

@@ -5,7 +5,7 @@ use std::{fs, time::{Duration, Instant}};
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::WatchCreateRequest;
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     gateway::Gateway,
     plain_http,
@@ -75,7 +75,7 @@ async fn others_are_served(client: &Client) -> Result<()> {
     let (mut watch, _) = WatchStream::start(client, watching::of_key("other")).await?;
     for n in 0..100_u32 {
         client.write("other", n.to_string()).await?;
-        client.range(ask::get("other")).await?;
+        client.range(request::get("other")).await?;
         within(TIMEOUT, "an event during the flood", watch.events(1)).await??;
     }
     let taken = started.elapsed();

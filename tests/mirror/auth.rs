@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     cluster::{Cluster, EtcdConfig},
     mirror::{Mirror, MirrorPlan},
     standby,
@@ -32,7 +32,7 @@ async fn mirror(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
     let home = Cluster::start(&EtcdConfig::new(release()?, 1)).await?;
-    home.connect(0)?.put(ask::put("before", "x")).await?;
+    home.connect(0)?.put(request::put("before", "x")).await?;
     let standby = standby::restored(&home, &EtcdConfig::new(release()?, 1)).await?;
     let root = enable(&home).await?;
     let dir = tempfile::tempdir().context("create a directory")?;
@@ -53,8 +53,8 @@ async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
     let user = Some(("root".to_owned(), password));
     let one = mirror((&home, &standby), ("one", user), dir.path()).await?;
     one.wait_for_state("following", STALL_TIMEOUT).await?;
-    let lease = root.lease_grant(ask::lease(600)).await?.id;
-    let mut put = ask::put("after", "x");
+    let lease = root.lease_grant(request::lease(600)).await?.id;
+    let mut put = request::put("after", "x");
     put.lease = lease;
     let expected = root.put(put).await?.header.context("a header")?.revision;
     eventually(STALL_TIMEOUT, "the standby has it", || async {
@@ -63,7 +63,7 @@ async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
         Ok(())
     })
     .await?;
-    let found = standby.connect(0)?.range(ask::get("after")).await?;
+    let found = standby.connect(0)?.range(request::get("after")).await?;
     ensure!(
         found.kvs.len() == 1 && found.kvs[0].lease == lease,
         "{found:?}"

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
@@ -36,7 +36,7 @@ async fn pair(flags: &[&str]) -> Result<World> {
 async fn write(client: &Client, prefix: &str, keys: u32) -> Result<i64> {
     let mut revision = 0;
     for n in 0..keys {
-        let put = client.put(ask::put(format!("{prefix}/{n}"), "v")).await?;
+        let put = client.put(request::put(format!("{prefix}/{n}"), "v")).await?;
         revision = expect::revision(put.header.as_ref())?;
     }
     Ok(revision)
@@ -120,10 +120,10 @@ async fn comparison_detects_a_different_byte_version_or_order() -> Result<()> {
     let mut compared = current_revision(&world.home).await?;
     for (ours, theirs) in MISMATCHES {
         for (key, value) in ours {
-            home.put(ask::put(*key, *value)).await?;
+            home.put(request::put(*key, *value)).await?;
         }
         for (key, value) in theirs {
-            standby.put(ask::put(*key, *value)).await?;
+            standby.put(request::put(*key, *value)).await?;
         }
         let until = current_revision(&world.home).await?;
         expect::same("revisions", current_revision(&world.standby).await?, until)?;
@@ -187,7 +187,7 @@ async fn largest(home: &Client) -> Result<i64> {
     // Start at etcd's default request limit, minus the overhead of a put.
     for beside in 8..200 {
         let value = vec![b'v'; 1_572_864 - beside];
-        match home.put(ask::put("largest", value)).await {
+        match home.put(request::put("largest", value)).await {
             Ok(response) => return expect::revision(response.header.as_ref()),
             Err(status) => expect::same("the refusal", status.code(), Code::InvalidArgument)?,
         }

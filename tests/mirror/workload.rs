@@ -17,7 +17,7 @@ use meridian_etcd_api::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     wait::{TIMEOUT, within},
 };
@@ -137,21 +137,21 @@ impl Writer {
 
     fn put(&mut self) -> PutRequest {
         let (key, value) = (self.key(), self.value());
-        ask::put(key, value)
+        request::put(key, value)
     }
 
     async fn write(&mut self) -> Result<()> {
         let client = self.client();
         match self.rng.u16(..1_000) {
             0..500 => drop(client.put(self.put()).await?),
-            500..580 => drop(client.delete(ask::delete(self.key())).await?),
+            500..580 => drop(client.delete(request::delete(self.key())).await?),
             580..700 => drop(client.txn(self.mixed_txn()).await?),
             700..770 => self.short_lived_key(&client).await?,
             770..790 => drop(client.txn(self.long()).await?),
             790..794 => drop(client.txn(self.nested()).await?),
             794..810 => {
                 let prefix = format!("k/{:02}", self.rng.u64(..KEYS / 10));
-                drop(client.delete(ask::delete_all(&prefix.into())).await?);
+                drop(client.delete(request::delete_all(&prefix.into())).await?);
             }
             810..880 => self.leased(&client).await?,
             880..930 => self.attach(&client).await?,
@@ -159,7 +159,7 @@ impl Writer {
             960..997 => drop(client.txn(self.guarded()).await?),
             _ => {
                 let value = vec![self.rng.u8(..); LARGE_VALUE_BYTES];
-                drop(client.put(ask::put("large", value)).await?);
+                drop(client.put(request::put("large", value)).await?);
             }
         }
         Ok(())
@@ -168,8 +168,8 @@ impl Writer {
     /// Puts a key and deletes it immediately.
     async fn short_lived_key(&mut self, client: &Client) -> Result<()> {
         let key: Bytes = format!("short/{}", self.rng.u8(..4)).into();
-        client.put(ask::put(key.clone(), "s")).await?;
-        client.delete(ask::delete(key)).await?;
+        client.put(request::put(key.clone(), "s")).await?;
+        client.delete(request::delete(key)).await?;
         Ok(())
     }
 
@@ -179,39 +179,39 @@ impl Writer {
         let ops = (0..self.rng.u64(2..14)).map(|n| {
             let key = format!("k/{:03}", (first + n) % KEYS);
             match self.rng.u8(..4) {
-                0 => ask::op_delete(ask::delete(key)),
-                _ => ask::op_put(key, self.value()),
+                0 => request::op_delete(request::delete(key)),
+                _ => request::op_put(key, self.value()),
             }
         });
-        ask::txn(ops.collect())
+        request::txn(ops.collect())
     }
 
     fn long(&mut self) -> TxnRequest {
         let turn = self.rng.u8(..3);
         let value = self.value();
-        let puts = (0..TXN_PUTS).map(|n| ask::op_put(format!("long/{turn}/{n:03}"), value.clone()));
-        ask::txn(puts.collect())
+        let puts = (0..TXN_PUTS).map(|n| request::op_put(format!("long/{turn}/{n:03}"), value.clone()));
+        request::txn(puts.collect())
     }
 
     /// More operations in one revision than a Txn may have without nesting.
     fn nested(&mut self) -> TxnRequest {
         let inner = |outer: u64| -> RequestOp {
-            let puts = (0..100).map(|n| ask::op_put(format!("nested/{outer}/{n:03}"), "n"));
-            ask::op_txn(ask::txn(puts.collect()))
+            let puts = (0..100).map(|n| request::op_put(format!("nested/{outer}/{n:03}"), "n"));
+            request::op_txn(request::txn(puts.collect()))
         };
-        ask::txn((0..self.rng.u64(2..6)).map(inner).collect())
+        request::txn((0..self.rng.u64(2..6)).map(inner).collect())
     }
 
     /// A conditional transaction.
     fn guarded(&mut self) -> TxnRequest {
         let key = self.key();
-        let absent = ask::unchanged_since(key.clone(), 0);
-        let success = vec![ask::op_put(key.clone(), "created")];
+        let absent = request::unchanged_since(key.clone(), 0);
+        let success = vec![request::op_put(key.clone(), "created")];
         let failure = match self.rng.u8(..3) {
             0 => Vec::new(),
-            _ => vec![ask::op_delete(ask::delete(key))],
+            _ => vec![request::op_delete(request::delete(key))],
         };
-        ask::txn_if(vec![absent], success, failure)
+        request::txn_if(vec![absent], success, failure)
     }
 
     /// Grants a lease and attaches keys. Half of these leases expire within seconds.
@@ -275,9 +275,9 @@ impl Writer {
         while !self.is_stopped() {
             clock.tick().await;
             for first in (0..LARGE_PREFIX_KEYS).step_by(TXN_PUTS as usize) {
-                let puts = (first..first + TXN_PUTS).map(|n| ask::op_put(many(n), "m"));
+                let puts = (first..first + TXN_PUTS).map(|n| request::op_put(many(n), "m"));
                 let client = self.client();
-                let txn = client.txn(ask::txn(puts.collect()));
+                let txn = client.txn(request::txn(puts.collect()));
                 match tokio::time::timeout(WRITE_TIMEOUT, txn).await {
                     Ok(Ok(_)) => drop(self.done.fetch_add(1, Ordering::Relaxed)),
                     Ok(Err(_)) | Err(_) => self.turn += 1,
@@ -285,7 +285,7 @@ impl Writer {
             }
             let stays = self.rng.u64(..LARGE_PREFIX_KEYS);
             let range = |key: Bytes, range_end: Bytes| {
-                ask::op_delete(DeleteRangeRequest {
+                request::op_delete(DeleteRangeRequest {
                     key,
                     range_end,
                     ..Default::default()
@@ -298,7 +298,7 @@ impl Writer {
                     range(many(stays + 1), many(LARGE_PREFIX_KEYS)),
                 ],
             };
-            drop(self.client().txn(ask::txn(ops)).await);
+            drop(self.client().txn(request::txn(ops)).await);
         }
     }
 }

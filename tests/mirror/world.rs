@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
@@ -77,7 +77,7 @@ impl World {
             let mut last_error = anyhow::anyhow!("it has no member");
             for member in 0..self.home.size() {
                 let client = self.home.connect(member)?;
-                let put = client.put(ask::put("mark", "x"));
+                let put = client.put(request::put("mark", "x"));
                 match within(CALL_TIMEOUT, "a put", put).await {
                     Ok(Ok(response)) => return expect::revision(response.header.as_ref()),
                     Ok(Err(status)) => last_error = status.into(),
@@ -116,7 +116,7 @@ pub(crate) async fn current_revision(cluster: &Cluster) -> Result<i64> {
     let mut last_error = anyhow::anyhow!("it has no member");
     for member in 0..cluster.size() {
         let client = cluster.connect(member)?;
-        match within(CALL_TIMEOUT, "a read", client.range(ask::get("any"))).await {
+        match within(CALL_TIMEOUT, "a read", client.range(request::get("any"))).await {
             Ok(Ok(response)) => return expect::revision(response.header.as_ref()),
             Ok(Err(status)) => last_error = status.into(),
             Err(late) => last_error = late,
@@ -128,18 +128,18 @@ pub(crate) async fn current_revision(cluster: &Cluster) -> Result<i64> {
 /// Writes the home's history before the bootstrap: versions, deletes, unusual keys and leases.
 async fn history(home: &Client) -> Result<()> {
     for n in 0..200 {
-        home.put(ask::put(format!("old/{n:03}"), format!("value {n}")))
+        home.put(request::put(format!("old/{n:03}"), format!("value {n}")))
             .await?;
     }
     for n in (0..200).step_by(3) {
-        home.put(ask::put(format!("old/{n:03}"), "")).await?;
+        home.put(request::put(format!("old/{n:03}"), "")).await?;
     }
-    home.delete(ask::delete_all(&"old/05".into())).await?;
-    home.put(ask::put(&b"\0"[..], &b"\xff\0"[..])).await?;
-    home.put(ask::put(&b"\xff\xff"[..], "")).await?;
+    home.delete(request::delete_all(&"old/05".into())).await?;
+    home.put(request::put(&b"\0"[..], &b"\xff\0"[..])).await?;
+    home.put(request::put(&b"\xff\xff"[..], "")).await?;
     for ttl in [15, 3_600] {
-        let lease = home.lease_grant(ask::lease(ttl)).await?.id;
-        let mut put = ask::put(format!("old/lease/{ttl}"), "leased");
+        let lease = home.lease_grant(request::lease(ttl)).await?.id;
+        let mut put = request::put(format!("old/lease/{ttl}"), "leased");
         put.lease = lease;
         home.put(put).await?;
     }

@@ -8,7 +8,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::LeaseTimeToLiveRequest;
 use meridian_tests::{
-    ask,
+    request,
     campaign::{Campaign, env_number},
     client::Client,
     expect,
@@ -128,8 +128,8 @@ async fn leased(world: &Sites) -> Result<Vec<i64>> {
     let mut leases = Vec::new();
     for node in &world.nodes {
         let client = node.connect()?;
-        let lease = client.lease_grant(ask::lease(TTL)).await?.id;
-        let mut put = ask::put(format!("leased/{lease}"), "x");
+        let lease = client.lease_grant(request::lease(TTL)).await?.id;
+        let mut put = request::put(format!("leased/{lease}"), "x");
         put.lease = lease;
         client.put(put).await?;
         leases.push(lease);

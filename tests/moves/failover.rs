@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::WatchCreateRequest;
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     expect,
     sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan, cluster_revision},
@@ -38,12 +38,12 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     let mut lost = BTreeSet::new();
     let home = world.site("us").cluster.connect(0)?;
     for n in 0..LOST {
-        let put = home.put(ask::put(format!("lost/{n}"), format!("only at us {n}")));
+        let put = home.put(request::put(format!("lost/{n}"), format!("only at us {n}")));
         let revision = expect::revision(put.await?.header.as_ref())?;
         lost.insert((revision, format!("lost/{n}"), format!("only at us {n}")));
     }
     // A key that was there before and that the new home writes again.
-    let put = home.put(ask::put("mark", "at the old home")).await?;
+    let put = home.put(request::put("mark", "at the old home")).await?;
     let revision = expect::revision(put.header.as_ref())?;
     lost.insert((revision, "mark".to_owned(), "at the old home".to_owned()));
     drop(home);
@@ -88,7 +88,7 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     world.site_mut("us").machine.launch()?;
     world.site("us").wait_for_stage("following", STAGE_TIMEOUT).await?;
     let through_us = world.nodes[0].connect()?;
-    let found = retry_unavailable(|| through_us.range(ask::get("lost/0"))).await?;
+    let found = retry_unavailable(|| through_us.range(request::get("lost/0"))).await?;
     ensure!(found.kvs.is_empty(), "a lost write is served: {found:?}");
     let tail = world
         .site("us")
@@ -112,7 +112,7 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     );
     assert_equal(&eu, &ap, written).await?;
     eventually(TIMEOUT, "the gateway of us has what eu wrote", || async {
-        let found = through_us.range(ask::get("mark")).await?;
+        let found = through_us.range(request::get("mark")).await?;
         ensure!(found.kvs.iter().all(|kv| *kv.value == *b"x"), "{found:?}");
         anyhow::Ok(())
     })
@@ -158,7 +158,7 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
     let (mut saw, _) = WatchStream::start(&gateway, watching::of_prefix(&"lost/".into())).await?;
     let (mut quiet, _) = WatchStream::start(&gateway, watching::of_prefix(&"quiet/".into())).await?;
     isolate_home(&sites);
-    let put = gateway.put(ask::put("lost/1", "x")).await?;
+    let put = gateway.put(request::put("lost/1", "x")).await?;
     let lost = expect::revision(put.header.as_ref())?;
     let seen = saw.batch().await?;
     expect::same("events seen", seen.events.len(), 1)?;
@@ -180,14 +180,14 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
         cancelled.compact_revision > 0 && cancelled.compact_revision <= lost,
         "wrong compact revision: {cancelled:?}"
     );
-    let found = retry_unavailable(|| gateway.range(ask::list(&"lost/".into()))).await?;
+    let found = retry_unavailable(|| gateway.range(request::list(&"lost/".into()))).await?;
     ensure!(found.kvs.is_empty(), "a lost write is served: {found:?}");
     let position = gateway.with("meridian-min-revision", &format!("1:{lost}"))?;
-    let refused = retry_unavailable(|| position.range(ask::get("mark"))).await;
+    let refused = retry_unavailable(|| position.range(request::get("mark"))).await;
     expect::refused_with(refused, Code::FailedPrecondition, |report| {
         report.contains("was lost")
     })?;
-    gateway.put(ask::put("quiet/1", "y")).await?;
+    gateway.put(request::put("quiet/1", "y")).await?;
     let seen = quiet.batch().await?;
     expect::same(
         "events of a watch that saw nothing lost",
@@ -212,7 +212,7 @@ async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
     cut_off(&sites, 2);
     let home = sites.site("us").cluster.connect(0)?;
     for n in 0..AHEAD {
-        home.put(ask::put(format!("more/{n}"), "x")).await?;
+        home.put(request::put(format!("more/{n}"), "x")).await?;
     }
     sites.wait_for_revision(&["eu"], kept + AHEAD).await?;
     drop(home);
@@ -236,11 +236,11 @@ async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
         Client::connect(&ap.endpoint())?,
     ];
     let (mut saw, _) = WatchStream::start(&at_ap, watching::of_prefix(&"lost/".into())).await?;
-    let put = retry_unavailable(|| at_ap.put(ask::put("lost/1", "x"))).await?;
+    let put = retry_unavailable(|| at_ap.put(request::put("lost/1", "x"))).await?;
     let lost = expect::revision(put.header.as_ref())?;
     expect::same("events seen", saw.batch().await?.events.len(), 1)?;
     ensure!(lost < kept + AHEAD, "it proves nothing at revision {lost}");
-    retry_unavailable(|| at_eu.put(ask::put("kept/1", "x"))).await?;
+    retry_unavailable(|| at_eu.put(request::put("kept/1", "x"))).await?;
 
     for site in [eu, ap] {
         site.gate(Gate::Open);
@@ -258,8 +258,8 @@ async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
         "{cancelled:?}"
     );
     eventually(TIMEOUT, "ap serves what eu has", || async {
-        let kept = at_ap.range(ask::get("kept/1")).await?;
-        let lost = at_ap.range(ask::get("lost/1")).await?;
+        let kept = at_ap.range(request::get("kept/1")).await?;
+        let lost = at_ap.range(request::get("lost/1")).await?;
         ensure!(
             (kept.kvs.len(), lost.kvs.len()) == (1, 0),
             "{kept:?} {lost:?}"

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     gateway::binary,
     pki::NodeCertificate,
@@ -63,7 +63,7 @@ fn forged(epoch: u64, phase: &Value) -> Value {
 /// Waits until the topology key has a record that was signed for its current version.
 async fn signed_record(etcd: &Client) -> Result<Value> {
     eventually(STAGE_TIMEOUT, "a signed record", || async {
-        let found = etcd.range(ask::get(TOPOLOGY)).await?;
+        let found = etcd.range(request::get(TOPOLOGY)).await?;
         let stored = found.kvs.first().context("no key")?;
         let record: Value = serde_json::from_slice(&stored.value)?;
         let key = json!({"create_revision": stored.create_revision, "version": stored.version});
@@ -92,7 +92,7 @@ async fn assert_healthy(world: &Sites, home: &str, epoch: u64) -> Result<()> {
         assert_equal(&home_etcd, &etcd(world, region)?, revision).await?;
     }
     world.wait_settled(home).await?;
-    let id = home_etcd.range(ask::get("old/leased")).await?.kvs[0].lease;
+    let id = home_etcd.range(request::get("old/leased")).await?.kvs[0].lease;
     let lease = home_etcd.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false });
     assert_eq!(lease.await?.granted_ttl, 3600);
     Ok(())
@@ -107,13 +107,13 @@ async fn switch(world: &Sites, from: &str, to: &str) -> Result<()> {
 
 /// Writes a promotion of `region`'s cluster that could never finish.
 async fn forge_promotion(world: &Sites, home: &Client, region: &str) -> Result<()> {
-    let leased = etcd(world, region)?.range(ask::get("old/leased")).await?;
+    let leased = etcd(world, region)?.range(request::get("old/leased")).await?;
     let cluster_id = leased.header.context("a header")?.cluster_id;
     let intent = json!({"cluster_id": cluster_id, "hold_s": 1, "stage": "granting"});
     let id = format!("{:x}", leased.kvs[0].lease);
     let record = json!({"leases": [{"id": id, "ttl": 5, "here": 3600, "keys": []}]});
-    home.put(ask::put(PROMOTION, intent.to_string())).await?;
-    home.put(ask::put(PROMOTION_RECORD, record.to_string()))
+    home.put(request::put(PROMOTION, intent.to_string())).await?;
+    home.put(request::put(PROMOTION_RECORD, record.to_string()))
         .await?;
     Ok(())
 }
@@ -140,14 +140,14 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     ];
     for value in values {
         for key in KEYS {
-            us.delete(ask::delete(key)).await?;
+            us.delete(request::delete(key)).await?;
         }
         for key in KEYS {
-            us.put(ask::put(key, value.clone())).await?;
+            us.put(request::put(key, value.clone())).await?;
         }
         // The standby drops its guard with this write, and the home keeps its own.
-        let both = [GUARD, TOPOLOGY].map(|key| ask::op_put(key, value.clone()));
-        us.txn(ask::txn(both.into())).await?;
+        let both = [GUARD, TOPOLOGY].map(|key| request::op_put(key, value.clone()));
+        us.txn(request::txn(both.into())).await?;
     }
     for id in MARKER_LEASES {
         us.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
@@ -174,18 +174,18 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     );
 
     // The authentic handover record, written again.
-    let mut before = ask::get(TOPOLOGY);
+    let mut before = request::get(TOPOLOGY);
     before.revision = signed_record(&eu).await?["base"]
         .as_i64()
         .context("a base")?
         - 1;
     let handover = eu.range(before).await?.kvs[0].value.clone();
-    eu.put(ask::put(TOPOLOGY, handover.clone())).await?;
+    eu.put(request::put(TOPOLOGY, handover.clone())).await?;
     assert_healthy(&world, "eu", 2).await?;
 
     // The home's hub finds forged keys when it starts, and again when it becomes a standby.
     world.site_mut("eu").machine.kill();
-    eu.put(ask::put(TOPOLOGY, handover)).await?;
+    eu.put(request::put(TOPOLOGY, handover)).await?;
     forge_promotion(&world, &eu, "eu").await?;
     world.site_mut("eu").machine.launch()?;
     assert_healthy(&world, "eu", 2).await?;
@@ -206,13 +206,13 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
         world.site_mut(region).machine.kill();
     }
     let forgery = [
-        ask::op_put(TOPOLOGY, "x"),
-        ask::op_delete(ask::delete(GUARD)),
+        request::op_put(TOPOLOGY, "x"),
+        request::op_delete(request::delete(GUARD)),
     ];
     for etcd in [&ap, &eu] {
-        etcd.txn(ask::txn(forgery.to_vec())).await?;
+        etcd.txn(request::txn(forgery.to_vec())).await?;
     }
-    ap.put(ask::put("only-at-ap", "x")).await?;
+    ap.put(request::put("only-at-ap", "x")).await?;
     world.site_mut("eu").machine.launch()?;
     world.site("eu").wait_for_stage("following", STAGE_TIMEOUT).await?;
     let args = ["failover", "--to", "eu", "--accept-loss", "any"];
@@ -272,9 +272,9 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
         fs::write(state_file(&world, region), state.to_string())?;
     }
     fs::write(state_file(&world, "ap"), "{")?;
-    eu.delete(ask::delete(TOPOLOGY)).await?;
+    eu.delete(request::delete(TOPOLOGY)).await?;
     for record in [unsigned, absurd] {
-        eu.put(ask::put(TOPOLOGY, record.to_string())).await?;
+        eu.put(request::put(TOPOLOGY, record.to_string())).await?;
     }
     world.site_mut("eu").machine.launch()?;
     eventually(STAGE_TIMEOUT, "the home asks for a repair", || async {
@@ -322,7 +322,7 @@ async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_d
         world.site_mut(region).machine.kill();
     }
     fs::write(state_file(&world, "us"), before)?;
-    etcd(&world, "us")?.delete(ask::delete(TOPOLOGY)).await?;
+    etcd(&world, "us")?.delete(request::delete(TOPOLOGY)).await?;
     world.site_mut("us").machine.launch()?;
     world.site("us").wait_for_stage("following", STAGE_TIMEOUT).await
 }

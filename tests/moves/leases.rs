@@ -15,9 +15,9 @@ use meridian_etcd_api::{
     v3lockpb::{LockRequest, UnlockRequest},
 };
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
-    conversation::GrpcStream,
+    stream::GrpcStream,
     expect,
     sites::{STAGE_TIMEOUT, Sites},
     wait::{TIMEOUT, eventually, within},
@@ -41,7 +41,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     let client = sites.nodes[2].connect()?;
     let lease = |ttl| {
         let client = client.clone();
-        async move { anyhow::Ok(client.lease_grant(ask::lease(ttl)).await?.id) }
+        async move { anyhow::Ok(client.lease_grant(request::lease(ttl)).await?.id) }
     };
     let (holder, waiter, election) = (lease(600).await?, lease(600).await?, lease(600).await?);
     let (kept, left) = (lease(TTL).await?, lease(TTL).await?);
@@ -56,7 +56,7 @@ async fn hold(sites: &Sites) -> Result<()> {
         async move { client.lock(second).await }
     });
     eventually(TIMEOUT, "the second one waits", || async {
-        let found = client.range(ask::list(&"mutex/".into())).await?;
+        let found = client.range(request::list(&"mutex/".into())).await?;
         ensure!(found.kvs.len() == 2, "not yet");
         anyhow::Ok(())
     })
@@ -68,7 +68,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     };
     let elected = client.campaign(campaign).await?;
     for (key, lease) in [("held/kept", kept), ("held/left", left)] {
-        let mut put = ask::put(key, "x");
+        let mut put = request::put(key, "x");
         put.lease = lease;
         client.put(put).await?;
     }
@@ -82,7 +82,7 @@ async fn hold(sites: &Sites) -> Result<()> {
         async move {
             let mut fresh = Vec::new();
             while !moved.load(Ordering::Relaxed) {
-                fresh.push(client.lease_grant(ask::lease(600)).await?.id);
+                fresh.push(client.lease_grant(request::lease(600)).await?.id);
             }
             anyhow::Ok(fresh)
         }
@@ -100,7 +100,7 @@ async fn hold(sites: &Sites) -> Result<()> {
 
     moved.store(true, Ordering::Relaxed);
     for fresh in within(STAGE_TIMEOUT, "leases are granted", granting).await??? {
-        let mut put = ask::put("held/fresh", "x");
+        let mut put = request::put("held/fresh", "x");
         put.lease = fresh;
         client
             .put(put)
@@ -109,7 +109,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     }
 
     // The lock holder and the leader are unchanged.
-    let found = client.range(ask::get(held.key.clone())).await?;
+    let found = client.range(request::get(held.key.clone())).await?;
     expect::same(
         "the lock's lease",
         found.kvs.first().map(|kv| kv.lease),
@@ -129,7 +129,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     ensure!(!waiting.is_finished(), "two hold the lock");
     client.unlock(UnlockRequest { key: held.key }).await?;
     let second = within(STAGE_TIMEOUT, "the second one has the lock", waiting).await???;
-    let found = client.range(ask::get(second.key)).await?;
+    let found = client.range(request::get(second.key)).await?;
     expect::same(
         "the lock's lease",
         found.kvs.first().map(|kv| kv.lease),
@@ -147,7 +147,7 @@ async fn hold(sites: &Sites) -> Result<()> {
         renewed(&mut renewals, kept).await?;
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    let found = client.range(ask::get("held/kept")).await?;
+    let found = client.range(request::get("held/kept")).await?;
     expect::same("the renewed lease's key", found.count, 1)?;
     eventually(
         STAGE_TIMEOUT,
@@ -156,7 +156,7 @@ async fn hold(sites: &Sites) -> Result<()> {
             let home: Client = sites.site("eu").cluster.connect(0)?;
             let leases = home.lease_leases(LeaseLeasesRequest {}).await?.leases;
             ensure!(leases.iter().all(|lease| lease.id != left), "not expired");
-            let found = client.range(ask::get("held/left")).await?;
+            let found = client.range(request::get("held/left")).await?;
             ensure!(found.count == 0, "its key is there");
             anyhow::Ok(())
         },

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     expect,
     wait::{TIMEOUT, within},
@@ -78,7 +78,7 @@ async fn work(name: String, url: String, stop: Arc<AtomicBool>) -> Result<WriteR
         let key = format!("{PREFIX}{name}/{}", n % KEYS);
         let value = format!("{name} {n}");
         let start = Instant::now();
-        let put = client.put(ask::put(key.clone(), value.clone()));
+        let put = client.put(request::put(key.clone(), value.clone()));
         match tokio::time::timeout(WRITE_TIMEOUT, put).await {
             Ok(Ok(response)) => {
                 let revision = expect::revision(response.header.as_ref())?;

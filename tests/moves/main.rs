@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     regions::Watcher,
     sites::{Access, Sites, SitesPlan},
@@ -80,7 +80,7 @@ pub(crate) type Fields = (Vec<u8>, i64, i64, i64, i64);
 
 /// Returns all keys except the mirrors' own.
 pub(crate) async fn contents(client: &Client, revision: i64) -> Result<BTreeMap<Vec<u8>, Fields>> {
-    let mut all = ask::list(&"".into());
+    let mut all = request::list(&"".into());
     (all.key, all.range_end) = (vec![0].into(), vec![0].into());
     all.revision = revision;
     let response = client.range(all).await.context("read everything")?;

@@ -10,7 +10,7 @@ use meridian_etcd_api::{
     v3lockpb::{LockRequest, UnlockRequest},
 };
 use meridian_tests::{
-    ask,
+    request,
     gateway::binary,
     link::Site,
     ports,
@@ -59,7 +59,7 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
 
     // No kind of write through a gateway counts as direct, nor does the end of a lease.
     sites.mark("eu").await?;
-    let lease = gateway.lease_grant(ask::lease(600)).await?.id;
+    let lease = gateway.lease_grant(request::lease(600)).await?.id;
     let lock = LockRequest {
         name: "lock".into(),
         lease,
@@ -70,22 +70,22 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     gateway
         .lease_revoke(LeaseRevokeRequest { id: lease })
         .await?;
-    gateway.delete(ask::delete("old/000")).await?;
-    for op in [ask::op_put("k", "v"), ask::op_delete(ask::delete("k"))] {
+    gateway.delete(request::delete("old/000")).await?;
+    for op in [request::op_put("k", "v"), request::op_delete(request::delete("k"))] {
         let ops = vec![
-            ask::op_range(ask::get("k")),
-            ask::op_txn(ask::txn(vec![op])),
+            request::op_range(request::get("k")),
+            request::op_txn(request::txn(vec![op])),
         ];
-        gateway.txn(ask::txn(ops)).await?;
+        gateway.txn(request::txn(ops)).await?;
     }
     succeeds(us, DRY_RUN).await?;
 
     // Calls that change nothing return the direct write's revision, and must not hide it.
-    direct.put(ask::put("direct", "x")).await?;
-    gateway.delete(ask::delete("absent")).await?;
-    direct.delete(ask::delete("old/001")).await?;
+    direct.put(request::put("direct", "x")).await?;
+    gateway.delete(request::delete("absent")).await?;
+    direct.delete(request::delete("old/001")).await?;
     gateway
-        .txn(ask::txn(vec![ask::op_delete(ask::delete("absent"))]))
+        .txn(request::txn(vec![request::op_delete(request::delete("absent"))]))
         .await?;
     sites.wait_for_revision(&REGIONS, cluster_revision(&us.cluster).await?).await?;
     fails(us, "switchover --to eu", r#"such as "old/001", "direct"."#).await?;
@@ -93,7 +93,7 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
 
     fails(eu, "failover --to eu --accept-loss any", "has a quorum").await?;
     sites.site_mut("us").machine.kill();
-    direct.put(ask::put("lost/first", "x")).await?;
+    direct.put(request::put("lost/first", "x")).await?;
     let base = cluster_revision(&sites.site("us").cluster).await?;
     let output = succeeds(sites.site("eu"), "failover --to eu --accept-loss any").await?;
     ensure!(output.contains("us does not respond"), "{output}");
@@ -114,7 +114,7 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     };
     let write_ten = async || {
         for n in 0..10 {
-            direct.put(ask::put(format!("lost/{n}"), "x")).await?;
+            direct.put(request::put(format!("lost/{n}"), "x")).await?;
         }
         anyhow::Ok(())
     };
@@ -176,7 +176,7 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
     let fill = async {
         us.wait_for_stage("draining", STAGE_TIMEOUT).await?;
         nospace(us, AlarmAction::Activate).await?;
-        within(STAGE_TIMEOUT, "a delete", gateway.delete(ask::delete("old/000"))).await??;
+        within(STAGE_TIMEOUT, "a delete", gateway.delete(request::delete("old/000"))).await??;
         anyhow::Ok(())
     };
     tokio::try_join!(
@@ -188,8 +188,8 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
     sites.wait_settled("us").await?;
 
     for n in 0..50 {
-        let mut put = ask::put(format!("leased/{n}"), "x");
-        put.lease = gateway.lease_grant(ask::lease(600)).await?.id;
+        let mut put = request::put(format!("leased/{n}"), "x");
+        put.lease = gateway.lease_grant(request::lease(600)).await?.id;
         gateway.put(put).await?;
     }
     let short = format!("{DRY_RUN} --max-pause 10ms");
@@ -205,11 +205,11 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
             lease,
         })
     };
-    let key = lock(gateway.lease_grant(ask::lease(600)).await?.id)
+    let key = lock(gateway.lease_grant(request::lease(600)).await?.id)
         .await?
         .key;
     // A direct write counts only in the epoch in which it was made.
-    us.cluster.connect(0)?.put(ask::put("direct", "x")).await?;
+    us.cluster.connect(0)?.put(request::put("direct", "x")).await?;
     let held = cluster_revision(&us.cluster).await?;
     let switch = async {
         sites.wait_for_revision(&REGIONS, held + 1).await?;

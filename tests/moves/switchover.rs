@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     campaign::{Campaign, env_number},
     regions::{Watcher, compare, home_events},
     sites::{STAGE_TIMEOUT, REGIONS, Sites},
@@ -71,7 +71,7 @@ async fn raft_terms(world: &Sites) -> Result<Vec<u64>> {
     for node in &world.nodes {
         let client = node.connect()?;
         terms.push(client.status(Default::default()).await?.raft_term);
-        let header = client.range(ask::get("term")).await?.header;
+        let header = client.range(request::get("term")).await?.header;
         terms.push(header.unwrap_or_default().raft_term);
     }
     Ok(terms)

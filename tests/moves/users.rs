@@ -6,7 +6,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::WatchCreateRequest;
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     expect,
     link::Node,
@@ -83,7 +83,7 @@ async fn check_watches(sites: &Sites) -> Result<()> {
     }
     // The new home's permissions apply, also to a watch whose token it has never seen.
     users::reads_locally(&users::login(&gateway, "ann").await?, "a").await?;
-    home.put(ask::put("a", "1")).await?;
+    home.put(request::put("a", "1")).await?;
     limited.events(1).await?;
     users::revoke(&home, "ann", "a", "").await?;
     let revoked = limited.next().await?;
@@ -125,7 +125,7 @@ async fn check_go_client(sites: &Sites) -> Result<()> {
     let (node, from) = (&sites.nodes[1], sites.mark("us").await?);
     let mut go = Go::start(node)?;
     go.send(&format!("watch go/1 --rev={from}\n")).await?;
-    node.connect()?.put(ask::put("go/1", "before")).await?;
+    node.connect()?.put(request::put("go/1", "before")).await?;
     expect::same("seen", go.next_event().await?, "go/1 before".to_owned())?;
     let moved = sites
         .site("us")
@@ -135,9 +135,9 @@ async fn check_go_client(sites: &Sites) -> Result<()> {
     sites.wait_settled("eu").await?;
     // The stream's token is not valid at eu.
     go.send(&format!("watch go/2 --rev={from}\n")).await?;
-    node.connect()?.put(ask::put("go/2", "after")).await?;
+    node.connect()?.put(request::put("go/2", "after")).await?;
     expect::same("seen", go.next_event().await?, "go/2 after".to_owned())?;
-    node.connect()?.put(ask::put("go/1", "after")).await?;
+    node.connect()?.put(request::put("go/1", "after")).await?;
     expect::same("seen", go.next_event().await?, "go/1 after".to_owned())
 }
 

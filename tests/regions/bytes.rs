@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     regions::{PREFIX, Regions, RegionsPlan},
     wan::Volume,
 };
@@ -83,7 +83,7 @@ async fn measure(regions: &Regions, revisions: u64) -> Result<(Vec<Volume>, Dura
         let value: String = std::iter::repeat_with(fastrand::alphanumeric)
             .take(VALUE_BYTES)
             .collect();
-        let put = home.put(ask::put(format!("{PREFIX}{n}"), value)).await?;
+        let put = home.put(request::put(format!("{PREFIX}{n}"), value)).await?;
         last = put.header.context("a header")?.revision;
     }
     for n in 0..regions.nodes.len() {

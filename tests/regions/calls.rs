@@ -10,7 +10,7 @@ use meridian_etcd_api::{
     v3lockpb::LockRequest,
 };
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     expect,
     regions::{Regions, RegionsPlan},
@@ -67,11 +67,11 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
             let wan = &node.wans[0];
             wan.set_directions(node.conditions(), node.conditions().with_gate(Gate::Blackhole));
         }
-        let (caller, request) = (client.clone(), ask::put(key.clone(), "x"));
+        let (caller, request) = (client.clone(), request::put(key.clone(), "x"));
         let call = tokio::spawn(async move { caller.put(request).await });
         let is_written = eventually(TIMEOUT, "the home has the write", || async {
             let is_over = call.is_finished();
-            let found = home.range(ask::get(key.clone())).await?;
+            let found = home.range(request::get(key.clone())).await?;
             ensure!(is_over || found.kvs.len() == 1, "not yet");
             anyhow::Ok(found.kvs.len() == 1)
         })
@@ -93,7 +93,7 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
         regions.hubs[0].machine.launch()?;
         regions.hubs[0].machine.ready().await?;
         regions.wait_settled("eu").await?;
-        let found = home.range(ask::get(key.clone())).await?;
+        let found = home.range(request::get(key.clone())).await?;
         let version = found.kvs.first().context("the key")?.version;
         expect::same(&key, version, 1)?;
     }
@@ -123,7 +123,7 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
     let client = regions.nodes[member].connect()?;
     kill_hub(&mut regions, member).await?;
     let started = Instant::now();
-    let refused = client.put(ask::put("never", "x")).await;
+    let refused = client.put(request::put("never", "x")).await;
     let (took, status) = (
         started.elapsed(),
         refused.err().context("it was acknowledged")?,
@@ -135,13 +135,13 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
     // Serializable reads still work.
     let local = meridian_etcd_api::etcdserverpb::RangeRequest {
         serializable: true,
-        ..ask::get("never")
+        ..request::get("never")
     };
     client.range(local).await?;
     // A waiting call succeeds if the hub returns in time.
     for left in (0..3).rev() {
         let (caller, key) = (client.clone(), format!("later/{left}"));
-        let call = tokio::spawn(async move { caller.put(ask::put(key, "x")).await });
+        let call = tokio::spawn(async move { caller.put(request::put(key, "x")).await });
         regions.hubs[0].machine.launch()?;
         regions.hubs[0].machine.ready().await?;
         match call.await? {
@@ -151,7 +151,7 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
         }
         kill_hub(&mut regions, member).await?;
     }
-    let found = regions.home()?.range(ask::get("never")).await?;
+    let found = regions.home()?.range(request::get("never")).await?;
     ensure!(found.kvs.is_empty(), "a refused write was made");
     Ok(())
 }
@@ -165,7 +165,7 @@ async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
         .for_each(|node| node.gate_wan(Gate::Blackhole));
     let with_timeout = client.with("grpc-timeout", "700m")?;
     let started = Instant::now();
-    let status = with_timeout.put(ask::put("late", "x")).await.err();
+    let status = with_timeout.put(request::put("late", "x")).await.err();
     let (took, status) = (started.elapsed(), status.context("it was acknowledged")?);
     println!("refused after {took:?}: {status:?}");
     // The client's own timer may fire first.
@@ -179,7 +179,7 @@ async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
 }
 
 async fn waiting(home: &Client) -> Result<usize> {
-    Ok(home.range(ask::list(&"mutex/".into())).await?.kvs.len())
+    Ok(home.range(request::list(&"mutex/".into())).await?.kvs.len())
 }
 
 /// A cancelled lock request removes its key at the home.
@@ -214,7 +214,7 @@ async fn cancelled(regions: &Regions, client: &Client) -> Result<()> {
         anyhow::Ok(())
     })
     .await?;
-    let left = home.range(ask::list(&"mutex/".into())).await?;
+    let left = home.range(request::list(&"mutex/".into())).await?;
     let key = &left.kvs.first().context("the holder")?.key;
     expect::same("the holder", key, &held.key)
 }
@@ -228,7 +228,7 @@ async fn a_lease_is_kept_alive_through_the_link() -> Result<()> {
 }
 
 async fn kept_alive(regions: &mut Regions, client: &Client) -> Result<()> {
-    let id = client.lease_grant(ask::lease(TTL)).await?.id;
+    let id = client.lease_grant(request::lease(TTL)).await?.id;
     let home = regions.home()?;
     let path = "/etcdserverpb.Lease/LeaseKeepAlive";
     let mut stream = client.stream::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path);

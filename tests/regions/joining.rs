@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::CompactionRequest;
 use meridian_tests::{
-    ask,
+    request,
     link::LinkStatus,
     plain_http,
     regions::{PREFIX, Regions, RegionsPlan, compare_replicas},
@@ -27,7 +27,7 @@ async fn fill(regions: &Regions, prefix: &str, keys: usize) -> Result<i64> {
         let value: String = std::iter::repeat_with(fastrand::alphanumeric)
             .take(VALUE_BYTES)
             .collect();
-        let response = home.put(ask::put(format!("{prefix}{n:05}"), value)).await?;
+        let response = home.put(request::put(format!("{prefix}{n:05}"), value)).await?;
         revision = response.header.context("a header")?.revision;
     }
     Ok(revision)

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use meridian_tests::{
-    ask,
+    request,
     link::{Hub, HubPlan, Node, NodePlan},
     namespaces::{VethPair, InterfaceStats},
     pki::Authority,
@@ -120,7 +120,7 @@ async fn home(
                 let value: String = std::iter::repeat_with(fastrand::alphanumeric)
                     .take(VALUE_BYTES)
                     .collect();
-                client.put(ask::put(format!("load/{n}"), value)).await?;
+                client.put(request::put(format!("load/{n}"), value)).await?;
             }
         }
         // The measured period includes time for the last writes to cross the cable.

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use meridian_etcd_api::{etcdserverpb as pb, v3electionpb::LeaderRequest};
 use meridian_tests::{
-    ask::{self, txn, get, list, op_put, op_range, op_txn, put},
+    request::{self, txn, get, list, op_put, op_range, op_txn, put},
     expect::{refused, revision, same},
     gateway::binary,
     link::NodePlan,
@@ -116,7 +116,7 @@ async fn a_node_with_a_hub_certificate_becomes_the_delegate() -> Result<()> {
 async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<()> {
     let mut regions = start().await?;
     let home = regions.home()?;
-    let lease = home.lease_grant(ask::lease(600)).await?.id;
+    let lease = home.lease_grant(request::lease(600)).await?.id;
     for key in ["eu/old", "us/old"] {
         home.put(pb::PutRequest {
             lease,
@@ -169,14 +169,14 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
         )?;
         denied(client.range(list(&"e".into())).await)?;
         denied(client.put(put("us/old", "4")).await)?;
-        denied(client.delete(ask::delete_all(&us)).await)?;
+        denied(client.delete(request::delete_all(&us)).await)?;
         let nested = op_txn(txn(vec![op_range(get("us/old"))]));
         denied(client.txn(txn(vec![nested.clone()])).await)?;
         denied(client.txn(txn(vec![op_put("eu/x", ""), nested])).await)?;
         denied(
             client
-                .txn(ask::txn_if(
-                    vec![ask::unchanged_since("us/old", 3)],
+                .txn(request::txn_if(
+                    vec![request::unchanged_since("us/old", 3)],
                     vec![],
                     vec![],
                 ))

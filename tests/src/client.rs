@@ -19,7 +19,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{ask, conversation::GrpcStream, expect};
+use crate::{request, stream::GrpcStream, expect};
 
 /// The password of every user in tests.
 pub const PASSWORD: &str = "long and secret";
@@ -81,22 +81,22 @@ impl Client {
 
     /// Puts a key and returns the new revision.
     pub async fn write(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64> {
-        expect::revision(self.put(ask::put(key, value)).await?.header.as_ref())
+        expect::revision(self.put(request::put(key, value)).await?.header.as_ref())
     }
 
     /// Deletes a key and returns the new revision.
     pub async fn remove(&self, key: impl Into<Bytes>) -> Result<i64> {
-        expect::revision(self.delete(ask::delete(key)).await?.header.as_ref())
+        expect::revision(self.delete(request::delete(key)).await?.header.as_ref())
     }
 
     /// Returns the current revision, using a linearizable read.
     pub async fn revision(&self) -> Result<i64> {
-        expect::revision(self.range(ask::get("any")).await?.header.as_ref())
+        expect::revision(self.range(request::get("any")).await?.header.as_ref())
     }
 
     /// Grants a lease and returns its id.
     pub async fn grant(&self, ttl: i64) -> Result<i64> {
-        Ok(self.lease_grant(ask::lease(ttl)).await?.id)
+        Ok(self.lease_grant(request::lease(ttl)).await?.id)
     }
 
     pub async fn revoke(&self, id: i64) -> Result<pb::LeaseRevokeResponse, Status> {

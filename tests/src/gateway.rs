@@ -8,7 +8,7 @@ use meridian_testkit::{ports, process::Process};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::{ask, client::Client, plain_http};
+use crate::{request, client::Client, plain_http};
 
 /// Returns the path of `meridian`: `MERIDIAN_BIN`, or the binary that was built with this test.
 ///
@@ -177,7 +177,7 @@ impl Dev {
     pub async fn ready(&mut self) -> Result<()> {
         for address in [self.us, self.eu] {
             let read = || async move {
-                let request = RangeRequest { serializable: true, ..ask::get("health") };
+                let request = RangeRequest { serializable: true, ..request::get("health") };
                 Client::connect(&format!("http://{address}"))?.range(request).await?;
                 Ok(())
             };

@@ -6,12 +6,12 @@
 
 pub use meridian_testkit::{ports, process, release};
 
-pub mod ask;
+pub mod request;
 pub mod campaign;
 pub mod client;
 pub mod cluster;
 pub mod consul;
-pub mod conversation;
+pub mod stream;
 pub mod expect;
 pub mod gateway;
 pub mod linearize;

@@ -15,7 +15,7 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType, date_time_ymd,
 };
 
-use crate::{ask, client::Client};
+use crate::{request, client::Client};
 
 /// The contents of a link certificate.
 #[derive(Clone, Debug)]
@@ -195,14 +195,14 @@ impl Authority {
             window_bytes: WINDOW_BYTES,
             congestion: Congestion::default(),
         };
-        let found = etcd.range(ask::get(KEY)).await?;
+        let found = etcd.range(request::get(KEY)).await?;
         let next = found.header.context("no header")?.revision + 1;
         let key = KeyVersion {
             create_revision: found.kvs.first().map_or(next, |kv| kv.create_revision),
             version: found.kvs.first().map_or(1, |kv| kv.version + 1),
         };
         let signed = link.trust()?.sign(record, key)?;
-        etcd.put(ask::put(KEY, signed.to_bytes())).await?;
+        etcd.put(request::put(KEY, signed.to_bytes())).await?;
         Ok(())
     }
 

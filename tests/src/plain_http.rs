@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::{net::TcpStream, task::JoinHandle};
 
-use crate::{conversation::RESPONSE_TIMEOUT, wait::within};
+use crate::{stream::RESPONSE_TIMEOUT, wait::within};
 
 /// The admin port responds from memory, so a slower process is frozen or broken.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@ use meridian_etcd_api::{etcdserverpb::{RangeRequest, RangeResponse}, mvccpb::Key
 use tempfile::TempDir;
 
 use crate::{
-    ask,
+    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
@@ -326,7 +326,7 @@ pub async fn compare_replicas(regions: &Regions, deadline: Duration) -> Result<(
         let expected = read_all(&home, RangeRequest::default()).await?;
         let revision = expect::revision(expected.header.as_ref())?;
         let result = compare_nodes(regions, &expected, revision, deadline).await;
-        let now = home.range(ask::get("any")).await?;
+        let now = home.range(request::get("any")).await?;
         // A write that timed out at its client may have been committed just now.
         let has_changed = expect::revision(now.header.as_ref())? != revision;
         if result.is_ok() || !has_changed || tries == 3 {

@@ -18,7 +18,7 @@ use meridian_etcd_api::etcdserverpb::{
 use tonic::{Code, Status};
 
 use crate::{
-    ask,
+    request,
     client::Client,
     expect,
     linearize::{Action, Operation, Value, Verdict, check},
@@ -173,28 +173,28 @@ async fn perform(client: &Client, register: u64, intent: Action) -> Result<Actio
     let key = key(register);
     match intent {
         Action::Read(_) => {
-            let response = client.range(ask::get(key)).await?;
+            let response = client.range(request::get(key)).await?;
             let found = response.kvs.first().map(|kv| value(&kv.value)).transpose();
             Ok(Action::Read(
                 found.map_err(|error| Status::data_loss(error.to_string()))?,
             ))
         }
         Action::Write(new) => {
-            client.put(ask::put(key, new.to_string())).await?;
+            client.put(request::put(key, new.to_string())).await?;
             Ok(intent)
         }
         Action::Swap { expected, new, .. } => {
             let condition = match expected {
-                Some(value) => ask::compare(
+                Some(value) => request::compare(
                     key.clone(),
                     CompareResult::Equal,
                     TargetUnion::Value(value.to_string().into()),
                 ),
-                None => ask::unchanged_since(key.clone(), 0),
+                None => request::unchanged_since(key.clone(), 0),
             };
-            let txn = ask::txn_if(
+            let txn = request::txn_if(
                 vec![condition],
-                vec![ask::op_put(key, new.to_string())],
+                vec![request::op_put(key, new.to_string())],
                 vec![],
             );
             let succeeded = Some(client.txn(txn).await?.succeeded);
@@ -217,7 +217,7 @@ pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()
         pace.tick().await;
         let request = RangeRequest {
             serializable: rng.bool(),
-            ..ask::list(&PREFIX.into())
+            ..request::list(&PREFIX.into())
         };
         let levelled = match rng.u8(0..4) {
             0 => client.with("meridian-min-revision", &last_revision.to_string())?,

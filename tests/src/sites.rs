@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use crate::{
-    ask,
+    request,
     campaign::env_number,
     client::Client,
     cluster::{Cluster, EtcdConfig},
@@ -176,7 +176,7 @@ impl Sites {
         let node = self.nodes.iter().find(|node| node.region == region);
         let node = node.context("a region of the plan")?;
         eventually(STAGE_TIMEOUT, "a write succeeds", || async {
-            let put = node.connect()?.put(ask::put("mark", "x")).await?;
+            let put = node.connect()?.put(request::put("mark", "x")).await?;
             expect::revision(put.header.as_ref())
         })
         .await
@@ -216,7 +216,7 @@ pub async fn cluster_revision(cluster: &Cluster) -> Result<i64> {
     let mut error = anyhow::anyhow!("the cluster has no members");
     for member in 0..cluster.size() {
         let client = cluster.connect(member)?;
-        match within(READ_TIMEOUT, "a read", client.range(ask::get("any"))).await {
+        match within(READ_TIMEOUT, "a read", client.range(request::get("any"))).await {
             Ok(Ok(response)) => return expect::revision(response.header.as_ref()),
             Ok(Err(status)) => error = status.into(),
             Err(late) => error = late,
@@ -227,14 +227,14 @@ pub async fn cluster_revision(cluster: &Cluster) -> Result<i64> {
 
 async fn write_history(home: &Client) -> Result<()> {
     for n in 0..50 {
-        home.put(ask::put(format!("old/{n:03}"), format!("value {n}")))
+        home.put(request::put(format!("old/{n:03}"), format!("value {n}")))
             .await?;
     }
-    home.delete(ask::delete_all(&"old/01".into())).await?;
-    let lease = within(TIMEOUT, "a lease", home.lease_grant(ask::lease(3_600)))
+    home.delete(request::delete_all(&"old/01".into())).await?;
+    let lease = within(TIMEOUT, "a lease", home.lease_grant(request::lease(3_600)))
         .await??
         .id;
-    let mut put = ask::put("old/leased", "leased");
+    let mut put = request::put("old/leased", "leased");
     put.lease = lease;
     home.put(put).await?;
     Ok(())

@@ -8,7 +8,7 @@ use meridian_etcd_api::{authpb::Permission, etcdserverpb as pb};
 use tonic::Response;
 
 use crate::{
-    ask,
+    request,
     client::Client,
     cluster::Cluster,
     wait::{TIMEOUT, eventually},
@@ -125,7 +125,7 @@ pub fn is_local<T>(response: &Response<T>) -> bool {
 pub async fn reads_locally(client: &Client, key: &'static str) -> Result<()> {
     eventually(TIMEOUT, "the read is local", || async {
         let response: Response<()> = client
-            .unary("/etcdserverpb.KV/Range", ask::get(key))
+            .unary("/etcdserverpb.KV/Range", request::get(key))
             .await?;
         ensure!(is_local(&response), "the home served it");
         Ok(())

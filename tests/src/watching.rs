@@ -13,8 +13,8 @@ use meridian_etcd_api::{
 };
 use tonic::Code;
 
-pub use crate::ask::prefix_end;
-use crate::{client::Client, conversation::GrpcStream};
+pub use crate::request::prefix_end;
+use crate::{client::Client, stream::GrpcStream};
 
 #[derive(Debug)]
 pub struct WatchStream {

@@ -23,7 +23,7 @@ use crate::{deny, process::{self, OnTimeout}, setup, tidy, workspace::Workspace}
 pub(crate) const BINARY_VARIABLE: &str = "MERIDIAN_BIN";
 
 /// The suites under `tests/` that `--quick` skips. The first ones start the most processes.
-const SLOW_SUITES: [&str; 9] = ["moves", "regions", "faults", "mirror", "histories", "conformance", "consul", "differential", "clients"];
+const SLOW_SUITES: [&str; 10] = ["moves", "regions", "faults", "mirror", "histories", "conformance", "consul", "zookeeper", "differential", "clients"];
 
 /// Building the binaries together with the tests gives both the same features, so nothing is compiled twice.
 const BUILD: [&str; 5] = ["build", "--workspace", "--bins", "--tests", "--locked"];

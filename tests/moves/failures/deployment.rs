@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, net::SocketAddr, time::Duration};
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     gateway::{Gateway, GatewayPlan},
@@ -93,7 +93,7 @@ impl Deployment {
             cluster_plan(if needs_three { 3 } else { 1 })
         };
         let home = Cluster::start(&plan(&[Target::Member, Target::Leader])?).await?;
-        home.connect(0)?.put(ask::put("first", "")).await?;
+        home.connect(0)?.put(request::put("first", "")).await?;
         let standby = standby::restored(&home, &plan(&[Target::StandbyQuorum])?).await?;
         let leader = home.leader().await?;
         let direct = match scenario.steps.contains(&Step::Restore(Target::Home)) {

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
-    ask,
+    request,
     client::Client,
     regions::{Watcher, compare, home_events},
     sites,
@@ -161,11 +161,11 @@ impl Observer {
         // An old connection must not wait for a revision that no longer exists.
         let read = RangeRequest {
             serializable: true,
-            ..ask::get("first")
+            ..request::get("first")
         };
         retry_unavailable(|| self.reader.range(read.clone())).await?;
         let home = deployment.roles().await?.0.cluster.connect(0)?;
-        let stored = home.range(ask::list(&PREFIX.into())).await?.kvs;
+        let stored = home.range(request::list(&PREFIX.into())).await?.kvs;
         let mut lost = self.journal.lock().acknowledged.clone();
         lost.retain(|key| !stored.iter().any(|kv| kv.key == key.as_bytes()));
         self.journal
@@ -199,7 +199,7 @@ async fn send(request: Request, client: Client, journal: Journal) {
         let key = format!("{PREFIX}{n}");
         let call = async {
             if request == Request::Write {
-                client.put(ask::put(key.clone(), "")).await?;
+                client.put(request::put(key.clone(), "")).await?;
                 journal.lock().acknowledged.push(key);
                 return Ok(());
             }
@@ -207,7 +207,7 @@ async fn send(request: Request, client: Client, journal: Journal) {
             client
                 .range(RangeRequest {
                     serializable,
-                    ..ask::get(key)
+                    ..request::get(key)
                 })
                 .await
                 .map(drop)

@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    ask,
+    request,
     gateway::binary,
     mirror::{Mirror, MirrorPlan},
     plain_http,
@@ -203,7 +203,7 @@ impl Deployment {
         cluster.wait_healthy(0).await?;
         let client = cluster.connect(0)?;
         for n in 0..100 {
-            client.put(ask::put(format!("direct/{n}"), "")).await?;
+            client.put(request::put(format!("direct/{n}"), "")).await?;
         }
         signal(Signal::CONT)
     }

@@ -19,7 +19,7 @@ use meridian_etcd_api::etcdserverpb::{
 use tokio::{task::JoinHandle, time::MissedTickBehavior};
 
 use crate::{
-    ask,
+    request,
     client::Client,
     wait::{TIMEOUT, eventually, within},
 };
@@ -74,7 +74,7 @@ impl Writers {
             let mut error = None;
             for url in urls {
                 let client = Client::connect(url)?;
-                let put = client.put(ask::put(format!("{PREFIX}mark"), "x"));
+                let put = client.put(request::put(format!("{PREFIX}mark"), "x"));
                 match within(Duration::from_millis(500), "a put", put).await {
                     Ok(Ok(response)) => return Ok(response.header.context("no header")?.revision),
                     Ok(Err(status)) => error = Some(anyhow::Error::from(status)),
@@ -134,10 +134,10 @@ impl Writer {
         let client = self.clients[self.member % self.clients.len()].clone();
         match self.rng.u8(..100) {
             0..70 => drop(client.put(self.put(0)).await?),
-            70..80 => drop(client.delete(ask::delete(self.key())).await?),
+            70..80 => drop(client.delete(request::delete(self.key())).await?),
             80..81 => {
                 let prefix = format!("{PREFIX}{:03}", self.rng.u64(..KEYS / 10));
-                drop(client.delete(ask::delete_all(&prefix.into())).await?);
+                drop(client.delete(request::delete_all(&prefix.into())).await?);
             }
             81..92 => drop(client.txn(self.multi_key_txn()).await?),
             92..97 => self.put_with_lease(&client).await?,
