@@ -109,7 +109,7 @@ mod tests {
 
     /// Simulates etcd, and checks that the scan returns each key of `span` once and in order.
     fn scan(keys: &BTreeSet<Vec<u8>>, limit: usize, span: KeySpan<'_>) -> Cost {
-        let mut cursor = PageCursor::new(span, 1 << 20, limit as i64);
+        let mut cursor = PageCursor { limit: limit as i64, ..PageCursor::new(span, 1 << 20, limit as i64) };
         let (mut cost, mut returned) = (Cost { pages: 0, counted: 0 }, Vec::new());
         while let Some((range, limit)) = cursor.next_page() {
             assert!(!range.span().is_empty());

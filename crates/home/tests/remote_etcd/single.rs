@@ -370,11 +370,11 @@ async fn check_idle_readers(home: &TestHome, first: i64, value: &str) {
         readers.push((commits, started));
     }
     let mut last = 0;
-    for n in 0..6_000 {
-        if n % 30 == 0 {
+    for n in 0..600 {
+        if n % 3 == 0 {
             home.home.read_index(ReadIndex::Anonymous).await.unwrap();
         }
-        last = home.put(&format!("meanwhile-{n}"), value).await.unwrap();
+        last = home.put(&format!("meanwhile-{n}"), &value.repeat(10)).await.unwrap();
     }
     for (mut commits, mut all) in readers {
         while all.last().unwrap().revision.get() < last {
