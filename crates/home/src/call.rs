@@ -67,7 +67,8 @@ pub struct Replies {
 }
 
 impl ResponseHeader {
-    pub(crate) fn from_etcd(header: Option<pb::ResponseHeader>) -> Self {
+    /// Converts etcd's message. A missing header is all zeros.
+    pub fn from_etcd(header: Option<pb::ResponseHeader>) -> Self {
         let pb::ResponseHeader { cluster_id, member_id, raft_term, revision } = header.unwrap_or_default();
         Self { cluster_id, member_id, raft_term, revision: Revision::new(revision) }
     }

@@ -46,7 +46,7 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Longer than the home's own timeout for a call.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Background checks beyond which tokens that are not in the cache get none.
+/// Limit on concurrent background checks. Tokens that are already cached are exempt.
 const CHECKS_MAX: usize = 256;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -62,7 +62,7 @@ type PendingCheck = watch::Receiver<Option<CheckResult>>;
 /// Settings of local authorization.
 #[derive(Clone, Copy, Debug)]
 pub struct AuthConfig {
-    /// How long after the home last confirmed them permissions may be used.
+    /// How long permissions stay usable after the home last confirmed them.
     pub max_age: Duration,
     /// Whether the common name of a verified client certificate names an etcd user.
     pub client_cert_auth: bool,
@@ -149,7 +149,7 @@ impl Authorizer {
         }
     }
 
-    /// What `identity` may read; none while the permissions are not confirmed.
+    /// Returns what `identity` may read, or `None` while the permissions are not confirmed.
     pub fn access_now(&self, identity: &Identity) -> Option<Access> {
         if self.mode.get() != Mode::Authorizing {
             return Some(Access::Open);
@@ -184,7 +184,7 @@ impl Authorizer {
         self.versions.subscribe()
     }
 
-    /// How long ago the home confirmed the permissions; none if this node has no copy of them.
+    /// Returns how long ago the home confirmed the permissions, or `None` if this node has no copy.
     pub fn policy_age(&self) -> Option<Duration> {
         let state = self.state.load();
         state.policy.as_ref().map(|_| state.as_of.elapsed())
@@ -236,47 +236,47 @@ impl Authorizer {
 
     /// Keeps the policy confirmed. Never returns.
     pub(crate) async fn poll_policy(&self) {
-    let mut interval = Duration::ZERO;
-    loop {
-        let before = self.state.load_full();
-        let at_least = before.as_of.max(*self.required_as_of.lock());
-        let sent = Instant::now();
-        let request = PolicyRequest {
-            known_version: before.version(),
-            max_age_ms: interval.min(sent.duration_since(at_least)).as_millis() as u64,
-        };
-        let as_of = sent - Duration::from_millis(request.max_age_ms);
-        interval = match with_timeout(POLL_TIMEOUT, self.home.auth_policy(request)).await {
-            Ok(response) => {
-                self.update(|state| state.confirm(&response, as_of));
-                match response.has_revision {
-                    true => POLL_INTERVAL,
-                    false => SLOW_POLL_INTERVAL,
+        let mut interval = Duration::ZERO;
+        loop {
+            let before = self.state.load_full();
+            let at_least = before.as_of.max(*self.required_as_of.lock());
+            let sent = Instant::now();
+            let request = PolicyRequest {
+                known_version: before.version(),
+                max_age_ms: interval.min(sent.duration_since(at_least)).as_millis() as u64,
+            };
+            let as_of = sent - Duration::from_millis(request.max_age_ms);
+            interval = match with_timeout(POLL_TIMEOUT, self.home.auth_policy(request)).await {
+                Ok(response) => {
+                    self.update(|state| state.confirm(&response, as_of));
+                    match response.has_revision {
+                        true => POLL_INTERVAL,
+                        false => SLOW_POLL_INTERVAL,
+                    }
                 }
-            }
-            Err(error) if is_refusal(&error) => {
-                if !before.is_refused {
-                    tracing::warn!(
-                        error = error.message,
-                        "cannot read the home's users and roles, so all reads and watches are \
-                         forwarded. Set home.user and home.password_file (behind a hub: on the hub) \
-                         to a user with the role root"
-                    );
+                Err(error) if is_refusal(&error) => {
+                    if !before.is_refused {
+                        tracing::warn!(
+                            error = error.message,
+                            "cannot read the home's users and roles, so all reads and watches are \
+                             forwarded. Set home.user and home.password_file (behind a hub: on the hub) \
+                             to a user with the role root"
+                        );
+                    }
+                    self.update(|state| (state.policy, state.is_refused) = (None, true));
+                    SLOW_POLL_INTERVAL
                 }
-                self.update(|state| (state.policy, state.is_refused) = (None, true));
-                SLOW_POLL_INTERVAL
+                Err(error) => {
+                    tracing::debug!(%error, "permissions not confirmed");
+                    POLL_INTERVAL
+                }
+            };
+            interval = interval.min(self.config.max_age / 4);
+            if timeout(interval, self.poll_now.notified()).await.is_err() {
+                self.tokens.drop_idle();
             }
-            Err(error) => {
-                tracing::debug!(%error, "permissions not confirmed");
-                POLL_INTERVAL
-            }
-        };
-        interval = interval.min(self.config.max_age / 4);
-        if timeout(interval, self.poll_now.notified()).await.is_err() {
-            self.tokens.drop_idle();
         }
     }
-}
 }
 
 // Tokens. Only the home decides whether a token is valid.

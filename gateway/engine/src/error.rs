@@ -59,7 +59,7 @@ pub enum AdmitError {
 
 /// Returns the error for a call that got no response.
 pub(crate) fn no_response(error: EtcdError) -> CallError {
-    CallError::new(error.code(), error.message(), Outcome::Unknown)
+    CallError::etcd(error, Outcome::Unknown)
 }
 
 /// Runs a call, and fails with etcd's timeout error after `limit`.

@@ -13,7 +13,7 @@ use meridian_etcd_api::{
     fields::{Fields, Value, header_revision},
 };
 use meridian_home::{self as home, ResponseHeader, StreamCall};
-use meridian_keyspace::{LeaseId, Revision};
+use meridian_keyspace::LeaseId;
 use meridian_runtime::limits::{self, Resource, ResponseKind};
 use prost::Message;
 
@@ -149,12 +149,7 @@ fn frame_response(connection: &Connection, message: &[u8]) -> Bytes {
         && let Ok(header) = etcdserverpb::ResponseHeader::decode(header)
         && header.member_id != 0
     {
-        let header = ResponseHeader {
-            cluster_id: header.cluster_id,
-            member_id: header.member_id,
-            raft_term: header.raft_term,
-            revision: Revision::new(header.revision),
-        };
+        let header = ResponseHeader::from_etcd(Some(header));
         return ResponseBuilder::from_body(fields.0).finish(&rewrite_header(connection, header));
     }
     wire::frame_bytes(message)

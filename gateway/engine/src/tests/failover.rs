@@ -89,7 +89,7 @@ async fn failover_rolls_back_and_cancels_only_affected_watches() {
 }
 
 #[tokio::test]
-async fn a_lost_tail_is_not_applied_again_from_an_outdated_source() {
+async fn lost_tail_is_not_applied_again_from_an_outdated_source() {
     let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("a", "2")]);
     let lost = home.commit(&[("a", "lost")]);
@@ -174,7 +174,7 @@ async fn only_topology_records_from_the_log_are_published() {
 }
 
 #[tokio::test]
-async fn a_home_that_has_never_moved_has_no_record() {
+async fn home_that_has_never_moved_has_no_record() {
     let home = ScriptedHome::new();
     home.commit(&[("a", "1")]);
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
@@ -297,7 +297,7 @@ async fn watch_with_progress_at_a_lost_revision_is_canceled() {
 }
 
 #[tokio::test]
-async fn a_lagging_stream_crosses_the_move_without_gap_or_lost_event() {
+async fn lagging_stream_crosses_the_move_without_gap_or_lost_event() {
     let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let watch = open_watch(&engine, watch_key("a", 0)).await;
     let large = "x".repeat(1 << 20);
@@ -379,7 +379,7 @@ async fn watch_after(engine: &Arc<Engine>, floor: Position) -> WatchStream {
 }
 
 #[tokio::test]
-async fn a_watch_that_waits_for_a_lost_revision_misses_nothing_of_the_new_log() {
+async fn watch_that_waits_for_a_lost_revision_misses_nothing_of_the_new_log() {
     let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("b", "2")]);
     wait_for_revision(&engine, kept).await;
@@ -395,7 +395,7 @@ async fn a_watch_that_waits_for_a_lost_revision_misses_nothing_of_the_new_log() 
 }
 
 #[tokio::test]
-async fn a_watch_that_was_created_after_a_lost_revision_misses_nothing_of_the_new_log() {
+async fn watch_that_was_created_after_a_lost_revision_misses_nothing_of_the_new_log() {
     let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("b", "2")]);
     wait_for_revision(&engine, kept).await;

@@ -8,7 +8,7 @@ use super::{scripted::start_with_derived, *};
 use crate::{Derived, EngineConfig};
 
 #[tokio::test]
-async fn a_linearizable_read_sees_what_was_committed_before_it() {
+async fn linearizable_read_sees_what_was_committed_before_it() {
     let home = ScriptedHome::new();
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     for n in 0..50 {
@@ -18,7 +18,7 @@ async fn a_linearizable_read_sees_what_was_committed_before_it() {
 }
 
 #[tokio::test]
-async fn a_thousand_linearizable_reads_share_few_probes() {
+async fn thousand_linearizable_reads_share_few_probes() {
     let home = ScriptedHome::slow(Duration::from_millis(40));
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let before = home.probes.load(Ordering::SeqCst);

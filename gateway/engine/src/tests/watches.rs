@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn a_watch_gets_each_matching_revision_once_from_its_start_on() {
+async fn watch_gets_each_matching_revision_once_from_its_start_on() {
     let home = ScriptedHome::new();
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     for n in 0..10 {
@@ -35,7 +35,7 @@ async fn watch_can_start_at_a_future_revision() {
 }
 
 #[tokio::test]
-async fn a_watch_older_than_local_history_is_handed_over_without_gap_or_duplicate() {
+async fn watch_older_than_local_history_is_handed_over_without_gap_or_duplicate() {
     let home = ScriptedHome::new();
     for n in 0..300 {
         home.commit(&[("a", &n.to_string())]);
@@ -78,7 +78,7 @@ async fn watch_at_a_compacted_revision_is_canceled() {
 }
 
 #[tokio::test]
-async fn a_stalled_stream_is_bounded_and_catches_up_from_history() {
+async fn stalled_stream_is_bounded_and_catches_up_from_history() {
     let home = ScriptedHome::new();
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let slow = watch_from(&engine, 0).await;
@@ -337,7 +337,7 @@ async fn progress_follows_queued_events() {
 }
 
 #[tokio::test]
-async fn a_watch_whose_history_cannot_fit_the_limits_is_cancelled() {
+async fn watch_whose_history_cannot_fit_the_limits_is_cancelled() {
     use meridian_runtime::limits::{ClientLimits, Limit, Limiter, Resource};
     let home = ScriptedHome::new();
     let start = home.commit(&[("a", &"x".repeat(1 << 20))]);

@@ -297,7 +297,7 @@ async fn huffman_code_matches_h2() {
     for text in [authority, path] {
         let coded = hpack::huffman_encode(text.as_bytes()).unwrap();
         let found = bytes.windows(coded.len()).any(|some| some == coded);
-        assert!(found, "{text} is coded in another way");
+        assert!(found, "{text} is encoded differently by h2");
     }
     check(&bytes, &bytes);
 }

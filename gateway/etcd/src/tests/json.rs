@@ -160,7 +160,7 @@ async fn version_and_health_reflect_the_home() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quiet_watch_ends_when_its_client_disconnects() {
+async fn quiet_watch_ends_when_its_client_disconnects() {
     let gateway = TestGateway::start().await;
     let body = r#"{"create_request":{"key":"Zm9v"}}"#;
     exchange(&gateway, "POST /v3/watch", body, "created").await;

@@ -39,7 +39,7 @@ fn assert_error(result: Result<impl Sized, Status>, error: EtcdError) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_is_read_back_by_every_level() {
+async fn write_is_read_back_by_every_level() {
     let gateway = TestGateway::start().await;
     let mut kv = gateway.kv().await;
     let written = put(&mut kv, "foo", "bar").await.header.unwrap();
@@ -376,7 +376,7 @@ async fn read_only_transactions_are_served_locally() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_member_list_is_this_gateway() {
+async fn member_list_is_this_gateway() {
     let gateway = TestGateway::start().await;
     let mut cluster = ClusterClient::new(gateway.channel().await);
     let list = cluster
@@ -437,7 +437,7 @@ async fn serializable_reads_work_while_the_home_is_unreachable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalled_replica_hides_an_acknowledged_write_only_while_the_home_is_unreachable() {
+async fn stalled_replica_hides_an_acknowledged_write_only_while_the_home_is_unreachable() {
     let gateway = TestGateway::start().await;
     gateway.upstream.stall_log();
     put(&mut gateway.kv().await, "k", "v").await;
