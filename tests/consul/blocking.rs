@@ -180,8 +180,8 @@ async fn prefix_watch_sees_deletions() -> Result<()> {
 
 #[tokio::test]
 async fn all_gateways_report_the_same_index_even_one_that_starts_later() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    let us = [world.us[0].consul, world.us[1].consul];
+    let regions = TwoRegions::start().await?;
+    let us = [regions.us[0].consul, regions.us[1].consul];
     let web = json!({"Name": "web", "Check": {"TTL": "1h"}});
     send(us[0], "127.0.0.2", Method::PUT, REGISTER, &web).await?;
     let heartbeat = async |n: usize, verb: &str| {
@@ -201,7 +201,7 @@ async fn all_gateways_report_the_same_index_even_one_that_starts_later() -> Resu
     us[0].put("/v1/kv/a/b", "1").await?;
     us[0].put("/v1/kv/a/c", "1").await?;
     us[0].request(Method::DELETE, "/v1/kv/a/c", "").await?;
-    let late = ConsulGateway::start(&plan(&world.cluster.endpoint(0), "us", 3), "").await?;
+    let late = ConsulGateway::start(&plan(&regions.cluster.endpoint(0), "us", 3), "").await?;
     for path in [
         "health/service/web",
         "health/service/none",
@@ -216,7 +216,7 @@ async fn all_gateways_report_the_same_index_even_one_that_starts_later() -> Resu
     ] {
         let path = format!("/v1/{path}?dc=us&recurse");
         eventually(TIMEOUT, &path, || async {
-            for consul in [us[0], us[1], world.eu.consul] {
+            for consul in [us[0], us[1], regions.eu.consul] {
                 expect::same(
                     "index",
                     consul.index(&path).await?,

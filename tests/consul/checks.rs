@@ -44,12 +44,12 @@ async fn wait_for_status(consuls: &[Consul], service: &str, status: &str) -> Res
 
 #[tokio::test]
 async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
+    let regions = TwoRegions::start().await?;
+    let us: Vec<Consul> = regions.us.iter().map(|gateway| gateway.consul).collect();
     let target = Target::start().await?;
     register(us[0], "web", &target, 6).await?;
     wait_for_status(&us, "web", "passing").await?;
-    let eu = world.eu.consul;
+    let eu = regions.eu.consul;
     let home_has = |status: &'static str| async move {
         let found = eu.get("/v1/health/checks/web?dc=us").await?;
         let all = found.as_array().context("a list")?;
@@ -59,7 +59,7 @@ async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -
     };
     eventually(TIMEOUT, "the home has it passing", || home_has("passing")).await?;
 
-    world.wan.set(Network::Cut);
+    regions.wan.set(Network::Cut);
     let at = us[0].index("/v1/health/service/web?stale").await?;
     let path = format!("/v1/health/service/web?stale&index={at}&wait=60s");
     let one = us[0];
@@ -75,7 +75,7 @@ async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -
         .await
         .context("during the partition")?;
 
-    world.wan.set(Network::Normal);
+    regions.wan.set(Network::Normal);
     eventually(Duration::from_secs(40), "the home has it critical", || {
         home_has("critical")
     })
@@ -85,8 +85,8 @@ async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -
 
 #[tokio::test]
 async fn each_check_is_run_by_one_gateway_and_by_another_when_that_dies() -> Result<()> {
-    let mut world = TwoRegions::start().await?;
-    let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
+    let mut regions = TwoRegions::start().await?;
+    let us: Vec<Consul> = regions.us.iter().map(|gateway| gateway.consul).collect();
     let target = Target::start().await?;
     register(us[0], "web", &target, 6).await?;
     wait_for_status(&us, "web", "passing").await?;
@@ -104,14 +104,14 @@ async fn each_check_is_run_by_one_gateway_and_by_another_when_that_dies() -> Res
         "24 runs within {took:?}"
     );
 
-    world.us[0].gateway.process().signal(Signal::STOP)?;
+    regions.us[0].gateway.process().signal(Signal::STOP)?;
     target.set_status(500);
     wait_for_status(&us[1..], "web", "critical")
         .await
         .context("one gateway frozen")?;
-    world.us[0].gateway.process().signal(Signal::CONT)?;
+    regions.us[0].gateway.process().signal(Signal::CONT)?;
     wait_for_status(&us, "web", "critical").await.context("thawed")?;
-    world.us[1].gateway.process().kill();
+    regions.us[1].gateway.process().kill();
     target.set_status(200);
     wait_for_status(&us[..1], "web", "passing")
         .await
@@ -120,8 +120,8 @@ async fn each_check_is_run_by_one_gateway_and_by_another_when_that_dies() -> Res
 
 #[tokio::test]
 async fn ttl_expires_after_heartbeats_to_different_gateways() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
+    let regions = TwoRegions::start().await?;
+    let us: Vec<Consul> = regions.us.iter().map(|gateway| gateway.consul).collect();
     let service = json!({"Name": "job", "ID": "job", "Check": {"TTL": "3s"}});
     us[0]
         .put("/v1/agent/service/register", &service.to_string())
@@ -196,9 +196,9 @@ fn name(n: usize) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn results_are_written_after_a_frozen_home_resumes() -> Result<()> {
     let length = outage_length()?;
-    let world = TwoRegions::start().await?;
-    let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
-    let eu = world.eu.consul;
+    let regions = TwoRegions::start().await?;
+    let us: Vec<Consul> = regions.us.iter().map(|gateway| gateway.consul).collect();
+    let eu = regions.eu.consul;
     let mut targets = Vec::new();
     for n in 0..6 {
         let target = Target::start().await?;
@@ -223,7 +223,7 @@ async fn results_are_written_after_a_frozen_home_resumes() -> Result<()> {
     })
     .await?;
 
-    world.cluster.pause(0)?;
+    regions.cluster.pause(0)?;
     let began = Instant::now();
     let (mut changes, mut slowest) = (0, Duration::ZERO);
     while began.elapsed() < length {
@@ -236,11 +236,11 @@ async fn results_are_written_after_a_frozen_home_resumes() -> Result<()> {
         wait_for_status(&us, &name(n), new_status).await.context("the home is frozen")?;
         slowest = slowest.max(changed.elapsed());
         changes += 1;
-        let wanted = usize::from(targets[0].1 == "passing");
+        let count = usize::from(targets[0].1 == "passing");
         eventually(TAKEOVER_TIMEOUT, "a query uses the local results", || async {
             let executed = us[1].get("/v1/query/cut/execute?stale").await?;
             let found = executed["Nodes"].as_array().map_or(0, Vec::len);
-            ensure!(found == wanted, "{found} instances, not {wanted}");
+            ensure!(found == count, "{found} instances, not {count}");
             anyhow::Ok(())
         })
         .await?;
@@ -262,7 +262,7 @@ async fn results_are_written_after_a_frozen_home_resumes() -> Result<()> {
         leader.status
     );
 
-    world.cluster.resume(0)?;
+    regions.cluster.resume(0)?;
     let back = Instant::now();
     for (n, (_, expected)) in targets.iter().enumerate() {
         let path = format!("/v1/health/checks/{}?dc=us", name(n));

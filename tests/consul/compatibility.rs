@@ -258,8 +258,8 @@ async fn pythons_consul_works_through_two_gateways() -> Result<()> {
         );
         return Ok(());
     }
-    let world = TwoRegions::start().await?;
-    let ports = world
+    let regions = TwoRegions::start().await?;
+    let ports = regions
         .us
         .iter()
         .map(|gateway| gateway.consul.address.port().to_string());

@@ -131,8 +131,8 @@ async fn registered_services_resolve_over_udp_and_tcp() -> Result<()> {
 
 #[tokio::test]
 async fn a_query_is_answered_by_name_while_its_nearest_region_is_frozen() -> Result<()> {
-    let mut world = TwoRegions::start().await?;
-    let (consul, dns) = (world.us[0].consul, world.us[0].dns);
+    let mut regions = TwoRegions::start().await?;
+    let (consul, dns) = (regions.us[0].consul, regions.us[0].dns);
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 2}}, "DNS": {"TTL": "9s"}});
     consul.request(http::Method::POST, "/v1/query", &query.to_string())
         .await?;
@@ -141,7 +141,7 @@ async fn a_query_is_answered_by_name_while_its_nearest_region_is_frozen() -> Res
     let there = || async { answers(dns, name, RecordType::A).await };
     let found = eventually(TIMEOUT, "eu answers", there).await?;
     expect::same("instance", found, vec!["10.0.0.9".to_owned()])?;
-    world.eu.gateway.process().signal(Signal::STOP)?;
+    regions.eu.gateway.process().signal(Signal::STOP)?;
     for _ in 0..100 {
         let reply = over_udp(dns, &question(name, RecordType::A, true)?).await?;
         expect::same(
@@ -151,13 +151,13 @@ async fn a_query_is_answered_by_name_while_its_nearest_region_is_frozen() -> Res
         )?;
     }
     let lookup = question("q.query.us.consul.", RecordType::SRV, true)?;
-    let reply = over_udp(world.us[1].dns, &lookup).await?;
+    let reply = over_udp(regions.us[1].dns, &lookup).await?;
     expect::same(
         "srv",
         rendered(&reply),
         vec!["1 1 80 eu-9.node.eu.consul.".to_owned()],
     )?;
-    world.eu.gateway.process().signal(Signal::CONT)
+    regions.eu.gateway.process().signal(Signal::CONT)
 }
 
 #[tokio::test]

@@ -62,7 +62,7 @@ impl TwoRegions {
 }
 
 pub(crate) async fn wait_for_regions(consul: Consul, regions: &[&str]) -> Result<()> {
-    eventually(TIMEOUT, "it has heard of all regions", || async {
+    eventually(TIMEOUT, "all regions are listed", || async {
         let known = consul.get("/v1/catalog/datacenters").await?;
         let known: Vec<_> = known.as_array().into_iter().flatten().collect();
         let all = regions

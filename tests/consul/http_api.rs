@@ -28,11 +28,11 @@ pub(crate) fn registration(name: &str, service: &str, status: &str) -> String {
 
 #[tokio::test]
 async fn a_write_at_one_gateway_is_read_at_every_other() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    let [one, two] = [world.us[0].consul, world.us[1].consul];
+    let regions = TwoRegions::start().await?;
+    let [one, two] = [regions.us[0].consul, regions.us[1].consul];
     for n in 0..20 {
         one.put("/v1/kv/shared", &n.to_string()).await?;
-        for other in [two, world.eu.consul] {
+        for other in [two, regions.eu.consul] {
             let read = other.request(Method::GET, "/v1/kv/shared?raw", "").await?;
             expect::same("value", &read.body[..], n.to_string().as_bytes())?;
         }
@@ -45,13 +45,13 @@ async fn a_write_at_one_gateway_is_read_at_every_other() -> Result<()> {
     }
     one.put("/v1/catalog/register", &registration("n1", "web", "passing"))
         .await?;
-    let there = world.eu.consul.get("/v1/health/service/web?dc=us").await?;
+    let there = regions.eu.consul.get("/v1/health/service/web?dc=us").await?;
     expect::same(
         "instances of us, read in eu",
         there.as_array().map(Vec::len),
         Some(1),
     )?;
-    let own = world.eu.consul.get("/v1/health/service/web").await?;
+    let own = regions.eu.consul.get("/v1/health/service/web").await?;
     expect::same("instances of eu", own.as_array().map(Vec::len), Some(0))
 }
 
@@ -87,8 +87,8 @@ async fn a_transaction_is_one_revision_or_none() -> Result<()> {
 
 #[tokio::test]
 async fn counters_by_cas_lose_nothing_over_two_gateways() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    let gateways: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
+    let regions = TwoRegions::start().await?;
+    let gateways: Vec<Consul> = regions.us.iter().map(|gateway| gateway.consul).collect();
     gateways[0].put("/v1/kv/counter", "0").await?;
     let workers = (0..4usize).map(|n| {
         let consul = gateways[n % 2];
@@ -111,7 +111,7 @@ async fn counters_by_cas_lose_nothing_over_two_gateways() -> Result<()> {
     for worker in workers.collect::<Vec<_>>() {
         within(Duration::from_secs(60), "a worker", worker).await???;
     }
-    let sum = world
+    let sum = regions
         .eu
         .consul
         .request(Method::GET, "/v1/kv/counter?raw", "")
@@ -171,17 +171,17 @@ async fn configured_tokens_are_required() -> Result<()> {
 
 #[tokio::test]
 async fn a_replica_that_is_not_complete_answers_503() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    world.us[0]
+    let regions = TwoRegions::start().await?;
+    regions.us[0]
         .consul
         .put("/v1/catalog/register", &registration("n1", "web", "passing"))
         .await?;
-    world.wan.set(Network::Cut);
+    regions.wan.set(Network::Cut);
     let [http, dns] = meridian_tests::ports::free::<2>()?;
     let table = format!("[gateway.consul]\nhttp = \"{http}\"\ndns = \"{dns}\"\n");
     let plan = meridian_tests::gateway::GatewayPlan {
         tables: table,
-        ..plan(&world.wan.endpoint(), "us", 3)
+        ..plan(&regions.wan.endpoint(), "us", 3)
     };
     let _starting = meridian_tests::gateway::Gateway::launch(&plan)?;
     let consul = Consul { address: http };
@@ -201,8 +201,8 @@ async fn a_replica_that_is_not_complete_answers_503() -> Result<()> {
 
 #[tokio::test]
 async fn lookups_do_not_wait_for_a_failed_region() -> Result<()> {
-    let mut world = TwoRegions::start().await?;
-    let (us, eu) = (world.us[0].consul, world.eu.consul);
+    let mut regions = TwoRegions::start().await?;
+    let (us, eu) = (regions.us[0].consul, regions.eu.consul);
     eu.put("/v1/catalog/register", &registration("n-eu", "web", "passing"))
         .await?;
     let query = json!({"Name": "near-web", "Service": {"Service": "web", "Failover": {"Datacenters": ["eu"]}}});
@@ -223,7 +223,7 @@ async fn lookups_do_not_wait_for_a_failed_region() -> Result<()> {
     eventually(TIMEOUT, "us has the query and eu's instance", executed).await?;
     // Far below every timeout, so a lookup that waited for the other region would fail.
     let at_once = || faster_than(Duration::from_secs(2), "an execution", executed);
-    world
+    regions
         .eu
         .gateway
         .process()
@@ -231,12 +231,12 @@ async fn lookups_do_not_wait_for_a_failed_region() -> Result<()> {
     for _ in 0..20 {
         at_once().await.context("eu frozen")?;
     }
-    world.wan.set(Network::Cut);
+    regions.wan.set(Network::Cut);
     for _ in 0..20 {
         at_once().await.context("us cut from the home")?;
     }
-    world.wan.set(Network::Normal);
-    world.eu.gateway.process().kill();
+    regions.wan.set(Network::Normal);
+    regions.eu.gateway.process().kill();
     for _ in 0..20 {
         at_once().await.context("eu killed")?;
     }

@@ -114,8 +114,8 @@ async fn agent_calls_affect_only_the_machine_that_sends_them() -> Result<()> {
 
 #[tokio::test]
 async fn localhost_is_the_clients_machine_whichever_gateway_runs_the_check() -> Result<()> {
-    let mut world = TwoRegions::start().await?;
-    let (first, second) = (world.us[0].consul, world.us[1].consul);
+    let mut regions = TwoRegions::start().await?;
+    let (first, second) = (regions.us[0].consul, regions.us[1].consul);
     let decoy = TcpListener::bind("127.0.0.1:0").await?;
     let port = decoy.local_addr()?.port();
     let service = TcpListener::bind(("127.0.0.2", port)).await?;
@@ -125,17 +125,17 @@ async fn localhost_is_the_clients_machine_whichever_gateway_runs_the_check() -> 
         send(first, machine, Method::PUT, REGISTER, &web).await?;
     }
     passing_on(second, &["ip-127-0-0-2"]).await?;
-    world.wan.set(Network::Cut);
+    regions.wan.set(Network::Cut);
     drop(service);
     passing_on(second, &[]).await?;
-    world.us[0].gateway.process().kill();
-    world.wan.set(Network::Normal);
+    regions.us[0].gateway.process().kill();
+    regions.wan.set(Network::Normal);
     let _service = TcpListener::bind(("127.0.0.3", port)).await?;
     eventually(
         DETECT_TIMEOUT,
         "the surviving gateway writes the results",
         || async {
-            let checks = world.eu.consul.get("/v1/health/checks/web?dc=us").await?;
+            let checks = regions.eu.consul.get("/v1/health/checks/web?dc=us").await?;
             ensure!(
                 checks[0]["Status"] == "critical" && checks[1]["Status"] == "passing",
                 "{checks}"

@@ -233,8 +233,8 @@ async fn a_template_is_found_by_the_longest_prefix_and_rendered() -> Result<()> 
 
 #[tokio::test]
 async fn queries_are_global_and_each_region_prefers_itself() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    let (us, eu) = (world.us[0].consul, world.eu.consul);
+    let regions = TwoRegions::start().await?;
+    let (us, eu) = (regions.us[0].consul, regions.eu.consul);
     created(
         us,
         &json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 3}}}),
@@ -253,7 +253,7 @@ async fn queries_are_global_and_each_region_prefers_itself() -> Result<()> {
     register(eu, "us", "u1").await?;
     eventually(TIMEOUT, "us answers for itself", || expect_region(us, "us", 0)).await?;
     eventually(TIMEOUT, "so does its neighbour", || {
-        expect_region(world.us[1].consul, "us", 0)
+        expect_region(regions.us[1].consul, "us", 0)
     })
     .await?;
     let result = eu.get("/v1/query/q/execute?dc=us").await?;

@@ -25,8 +25,8 @@ async fn holder(consul: Consul, key: &str) -> Result<Value> {
 
 #[tokio::test]
 async fn expired_session_releases_its_locks() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    let [one, two] = [world.us[0].consul, world.us[1].consul];
+    let regions = TwoRegions::start().await?;
+    let [one, two] = [regions.us[0].consul, regions.us[1].consul];
     let expiring = create_session(one, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
     let renewed = create_session(two, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
     for n in 0..90 {
@@ -73,8 +73,8 @@ async fn expired_session_releases_its_locks() -> Result<()> {
 
 #[tokio::test]
 async fn a_critical_check_ends_its_sessions_and_a_lock_delay_holds() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    let [one, two] = [world.us[0].consul, world.us[1].consul];
+    let regions = TwoRegions::start().await?;
+    let [one, two] = [regions.us[0].consul, regions.us[1].consul];
     let node = |status: &str| {
         let check = json!({"CheckID": "alive", "Name": "alive", "Status": status});
         json!({"Node": "n1", "Address": "10.0.0.1", "Check": check}).to_string()
@@ -112,8 +112,8 @@ async fn a_critical_check_ends_its_sessions_and_a_lock_delay_holds() -> Result<(
 
 #[tokio::test]
 async fn two_gateways_that_end_a_session_at_once_end_it_once() -> Result<()> {
-    let world = TwoRegions::start().await?;
-    let [one, two] = [world.us[0].consul, world.us[1].consul];
+    let regions = TwoRegions::start().await?;
+    let [one, two] = [regions.us[0].consul, regions.us[1].consul];
     for behavior in ["release", "delete"] {
         let id = create_session(one, &json!({"LockDelay": "0s", "Behavior": behavior})).await?;
         for n in 0..10 {
@@ -162,15 +162,15 @@ async fn held(consul: Consul) -> Result<usize> {
 async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()> {
     // Releasing this many takes long enough to kill the gateway halfway.
     const KEYS: usize = 1_500;
-    let mut world = TwoRegions::start().await?;
-    let (one, eu) = (world.us[0].consul, world.eu.consul);
+    let mut regions = TwoRegions::start().await?;
+    let (one, eu) = (regions.us[0].consul, regions.eu.consul);
     let id = create_session(one, &json!({"LockDelay": "0s"})).await?;
     lock_all(eu, &id, KEYS).await?;
     eventually(TIMEOUT, "all are held", || async {
         expect::same("held", held(eu).await?, KEYS)
     })
     .await?;
-    world.wan.set(Network::Delay(Duration::from_millis(150)));
+    regions.wan.set(Network::Delay(Duration::from_millis(150)));
     let path = format!("/v1/session/destroy/{id}");
     let ending = tokio::spawn(async move { one.put(&path, "").await });
     eventually(TIMEOUT, "some locks are released", || async {
@@ -179,7 +179,7 @@ async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()>
         anyhow::Ok(())
     })
     .await?;
-    world.us[0].gateway.process().kill();
+    regions.us[0].gateway.process().kill();
     ending.abort();
     let left = held(eu).await?;
     ensure!(left > 0, "it was done before it could be killed");
@@ -190,7 +190,7 @@ async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()>
         .request(Method::PUT, &format!("/v1/kv/more?acquire={id}"), "")
         .await?;
     ensure!(more.body.starts_with(b"invalid session"), "{:?}", more.body);
-    world.wan.set(Network::Normal);
+    regions.wan.set(Network::Normal);
     eventually(EXPIRY_TIMEOUT, "another gateway releases the rest", || async {
         let held = held(eu).await?;
         ensure!(held == 0, "{held} are held, of {left}");

@@ -29,7 +29,7 @@ use crate::{
 };
 use limits::Slot;
 use probe::ProbeResult;
-use schedule::CheckKey;
+use schedule::{CheckKey, Source};
 pub(crate) use schedule::Checks;
 use state::Action;
 pub(crate) use writer::write_results;
@@ -97,13 +97,13 @@ fn perform(checks: &Arc<Checks>, tasks: &TaskGroup, key: CheckKey, action: Actio
     match action {
         // A heartbeat may have arrived since the poll.
         Action::Expire if checks.with_run(&key, |run| run.expired) != Some(true) => {}
-        Action::Expire => checks.report(&key, Status::Critical, TTL_EXPIRED, false),
+        Action::Expire => checks.report(&key, Status::Critical, TTL_EXPIRED, Source::Gateway),
         Action::TakeOver(runner) => checks.take_over(key, runner),
         Action::Deregister(service) => tasks.spawn("deregister", deregister(Arc::clone(&checks.store), key.0, service)),
         Action::Alias(record) => {
             let (status, output) = checks.store.local(|region| evaluate_alias(region, &record));
             checks.finished(&key, None);
-            checks.report(&key, status, &output, false);
+            checks.report(&key, status, &output, Source::Gateway);
         }
         Action::Probe(record) => {
             let Some(slot) = checks.acquire_slot(&key).map(Arc::new) else {
@@ -125,7 +125,7 @@ fn perform(checks: &Arc<Checks>, tasks: &TaskGroup, key: CheckKey, action: Actio
                 let kind = ["http", "tcp", "udp", "grpc", "h2ping"].into_iter().find(|kind| *kind == record.kind);
                 metrics::CHECK_RUNS.increment_for(&[("type", kind.unwrap_or("other"))]);
                 if let Some(status) = checks.finished(&key, Some(result.status)) {
-                    checks.report(&key, status, &result.output, false);
+                    checks.report(&key, status, &result.output, Source::Gateway);
                 }
             });
         }
@@ -146,8 +146,8 @@ async fn probe_once(checks: &Checks, key: &CheckKey, record: &CheckRecord, slot:
     Some(probe::probe(access, record).await)
 }
 
-/// Judges a client machine. Silence alone proves nothing, because a firewall may drop the probe: the
-/// machine must have answered before, or its heartbeats must have stopped.
+/// Determines whether a client machine is alive. Silence alone proves nothing, because a firewall may drop
+/// the probe: the machine must have answered before, or its heartbeats must have stopped.
 fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<ProbeResult> {
     let reached = checks.with_run(key, |run| {
         run.reached |= reachable;

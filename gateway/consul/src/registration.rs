@@ -112,16 +112,16 @@ mod tests {
 
     #[test]
     fn a_registration_depends_on_no_other_service_of_the_node() {
-        let world = Fixture::new();
+        let fixture = Fixture::new();
         for service in ["web", "db", "cache"] {
-            world.register(crate::testing::TestInstance {
+            fixture.register(crate::testing::TestInstance {
                 service,
                 ..web("us", "agent", "10.0.0.1")
             });
         }
-        let mut draft = world.draft();
+        let mut draft = fixture.draft();
         let node = NodeRef::new("us", "agent");
-        assert_eq!(node.service_checks(&mut draft, &world.catalog, "db-agent").len(), 1);
+        assert_eq!(node.service_checks(&mut draft, &fixture.catalog, "db-agent").len(), 1);
         let expected = node.check_key("check-db-agent");
         let (guards, _) = draft.into_transaction(b"kv/").unwrap();
         assert!(

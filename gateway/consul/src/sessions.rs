@@ -207,16 +207,16 @@ mod tests {
     /// A promotion detaches all keys from their leases for one revision.
     #[test]
     fn sessions_and_gateways_survive_the_promotion_of_a_standby() {
-        let world = Fixture::new();
-        world.put(keys::node("us", "n"), &json!({"Node": "n"}));
-        world.put(
+        let fixture = Fixture::new();
+        fixture.put(keys::node("us", "n"), &json!({"Node": "n"}));
+        fixture.put(
             keys::session("us", "s"),
             &json!({"ID": "s", "Node": "n", "Lease": 7}),
         );
-        assert_eq!(world.catalog.read(|index| due_sessions(index).len()), 1);
-        world.put(keys::alive("us", "s"), &json!(""));
-        world.put(keys::gateway("us", "g"), &json!({"Node": "n"}));
-        world.catalog.read(|index| {
+        assert_eq!(fixture.catalog.read(|index| due_sessions(index).len()), 1);
+        fixture.put(keys::alive("us", "s"), &json!(""));
+        fixture.put(keys::gateway("us", "g"), &json!({"Node": "n"}));
+        fixture.catalog.read(|index| {
             assert!(due_sessions(index).is_empty());
             assert_eq!((index.gateways("us").count(), index.invalid_records), (1, 0));
         });

@@ -66,14 +66,14 @@ impl Fixture {
             policy,
         };
         let regions = Regions::new(config, "us", || Some(Duration::ZERO));
-        let world = Self {
+        let fixture = Self {
             keyspace: Arc::new(SharedKeyspace::new(keyspace)),
             catalog: Catalog::new(b"kv/"),
             regions,
         };
-        world.catalog.rebuild(&world.keyspace);
-        world.update_regions(BTreeMap::new());
-        world
+        fixture.catalog.rebuild(&fixture.keyspace);
+        fixture.update_regions(BTreeMap::new());
+        fixture
     }
 
     pub(crate) fn draft(&self) -> Draft {

@@ -269,7 +269,8 @@ impl Cluster {
     ) -> Result<AppliedTxn, CallError> {
         let request = TxnRequest {
             compare: guards.iter().map(compare).collect(),
-            success: operations(ops),
+            // Nest only if necessary: etcd subtracts the number of guards from a nested transaction's limit.
+            success: if ops.len() <= TRANSACT_MAX { leaves(ops) } else { operations(ops) },
             failure: Vec::new(),
         };
         let response: TxnResponse = self.call(Method::KvTxn, &request).await?;

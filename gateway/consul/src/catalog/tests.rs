@@ -1,3 +1,5 @@
+//! Applies commits to a catalog and checks its contents and indexes.
+
 use serde_json::json;
 
 use super::*;
@@ -33,55 +35,55 @@ fn web() -> Vec<(Vec<u8>, Option<serde_json::Value>)> {
 
 #[test]
 fn instance_needs_both_node_and_service() {
-    let world = Fixture::new();
+    let fixture = Fixture::new();
     let [node, service, check] = web().try_into().expect("three");
-    world.write(&[service, check]);
-    assert!(world.statuses("web").is_empty());
-    world.write(&[node]);
-    assert_eq!(world.statuses("WEB"), [Status::Passing]);
+    fixture.write(&[service, check]);
+    assert!(fixture.statuses("web").is_empty());
+    fixture.write(&[node]);
+    assert_eq!(fixture.statuses("WEB"), [Status::Passing]);
 }
 
 #[test]
 fn a_change_of_one_service_moves_no_other_index() {
-    let world = Fixture::new();
-    let first = world.write(&web());
-    assert_eq!(world.index("web"), first);
+    let fixture = Fixture::new();
+    let first = fixture.write(&web());
+    assert_eq!(fixture.index("web"), first);
     let db = json!({"Node":"n1","ID":"db","Service":"db"});
-    let second = world.write(&[(keys::service("us", "n1", "db"), Some(db))]);
-    assert_eq!((world.index("web"), world.index("db")), (first, second));
-    let gone = world.write(&[(keys::service("us", "n1", "db"), None)]);
-    assert_eq!((world.index("web"), world.index("db")), (first, gone));
+    let second = fixture.write(&[(keys::service("us", "n1", "db"), Some(db))]);
+    assert_eq!((fixture.index("web"), fixture.index("db")), (first, second));
+    let gone = fixture.write(&[(keys::service("us", "n1", "db"), None)]);
+    assert_eq!((fixture.index("web"), fixture.index("db")), (first, gone));
 }
 
 #[test]
 fn a_check_of_the_node_counts_for_all_its_instances() {
-    let world = Fixture::new();
-    world.write(&web());
+    let fixture = Fixture::new();
+    fixture.write(&web());
     let node = json!({"Node":"n1","CheckID":"alive","Status":"critical"});
-    world.write(&[(keys::check("us", "n1", "alive"), Some(node))]);
-    assert_eq!(world.statuses("web"), [Status::Critical]);
-    world.write(&[(keys::check("us", "n1", "alive"), None)]);
-    assert_eq!(world.statuses("web"), [Status::Passing]);
+    fixture.write(&[(keys::check("us", "n1", "alive"), Some(node))]);
+    assert_eq!(fixture.statuses("web"), [Status::Critical]);
+    fixture.write(&[(keys::check("us", "n1", "alive"), None)]);
+    assert_eq!(fixture.statuses("web"), [Status::Passing]);
 }
 
 #[test]
 fn handing_a_check_to_another_gateway_moves_no_index() {
-    let world = Fixture::new();
-    let before = world.write(&web());
+    let fixture = Fixture::new();
+    let before = fixture.write(&web());
     let check =
         json!({"Node":"n1","CheckID":"c1","ServiceID":"web-1","Status":"passing","Runner":"b"});
-    world.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
-    assert_eq!(world.index("web"), before);
+    fixture.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
+    assert_eq!(fixture.index("web"), before);
 }
 
 #[test]
 fn address_lookup_follows_changes() {
-    let world = Fixture::new();
-    world.write(&web());
+    let fixture = Fixture::new();
+    fixture.write(&web());
     let own = json!({"Node":"n1","ID":"web-1","Service":"web","Address":"10.0.0.7"});
-    world.write(&[(keys::service("us", "n1", "web-1"), Some(own))]);
+    fixture.write(&[(keys::service("us", "n1", "web-1"), Some(own))]);
     let at = |address: &str| {
-        world.catalog.read(|index| {
+        fixture.catalog.read(|index| {
             let us = index.region("us");
             let node = us.node_at(address).map(|node| node.record.node.clone());
             let service = us.service_at(address);
@@ -91,7 +93,7 @@ fn address_lookup_follows_changes() {
     assert_eq!(at("10.0.0.1"), (Some("n1".into()), None));
     assert_eq!(at("10.0.0.7"), (None, Some("web-1".into())));
     let moved = json!({"Node":"n1","Address":"10.0.0.2"});
-    world.write(&[
+    fixture.write(&[
         (keys::node("us", "n1"), Some(moved)),
         (keys::service("us", "n1", "web-1"), None),
     ]);
@@ -102,109 +104,109 @@ fn address_lookup_follows_changes() {
 
 #[test]
 fn renamed_service_disappears_under_its_old_name() {
-    let world = Fixture::new();
-    world.write(&web());
+    let fixture = Fixture::new();
+    fixture.write(&web());
     let renamed = json!({"Node":"n1","ID":"web-1","Service":"api"});
-    world.write(&[(keys::service("us", "n1", "web-1"), Some(renamed))]);
-    assert!(world.statuses("web").is_empty());
-    assert_eq!(world.statuses("api"), [Status::Passing]);
+    fixture.write(&[(keys::service("us", "n1", "web-1"), Some(renamed))]);
+    assert!(fixture.statuses("web").is_empty());
+    assert_eq!(fixture.statuses("api"), [Status::Passing]);
 }
 
 #[test]
 fn local_result_applies_until_the_record_changes() {
-    let world = Fixture::new();
-    let at = world.write(&web());
+    let fixture = Fixture::new();
+    let at = fixture.write(&web());
     let result = LocalResult {
         status: Status::Critical,
         output: "refused".into(),
         revision: at,
     };
-    world
+    fixture
         .catalog
         .update(|index| index.set_local_result("us", "n1", "c1", Some(result)));
-    assert_eq!(world.statuses("web"), [Status::Critical]);
-    let index = world.index("web");
+    assert_eq!(fixture.statuses("web"), [Status::Critical]);
+    let index = fixture.index("web");
     assert!(
         index > at,
         "the index must increase to wake blocking queries"
     );
     let check = json!({"Node":"n1","CheckID":"c1","ServiceID":"web-1","Status":"warning"});
-    world.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
-    assert_eq!(world.statuses("web"), [Status::Warning]);
-    assert!(world.index("web") > index);
+    fixture.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
+    assert_eq!(fixture.statuses("web"), [Status::Warning]);
+    assert!(fixture.index("web") > index);
 }
 
 #[test]
 fn local_result_for_an_old_record_is_ignored() {
-    let world = Fixture::new();
-    let at = world.write(&web());
+    let fixture = Fixture::new();
+    let at = fixture.write(&web());
     let check =
         json!({"Node":"n1","CheckID":"c1","ServiceID":"web-1","Status":"passing","Output":"up"});
-    world.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
+    fixture.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
     let old = LocalResult {
         status: Status::Critical,
         output: "refused".into(),
         revision: at,
     };
-    world
+    fixture
         .catalog
         .update(|index| index.set_local_result("us", "n1", "c1", Some(old)));
-    assert_eq!(world.statuses("web"), [Status::Passing]);
+    assert_eq!(fixture.statuses("web"), [Status::Passing]);
 }
 
 #[test]
 fn rebuild_keeps_local_results_and_never_lowers_an_index() {
-    let world = Fixture::new();
-    let at = world.write(&web());
+    let fixture = Fixture::new();
+    let at = fixture.write(&web());
     let result = LocalResult {
         status: Status::Critical,
         output: String::new(),
         revision: at,
     };
-    world
+    fixture
         .catalog
         .update(|index| index.set_local_result("us", "n1", "c1", Some(result)));
-    world.write(&[(b"kv/a".to_vec(), Some(json!(1)))]);
-    world.catalog.rebuild(&world.keyspace);
-    assert_eq!(world.statuses("web"), [Status::Critical]);
-    assert!(world.index("web") > at);
+    fixture.write(&[(b"kv/a".to_vec(), Some(json!(1)))]);
+    fixture.catalog.rebuild(&fixture.keyspace);
+    assert_eq!(fixture.statuses("web"), [Status::Critical]);
+    assert!(fixture.index("web") > at);
 }
 
 #[test]
 fn deleting_a_node_does_not_lower_its_index() {
-    let world = Fixture::new();
-    let at = world.write(&web());
+    let fixture = Fixture::new();
+    let at = fixture.write(&web());
     for status in [Status::Critical, Status::Warning] {
         let result = LocalResult {
             status,
             output: String::new(),
             revision: at,
         };
-        world
+        fixture
             .catalog
             .update(|index| index.set_local_result("us", "n1", "c1", Some(result)));
     }
     let node_index = |index: &Index| index.region("us").node_index("n1");
-    let before = world.catalog.read(node_index);
+    let before = fixture.catalog.read(node_index);
     let keys = web().into_iter().map(|(key, _)| (key, None));
-    world.write(&keys.collect::<Vec<_>>());
-    assert!(world.catalog.read(node_index) > before);
+    fixture.write(&keys.collect::<Vec<_>>());
+    assert!(fixture.catalog.read(node_index) > before);
 }
 
 #[test]
 fn invalid_record_is_counted_and_skipped() {
-    let world = Fixture::new();
-    world.write(&[(keys::node("us", "n1"), Some(json!(3)))]);
-    assert_eq!(world.catalog.read(|index| (index.invalid_records, index.region("us").nodes.len())), (1, 0));
+    let fixture = Fixture::new();
+    fixture.write(&[(keys::node("us", "n1"), Some(json!(3)))]);
+    assert_eq!(fixture.catalog.read(|index| (index.invalid_records, index.region("us").nodes.len())), (1, 0));
 }
 
 #[test]
 fn a_deleted_key_moves_the_index_of_its_prefixes() {
-    let world = Fixture::new();
-    world.write(&[(b"kv/a/b".to_vec(), Some(json!(1)))]);
-    let gone = world.write(&[(b"kv/a/b".to_vec(), None)]);
-    let later = world.write(&[(b"kv/c".to_vec(), None), (b"kv/d".to_vec(), Some(json!(1)))]);
-    let last_deletion = |prefix: &[u8]| world.catalog.read(|index| index.kv.last_deletion(prefix));
+    let fixture = Fixture::new();
+    fixture.write(&[(b"kv/a/b".to_vec(), Some(json!(1)))]);
+    let gone = fixture.write(&[(b"kv/a/b".to_vec(), None)]);
+    let later = fixture.write(&[(b"kv/c".to_vec(), None), (b"kv/d".to_vec(), Some(json!(1)))]);
+    let last_deletion = |prefix: &[u8]| fixture.catalog.read(|index| index.kv.last_deletion(prefix));
     assert_eq!((last_deletion(b"a/"), last_deletion(b"")), (gone, later));
 }
 

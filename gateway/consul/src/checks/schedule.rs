@@ -28,6 +28,15 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a change of the output alone waits, as in Consul.
 pub(super) const OUTPUT_DELAY: Duration = Duration::from_secs(300);
 
+/// Where a result comes from.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Source {
+    /// The client of a TTL check. The gateway that receives it becomes the runner.
+    Heartbeat,
+    /// A probe, an alias or an expired TTL.
+    Gateway,
+}
+
 /// A change to a check's record.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Update {
@@ -37,7 +46,7 @@ pub(super) struct Update {
     pub(super) if_runner: Option<String>,
     /// The new status and output; none if the check is only taken over.
     pub(super) result: Option<(Status, String)>,
-    /// When it is to be written.
+    /// The earliest time to write it.
     pub(super) due: Instant,
     /// Whether the home must get it. A result for another gateway's check is only shown locally.
     pub(super) write: bool,
@@ -109,7 +118,7 @@ impl Checks {
         self.schedule.lock().runs.len()
     }
 
-    /// Handles the heartbeat of a TTL check. On return, this gateway's answers show the status.
+    /// Handles the heartbeat of a TTL check. On return, this gateway's responses show the status.
     pub(crate) async fn heartbeat(&self, check: &Check, status: Status, output: &str) {
         let (key, now) = (key_of(check), Instant::now());
         let delay = self
@@ -132,7 +141,7 @@ impl Checks {
             // Another gateway may have just written a different status.
             self.store.try_catch_up(Level::Linearizable).await;
         }
-        self.report(&key, status, output, true);
+        self.report(&key, status, output, Source::Heartbeat);
         if connected {
             let is_due = || {
                 self.schedule
@@ -179,7 +188,8 @@ impl Checks {
     }
 
     /// Queues a result for the home, unless it changes nothing.
-    pub(super) fn report(&self, key: &CheckKey, status: Status, output: &str, heartbeat: bool) {
+    pub(super) fn report(&self, key: &CheckKey, status: Status, output: &str, source: Source) {
+        let heartbeat = source == Source::Heartbeat;
         let output = probe::truncate_output(output).into_owned();
         // Locked first: an update leaves the queue only after the catalog has it.
         let mut schedule = self.schedule.lock();
@@ -400,7 +410,7 @@ mod tests {
         }
     }
 
-    fn schedule(checks: &[(&str, CheckDefinition)], now: Instant) -> Schedule {
+    fn schedule_of(checks: &[(&str, CheckDefinition)], now: Instant) -> Schedule {
         let runs = checks.iter().map(|(id, definition)| {
             let record = CheckRecord {
                 node: "n".into(),
@@ -430,15 +440,15 @@ mod tests {
             ttl: 10_000_000_000,
             ..CheckDefinition::default()
         };
-        let mut board = schedule(&[("c", ttl)], start);
+        let mut schedule = schedule_of(&[("c", ttl)], start);
         let me = gateway("me");
-        let mut due = |seconds: u32| board.due(&me, start + seconds * SECOND);
+        let mut due = |seconds: u32| schedule.due(&me, start + seconds * SECOND);
         assert!(due(0).is_empty());
         assert!(due(60).is_empty(), "it slept for a minute");
         let mut expired = Vec::new();
         for tenth in 600..800 {
             let now = start + Duration::from_millis(100) * tenth;
-            expired.extend(board.due(&me, now));
+            expired.extend(schedule.due(&me, now));
         }
         assert!(matches!(expired[..], [(_, Action::Expire)]), "{expired:?}");
     }
@@ -451,8 +461,8 @@ mod tests {
             ..CheckDefinition::default()
         };
         let checks: Vec<_> = ["a", "b", "c", "d"].map(|id| (id, every(60))).into();
-        let mut board = schedule(&checks, start);
-        let mut order: Vec<_> = board
+        let mut schedule = schedule_of(&checks, start);
+        let mut order: Vec<_> = schedule
             .runs
             .iter()
             .map(|(key, run)| (run.due, key.clone()))
@@ -461,9 +471,9 @@ mod tests {
         // Advance past all due times, in steps too short to count as a freeze.
         let other = gateway("other");
         for half in 0..240 {
-            board.due(&other, start + SECOND / 2 * half);
+            schedule.due(&other, start + SECOND / 2 * half);
         }
-        let due = board.due(&gateway("me"), start + 120 * SECOND);
+        let due = schedule.due(&gateway("me"), start + 120 * SECOND);
         let keys: Vec<_> = due.into_iter().map(|(key, _)| key).collect();
         let expected: Vec<_> = order.into_iter().map(|(_, key)| key).collect();
         assert_eq!(keys, expected);

@@ -33,13 +33,13 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// In a region that is cut off, about this many gateways probe a target per interval.
 const PROBERS: usize = 4;
 
-/// The most that the number of gateways stretches an interval or a TTL.
+/// The largest factor by which the number of gateways extends an interval or a TTL.
 const STRETCH_MAX: usize = 16;
 
 /// A probe that takes longer probably has an unresponsive target.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The time between the writes of a check that changes too often. The client of a TTL check waits
+/// Minimum time between the writes of a flapping check. The client of a TTL check waits
 /// for each write, so its time is shorter.
 const PROBE_WRITE_COST: Duration = Duration::from_secs(10);
 const TTL_WRITE_COST: Duration = Duration::from_secs(1);
@@ -60,7 +60,8 @@ pub(super) enum Action {
 pub(super) struct CheckState {
     record: Arc<CheckRecord>,
     pub(super) due: Instant,
-    busy: bool,
+    /// When the run in progress started.
+    running_since: Option<Instant>,
     /// When the TTL started.
     pub(super) renewed: Instant,
     pub(super) expired: bool,
@@ -85,8 +86,7 @@ pub(super) struct CheckState {
     /// Whether this gateway is running it.
     runs_here: bool,
     created_at: Instant,
-    /// When the last probe started, and whether it was slow.
-    started_at: Instant,
+    /// Whether the last probe was slow.
     pub(super) slow: bool,
 }
 
@@ -147,7 +147,7 @@ impl CheckState {
         Self {
             due: now + initial_delay(&record.definition),
             record,
-            busy: false,
+            running_since: None,
             renewed: now,
             expired: false,
             heartbeat: false,
@@ -163,7 +163,6 @@ impl CheckState {
             streak: Streak::new(),
             runs_here: false,
             created_at: now,
-            started_at: now,
             slow: false,
         }
     }
@@ -331,10 +330,10 @@ impl CheckState {
             self.expired |= has_expired;
             return has_expired.then_some(Action::Expire);
         }
-        if self.busy || now < self.due {
+        if self.running_since.is_some() || now < self.due {
             return None;
         }
-        (self.busy, self.started_at) = (true, now);
+        self.running_since = Some(now);
         if self.record.kind == "alias" {
             self.due = now + ALIAS_INTERVAL;
             return Some(Action::Alias(Arc::clone(&self.record)));
@@ -344,15 +343,16 @@ impl CheckState {
 
     /// Ends a run without a result. The next one is due after the interval.
     pub(super) fn skip(&mut self, now: Instant) {
-        self.busy = false;
-        self.slow = now.duration_since(self.started_at) > SLOW_THRESHOLD;
+        self.slow = self.running_since.take().is_some_and(|since| now - since > SLOW_THRESHOLD);
         self.due = now + to_duration(self.record.definition.interval).max(INTERVAL_MIN) * self.stretch;
     }
 
     /// Ends a run and returns the new status, if any. Without a result, the due time stays unchanged.
     pub(super) fn finished(&mut self, result: Option<Status>, now: Instant) -> Option<Status> {
-        self.busy = false;
-        let result = result?;
+        let Some(result) = result else {
+            self.running_since = None;
+            return None;
+        };
         self.skip(now);
         self.streak.result(result, &self.record.definition)
     }

@@ -1,3 +1,5 @@
+//! Operators, precedence, errors and random input.
+
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

@@ -1,3 +1,5 @@
+//! Instance selection, ordering, failover and stale regions.
+
 use std::collections::BTreeSet;
 
 use serde_json::json;
@@ -23,20 +25,20 @@ fn node_set(result: &QueryResult) -> BTreeSet<&str> {
     nodes(result).into_iter().collect()
 }
 
-fn run(world: &Fixture, query: &Resolved, options: QueryOptions<'_>) -> QueryResult {
-    execute(&world.catalog, &world.regions, query, options)
+fn run(fixture: &Fixture, query: &Resolved, options: QueryOptions<'_>) -> QueryResult {
+    execute(&fixture.catalog, &fixture.regions, query, options)
 }
 
 #[test]
 fn health_tags_and_meta_choose_the_instances() {
-    let world = Fixture::new();
+    let fixture = Fixture::new();
     for (node, tags, status) in [
         ("n1", &["v1", "Prod"][..], "passing"),
         ("n2", &["v2"], "warning"),
         ("n3", &["v1"], "critical"),
     ] {
         let address = "10.0.0.1";
-        world.register(TestInstance {
+        fixture.register(TestInstance {
             tags,
             status,
             ..web("us", node, address)
@@ -66,7 +68,7 @@ fn health_tags_and_meta_choose_the_instances() {
             .as_object_mut()
             .expect("an object")
             .extend(service.as_object().expect("an object").clone());
-        let found = run(&world, &world.query(query.clone()), OPTIONS);
+        let found = run(&fixture, &fixture.query(query.clone()), OPTIONS);
         assert_eq!(
             node_set(&found),
             expected.iter().copied().collect(),
@@ -77,24 +79,24 @@ fn health_tags_and_meta_choose_the_instances() {
 
 #[test]
 fn the_answer_is_shuffled_and_limited() {
-    let world = Fixture::new();
+    let fixture = Fixture::new();
     let names: Vec<String> = (0..6).map(|n| format!("n{n}")).collect();
     for name in &names {
-        world.register(web("us", name, "10.0.0.1"));
+        fixture.register(web("us", name, "10.0.0.1"));
     }
-    let query = world.query(json!({"Service": "web"}));
+    let query = fixture.query(json!({"Service": "web"}));
     let limited = QueryOptions { limit: 2, ..OPTIONS };
     let seen: BTreeSet<String> = (0..200)
-        .map(|_| nodes(&run(&world, &query, limited)).join(","))
+        .map(|_| nodes(&run(&fixture, &query, limited)).join(","))
         .collect();
     assert_eq!(seen.len(), 30, "every ordered pair is drawn: {seen:?}");
-    assert_eq!(run(&world, &query, OPTIONS).instances.len(), 6);
+    assert_eq!(run(&fixture, &query, OPTIONS).instances.len(), 6);
 }
 
 #[test]
 fn failover_goes_by_distance_then_by_name_and_counts() {
-    let world = Fixture::new();
-    world.register(web("ap", "ap1", "10.2.0.1"));
+    let fixture = Fixture::new();
+    fixture.register(web("ap", "ap1", "10.2.0.1"));
     let failover = |failover: serde_json::Value| json!({"Service": "web", "Failover": failover});
     for (given, region, failovers) in [
         (json!({"NearestN": 2}), "ap", 2),
@@ -108,7 +110,7 @@ fn failover_goes_by_distance_then_by_name_and_counts() {
         ),
         (json!({}), "us", 0),
     ] {
-        let found = run(&world, &world.query(failover(given.clone())), OPTIONS);
+        let found = run(&fixture, &fixture.query(failover(given.clone())), OPTIONS);
         assert_eq!(
             (&*found.region, found.failovers),
             (region, failovers),
@@ -116,8 +118,8 @@ fn failover_goes_by_distance_then_by_name_and_counts() {
         );
     }
     // A local instance prevents the failover.
-    world.register(web("us", "us1", "10.0.0.1"));
-    let found = run(&world, &world.query(failover(json!({"NearestN": 2}))), OPTIONS);
+    fixture.register(web("us", "us1", "10.0.0.1"));
+    let found = run(&fixture, &fixture.query(failover(json!({"NearestN": 2}))), OPTIONS);
     assert_eq!(
         (&*found.region, found.failovers, nodes(&found)),
         ("us", 0, vec!["us1"])
@@ -126,13 +128,13 @@ fn failover_goes_by_distance_then_by_name_and_counts() {
 
 #[test]
 fn failover_order_is_that_of_the_requested_region() {
-    let world = Fixture::new();
+    let fixture = Fixture::new();
     for (region, node) in [("us", "us1"), ("ap", "ap1")] {
-        world.register(web(region, node, "10.0.0.1"));
+        fixture.register(web(region, node, "10.0.0.1"));
     }
-    let query = world.query(json!({"Service": "web", "Failover": {"NearestN": 1}}));
+    let query = fixture.query(json!({"Service": "web", "Failover": {"NearestN": 1}}));
     let found = run(
-        &world,
+        &fixture,
         &query,
         QueryOptions {
             region: "eu",
@@ -152,14 +154,14 @@ fn stale_regions_follow_the_policy() {
         (StalePolicy::Skip, true, "us", true),
         (StalePolicy::Serve, false, "eu", false),
     ] {
-        let world = Fixture::with(policy);
-        world.register(web("eu", "eu1", "10.1.0.1"));
+        let fixture = Fixture::with(policy);
+        fixture.register(web("eu", "eu1", "10.1.0.1"));
         if !alone {
-            world.register(web("ap", "ap1", "10.2.0.1"));
+            fixture.register(web("ap", "ap1", "10.2.0.1"));
         }
-        world.silence("eu", age);
-        let query = world.query(json!({"Service": "web", "Failover": {"NearestN": 2}}));
-        let found = run(&world, &query, OPTIONS);
+        fixture.silence("eu", age);
+        let query = fixture.query(json!({"Service": "web", "Failover": {"NearestN": 2}}));
+        let found = run(&fixture, &query, OPTIONS);
         assert_eq!(&*found.region, expected, "{policy:?} {alone}");
         let [(region, outcome)] = &found.stale_regions[..] else {
             panic!("{policy:?} {alone}: {:?}", found.stale_regions);
@@ -185,12 +187,12 @@ fn stale_policy_applies_to_the_requested_region() {
         (StalePolicy::Last, 0, Some("eu"), false),
         (StalePolicy::Last, 1, Some("us"), true),
     ] {
-        let world = Fixture::with(policy);
-        world.register(web("eu", "eu1", "10.1.0.1"));
-        world.register(web("us", "us1", "10.0.0.1"));
-        world.silence("eu", Duration::from_secs(600));
+        let fixture = Fixture::with(policy);
+        fixture.register(web("eu", "eu1", "10.1.0.1"));
+        fixture.register(web("us", "us1", "10.0.0.1"));
+        fixture.silence("eu", Duration::from_secs(600));
         let query = json!({"Service": "web", "Failover": {"NearestN": failover}});
-        let found = run(&world, &world.query(query), eu);
+        let found = run(&fixture, &fixture.query(query), eu);
         let answered = found.instances.first().map(|_| &*found.region);
         assert_eq!(answered, expected, "{policy:?} {failover}");
         let was_skipped = matches!(
@@ -204,91 +206,91 @@ fn stale_policy_applies_to_the_requested_region() {
 
 #[test]
 fn nearness_sorts_by_coordinates_and_puts_the_node_itself_first() {
-    let world = Fixture::new();
+    let fixture = Fixture::new();
     for (node, at) in [("n1", 0.010), ("n2", 0.001), ("n3", 0.005)] {
-        world.register(web("us", node, &format!("10.0.0.{}", &node[1..])));
+        fixture.register(web("us", node, &format!("10.0.0.{}", &node[1..])));
         let coordinate = json!({"Coord": {"Vec": [at, 0.0], "Height": 0.0, "Adjustment": 0.0}});
-        world.put(crate::keys::coordinate("us", node), &coordinate);
+        fixture.put(crate::keys::coordinate("us", node), &coordinate);
     }
-    world.register(web("us", "n4", "10.0.0.4"));
-    let query = world.query(json!({"Service": "web", "Near": "n1"}));
-    assert_eq!(nodes(&run(&world, &query, OPTIONS)), ["n1", "n3", "n2", "n4"]);
+    fixture.register(web("us", "n4", "10.0.0.4"));
+    let query = fixture.query(json!({"Service": "web", "Near": "n1"}));
+    assert_eq!(nodes(&run(&fixture, &query, OPTIONS)), ["n1", "n3", "n2", "n4"]);
     let near = |near, source| QueryOptions {
         near,
         source,
         ..OPTIONS
     };
     assert_eq!(
-        nodes(&run(&world, &query, near("n2", None))),
+        nodes(&run(&fixture, &query, near("n2", None))),
         ["n2", "n3", "n1", "n4"]
     );
-    let by_ip = run(&world, &query, near("_ip", "10.0.0.3".parse().ok()));
+    let by_ip = run(&fixture, &query, near("_ip", "10.0.0.3".parse().ok()));
     assert_eq!(nodes(&by_ip)[0], "n3");
     // The origin comes first even without a coordinate.
-    assert_eq!(nodes(&run(&world, &query, near("n4", None)))[0], "n4");
+    assert_eq!(nodes(&run(&fixture, &query, near("n4", None)))[0], "n4");
     let agent = QueryOptions {
         agent: Some("n2"),
         ..near("_agent", None)
     };
-    assert_eq!(nodes(&run(&world, &query, agent)), ["n2", "n3", "n1", "n4"]);
+    assert_eq!(nodes(&run(&fixture, &query, agent)), ["n2", "n3", "n1", "n4"]);
     let limited = QueryOptions {
         limit: 1,
         ..near("n3", None)
     };
-    assert_eq!(nodes(&run(&world, &query, limited)), ["n3"]);
+    assert_eq!(nodes(&run(&fixture, &query, limited)), ["n3"]);
 }
 
 #[test]
 fn merge_and_skip_local_extensions_work() {
-    let world = Fixture::new();
+    let fixture = Fixture::new();
     for (region, node) in [("us", "us1"), ("eu", "eu1"), ("ap", "ap1")] {
-        world.register(web(region, node, "10.0.0.1"));
+        fixture.register(web(region, node, "10.0.0.1"));
     }
     let service = json!({"Service": "web", "Failover": {"NearestN": 2}});
-    world.named_query("merged", service.clone(), json!({"Merge": true}));
-    let merged = run(&world, &world.resolve("merged"), OPTIONS);
+    fixture.named_query("merged", service.clone(), json!({"Merge": true}));
+    let merged = run(&fixture, &fixture.resolve("merged"), OPTIONS);
     assert_eq!(nodes(&merged), ["us1", "eu1", "ap1"]);
     assert_eq!(&*merged.region, "us");
-    world.named_query("else", service.clone(), json!({"SkipLocal": true}));
-    let elsewhere = run(&world, &world.resolve("else"), OPTIONS);
+    fixture.named_query("else", service.clone(), json!({"SkipLocal": true}));
+    let elsewhere = run(&fixture, &fixture.resolve("else"), OPTIONS);
     assert_eq!((nodes(&elsewhere), &*elsewhere.region), (vec!["eu1"], "eu"));
-    world.named_query("both", service, json!({"SkipLocal": true, "Merge": true}));
+    fixture.named_query("both", service, json!({"SkipLocal": true, "Merge": true}));
     assert_eq!(
-        nodes(&run(&world, &world.resolve("both"), OPTIONS)),
+        nodes(&run(&fixture, &fixture.resolve("both"), OPTIONS)),
         ["eu1", "ap1"]
     );
 }
 
 #[test]
 fn index_ignores_unrelated_services() {
-    let world = Fixture::new();
-    world.register(web("us", "us1", "10.0.0.1"));
-    let query = world.query(json!({"Service": "web", "Failover": {"NearestN": 1}}));
-    let before = run(&world, &query, OPTIONS).index;
-    world.register(TestInstance {
+    let fixture = Fixture::new();
+    fixture.register(web("us", "us1", "10.0.0.1"));
+    let query = fixture.query(json!({"Service": "web", "Failover": {"NearestN": 1}}));
+    let before = run(&fixture, &query, OPTIONS).index;
+    fixture.register(TestInstance {
         service: "other",
         ..web("us", "us2", "10.0.0.2")
     });
-    assert_eq!(run(&world, &query, OPTIONS).index, before);
-    world.register(web("us", "us3", "10.0.0.3"));
-    assert!(run(&world, &query, OPTIONS).index > before);
+    assert_eq!(run(&fixture, &query, OPTIONS).index, before);
+    fixture.register(web("us", "us3", "10.0.0.3"));
+    assert!(run(&fixture, &query, OPTIONS).index > before);
 }
 
 #[test]
 fn connect_endpoints_are_proxies_and_native_instances() {
-    let world = Fixture::new();
-    world.register(web("us", "n1", "10.0.0.1"));
-    world.put(
+    let fixture = Fixture::new();
+    fixture.register(web("us", "n1", "10.0.0.1"));
+    fixture.put(
         crate::keys::service("us", "n1", "web-proxy"),
         &json!({"Node": "n1", "ID": "web-proxy", "Service": "web-proxy", "Kind": "connect-proxy",
                 "Proxy": {"DestinationServiceName": "web"}}),
     );
-    let query = world.query(json!({"Service": "web"}));
+    let query = fixture.query(json!({"Service": "web"}));
     let connect = QueryOptions {
         connect: true,
         ..OPTIONS
     };
-    let found = run(&world, &query, connect);
+    let found = run(&fixture, &query, connect);
     let ids: Vec<&str> = found
         .instances
         .iter()

@@ -171,8 +171,8 @@ mod tests {
             // Twice clearly nearer, then not.
             let eu = if round % 3 == 2 { 100 } else { 50 };
             assert!(!order.round(&known, &ms(&[("us", 100), ("eu", eu)])));
-            // More than 10 %, but not 5 ms; more than 5 ms, but not 10 %.
         }
+        // Each of these gains exceeds only one of the two margins.
         let mut near = Order::default();
         near.round(&known, &ms(&[("us", 4), ("eu", 5)]));
         let mut far = Order::default();

@@ -1,3 +1,5 @@
+//! Sends encoded queries to a zone and decodes the responses.
+
 use std::net::Ipv4Addr;
 
 use hickory_proto::{
@@ -31,42 +33,42 @@ fn udp(name: &str, kind: RecordType) -> Question<'_> {
     }
 }
 
-fn world() -> Fixture {
-    let world = Fixture::new();
-    world.register(web("us", "n1", "10.0.0.1"));
-    world.register(TestInstance {
+fn fixture() -> Fixture {
+    let fixture = Fixture::new();
+    fixture.register(web("us", "n1", "10.0.0.1"));
+    fixture.register(TestInstance {
         tags: &["v2", "Prod"],
         status: "warning",
         ..web("us", "n2", "10.0.0.2")
     });
-    world.register(TestInstance {
+    fixture.register(TestInstance {
         status: "critical",
         ..web("us", "n3", "10.0.0.3")
     });
-    world.register(web("eu", "e1", "10.1.0.1"));
-    world.put(
+    fixture.register(web("eu", "e1", "10.1.0.1"));
+    fixture.put(
         crate::keys::service("us", "n1", "six"),
         &json!({"Node": "n1", "ID": "six", "Service": "six", "Address": "2001:db8::6", "Port": 66,
                 "Weights": {"Passing": 7, "Warning": 3}}),
     );
-    world.put(
+    fixture.put(
         crate::keys::service("us", "n1", "host"),
         &json!({"Node": "n1", "ID": "host", "Service": "host", "Address": "db.example.org", "Port": 5432}),
     );
-    world
+    fixture
 }
 
-fn zone_with(world: &Fixture, change: impl FnOnce(&mut ZoneConfig)) -> Zone {
+fn zone_with(fixture: &Fixture, change: impl FnOnce(&mut ZoneConfig)) -> Zone {
     let mut config = ZoneConfig::new("us", "us-agent");
     config.name_servers = vec![CLIENT];
     config.ttls.services = [("web*".to_owned(), Duration::from_secs(5))].into();
     change(&mut config);
-    let (catalog, regions) = (Arc::clone(&world.catalog), Arc::clone(&world.regions));
+    let (catalog, regions) = (Arc::clone(&fixture.catalog), Arc::clone(&fixture.regions));
     Zone::new(config, catalog, regions, || true).unwrap()
 }
 
-fn zone(world: &Fixture) -> Zone {
-    zone_with(world, |_| {})
+fn zone(fixture: &Fixture) -> Zone {
+    zone_with(fixture, |_| {})
 }
 
 fn packet(question: &Question<'_>) -> Vec<u8> {
@@ -126,8 +128,8 @@ fn negative(zone: &Zone, name: &str, kind: RecordType, code: ResponseCode) {
 
 #[test]
 fn services_are_found_by_every_form_without_their_critical_instances() {
-    let world = world();
-    let zone = zone(&world);
+    let fixture = fixture();
+    let zone = zone(&fixture);
     let both = ["10.0.0.1", "10.0.0.2"];
     for name in [
         "web.service.consul.",
@@ -148,7 +150,7 @@ fn services_are_found_by_every_form_without_their_critical_instances() {
         answers(&zone, "web.service.eu.consul.", RecordType::A),
         ["10.1.0.1"]
     );
-    let passing = zone_with(&world, |config| config.only_passing = true);
+    let passing = zone_with(&fixture, |config| config.only_passing = true);
     assert_eq!(
         answers(&passing, "web.service.consul.", RecordType::A),
         ["10.0.0.1"]
@@ -157,8 +159,8 @@ fn services_are_found_by_every_form_without_their_critical_instances() {
 
 #[test]
 fn missing_names_are_nxdomain_and_missing_types_are_nodata() {
-    let world = world();
-    let zone = zone(&world);
+    let fixture = fixture();
+    let zone = zone(&fixture);
     for name in [
         "none.service.consul.",
         "none.web.service.consul.",
@@ -188,8 +190,8 @@ fn missing_names_are_nxdomain_and_missing_types_are_nodata() {
 
 #[test]
 fn srv_records_include_the_addresses_of_their_targets() {
-    let world = world();
-    let zone = zone(&world);
+    let fixture = fixture();
+    let zone = zone(&fixture);
     let reply = resolve(
         &zone,
         &Question {
@@ -230,16 +232,16 @@ fn srv_records_include_the_addresses_of_their_targets() {
 
 #[test]
 fn large_node_metadata_does_not_displace_answers() {
-    let world = Fixture::new();
-    world.register(web("us", "n1", "10.0.0.1"));
+    let fixture = Fixture::new();
+    fixture.register(web("us", "n1", "10.0.0.1"));
     let meta: serde_json::Map<_, _> = (0..20)
         .map(|n| (format!("key-{n}"), json!("x".repeat(100))))
         .collect();
-    world.put(
+    fixture.put(
         crate::keys::node("us", "n1"),
         &json!({"Node": "n1", "Address": "10.0.0.1", "Meta": meta}),
     );
-    let reply = resolve(&zone(&world), &udp("web.service.consul.", RecordType::SRV));
+    let reply = resolve(&zone(&fixture), &udp("web.service.consul.", RecordType::SRV));
     assert_eq!(rendered(&reply.answers), ["1 1 80 n1.node.us.consul."]);
     assert_eq!(rendered(&reply.additionals), ["10.0.0.1"]);
     assert!(!reply.metadata.truncation);
@@ -247,16 +249,16 @@ fn large_node_metadata_does_not_displace_answers() {
 
 #[test]
 fn host_name_becomes_a_cname_unless_other_instances_have_addresses() {
-    let world = world();
+    let fixture = fixture();
     let instance = |service: &str, id: &str, address: &str| {
-        world.put(
+        fixture.put(
             crate::keys::service("us", "n1", id),
             &json!({"Node": "n1", "ID": id, "Service": service, "Address": address}),
         );
     };
     instance("hosts", "hosts-1", "db.example.org");
     instance("hosts", "hosts-2", "db2.example.org");
-    let zone = zone_with(&world, |config| config.recursion = true);
+    let zone = zone_with(&fixture, |config| config.recursion = true);
     let packet = packet(&udp("hosts.service.consul.", RecordType::A));
     let mut reply = Vec::new();
     let outcome = zone.answer(&packet, CLIENT, Transport::Udp, &mut reply);
@@ -285,8 +287,8 @@ fn large_edns() -> Edns {
 
 #[test]
 fn nodes_addresses_reverse_names_and_the_domain_are_answered() {
-    let world = world();
-    let zone = zone(&world);
+    let fixture = fixture();
+    let zone = zone(&fixture);
     assert_eq!(
         answers(&zone, "N1.node.consul.", RecordType::A),
         ["10.0.0.1"]
@@ -322,9 +324,9 @@ fn nodes_addresses_reverse_names_and_the_domain_are_answered() {
 
 #[test]
 fn prepared_queries_are_answered_in_their_order_with_their_time_to_live() {
-    let world = world();
-    let zone = zone(&world);
-    world.named_query(
+    let fixture = fixture();
+    let zone = zone(&fixture);
+    fixture.named_query(
         "my.query",
         json!({"Service": "web", "Near": "_ip"}),
         json!({}),
@@ -386,18 +388,18 @@ fn prepared_queries_are_answered_in_their_order_with_their_time_to_live() {
 
 #[test]
 fn stale_region_sets_an_extended_error() {
-    let world = world();
-    let zone = zone(&world);
-    world.named_query(
+    let fixture = fixture();
+    let zone = zone(&fixture);
+    fixture.named_query(
         "q",
         json!({"Service": "none", "Failover": {"NearestN": 1}}),
         json!({}),
     );
-    world.register(TestInstance {
+    fixture.register(TestInstance {
         service: "none",
         ..web("eu", "e2", "10.1.0.2")
     });
-    world.silence("eu", Duration::from_secs(100));
+    fixture.silence("eu", Duration::from_secs(100));
     let question = Question {
         edns: Some(large_edns()),
         ..udp("q.query.consul.", RecordType::A)
@@ -416,11 +418,11 @@ fn stale_region_sets_an_extended_error() {
 
 #[test]
 fn replies_fit_the_clients_size_limit() {
-    let world = Fixture::new();
+    let fixture = Fixture::new();
     for at in 0..200u8 {
-        world.register(web("us", &format!("node-{at}"), &format!("10.0.1.{at}")));
+        fixture.register(web("us", &format!("node-{at}"), &format!("10.0.1.{at}")));
     }
-    let zone = zone(&world);
+    let zone = zone(&fixture);
     let count = |zone: &Zone, question: &Question<'_>| {
         let bytes = raw(zone, question);
         let reply = Message::from_vec(&bytes).expect("it decodes");
@@ -461,7 +463,7 @@ fn replies_fit_the_clients_size_limit() {
         },
     );
     assert_eq!(answers, 200);
-    let limited = zone_with(&world, |config| {
+    let limited = zone_with(&fixture, |config| {
         config.truncate = true;
         config.a_record_limit = 10;
         config.udp_answer_limit = 5;
@@ -477,11 +479,11 @@ fn replies_fit_the_clients_size_limit() {
 
 #[test]
 fn services_are_shuffled() {
-    let world = Fixture::new();
+    let fixture = Fixture::new();
     for at in 0..4 {
-        world.register(web("us", &format!("n{at}"), &format!("10.0.0.{at}")));
+        fixture.register(web("us", &format!("n{at}"), &format!("10.0.0.{at}")));
     }
-    let zone = zone(&world);
+    let zone = zone(&fixture);
     let first = |_| {
         resolve(&zone, &udp("web.service.consul.", RecordType::A)).answers[0]
             .data
@@ -493,12 +495,12 @@ fn services_are_shuffled() {
 
 #[test]
 fn other_domains_are_refused_or_forwarded() {
-    let world = world();
-    let plain = zone(&world);
+    let fixture = fixture();
+    let plain = zone(&fixture);
     let reply = resolve(&plain, &udp("example.org.", RecordType::A));
     assert_eq!(reply.metadata.response_code, ResponseCode::Refused);
     assert!(!reply.metadata.authoritative && !reply.metadata.recursion_available);
-    let recursing = zone_with(&world, |config| config.recursion = true);
+    let recursing = zone_with(&fixture, |config| config.recursion = true);
     let mut reply = Vec::new();
     let query = packet(&udp("example.org.", RecordType::A));
     assert_eq!(
@@ -510,7 +512,7 @@ fn other_domains_are_refused_or_forwarded() {
             .metadata
             .recursion_available
     );
-    let both = zone_with(&world, |config| {
+    let both = zone_with(&fixture, |config| {
         config.domains.push("dc.example.org.".to_owned())
     });
     assert_eq!(
@@ -521,8 +523,8 @@ fn other_domains_are_refused_or_forwarded() {
 
 #[test]
 fn malformed_queries_are_refused_or_ignored() {
-    let world = world();
-    let zone = zone(&world);
+    let fixture = fixture();
+    let zone = zone(&fixture);
     let good = packet(&udp("web.service.consul.", RecordType::A));
     let outcome = |packet: &[u8]| {
         let mut reply = Vec::new();
@@ -549,8 +551,8 @@ fn malformed_queries_are_refused_or_ignored() {
 
 #[test]
 fn incomplete_replica_returns_servfail() {
-    let world = world();
-    let (catalog, regions) = (Arc::clone(&world.catalog), Arc::clone(&world.regions));
+    let fixture = fixture();
+    let (catalog, regions) = (Arc::clone(&fixture.catalog), Arc::clone(&fixture.regions));
     let zone = Zone::new(ZoneConfig::new("us", "a"), catalog, regions, || false).expect("a zone");
     let reply = resolve(&zone, &udp("web.service.consul.", RecordType::A));
     assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);
@@ -559,7 +561,7 @@ fn incomplete_replica_returns_servfail() {
         recursion: true,
         ..ZoneConfig::new("us", "a")
     };
-    let (catalog, regions) = (Arc::clone(&world.catalog), Arc::clone(&world.regions));
+    let (catalog, regions) = (Arc::clone(&fixture.catalog), Arc::clone(&fixture.regions));
     let zone = Zone::new(config, catalog, regions, || false).expect("a zone");
     let foreign = packet(&udp("1.2.0.192.in-addr.arpa.", RecordType::PTR));
     let outcome = zone.answer(&foreign, CLIENT, Transport::Udp, &mut Vec::new());
@@ -571,8 +573,8 @@ proptest! {
 
     #[test]
     fn random_bytes_never_panic_and_responses_are_ignored(mut bytes in proptest::collection::vec(any::<u8>(), 0..80), sane: bool) {
-        let world = Fixture::new();
-        let zone = zone(&world);
+        let fixture = Fixture::new();
+        let zone = zone(&fixture);
         if sane && bytes.len() > 12 {
             bytes[2..12].copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
         }
@@ -591,8 +593,8 @@ proptest! {
         changes in proptest::collection::vec((any::<proptest::sample::Index>(), any::<u8>()), 0..6),
         cut in any::<proptest::sample::Index>(),
     ) {
-        let world = world();
-        let zone = zone(&world);
+        let fixture = fixture();
+        let zone = zone(&fixture);
         let Ok(name) = Name::from_ascii(format!("{}.consul.", name.trim_matches('.'))) else {
             return Ok(());
         };
