@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, env, net::SocketAddr, time::SystemTime};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use fastrand::Rng;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use meridian_gateway_zookeeper::{
     client::{Client, Response},
     digest_identity,
@@ -41,7 +41,9 @@ async fn replies_and_events_match_zookeeper() -> Result<()> {
         let sequences = seeds.iter().map(|&seed| async move {
             compare_sequence(seed, [zookeeper.address; 2], [a, b]).await.with_context(|| format!("seed {seed}"))
         });
-        try_join_all(sequences).await?;
+        let failures = Vec::from_iter(join_all(sequences).await.into_iter().filter_map(Result::err));
+        failures.iter().for_each(|failure| println!("{failure:#}"));
+        ensure!(failures.is_empty(), "{} sequences differ", failures.len());
     }
     for gateway in [one, other].iter_mut() {
         ensure!(!gateway.process().log().contains("unexpected write"), "the gateways computed different trees");
@@ -191,6 +193,8 @@ impl Generator {
             }
             // ZooKeeper answers a login ahead of earlier requests, so it is sent alone.
             3 | 4 => Step::Send(vec![login(self.pick(&USERS))]),
+            // ZooKeeper may check the writes directly behind this one against the previous ACL.
+            5..9 => Step::Send(vec![Request::SetAcl { path: self.path(), acl: self.acl(), version: self.pick(&[-1, 0, 1]) }]),
             _ => Step::Send(self.several(1, Self::request)),
         }
     }
@@ -200,7 +204,7 @@ impl Generator {
     }
 
     fn path(&mut self) -> String {
-        let odd = ["/", "/a/", "//a", "/.", "/a/..", "/\0", "/\u{1}", "/é", "/😀", "/a0000000001"];
+        let odd = ["/", "/a/", "//a", "/.", "/a/..", "/\0", "/\u{1}", "/é", "/\u{e000}", "/a0000000001"];
         let known = self.rng.usize(2..=PATHS.len());
         let suffix = if self.rng.u8(..15) == 0 { self.pick(&odd) } else { self.pick(&PATHS[..known]) };
         format!("{}{suffix}", self.root)
@@ -247,12 +251,11 @@ impl Generator {
             4 => Request::GetChildren { path, watch },
             5 | 6 => Request::GetChildren2 { path, watch },
             7 => Request::GetAcl { path },
-            8 | 9 => Request::SetAcl { path, acl: self.acl(), version: self.pick(&[-1, 0, 1]) },
             10 => Request::GetAllChildrenNumber { path },
             11 => Request::GetEphemerals { prefix: path },
             12 => Request::WhoAmI,
-            13 => Request::CheckWatches { path, kind },
-            14 => Request::RemoveWatches { path, kind },
+            // No `CheckWatches`: in ZooKeeper 3.8.0 it also finds the watches of other clients.
+            13 | 14 => Request::RemoveWatches { path, kind },
             15..18 if is_persistent => Request::AddWatch { mode: i32::from(!path.ends_with('b')), path },
             18 => Request::MultiRead {
                 operations: Operations(self.several(0, |this| match (this.path(), this.rng.bool()) {
@@ -315,7 +318,7 @@ async fn compare_malformed_requests(zookeeper: SocketAddr, gateway: SocketAddr) 
         Request::AddWatch { path: "/".to_owned(), mode: 9 },
         Request::Auth { kind: 0, scheme: "other".to_owned(), credentials: Bytes::new() },
     ];
-    for path in ["", "/", "m", "//", "//zookeeper", "/zookeeper", "/zookeeper/", "/zookeeper/config"] {
+    for path in ["", "/", "m", "/😀", "//", "//zookeeper", "/zookeeper", "/zookeeper/", "/zookeeper/config"] {
         invalid.extend([create(path, 0), delete(path), get(path)]);
     }
     inputs.extend(invalid.iter().map(|request| frame((1, request))));

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use meridian_gateway_zookeeper::proto::{ConnectRequest, Error, EventType, Request, Stat, WatchLists};
 use meridian_testkit::wait::{POLL_INTERVAL, TIMEOUT, eventually};
-use meridian_tests::wan::{Gate, Wan};
+use meridian_tests::wan::{Conditions, Gate, Wan};
 
 use crate::fixture::*;
 
@@ -40,7 +40,9 @@ async fn session_moves_between_gateways_and_misses_no_event() -> Result<()> {
     assert!(run(&mut moved, &[delete("/lock")]).await.is_err(), "the previous connection can still write");
     assert_eq!(back.call(watch("/lock")).await?.parse::<Stat>()?.ephemeral_owner, client.session.session);
 
-    run(&mut other, &[watch("/lock")]).await?;
+    let check = Request::CheckWatches { path: "/lock".to_owned(), kind: 2 };
+    assert_eq!(code(&mut other, check.clone()).await?, Error::NoWatcher as i32);
+    run(&mut other, &[watch("/lock"), check]).await?;
     run(&mut back, &[Request::CloseSession]).await?;
     assert_eq!(other.next_event().await?, event(EventType::Deleted, "/lock"));
     assert_eq!(open(b, &client.session, false).await?.session.timeout_ms, 0);
@@ -82,7 +84,7 @@ async fn cut_off_gateway_serves_readers_and_silences_a_lock_holder_before_it_exp
         run(client, &[sync(), watch("/lock")]).await?;
     }
 
-    wan.set(Gate::Cut);
+    wan.set(Conditions::default().with_gate(Gate::Cut));
     let last_reply = async {
         let (mut last_reply, mut pings) = (Instant::now(), tokio::time::interval(POLL_INTERVAL));
         let deadline = last_reply + TIMEOUT;
@@ -104,7 +106,7 @@ async fn cut_off_gateway_serves_readers_and_silences_a_lock_holder_before_it_exp
     assert_eq!(code(&mut newcomer, create("/x", PERSISTENT)).await?, Error::NotReadOnly as i32);
     assert_eq!(send_raw(far, b"isro").await?, b"ro");
 
-    wan.set(Gate::Open);
+    wan.set(Conditions::default());
     assert_eq!(reader.next_event().await?, event(EventType::Deleted, "/lock"));
     assert_eq!(open(far, &holder.session, false).await?.session.timeout_ms, 0);
     run(&mut open(far, &newcomer.session, false).await?, &[create("/x", PERSISTENT)]).await?;

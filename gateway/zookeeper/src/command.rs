@@ -36,7 +36,7 @@ records! {
     /// Distinguishes a session that has ended from one that never needed a record.
     pub(crate) struct Tombstone {
         time_ms: i64,
-        /// When the session lost its ephemeral nodes. Zero if it had none.
+        /// When the session expired, if it had ephemeral nodes. Otherwise zero.
         zxid: i64,
     }
 }
@@ -80,6 +80,7 @@ pub(crate) fn execute_request(txn: &mut Transaction<'_>, caller: &Caller, reques
         Err(Error::SessionMoved)
     } else if *request == Request::CloseSession {
         close(txn, caller.id);
+        txn.writes.put(id_key(CLOSED, caller.id), Tombstone { time_ms: txn.time_ms, zxid: 0 });
         Ok(Bytes::new())
     } else {
         txn.execute(request, caller)

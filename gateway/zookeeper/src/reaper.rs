@@ -35,6 +35,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long tombstones and the records of idle gateways are kept.
 const RETENTION: Duration = Duration::from_secs(3600);
 
+/// Tombstones of expired owners of ephemeral nodes are kept longer, up to this number. Purging one
+/// also expires the sessions without a record that have been idle since then.
+const EXPIRED_OWNERS_MAX: usize = 50_000;
+
 pub(crate) struct Reaper<'a> {
     writer: &'a Writer,
     /// As after an election in ZooKeeper, all timeouts restart after an outage.
@@ -164,31 +168,32 @@ impl<'a> Reaper<'a> {
     async fn perform(&self, work: Work) -> Result<(), WriteError> {
         let writer = self.writer;
         if work.heartbeat && writer.state.heartbeat_age() >= HEARTBEAT_INTERVAL {
-            let sent = Instant::now();
-            writer.commit(&[], writer.heartbeat()).await.or(Err(WriteError::Failed))?;
-            if sent.elapsed() > STALL_TIMEOUT {
-                return Err(WriteError::Failed);
-            }
+            unless_stalled(writer.commit(&[], writer.heartbeat())).await.or(Err(WriteError::Failed))?;
         }
         let still_silent = |gateway| writer.guard(&id_key(GATEWAYS, gateway), self.heartbeats[&gateway].0);
         for (gateway, commands) in work.commands {
             let mut encoded = Vec::new();
             for command in commands {
                 if encoded.len() > BATCH_BYTES {
-                    writer.append(writer.epoch()?, &encoded, gateway.map(still_silent)).await?;
+                    unless_stalled(writer.append(writer.epoch()?, &encoded, gateway.map(still_silent))).await?;
                     encoded.clear();
                 }
                 command.encode(&mut encoded);
             }
-            writer.append(writer.epoch()?, &encoded, gateway.map(still_silent)).await?;
+            unless_stalled(writer.append(writer.epoch()?, &encoded, gateway.map(still_silent))).await?;
         }
         if let Some(gateway) = work.unused_gateway {
             let mut writes = Writes::default();
             writes.delete(id_key(GATEWAYS, gateway));
-            writer.commit(&[still_silent(gateway)], writes).await?;
+            unless_stalled(writer.commit(&[still_silent(gateway)], writes)).await?;
         }
         Ok(())
     }
+}
+
+/// Abandons a write that hangs, so that heartbeats continue. The reaper's writes are safe to repeat.
+async fn unless_stalled(write: impl Future<Output = Result<(), WriteError>>) -> Result<(), WriteError> {
+    tokio::time::timeout(STALL_TIMEOUT, write).await.unwrap_or(Err(WriteError::Failed))
 }
 
 /// Finds the containers, TTL nodes and tombstones that are due for deletion.
@@ -199,8 +204,10 @@ fn sweep(store: &Store, work: &mut Work) {
             work.add(None, Command::DeleteExpired { path });
         }
     }
-    for (id, tombstone) in store.load_all::<Tombstone>(CLOSED) {
-        if tombstone.time_ms < now_ms - RETENTION.as_millis() as i64 {
+    let mut tombstones = store.load_all::<Tombstone>(CLOSED);
+    tombstones.sort_unstable_by_key(|(_, tombstone)| tombstone.zxid);
+    for (newer, (id, tombstone)) in tombstones.into_iter().rev().enumerate() {
+        if (tombstone.zxid == 0 || newer >= EXPIRED_OWNERS_MAX) && tombstone.time_ms < now_ms - RETENTION.as_millis() as i64 {
             work.add(None, Command::Purge { id });
         }
     }
