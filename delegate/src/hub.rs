@@ -9,7 +9,7 @@ mod server;
 mod spool;
 mod tokens;
 
-use std::{fmt::Debug, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use meridian_home::{DirectWrite, Home, ReadIndex, VirtualCluster};
 use meridian_keyspace::Revision;

@@ -19,7 +19,7 @@ pub(crate) mod source;
 mod timing;
 
 use std::{
-    fmt::{self, Debug},
+    fmt,
     time::Duration,
 };
 

@@ -9,7 +9,6 @@ mod subscription;
 
 use std::{
     collections::BTreeSet,
-    fmt::Debug,
     net::SocketAddr,
     sync::{Arc, OnceLock},
     time::Duration,

@@ -3,7 +3,7 @@
 //! Batches are stored exactly as they arrived. A reader holds only a cursor, so a slow reader never blocks
 //! others.
 
-use std::{collections::VecDeque, fmt::Debug, sync::Arc};
+use std::{collections::VecDeque, sync::Arc};
 
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
@@ -120,16 +120,16 @@ impl Relay {
 
     /// Empties the window and continues after `position`.
     pub(crate) fn position(&self, cluster_id: ClusterId, position: Position) {
-        self.refill(|state| {
+        self.reset_with(|state| {
             state.cluster_id = cluster_id;
             state.window.position(position);
         });
     }
 
-    pub(crate) fn add_epoch(&self, begun: EpochStart) {
-        let epoch = begun.epoch;
+    pub(crate) fn add_epoch(&self, start: EpochStart) {
+        let epoch = start.epoch;
         let mut state = self.state.lock();
-        state.window.add_epoch(begun);
+        state.window.add_epoch(start);
         state.newest_epoch = state.newest_epoch.max(epoch);
         if let Some(at) = state.window.at().filter(|_| state.epoch_is_assumed) {
             let epoch = at.epoch.max(epoch);
@@ -172,11 +172,11 @@ impl Relay {
 
     /// Continues the log in a later epoch. Fails with the first revision that has diverged.
     pub(crate) fn begin_epoch(&self, epoch: Epoch) -> Result<(), Revision> {
-        let begun = self.state.lock().window.begin_epoch(epoch);
-        if begun.is_ok() {
+        let result = self.state.lock().window.begin_epoch(epoch);
+        if result.is_ok() {
             self.wake();
         }
-        begun
+        result
     }
 
     /// If the window is empty, starts it where a reader wants to continue.
@@ -209,12 +209,12 @@ impl Relay {
 
     /// Empties the window and clears its position.
     pub(crate) fn reset(&self) {
-        self.refill(|state| state.window.unposition());
+        self.reset_with(|state| state.window.unposition());
     }
 
     /// Like [`Relay::reset`], and no current reader may continue: its revisions belong to another history.
     pub(crate) fn discard(&self) {
-        self.refill(|state| {
+        self.reset_with(|state| {
             state.discards += 1;
             state.window.unposition();
         });
@@ -225,7 +225,7 @@ impl Relay {
         self.state.lock().discards
     }
 
-    fn refill(&self, change: impl FnOnce(&mut State)) {
+    fn reset_with(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         state.next_generation();
         change(&mut state);

@@ -8,7 +8,6 @@ mod redact;
 pub(crate) mod snapshot;
 
 use std::{
-    fmt::Debug,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };

@@ -1,7 +1,5 @@
 //! The link section of `meridian status`. Field names are part of the JSON output.
 
-use std::fmt::Debug;
-
 use prost::Message;
 use serde::Serialize;
 

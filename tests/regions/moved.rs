@@ -116,7 +116,7 @@ async fn hub_serves_until_a_record_names_another_home()
         .authority
         .put_topology(&regions.home()?, &moved)
         .await?;
-    eventually(TIMEOUT, "the hub stands by", || async {
+    eventually(TIMEOUT, "the hub becomes a standby", || async {
         let posture = hub_role(&regions).await?;
         ensure!(posture.as_deref() == Some("standing_by"), "{posture:?}");
         anyhow::Ok(())

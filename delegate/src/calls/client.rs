@@ -154,7 +154,7 @@ impl LinkHome {
             match timeout(READ_INDEX_TIMEOUT + REGION_PROBE_INTERVAL, request).await {
                 Ok(Ok(response)) => return header(response?.0),
                 Ok(Err(_)) => {}
-                Err(_) => return Err(convert::error(EtcdError::TIMEOUT, Outcome::Unknown)),
+                Err(_) => return Err(CallError::etcd(EtcdError::TIMEOUT, Outcome::Unknown)),
             }
         }
         self.region_index.read_index().await
@@ -265,7 +265,7 @@ impl Client {
     ) -> UnaryResult {
         let timed_out = |_| match kind {
             StreamKind::UnaryCall => CallError::deadline_exceeded(Outcome::Unknown),
-            _ => convert::error(EtcdError::TIMEOUT, Outcome::Unknown),
+            _ => CallError::etcd(EtcdError::TIMEOUT, Outcome::Unknown),
         };
         let mut attempts = 0;
         loop {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use meridian_home::{
-    Call, CallError, EndpointStatus, EtcdError, HomeStatus, Method, Outcome, ResponseHeader,
+    Call, CallError, EndpointStatus, HomeStatus, Method, Outcome, ResponseHeader,
     WatchError,
 };
 use meridian_keyspace::Revision;
@@ -24,10 +24,6 @@ const UNKNOWN: i32 = 3;
 
 /// A response, with the payload frame that follows [`ResponseBody::Success`].
 pub(super) type UnaryResult = Result<(ResponseBody, Option<Bytes>), CallError>;
-
-pub(crate) fn error(error: EtcdError, outcome: Outcome) -> CallError {
-    CallError::new(error.code(), error.message(), outcome)
-}
 
 pub(crate) fn entries(metadata: &MetadataMap) -> Vec<MetadataEntry> {
     let entry = |(key, value): (&HeaderName, &HeaderValue)| MetadataEntry {

@@ -7,7 +7,6 @@
 //! reads its stream, and limits the sender with credit of its own.
 
 use std::{
-    fmt::Debug,
     sync::{
         Arc,
         atomic::{AtomicI64, Ordering},

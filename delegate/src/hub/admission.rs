@@ -4,7 +4,6 @@
 //! epoch. A call that fails while it waits was not sent.
 
 use std::{
-    fmt::Debug,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
@@ -24,7 +23,7 @@ use tokio::{
 };
 
 use crate::{
-    calls::{client::wait_before_sending, convert},
+    calls::client::wait_before_sending,
     metrics,
     serve::Gate,
     task,
@@ -466,7 +465,7 @@ impl<'s> WaitGuard<'s> {
         gauge!(metrics::CALLS_WAITING).set(calls as f64);
         let guard = Self { admission, bytes };
         if calls > WAITING_MAX || total_bytes > WAITING_BYTES_MAX {
-            return Err(convert::error(EtcdError::TOO_MANY_REQUESTS, Outcome::NotSent));
+            return Err(CallError::etcd(EtcdError::TOO_MANY_REQUESTS, Outcome::NotSent));
         }
         Ok(guard)
     }

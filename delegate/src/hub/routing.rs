@@ -27,7 +27,6 @@ use super::{
     keepalive::KeepAliveProxy,
     tokens::TokenChecker,
 };
-use crate::calls::convert;
 
 /// Maximum wait for requests without a deadline. Shorter than the 4 s that a node waits for a read index.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(3500);
@@ -52,7 +51,7 @@ impl RoutedHome {
     async fn admit(&self, class: CallClass) -> Result<Route, CallError> {
         let deadline = Instant::now() + ADMISSION_TIMEOUT;
         let route = self.admission.admit(class, 0, Some(deadline)).await;
-        route.map_err(|_| convert::error(EtcdError::TIMEOUT, Outcome::NotSent))
+        route.map_err(|_| CallError::etcd(EtcdError::TIMEOUT, Outcome::NotSent))
     }
 
     /// Runs a request without side effects, and repeats it if the home moves meanwhile.

@@ -25,7 +25,7 @@ const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 /// A hundred times etcd's usual response time. A false rejection only costs the client a login.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 300 });
 
-const INVALID_TOKEN: &str = "meridian-asks";
+const INVALID_TOKEN: &str = "meridian-probe";
 
 pub(super) struct TokenChecker {
     admission: Arc<Admission>,
@@ -53,16 +53,14 @@ impl TokenChecker {
         index_of(metadata).is_some_and(|index| self.admission.epoch() > Epoch::new(1) && !self.is_applied(index))
     }
 
-    /// Whether the first home of several sites may have to wait for the token: a client can make one up.
+    /// Whether the token could block a write at the first home. A client can invent such a token.
     pub(super) fn may_block_first_move(&self, metadata: &MetadataMap) -> bool {
         index_of(metadata)
             .is_some_and(|index| self.admission.epoch() == Epoch::new(1) && !self.is_applied(index))
     }
 
-    /// Lets `home` wait for the token of a write in a read, which a switchover does not wait for.
-    ///
-    /// # Errors
-    /// The token is invalid, or the home did not respond. The write must not be sent.
+    /// Sends a read with the write's token first. If etcd blocks on the token, a read does not delay a switchover.
+    /// On error, the write must not be sent.
     pub(super) async fn wait_for(&self, home: &dyn Home, write: &Call) -> Result<(), CallError> {
         let read = Call {
             method: Method::KvTxn,

@@ -1,6 +1,6 @@
 //! Link settings and QUIC transport parameters.
 
-use std::{fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use quinn::{
     AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt,

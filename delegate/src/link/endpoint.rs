@@ -1,7 +1,6 @@
 //! A node's UDP socket, which dials and accepts links.
 
 use std::{
-    fmt::Debug,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     sync::Arc,
     time::Duration,

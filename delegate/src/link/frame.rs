@@ -1,7 +1,5 @@
 //! Framing: a varint length, followed by that many bytes.
 
-use std::fmt::Debug;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use smallvec::SmallVec;

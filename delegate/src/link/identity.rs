@@ -1,7 +1,5 @@
 //! Reads a node's name and rights from the subject alternative names of its certificate.
 
-use std::fmt::Debug;
-
 use meridian_keyspace::KeyScope;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use rustls_pki_types::CertificateDer;

@@ -1,7 +1,6 @@
 //! Limits what one peer can occupy on this node, summed over all links with its certificate name.
 
 use std::{
-    fmt::Debug,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},

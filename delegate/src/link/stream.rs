@@ -1,6 +1,6 @@
 //! Framed QUIC streams with size limits and per-peer quotas.
 
-use std::{fmt::Debug, future::Future, sync::Arc, time::Duration};
+use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;

@@ -308,8 +308,8 @@ async fn a_stopping_node_closes_its_links() {
 #[tokio::test]
 async fn dial_times_out() {
     let pair = LinkPair::new().await;
-    let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let address = nobody.local_addr().unwrap().to_string();
+    let unresponsive = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let address = unresponsive.local_addr().unwrap().to_string();
     tokio::time::pause();
     let error = pair.node.endpoint.connect_hub(&address).await.unwrap_err();
     assert!(matches!(error, LinkError::Timeout), "{error}");

@@ -1,6 +1,6 @@
 //! Wraps webpki's certificate verifiers to require a node name and to log each rejection.
 
-use std::{fmt::Debug, sync::Arc, time::SystemTime};
+use std::{sync::Arc, time::SystemTime};
 
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,

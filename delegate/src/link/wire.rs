@@ -5,8 +5,6 @@
 
 #![allow(missing_docs, reason = "fields are documented only where the name is not enough")]
 
-use std::fmt::Debug;
-
 use bytes::Bytes;
 use meridian_keyspace::{Fingerprint, Revision};
 use meridian_revlog::{LogError, Position};

@@ -3,7 +3,7 @@
 //! A delegate is replaced only if it fails and a better candidate exists. Every change has a new term and is
 //! sent to all nodes of the region.
 
-use std::{cmp::Reverse, collections::BTreeMap, fmt::Debug, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use meridian_keyspace::Revision;
 

@@ -3,7 +3,7 @@
 //! There is at most one dial or link per hub. The node leaves its hub only when the link ends or a better hub
 //! has accepted it.
 
-use std::{collections::BTreeMap, fmt::Debug, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 /// Two round trips of 220 ms for handshake and hello, plus time for a lost packet.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_millis(800);

@@ -3,7 +3,7 @@
 //! A delegate subscribes only at the hub, so subscriptions cannot form a cycle. A working stream is kept until
 //! its replacement is open. A member bypasses a failed delegate and retries it with backoff.
 
-use std::{fmt::Debug, time::Duration};
+use std::time::Duration;
 
 use meridian_keyspace::Revision;
 

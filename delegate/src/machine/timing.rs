@@ -1,6 +1,6 @@
 //! Detects lag and process pauses.
 
-use std::{collections::VecDeque, fmt::Debug, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 use meridian_keyspace::Revision;
 

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fmt::Debug,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicI64, Ordering},

@@ -201,8 +201,8 @@ impl Fixture {
         let bases = bases
             .iter()
             .map(|(epoch, base)| (Epoch::new(*epoch), rev(*base)));
-        for begun in EpochStart::succession(bases) {
-            fixture.relay.add_epoch(begun);
+        for start in EpochStart::succession(bases) {
+            fixture.relay.add_epoch(start);
         }
         fixture.relay.position(ClusterId(1), position(1, at));
         fixture

@@ -1,6 +1,6 @@
 //! Serves one log subscription.
 
-use std::{convert::Infallible, fmt::Debug, sync::atomic::Ordering, time::Duration};
+use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
 use ::metrics::counter;
 use meridian_keyspace::{Fingerprint, KeyScope, Revision};

@@ -395,3 +395,26 @@ async fn clean_shutdown_logs_no_warnings() {
     world.stop().await;
     assert_eq!(warnings.text(), "");
 }
+
+#[tokio::test]
+async fn node_with_a_rejected_certificate_backs_off() {
+    let (warnings, _guard) = LogCapture::begin();
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let me = crate::testing::node("eu", "gw-1");
+    let config = crate::NodeConfig {
+        link: world.pki.issue_expired(&me, CertKind::Member),
+        me,
+        hubs: vec![hub.address.clone()],
+        listen: (Ipv4Addr::LOCALHOST, 0).into(),
+        advertise: None,
+        window_bytes: 1 << 20,
+    };
+    let started = std::time::Instant::now();
+    let _node = crate::Node::start(config, &TaskGroup::root("expired")).unwrap();
+    for attempt in ["the first rejection", "the second rejection"] {
+        eventually(attempt, || warnings.text().contains("hub connection rejected")).await;
+    }
+    assert!(started.elapsed().as_secs() >= 1);
+    world.stop().await;
+}

@@ -1,7 +1,6 @@
 //! Nodes, their logs and their calls follow the home as it moves between two fake clusters.
 
 use std::{
-    fmt::Debug,
     net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc,

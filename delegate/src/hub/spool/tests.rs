@@ -84,7 +84,7 @@ impl Home for DatabaseHome {
             }
             .encode_to_vec(),
             Method::AuthUserList if call.metadata.get("token").is_some() => Vec::new(),
-            _ => return Err(convert::error(EtcdError::USER_EMPTY, Outcome::Rejected)),
+            _ => return Err(CallError::etcd(EtcdError::USER_EMPTY, Outcome::Rejected)),
         };
         Ok(Reply {
             metadata: MetadataMap::new(),

@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Debug,
     time::Duration,
 };
 
@@ -284,9 +283,9 @@ impl Scenario {
 
     /// Nodes in the `united` regions must also recover if they reach a hub only through a neighbour.
     fn expect_recovery_in(&mut self, what: &str, fault: Option<Fault>, united: BTreeSet<String>) {
-        let due = self.world.head.next();
+        let target = self.world.head.next();
         let started = self.world.now;
-        let waiting = |scenario: &Self| scenario.waiting(due, fault, &united);
+        let waiting = |scenario: &Self| scenario.waiting(target, fault, &united);
         let step = Duration::from_millis(50);
         if !self.world.violations.is_empty() {
             return;
@@ -321,7 +320,7 @@ impl Scenario {
             .collect()
     }
 
-    fn waiting(&self, due: Revision, fault: Option<Fault>, united: &BTreeSet<String>) -> Vec<Pid> {
+    fn waiting(&self, target: Revision, fault: Option<Fault>, united: &BTreeSet<String>) -> Vec<Pid> {
         let is_faulty = |pid| matches!(fault, Some(Fault::SlowFollow(slow, _)) if slow == pid);
         let nodes = self
             .world
@@ -331,7 +330,7 @@ impl Scenario {
             .filter(|pid| {
                 self.world
                     .node(*pid)
-                    .is_some_and(|node| node.position() < due)
+                    .is_some_and(|node| node.position() < target)
             })
             .collect()
     }

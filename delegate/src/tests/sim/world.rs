@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    fmt::Debug,
     hash::{DefaultHasher, Hash, Hasher},
     time::Duration,
 };
