@@ -16,7 +16,7 @@ use meridian_keyspace::Revision;
 use meridian_revlog::topology::Trust;
 use tokio::{fs::File, io::AsyncWriteExt};
 
-use crate::{bootstrap::Tool, promote::{self, PromoteOptions}, reserved::DRILL, site::{progress::unix_now, record::{self as topology, with_timeout}, state::StateFile}};
+use crate::{bootstrap::Tool, promote::{self, PromoteOptions}, reserved::DRILL, status::unix_now, site::{record::{self as topology, with_timeout}, state::StateFile}};
 
 pub use record::{Record, Step, describe_metrics, publish};
 pub use scratch::DrillError;

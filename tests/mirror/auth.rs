@@ -36,9 +36,9 @@ async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
     let standby = standby::restored(&home, &EtcdConfig::new(release()?, 1)).await?;
     let root = enable(&home).await?;
     let dir = tempfile::tempdir().context("create a directory")?;
-    let nobody = mirror((&home, &standby), ("nobody", None), dir.path()).await?;
+    let anonymous = mirror((&home, &standby), ("anonymous", None), dir.path()).await?;
     eventually(STALL_TIMEOUT, "an anonymous mirror is refused", || async {
-        let status = nobody.status().await?;
+        let status = anonymous.status().await?;
         let reason = status["reason"].as_str().context("a reason")?;
         ensure!(
             status["state"] != "following" && reason.contains("user name is empty"),
@@ -47,7 +47,7 @@ async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
         Ok(())
     })
     .await?;
-    drop(nobody);
+    drop(anonymous);
     let password = dir.path().join("password");
     fs::write(&password, format!("{PASSWORD}\n"))?;
     let user = Some(("root".to_owned(), password));

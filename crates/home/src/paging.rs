@@ -4,7 +4,7 @@
 //! scan quadratic. The cursor instead ends each range after a key prefix that should hold about one page.
 //! Consecutive ranges are adjacent, so every key is read exactly once.
 
-use meridian_keyspace::{KeyRange, KeySpan, Record, SpanEnd};
+use meridian_keyspace::{KeyRange, KeySpan, Record, SpanEnd, prefix_end};
 
 /// The first page is small because the record size is unknown: it can be 1.5 MiB.
 const FIRST_PAGE_KEYS: i64 = 100;
@@ -75,14 +75,6 @@ impl PageCursor {
         self.depth = prefix.len();
         self.end = prefix_end(prefix).into_iter().chain(self.scan_end.clone()).min();
     }
-}
-
-/// The first key after all those that begin with `prefix`; none if there is no such key.
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
 }
 
 fn common_prefix(a: &[u8], b: &[u8]) -> usize {

@@ -120,7 +120,7 @@ impl Run<'_> {
             &txn.failure
         };
         let results = ops.iter().map(|op| self.op(op)).collect::<Result<_, _>>()?;
-        Ok(TxnResult { succeeded, results: results })
+        Ok(TxnResult { succeeded, results })
     }
 
     fn op(&mut self, op: &Op) -> Result<OpResult, Failed> {

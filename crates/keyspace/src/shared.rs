@@ -163,32 +163,32 @@ impl<'q> Scan<'q> {
             if !done {
                 return Step::More;
             }
-            let (answer, sorted) = scan.finish();
-            self.stage = Stage::Emitting(answer, sorted.into_iter());
+            let (summary, sorted) = scan.finish();
+            self.stage = Stage::Emitting(summary, sorted.into_iter());
         }
         match &mut self.stage {
             Stage::Walking(_) => Step::More,
-            Stage::Emitting(answer, records) => emit(*answer, records, budget, sink),
+            Stage::Emitting(summary, records) => emit(*summary, records, budget, sink),
         }
     }
 }
 
 fn emit(
-    answer: RangeSummary,
+    summary: RangeSummary,
     records: &mut std::vec::IntoIter<Record>,
     mut budget: Budget,
     sink: &mut dyn FnMut(&Record),
 ) -> Step {
     while !budget.is_spent() {
         let Some(record) = records.next() else {
-            return Step::Done(answer);
+            return Step::Done(summary);
         };
         budget.visits -= 1;
         budget.bytes = budget.bytes.saturating_sub(record.encoded().len());
         sink(&record);
     }
     if records.len() == 0 {
-        Step::Done(answer)
+        Step::Done(summary)
     } else {
         Step::More
     }

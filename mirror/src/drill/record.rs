@@ -5,7 +5,7 @@ use std::{fs::{self, File}, io::{self, BufReader, Read}, path::Path, time::Durat
 use metrics::{Unit, describe_gauge, gauge};
 use serde::{Deserialize, Serialize};
 
-use crate::site::progress::unix_now;
+use crate::status::unix_now;
 
 const BYTES_MAX: u64 = 64 << 10;
 

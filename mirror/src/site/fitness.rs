@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::progress::{Refused, refuse, unix_now};
+use super::progress::{Refused, refuse};
+use crate::status::unix_now;
 use crate::status::VerifySummary;
 
 const QUOTA_WARNING_PERCENT: u64 = 80;

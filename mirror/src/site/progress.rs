@@ -2,7 +2,7 @@
 //!
 //! Every move reports exactly one outcome. A slow reader never delays it.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::{Phase, Role, Topology};
@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::{machine::{Machine, Stage}, promotion_cost::PromotionCost};
+
+use crate::status::unix_now;
 
 /// How long a command waits for the new home to take over. The move itself continues afterwards.
 pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -282,9 +284,4 @@ impl Move {
 
 fn millis_since(start: Instant) -> u64 {
     u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX)
-}
-
-pub(crate) fn unix_now() -> u64 {
-    let elapsed = SystemTime::UNIX_EPOCH.elapsed();
-    elapsed.unwrap_or_default().as_secs()
 }

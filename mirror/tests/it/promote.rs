@@ -364,7 +364,7 @@ async fn promoting_one_logical_mirror_leaves_the_others_running() {
     assert_eq!(
         standby.lease(LOGICAL_MARKER.get()).await,
         None,
-        "nobody needs it"
+        "the last promotion revokes the marker"
     );
     stop_tasks(tasks).await;
 }
