@@ -1,3 +1,5 @@
+//! Parses valid and invalid configurations.
+
 use std::{fs, path::Path};
 
 use toml::{Table, Value};

@@ -1,3 +1,5 @@
+//! Checks the help texts and the generated references.
+
 use clap::CommandFactory;
 
 use super::*;

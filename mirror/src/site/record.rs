@@ -322,9 +322,9 @@ mod tests {
         let (record, at) = local.record.clone().unwrap();
         let due = local.revision.next();
         // The lost home rolled back a move and then took a write. Only that write is still in flight.
-        let undone = commit(due, (KEY, &record.with_phase(Phase::Open).to_bytes()));
-        let undone = PlannedRevision::new(&undone, &local.guard);
-        let late = PlannedRevision::new(&commit(due.next(), (b"late", b"x")), &undone.after);
+        let rollback = commit(due, (KEY, &record.with_phase(Phase::Open).to_bytes()));
+        let rollback = PlannedRevision::new(&rollback, &local.guard);
+        let late = PlannedRevision::new(&commit(due.next(), (b"late", b"x")), &rollback.after);
         let next = record.successor("eu", due, true);
         let taken = site.write(&next, at, Some(&local.guard)).await;
         assert_eq!(taken, WriteOutcome::Applied(due));

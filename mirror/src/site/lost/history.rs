@@ -370,9 +370,9 @@ mod tests {
     }
 
     async fn read(start: &Cursor) -> Vec<LostRevision> {
-        let mut kept = FileReader::open(start.clone()).await.unwrap().unwrap();
+        let mut reader = FileReader::open(start.clone()).await.unwrap().unwrap();
         let mut all = Vec::new();
-        while let Some(page) = kept.next().await.unwrap() {
+        while let Some(page) = reader.next().await.unwrap() {
             all.extend(page);
         }
         all
@@ -381,7 +381,7 @@ mod tests {
     #[tokio::test]
     async fn the_file_is_bounded_and_is_continued_after_a_torn_write() {
         let dir = TempDir::new().unwrap();
-        let tasks = TaskGroup::root("kept");
+        let tasks = TaskGroup::root("reader");
         let (cluster, base, last) = cluster(dir.path(), &tasks).await;
         let start = Cursor::start(dir.path(), base);
         let mut end = start.clone().seek_end().await.unwrap();
