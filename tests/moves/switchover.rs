@@ -98,7 +98,7 @@ async fn check_verification(world: &Sites, home: &str) -> Result<()> {
         !refused.success
             && refused
                 .output
-                .contains("nothing is mirrored"),
+                .contains("not a standby"),
         "the home was verified: {}",
         refused.output
     );

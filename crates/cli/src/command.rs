@@ -30,7 +30,7 @@ pub(crate) fn show_error(text: &str) {
     let _ = writeln!(std::io::stderr(), "error: {text}");
 }
 
-pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("meridian")
