@@ -1,4 +1,4 @@
-//! `[mirror]` and `[move]`: the two ways to keep a standby cluster.
+//! `[mirror]` and `[move]`: the two ways to keep a standby.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -21,15 +21,9 @@ tables! {
         /// What is copied.
         mode: MirrorMode = flatten(read_mode),
         /// The cluster that the mirror writes to.
-        standby: Standby = table(Standby::read),
+        standby: Cluster = table(Cluster::read),
         /// The mirror's credentials at the home.
         home: Option<Login> = flatten(read_home_login),
-    }
-
-    /// The cluster that a mirror writes to.
-    pub struct Standby {
-        /// Its connection settings.
-        cluster: Cluster = flatten(Cluster::read),
     }
 
     /// The keys that a logical mirror copies.
@@ -96,7 +90,7 @@ impl MirrorRule {
 
 impl Mirror {
     fn check(&self, section: &mut Section<'_>) {
-        if self.mode != MirrorMode::Parity && self.standby.cluster.peers.is_some() {
+        if self.mode != MirrorMode::Parity && self.standby.peers.is_some() {
             section.report("standby.peers", "has no effect in logical mode; remove it");
         }
     }

@@ -119,7 +119,7 @@ async fn hold(sites: &Sites) -> Result<()> {
         name: "election".into(),
     };
     let leads = client.election_leader(leader).await?;
-    let leads = leads.kv.context("somebody leads")?;
+    let leads = leads.kv.context("no leader")?;
     expect::same("the election's lease", leads.lease, election)?;
     let proclaim = ProclaimRequest {
         leader: elected.leader,

@@ -107,7 +107,7 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
         Some(format!("home.tls: {error}"))
     });
     let standby = roles.mirror().and_then(|mirror| {
-        let error = client_problem(&mirror.standby.cluster)?;
+        let error = client_problem(&mirror.standby)?;
         Some(format!("mirror.standby.tls: {error}"))
     });
     let login = roles

@@ -98,7 +98,7 @@ impl Target {
             name: mirror.name.clone(),
             token: format!("meridian-{region}-{}", mirror.name),
             hold: mirror.lease_hold,
-            client_urls: urls(&mirror.standby.cluster),
+            client_urls: urls(&mirror.standby),
             endpoints_key: "mirror.standby.endpoints",
         });
         mirror.or_else(|| {

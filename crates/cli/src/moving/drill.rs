@@ -48,7 +48,7 @@ pub(crate) struct Options {
 
 pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let (standby, mut promote, file) = if let Some(mirror) = conf.roles.mirror() {
-        let standby = wire::standby(&mirror.standby, tasks).context("[mirror.standby]")?;
+        let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
         let promote = PromoteOptions { logical: wire::part(mirror)?, ..PromoteOptions::default() };
         let file = mirror.drill_record.clone();
         (standby, promote, file.ok_or("mirror.drill_record is not set"))

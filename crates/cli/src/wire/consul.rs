@@ -140,7 +140,7 @@ impl ConsulPlan {
     /// Keeps health checks away from the etcd clusters and link ports that the node is configured with.
     pub(crate) fn protecting(mut self, roles: &Roles) -> Self {
         let protected = &mut self.settings.checks.protected;
-        let standby = roles.mirror().map(|mirror| &mirror.standby.cluster);
+        let standby = roles.mirror().map(|mirror| &mirror.standby);
         for cluster in roles.home().into_iter().chain(standby) {
             let peers = cluster.peers.iter().flat_map(|peers| &peers.endpoints);
             protected.extend(

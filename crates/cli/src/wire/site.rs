@@ -89,7 +89,7 @@ impl Site {
             anyhow::bail!("a site has [home] and [move]");
         };
         let config = site_config(conf, moving, self.hub.trust().clone());
-        let own: Standby = standby::of_cluster(home, tasks).context("use [home]")?;
+        let own: Standby = standby::standby(home, tasks).context("use [home]")?;
         let hub = Arc::clone(self) as Arc<dyn SiteHub>;
         let driver = SiteHandle::start(config, hub, own, tasks).context("begin [move]")?;
         let position = driver.clone();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use meridian_conf::{Cluster as ClusterConf, Conf, Mirror as MirrorConf, MirrorMode, MirrorRule, Standby as StandbyConf};
+use meridian_conf::{Cluster as ClusterConf, Conf, Mirror as MirrorConf, MirrorMode, MirrorRule};
 use meridian_home::{Home, cluster::{Cluster, Credentials}, remote::{PeerPort, RemoteConfig, RemoteHome}};
 use meridian_mirror::{Source, Standby, logical::{Rule, Rules}, promote::LogicalScope};
 use meridian_runtime::TaskGroup;
@@ -37,19 +37,15 @@ pub(crate) fn standby_of(home: Arc<dyn Home>) -> Standby {
     }
 }
 
-pub(crate) fn standby(conf: &StandbyConf, tasks: &TaskGroup) -> Result<Standby> {
-    of_cluster(&conf.cluster, tasks)
-}
-
 /// Connects to the site's own cluster. Returns `None` if `conf` is not a site's.
 pub(crate) fn of_site(conf: &Conf, tasks: &TaskGroup) -> Result<Option<Standby>> {
     let own = conf.roles.home().filter(|_| conf.roles.moving().is_some());
-    own.map(|own| of_cluster(own, tasks).context("use [home]"))
+    own.map(|own| standby(own, tasks).context("use [home]"))
         .transpose()
 }
 
 /// Connects to the cluster as a whole, and to each member separately.
-pub(super) fn of_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standby> {
+pub(crate) fn standby(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standby> {
     let connect = |config: RemoteConfig| -> Result<Cluster> {
         let credentials = config.credentials.clone();
         let home = RemoteHome::connect(config, tasks)?;
@@ -87,7 +83,7 @@ pub(super) fn problems(mirror: &MirrorConf) -> Vec<String> {
             error.map(|error| format!("mirror.logical: {error:#}"))
         }
     };
-    let standby = config::login_problem("mirror.standby", mirror.standby.cluster.login.as_ref());
+    let standby = config::login_problem("mirror.standby", mirror.standby.login.as_ref());
     let home = config::login_problem("mirror.home", mirror.home.as_ref());
     rules.into_iter().chain(standby).chain(home).collect()
 }
