@@ -62,7 +62,13 @@ struct Target {
 
 impl Target {
     fn new(name: &'static str, server: Server) -> Self {
-        Self { name, address: server.address, pid: server.process.id(), token: None, _server: Some(server) }
+        Self {
+            name,
+            address: server.address,
+            pid: server.process.id(),
+            token: None,
+            _server: Some(server),
+        }
     }
 }
 
@@ -82,7 +88,12 @@ struct Samples(BTreeMap<&'static str, Vec<Sample>>);
 
 impl Samples {
     fn best(&self, value: fn(&Sample) -> f64) -> impl Iterator<Item = (&'static str, f64)> {
-        self.0.iter().map(move |(name, rounds)| (*name, rounds.iter().map(value).fold(f64::INFINITY, f64::min)))
+        self.0.iter().map(move |(name, rounds)| {
+            (
+                *name,
+                rounds.iter().map(value).fold(f64::INFINITY, f64::min),
+            )
+        })
     }
 
     fn cpu(&self) -> impl Iterator<Item = (&'static str, f64)> {
@@ -99,10 +110,22 @@ struct Benchmark<'a> {
     home: Cluster,
 }
 
-pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
+pub(crate) async fn run(
+    options: &Options,
+    quick: bool,
+    launcher: &Launcher,
+    report: &Report,
+) -> Result<()> {
     let (home, data) = (launcher.cluster(3, true).await?, Dataset::new(100_000));
     data.fill(&home.client).await?;
-    let benchmark = Benchmark { options, quick, launcher, report, data, home };
+    let benchmark = Benchmark {
+        options,
+        quick,
+        launcher,
+        report,
+        data,
+        home,
+    };
     report.section("reads", benchmark.reads()).await;
     report.section("watch", benchmark.watch()).await;
     report.section("wan", benchmark.wan()).await;
@@ -110,26 +133,47 @@ pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, rep
     report.section("auth", benchmark.auth()).await;
     drop(benchmark);
     let keys = if quick { 100_000 } else { 1_000_000 };
-    report.section("replica", replica(keys, launcher, report)).await;
+    report
+        .section("replica", replica(keys, launcher, report))
+        .await;
     Ok(())
 }
 
 impl Benchmark<'_> {
     async fn reads(&self) -> Result<()> {
-        let get_goals = [(1.0 / 3.0, "etcd"), (1.0 / 7.0, "grpc-proxy"), (2.0, "h2-echo")];
+        let get_goals = [
+            (1.0 / 3.0, "etcd"),
+            (1.0 / 7.0, "grpc-proxy"),
+            (2.0, "h2-echo"),
+        ];
         for (name, operation, keys, goals) in [
-            ("serializable get", Operation::GetSerializable, 1, &get_goals[..]),
+            (
+                "serializable get",
+                Operation::GetSerializable,
+                1,
+                &get_goals[..],
+            ),
             ("range of 100", Operation::Range100, 100, &[(0.25, "etcd")]),
         ] {
             let mut targets = self.targets(self.home.leader()).await?;
             if self.options.targets.contains(&System::Echo) {
                 let (request, mut bytes) = (frame(&self.data.range(0, keys, true)), 0);
-                self.home.client.send(Method::KvRange, request, |chunk| bytes += chunk.len()).await?;
+                self.home
+                    .client
+                    .send(Method::KvRange, request, |chunk| bytes += chunk.len())
+                    .await?;
                 targets.push(Target::new("h2-echo", self.launcher.echo(bytes).await?));
             }
-            let samples = self.rounds(name, &targets, operation, IN_FLIGHT, None).await?;
+            let samples = self
+                .rounds(name, &targets, operation, IN_FLIGHT, None)
+                .await?;
             for &(factor, peer) in goals {
-                self.report.compare(format!("{name}, CPU"), "µs", samples.cpu(), Goal::AtMostTimes(factor, peer));
+                self.report.compare(
+                    format!("{name}, CPU"),
+                    "µs",
+                    samples.cpu(),
+                    Goal::AtMostTimes(factor, peer),
+                );
             }
         }
         Ok(())
@@ -142,9 +186,16 @@ impl Benchmark<'_> {
             let follower = &self.home.members[1];
             (target.address, target.pid) = (follower.address, follower.process.id());
         }
-        let samples = self.rounds("watch", &targets, Operation::Watch, 200, Some(300.0)).await?;
+        let samples = self
+            .rounds("watch", &targets, Operation::Watch, 200, Some(300.0))
+            .await?;
         for peer in ["etcd", "grpc-proxy"] {
-            self.report.compare("watch event, 200 watchers, CPU", "µs", samples.cpu(), Goal::AtMostTimes(1.0 / 6.0, peer));
+            self.report.compare(
+                "watch event, 200 watchers, CPU",
+                "µs",
+                samples.cpu(),
+                Goal::AtMostTimes(1.0 / 6.0, peer),
+            );
         }
         Ok(())
     }
@@ -154,11 +205,19 @@ impl Benchmark<'_> {
         let targets = self.targets(wan.address()).await?;
         for in_flight in [IN_FLIGHT, 1000] {
             let name = format!("linearizable get at 80 ms RTT, {in_flight} in flight");
-            let samples = self.rounds(&name, &targets, Operation::GetLinearizable, in_flight, None).await?;
+            let samples = self
+                .rounds(&name, &targets, Operation::GetLinearizable, in_flight, None)
+                .await?;
             let latency = samples.best(|sample| sample.load.latency_ms.p50);
-            self.report.compare(format!("{name}, p50"), "ms", latency, Goal::AtMost(82.0));
+            self.report
+                .compare(format!("{name}, p50"), "ms", latency, Goal::AtMost(82.0));
             let reads = samples.best(|sample| sample.home_reads_per_second);
-            self.report.compare(format!("{name}, reads at the home"), "/s", reads, Goal::AtMost(200.0));
+            self.report.compare(
+                format!("{name}, reads at the home"),
+                "/s",
+                reads,
+                Goal::AtMost(200.0),
+            );
         }
         Ok(())
     }
@@ -166,14 +225,25 @@ impl Benchmark<'_> {
     async fn puts(&self) -> Result<()> {
         let targets = self.targets(self.home.leader()).await?;
         for (name, rate) in [("put, 200/s", Some(200.0)), ("put, 64 in flight", None)] {
-            let mut samples = self.rounds(name, &targets, Operation::Put, IN_FLIGHT, rate).await?;
+            let mut samples = self
+                .rounds(name, &targets, Operation::Put, IN_FLIGHT, rate)
+                .await?;
             if rate.is_none() {
-                self.report.compare(format!("{name}, CPU"), "µs", samples.cpu(), Goal::AtMost(25.0));
+                self.report.compare(
+                    format!("{name}, CPU"),
+                    "µs",
+                    samples.cpu(),
+                    Goal::AtMost(25.0),
+                );
             }
             if let Some(direct) = samples.0.remove("etcd") {
-                let difference = |(a, b): (&Sample, &Sample)| a.load.latency_ms.p50 - b.load.latency_ms.p50;
-                let added = samples.0.iter().map(|(name, rounds)| (*name, median(rounds.iter().zip(&direct).map(difference))));
-                self.report.compare(format!("{name}, added p50"), "ms", added, Goal::AtMost(0.4));
+                let difference =
+                    |(a, b): (&Sample, &Sample)| a.load.latency_ms.p50 - b.load.latency_ms.p50;
+                let added = samples.0.iter().map(|(name, rounds)| {
+                    (*name, median(rounds.iter().zip(&direct).map(difference)))
+                });
+                self.report
+                    .compare(format!("{name}, added p50"), "ms", added, Goal::AtMost(0.4));
             }
         }
         Ok(())
@@ -183,19 +253,40 @@ impl Benchmark<'_> {
     async fn auth(&self) -> Result<()> {
         let file = self.launcher.new_dir("auth")?.join("password");
         fs::write(&file, PASSWORD)?;
-        let home = format!("[home]\n{}user = 'root'\npassword_file = {file:?}", endpoints([self.home.leader()]));
-        let mut target = [Target::new("anonymous", self.launcher.gateway("us", &home).await?)];
-        let reads = [("serializable get", Operation::GetSerializable), ("linearizable get", Operation::GetLinearizable)];
+        let home = format!(
+            "[home]\n{}user = 'root'\npassword_file = {file:?}",
+            endpoints([self.home.leader()])
+        );
+        let mut target = [Target::new(
+            "anonymous",
+            self.launcher.gateway("us", &home).await?,
+        )];
+        let reads = [
+            ("serializable get", Operation::GetSerializable),
+            ("linearizable get", Operation::GetLinearizable),
+        ];
         let mut anonymous = Vec::new();
         for (name, operation) in reads {
-            anonymous.push(self.rounds(name, &target, operation, IN_FLIGHT, None).await?);
+            anonymous.push(
+                self.rounds(name, &target, operation, IN_FLIGHT, None)
+                    .await?,
+            );
         }
         target[0].token = Some(enable_auth(&Client::connect(target[0].address).await?).await?);
         target[0].name = "meridian";
         for ((name, operation), mut samples) in reads.into_iter().zip(anonymous) {
-            samples.0.extend(self.rounds(name, &target, operation, IN_FLIGHT, None).await?.0);
+            samples.0.extend(
+                self.rounds(name, &target, operation, IN_FLIGHT, None)
+                    .await?
+                    .0,
+            );
             let cpu = samples.best(|sample| sample.cpu_us + sample.home_cpu_us);
-            self.report.compare(format!("authenticated {name}, CPU including the home"), "µs", cpu, Goal::AtMostTimes(1.25, "anonymous"));
+            self.report.compare(
+                format!("authenticated {name}, CPU including the home"),
+                "µs",
+                cpu,
+                Goal::AtMostTimes(1.25, "anonymous"),
+            );
         }
         Ok(())
     }
@@ -205,35 +296,62 @@ impl Benchmark<'_> {
         let (mut targets, pid) = (Vec::new(), self.home.members[0].process.id());
         for system in &self.options.targets {
             targets.push(match system {
-                System::Etcd => Target { name: "etcd", address: home, pid, token: None, _server: None },
+                System::Etcd => Target {
+                    name: "etcd",
+                    address: home,
+                    pid,
+                    token: None,
+                    _server: None,
+                },
                 System::Proxy => Target::new("grpc-proxy", self.launcher.grpc_proxy(home).await?),
-                System::Gateway => Target::new("meridian", direct_gateway(self.launcher, home).await?),
+                System::Gateway => {
+                    Target::new("meridian", direct_gateway(self.launcher, home).await?)
+                }
                 System::Echo => continue,
             });
         }
         Ok(targets)
     }
 
-    async fn rounds(&self, name: &str, targets: &[Target], operation: Operation, in_flight: usize, rate: Option<f64>) -> Result<Samples> {
-        let (rounds, warm_up_ms, run_ms) = if self.quick { (2, 500, 1500) } else { (5, 1000, 4000) };
+    async fn rounds(
+        &self,
+        name: &str,
+        targets: &[Target],
+        operation: Operation,
+        in_flight: usize,
+        rate: Option<f64>,
+    ) -> Result<Samples> {
+        let (rounds, warm_up_ms, run_ms) = if self.quick {
+            (2, 500, 1500)
+        } else {
+            (5, 1000, 4000)
+        };
         let schedule = |ms| Schedule::new(rate, Duration::from_millis(ms));
         let mut samples = Samples(BTreeMap::new());
         for target in (0..self.options.rounds.unwrap_or(rounds)).flat_map(|_| targets) {
             let mut clients = Client::connect_many(target.address, CONNECTIONS).await?;
-            clients.iter_mut().for_each(|client| client.token.clone_from(&target.token));
-            let mut workload = Workload::new(operation, self.data, &clients, in_flight, &self.home.client).await?;
+            clients
+                .iter_mut()
+                .for_each(|client| client.token.clone_from(&target.token));
+            let mut workload =
+                Workload::new(operation, self.data, &clients, in_flight, &self.home.client).await?;
             workload.run(schedule(warm_up_ms)).await?;
             let (reads_before, started) = (self.home_reads().await?, Instant::now());
-            let (cpu, home_cpu) = (CpuTimer::start([target.pid])?, CpuTimer::start(self.home.pids())?);
+            let (cpu, home_cpu) = (
+                CpuTimer::start([target.pid])?,
+                CpuTimer::start(self.home.pids())?,
+            );
             let load = workload.run(schedule(run_ms)).await?;
             let sample = Sample {
                 load,
                 cpu_us: cpu.micros_per(load.operations)?,
                 home_cpu_us: home_cpu.micros_per(load.operations)?,
-                home_reads_per_second: (self.home_reads().await? - reads_before) / started.elapsed().as_secs_f64(),
+                home_reads_per_second: (self.home_reads().await? - reads_before)
+                    / started.elapsed().as_secs_f64(),
                 resident_mib: resident_mib(target.pid)?,
             };
-            self.report.detail(format!("{name}, {}", target.name), &sample);
+            self.report
+                .detail(format!("{name}, {}", target.name), &sample);
             samples.0.entry(target.name).or_default().push(sample);
         }
         Ok(samples)
@@ -244,7 +362,9 @@ impl Benchmark<'_> {
         let mut calls = 0.0;
         for address in self.home.addresses() {
             for line in str::from_utf8(&plain_http::get(address, "/metrics").await?.body)?.lines() {
-                if line.starts_with("grpc_server_handled_total{") && line.contains("grpc_method=\"Range\"") {
+                if line.starts_with("grpc_server_handled_total{")
+                    && line.contains("grpc_method=\"Range\"")
+                {
                     calls += line.rsplit(' ').next().unwrap_or_default().parse::<f64>()?;
                 }
             }
@@ -258,44 +378,106 @@ async fn replica(keys: u64, launcher: &Launcher, report: &Report) -> Result<()> 
     let (home, data) = (launcher.cluster(3, true).await?, Dataset::new(keys));
     data.fill(&home.client).await?;
     tokio::time::sleep(SETTLE_DELAY).await;
-    let etcd_mib = home.pids().flat_map(resident_mib).fold(f64::INFINITY, f64::min);
+    let etcd_mib = home
+        .pids()
+        .flat_map(resident_mib)
+        .fold(f64::INFINITY, f64::min);
 
     let started = Instant::now();
     let gateway = direct_gateway(launcher, home.leader()).await?;
     let seconds = started.elapsed().as_secs_f64();
-    let count = pb::RangeRequest { count_only: true, ..data.range(0, keys, true) };
-    let response: pb::RangeResponse = Client::connect(gateway.address).await?.call(Method::KvRange, &count).await?;
-    ensure!(response.count as u64 == keys, "the replica has {} of {keys} keys", response.count);
+    let count = pb::RangeRequest {
+        count_only: true,
+        ..data.range(0, keys, true)
+    };
+    let response: pb::RangeResponse = Client::connect(gateway.address)
+        .await?
+        .call(Method::KvRange, &count)
+        .await?;
+    ensure!(
+        response.count as u64 == keys,
+        "the replica has {} of {keys} keys",
+        response.count
+    );
     tokio::time::sleep(SETTLE_DELAY).await;
-    let memory = [("meridian", resident_mib(gateway.process.id())?), ("etcd", etcd_mib)];
-    report.compare(format!("resident memory, {keys} keys"), "MiB", memory, Goal::AtMostTimes(0.5, "etcd"));
+    let memory = [
+        ("meridian", resident_mib(gateway.process.id())?),
+        ("etcd", etcd_mib),
+    ];
+    report.compare(
+        format!("resident memory, {keys} keys"),
+        "MiB",
+        memory,
+        Goal::AtMostTimes(0.5, "etcd"),
+    );
 
     let started = Instant::now();
-    let arguments = format!("--endpoints {} --command-timeout 120s get --prefix /", home.leader());
-    stdout_of(launcher.etcd_tool("etcdctl", &arguments).stdout(Stdio::null()))?;
-    let times = [("meridian", seconds), ("etcdctl get", started.elapsed().as_secs_f64())];
-    report.compare(format!("start-up, {keys} keys"), "s", times, Goal::AtMost(keys as f64 / 100_000.0));
+    let arguments = format!(
+        "--endpoints {} --command-timeout 120s get --prefix /",
+        home.leader()
+    );
+    stdout_of(
+        launcher
+            .etcd_tool("etcdctl", &arguments)
+            .stdout(Stdio::null()),
+    )?;
+    let times = [
+        ("meridian", seconds),
+        ("etcdctl get", started.elapsed().as_secs_f64()),
+    ];
+    report.compare(
+        format!("start-up, {keys} keys"),
+        "s",
+        times,
+        Goal::AtMost(keys as f64 / 100_000.0),
+    );
     Ok(())
 }
 
 async fn direct_gateway(launcher: &Launcher, home: SocketAddr) -> Result<Server> {
-    launcher.gateway("us", &format!("[home]\n{}", endpoints([home]))).await
+    launcher
+        .gateway("us", &format!("[home]\n{}", endpoints([home])))
+        .await
 }
 
 /// Enables authentication and returns the token of a user who may only read.
 async fn enable_auth(client: &Client) -> Result<HeaderValue> {
     for name in ["root", "reader"] {
-        let user = pb::AuthUserAddRequest { name: name.into(), password: PASSWORD.into(), ..Default::default() };
-        let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() };
-        client.call::<()>(Method::AuthRoleAdd, &pb::AuthRoleAddRequest { name: name.into() }).await?;
+        let user = pb::AuthUserAddRequest {
+            name: name.into(),
+            password: PASSWORD.into(),
+            ..Default::default()
+        };
+        let grant = pb::AuthUserGrantRoleRequest {
+            user: name.into(),
+            role: name.into(),
+        };
+        client
+            .call::<()>(
+                Method::AuthRoleAdd,
+                &pb::AuthRoleAddRequest { name: name.into() },
+            )
+            .await?;
         client.call::<()>(Method::AuthUserAdd, &user).await?;
         client.call::<()>(Method::AuthUserGrantRole, &grant).await?;
     }
-    let read = Permission { key: "!".into(), range_end: "~".into(), ..Default::default() };
-    let grant = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(read) };
-    client.call::<()>(Method::AuthRoleGrantPermission, &grant).await?;
+    let read = Permission {
+        key: "!".into(),
+        range_end: "~".into(),
+        ..Default::default()
+    };
+    let grant = pb::AuthRoleGrantPermissionRequest {
+        name: "reader".into(),
+        perm: Some(read),
+    };
+    client
+        .call::<()>(Method::AuthRoleGrantPermission, &grant)
+        .await?;
     client.call::<()>(Method::AuthEnable, &()).await?;
-    let login = pb::AuthenticateRequest { name: "reader".into(), password: PASSWORD.into() };
+    let login = pb::AuthenticateRequest {
+        name: "reader".into(),
+        password: PASSWORD.into(),
+    };
     let response: pb::AuthenticateResponse = client.call(Method::AuthAuthenticate, &login).await?;
     Ok(response.token.parse()?)
 }

@@ -7,9 +7,19 @@ use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::{Context, Result, ensure};
 use bytes::{BufMut, Bytes, BytesMut};
-use h2::{RecvStream, SendStream, client::{ResponseFuture, SendRequest}, server::SendResponse};
-use http::{HeaderMap, HeaderValue, Request, Response, Uri, header, uri::{Authority, PathAndQuery, Scheme}};
-use meridian_etcd_api::{Method, etcdserverpb as pb, fields::{Fields, Value}};
+use h2::{
+    RecvStream, SendStream,
+    client::{ResponseFuture, SendRequest},
+    server::SendResponse,
+};
+use http::{
+    HeaderMap, HeaderValue, Request, Response, Uri, header,
+    uri::{Authority, PathAndQuery, Scheme},
+};
+use meridian_etcd_api::{
+    Method, etcdserverpb as pb,
+    fields::{Fields, Value},
+};
 use meridian_testkit::wait::{TIMEOUT, within};
 use prost::Message;
 use tokio::net::{TcpListener, TcpStream};
@@ -39,7 +49,9 @@ pub(crate) fn frame(message: &impl Message) -> Bytes {
 }
 
 fn frame_bytes(message: &[u8]) -> Bytes {
-    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message]
+        .concat()
+        .into()
 }
 
 /// One connection to an etcd endpoint.
@@ -54,7 +66,9 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) async fn connect(address: SocketAddr) -> Result<Self> {
-        let socket = TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
+        let socket = TcpStream::connect(address)
+            .await
+            .with_context(|| format!("cannot connect to {address}"))?;
         socket.set_nodelay(true)?;
         let (sender, connection) = h2::client::Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
@@ -74,15 +88,26 @@ impl Client {
     }
 
     /// Makes a call and decodes the response.
-    pub(crate) async fn call<R: Message + Default>(&self, method: Method, request: &impl Message) -> Result<R> {
+    pub(crate) async fn call<R: Message + Default>(
+        &self,
+        method: Method,
+        request: &impl Message,
+    ) -> Result<R> {
         let mut response = Vec::new();
         let call = self.send(method, frame(request), |chunk| response.put_slice(chunk));
         within(TIMEOUT, method.path(), call).await??;
-        Ok(R::decode(response.get(FRAME_HEADER_BYTES..).unwrap_or_default())?)
+        Ok(R::decode(
+            response.get(FRAME_HEADER_BYTES..).unwrap_or_default(),
+        )?)
     }
 
     /// Sends an encoded request and passes each chunk of the response to `sink`.
-    pub(crate) async fn send(&self, method: Method, request: Bytes, mut sink: impl FnMut(&[u8])) -> Result<()> {
+    pub(crate) async fn send(
+        &self,
+        method: Method,
+        request: Bytes,
+        mut sink: impl FnMut(&[u8]),
+    ) -> Result<()> {
         let (response, mut stream) = self.start(method).await?;
         stream.send_data(request, true)?;
         let (head, mut body) = response.await?.into_parts();
@@ -90,13 +115,23 @@ impl Client {
             sink(&chunk);
         }
         let trailers = body.trailers().await?.unwrap_or(head.headers);
-        ensure!(trailers.get("grpc-status").is_some_and(|status| status == "0"), "{} failed: {trailers:?}", method.path());
+        ensure!(
+            trailers
+                .get("grpc-status")
+                .is_some_and(|status| status == "0"),
+            "{} failed: {trailers:?}",
+            method.path()
+        );
         Ok(())
     }
 
     /// Reads one key with a serializable read.
     pub(crate) async fn get(&self, key: &'static str) -> Result<pb::RangeResponse> {
-        let request = pb::RangeRequest { key: key.into(), serializable: true, ..Default::default() };
+        let request = pb::RangeRequest {
+            key: key.into(),
+            serializable: true,
+            ..Default::default()
+        };
         self.call(Method::KvRange, &request).await
     }
 
@@ -106,7 +141,11 @@ impl Client {
 
     /// Writes a key and returns the new revision.
     pub(crate) async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64> {
-        let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+        let request = pb::PutRequest {
+            key: key.into(),
+            value: value.into(),
+            ..Default::default()
+        };
         let response: pb::PutResponse = self.call(Method::KvPut, &request).await?;
         Ok(response.header.unwrap_or_default().revision)
     }
@@ -116,20 +155,42 @@ impl Client {
         let (response, mut requests) = self.start(method).await?;
         requests.send_data(first, false)?;
         let responses = response.await?.into_body();
-        Ok(Stream { requests, responses, buffer: BytesMut::new(), _client: self.clone() })
+        Ok(Stream {
+            requests,
+            responses,
+            buffer: BytesMut::new(),
+            _client: self.clone(),
+        })
     }
 
     /// Creates `count` watchers of `prefix` on one stream, and calls `on_event` for each of their events.
-    pub(crate) async fn watch(&self, prefix: &'static str, count: usize, on_event: impl Fn(Event<'_>) + Send + 'static) -> Result<Task> {
-        let range_end = meridian_keyspace::prefix_end(prefix.as_bytes()).context("empty prefix")?.into();
-        let create = pb::WatchCreateRequest { key: prefix.into(), range_end, ..Default::default() };
+    pub(crate) async fn watch(
+        &self,
+        prefix: &'static str,
+        count: usize,
+        on_event: impl Fn(Event<'_>) + Send + 'static,
+    ) -> Result<Task> {
+        let range_end = meridian_keyspace::prefix_end(prefix.as_bytes())
+            .context("empty prefix")?
+            .into();
+        let create = pb::WatchCreateRequest {
+            key: prefix.into(),
+            range_end,
+            ..Default::default()
+        };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let requests = frame(&pb::WatchRequest { request_union }).repeat(count);
         let mut stream = self.stream(Method::Watch, requests.into()).await?;
         let mut created = 0;
         while created < count {
-            let response = pb::WatchResponse::decode(within(TIMEOUT, "create a watch", stream.receive()).await??)?;
-            ensure!(!response.canceled, "watch rejected: {}", response.cancel_reason);
+            let response = pb::WatchResponse::decode(
+                within(TIMEOUT, "create a watch", stream.receive()).await??,
+            )?;
+            ensure!(
+                !response.canceled,
+                "watch rejected: {}",
+                response.cancel_reason
+            );
             created += usize::from(response.created);
         }
         Ok(spawn(async move {
@@ -144,14 +205,24 @@ impl Client {
     }
 
     async fn start(&self, method: Method) -> Result<(ResponseFuture, SendStream<Bytes>)> {
-        let uri = Uri::builder().scheme(Scheme::HTTP).authority(self.authority.clone());
-        let mut request = Request::post(uri.path_and_query(PathAndQuery::from_static(method.path())).build()?)
-            .header(header::CONTENT_TYPE, HeaderValue::from_static(GRPC))
-            .header(header::TE, HeaderValue::from_static("trailers"));
+        let uri = Uri::builder()
+            .scheme(Scheme::HTTP)
+            .authority(self.authority.clone());
+        let mut request = Request::post(
+            uri.path_and_query(PathAndQuery::from_static(method.path()))
+                .build()?,
+        )
+        .header(header::CONTENT_TYPE, HeaderValue::from_static(GRPC))
+        .header(header::TE, HeaderValue::from_static("trailers"));
         if let Some(token) = &self.token {
             request = request.header("token", token);
         }
-        Ok(self.sender.clone().ready().await?.send_request(request.body(())?, false)?)
+        Ok(self
+            .sender
+            .clone()
+            .ready()
+            .await?
+            .send_request(request.body(())?, false)?)
     }
 }
 
@@ -169,11 +240,16 @@ impl Stream {
             if let Some([_, length @ ..]) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() {
                 let end = FRAME_HEADER_BYTES + u32::from_be_bytes(*length) as usize;
                 if self.buffer.len() >= end {
-                    return Ok(self.buffer.split_to(end).freeze().slice(FRAME_HEADER_BYTES..));
+                    return Ok(self
+                        .buffer
+                        .split_to(end)
+                        .freeze()
+                        .slice(FRAME_HEADER_BYTES..));
                 }
             }
             let chunk = next_chunk(&mut self.responses).await?;
-            self.buffer.put(chunk.context("the server closed the stream")?);
+            self.buffer
+                .put(chunk.context("the server closed the stream")?);
         }
     }
 }
@@ -207,7 +283,10 @@ async fn next_chunk(body: &mut RecvStream) -> Result<Option<Bytes>> {
 
 /// Answers every call with `response_bytes` bytes, in one task per call. This shows what HTTP/2 alone costs.
 pub(crate) async fn echo(address: SocketAddr, response_bytes: usize) -> Result<()> {
-    let response = frame_bytes(&vec![b'e'; response_bytes.saturating_sub(FRAME_HEADER_BYTES)]);
+    let response = frame_bytes(&vec![
+        b'e';
+        response_bytes.saturating_sub(FRAME_HEADER_BYTES)
+    ]);
     let listener = TcpListener::bind(address).await?;
     loop {
         let (socket, response) = (listener.accept().await?.0, response.clone());
@@ -226,7 +305,11 @@ pub(crate) async fn echo(address: SocketAddr, response_bytes: usize) -> Result<(
     }
 }
 
-async fn respond(mut request: RecvStream, mut sender: SendResponse<Bytes>, response: Bytes) -> Result<()> {
+async fn respond(
+    mut request: RecvStream,
+    mut sender: SendResponse<Bytes>,
+    response: Bytes,
+) -> Result<()> {
     while next_chunk(&mut request).await?.is_some() {}
     let head = Response::builder().header(header::CONTENT_TYPE, HeaderValue::from_static(GRPC));
     let mut stream = sender.send_response(head.body(())?, false)?;

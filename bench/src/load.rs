@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use futures_util::{StreamExt, stream::{self, BoxStream}};
+use futures_util::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use serde::Serialize;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -40,12 +43,25 @@ impl Schedule {
     }
 
     /// Calls `operation` with 0, 1, 2 and so on, at most `in_flight` at a time. The first error ends the run.
-    pub(crate) async fn run(self, in_flight: usize, operation: impl AsyncFn(usize) -> Result<()>) -> Result<Throughput> {
+    pub(crate) async fn run(
+        self,
+        in_flight: usize,
+        operation: impl AsyncFn(usize) -> Result<()>,
+    ) -> Result<Throughput> {
         let (started, operation) = (Instant::now(), &operation);
-        let timed = |(n, start): (usize, Instant)| async move { operation(n).await.map(|()| start.elapsed()) };
-        let mut results = self.start_times().enumerate().map(timed).buffer_unordered(in_flight);
+        let timed = |(n, start): (usize, Instant)| async move {
+            operation(n).await.map(|()| start.elapsed())
+        };
+        let mut results = self
+            .start_times()
+            .enumerate()
+            .map(timed)
+            .buffer_unordered(in_flight);
         let (mut latencies, mut operations) = (Latencies::default(), 0);
-        while let Some(latency) = tokio::time::timeout(STALL_TIMEOUT, results.next()).await.context("the server stopped responding")? {
+        while let Some(latency) = tokio::time::timeout(STALL_TIMEOUT, results.next())
+            .await
+            .context("the server stopped responding")?
+        {
             latencies.record(latency?);
             operations += 1;
         }
@@ -58,7 +74,11 @@ impl Schedule {
     }
 
     /// Like [`Self::run`], with one operation in flight for each client.
-    pub(crate) async fn run_with<C>(self, clients: &mut [C], operation: impl AsyncFn(&mut C) -> Result<()>) -> Result<Throughput> {
+    pub(crate) async fn run_with<C>(
+        self,
+        clients: &mut [C],
+        operation: impl AsyncFn(&mut C) -> Result<()>,
+    ) -> Result<Throughput> {
         let in_flight = clients.len();
         let idle = RefCell::new(clients.iter_mut().collect::<Vec<_>>());
         self.run(in_flight, async |_| {
@@ -73,7 +93,9 @@ impl Schedule {
     fn start_times(self) -> BoxStream<'static, Instant> {
         let (start, now) = (Instant::now(), iter::repeat_with(Instant::now));
         match self {
-            Self::For(duration) => stream::iter(now.take_while(move |now| *now < start + duration)).boxed(),
+            Self::For(duration) => {
+                stream::iter(now.take_while(move |now| *now < start + duration)).boxed()
+            }
             Self::Count(count) => stream::iter(now.take(count as usize)).boxed(),
             Self::Rate(rate, duration) => {
                 let (sender, receiver) = tokio::sync::mpsc::channel(1024);
@@ -98,7 +120,15 @@ mod tests {
     #[tokio::test]
     async fn an_open_loop_runs_every_planned_operation_unless_one_fails() {
         let schedule = Schedule::Rate(2000.0, Duration::from_millis(100));
-        assert_eq!(schedule.run(1, async |_| Ok(())).await.unwrap().operations, 200);
-        assert!(schedule.run(1, async |n| (n != 7).then_some(()).context("failed")).await.is_err());
+        assert_eq!(
+            schedule.run(1, async |_| Ok(())).await.unwrap().operations,
+            200
+        );
+        assert!(
+            schedule
+                .run(1, async |n| (n != 7).then_some(()).context("failed"))
+                .await
+                .is_err()
+        );
     }
 }

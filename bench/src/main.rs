@@ -1,5 +1,9 @@
 //! Benchmarks that compare Meridian with other systems in the same run. See `bench/README.md`.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a command-line tool"
+)]
 
 mod delay;
 mod gateway;
@@ -66,7 +70,10 @@ enum Command {
     Load(workload::Options),
     /// Answer every gRPC call with a fixed response.
     #[command(hide = true)]
-    Echo { listen: SocketAddr, response_bytes: usize },
+    Echo {
+        listen: SocketAddr,
+        response_bytes: usize,
+    },
 }
 
 fn main() -> Result<()> {
@@ -74,7 +81,9 @@ fn main() -> Result<()> {
     let mut runtime = match cli.command {
         // One thread for the load leaves the other cores to the server.
         Command::Gateway(_) | Command::Query(_) | Command::Load(_) => Builder::new_current_thread(),
-        Command::Relay(_) | Command::Mirror(_) | Command::Move(_) | Command::Echo { .. } => Builder::new_multi_thread(),
+        Command::Relay(_) | Command::Mirror(_) | Command::Move(_) | Command::Echo { .. } => {
+            Builder::new_multi_thread()
+        }
     };
     let runtime = runtime.enable_all().build()?;
     let result = runtime.block_on(async {
@@ -106,7 +115,10 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Query(options) => query::run(options, cli.quick, &launcher()?, report).await?,
         Command::Move(options) => moves::run(options, cli.quick, &launcher()?, report).await?,
         Command::Load(options) => workload::run(options, report).await?,
-        Command::Echo { listen, response_bytes } => grpc::echo(*listen, *response_bytes).await?,
+        Command::Echo {
+            listen,
+            response_bytes,
+        } => grpc::echo(*listen, *response_bytes).await?,
     }
     report.finish(cli.json.as_deref())
 }

@@ -25,7 +25,10 @@ pub(crate) struct CpuTimer {
 
 impl CpuTimer {
     pub(crate) fn start(pids: impl IntoIterator<Item = u32>) -> Result<Self> {
-        let mut timer = Self { pids: pids.into_iter().collect(), start_micros: 0.0 };
+        let mut timer = Self {
+            pids: pids.into_iter().collect(),
+            start_micros: 0.0,
+        };
         timer.start_micros = timer.micros_per(1)?;
         Ok(timer)
     }
@@ -55,12 +58,16 @@ pub(crate) fn peak_mib(pid: u32) -> Result<f64> {
 
 fn memory_mib(pid: u32, field: &str) -> Result<f64> {
     let status = read_proc(pid, "status")?;
-    let kib = status.split_whitespace().skip_while(|word| *word != field).nth(1);
+    let kib = status
+        .split_whitespace()
+        .skip_while(|word| *word != field)
+        .nth(1);
     Ok(kib.context("the process has exited")?.parse::<f64>()? / 1024.0)
 }
 
 fn read_proc(pid: u32, file: &str) -> Result<String> {
-    fs::read_to_string(format!("/proc/{pid}/{file}")).with_context(|| format!("process {pid} has exited"))
+    fs::read_to_string(format!("/proc/{pid}/{file}"))
+        .with_context(|| format!("process {pid} has exited"))
 }
 
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
@@ -93,8 +100,14 @@ impl Latencies {
     }
 
     pub(crate) fn percentiles(&self) -> Latency {
-        let [p50, p99, p999, max] = [0.5, 0.99, 0.999, 1.0].map(|quantile| self.0.value_at_quantile(quantile) as f64 / 1e6);
-        Latency { p50, p99, p999, max }
+        let [p50, p99, p999, max] =
+            [0.5, 0.99, 0.999, 1.0].map(|quantile| self.0.value_at_quantile(quantile) as f64 / 1e6);
+        Latency {
+            p50,
+            p99,
+            p999,
+            max,
+        }
     }
 }
 
@@ -126,7 +139,12 @@ pub(crate) struct Delivery {
 impl Delivery {
     /// Waits until every watcher has recorded `count` writes, or until a timeout.
     pub(crate) async fn wait(count: usize, watchers: &[Arrivals]) {
-        wait_for(|| watchers.iter().all(|watcher| watcher.0.lock().len() >= count)).await;
+        wait_for(|| {
+            watchers
+                .iter()
+                .all(|watcher| watcher.0.lock().len() >= count)
+        })
+        .await;
     }
 
     /// Compares the watchers' records with `written`, and clears them.
@@ -142,7 +160,11 @@ impl Delivery {
                 }
             }
         }
-        Self { latency_ms: latencies.percentiles(), missing, duplicates }
+        Self {
+            latency_ms: latencies.percentiles(),
+            missing,
+            duplicates,
+        }
     }
 
     pub(crate) fn errors(&self) -> f64 {

@@ -13,7 +13,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{Method, etcdserverpb::RangeResponse};
-use meridian_testkit::{MemberLayout, ports, process::{Process, clean_command, stdout_of}};
+use meridian_testkit::{
+    MemberLayout, ports,
+    process::{Process, clean_command, stdout_of},
+};
 use meridian_tests::{pki::NodeCertificate, plain_http::admin_json, wan::UdpWan};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -91,26 +94,45 @@ enum Progress {
 
 impl Progress {
     fn of(mode: Mode) -> Self {
-        if mode == Mode::Logical { Self::Checkpoint } else { Self::Revision(0) }
+        if mode == Mode::Logical {
+            Self::Checkpoint
+        } else {
+            Self::Revision(0)
+        }
     }
 
     /// Waits up to `timeout` for revision `target`, and returns the revision reached.
-    async fn poll(self, standby: &Cluster, mirror: &mut Process, target: i64, timeout: Duration) -> Result<i64> {
+    async fn poll(
+        self,
+        standby: &Cluster,
+        mirror: &mut Process,
+        target: i64,
+        timeout: Duration,
+    ) -> Result<i64> {
         let started = Instant::now();
         loop {
             let response = standby.client.get(CHECKPOINT_KEY).await?;
             let revision = match (self, response.kvs.first()) {
-                (Self::Revision(offset), _) => response.header.unwrap_or_default().revision + offset,
+                (Self::Revision(offset), _) => {
+                    response.header.unwrap_or_default().revision + offset
+                }
                 (Self::Checkpoint, None) => 0,
                 (Self::Checkpoint, Some(kv)) => {
                     let checkpoint: Value = serde_json::from_slice(&kv.value)?;
-                    checkpoint["home_revision"].as_i64().filter(|_| checkpoint["phase"] == "following").unwrap_or(0)
+                    checkpoint["home_revision"]
+                        .as_i64()
+                        .filter(|_| checkpoint["phase"] == "following")
+                        .unwrap_or(0)
                 }
             };
             if revision >= target || started.elapsed() > timeout {
                 return Ok(revision);
             }
-            ensure!(mirror.exit_status()?.is_none(), "the mirror exited\n{}", mirror.log_tail());
+            ensure!(
+                mirror.exit_status()?.is_none(),
+                "the mirror exited\n{}",
+                mirror.log_tail()
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -118,7 +140,11 @@ impl Progress {
     /// Like [`Self::poll`], but a timeout is an error.
     async fn reach(self, standby: &Cluster, mirror: &mut Process, target: i64) -> Result<i64> {
         let revision = self.poll(standby, mirror, target, CATCH_UP_TIMEOUT).await?;
-        ensure!(revision >= target, "the mirror stalled before revision {target}\n{}", mirror.log_tail());
+        ensure!(
+            revision >= target,
+            "the mirror stalled before revision {target}\n{}",
+            mirror.log_tail()
+        );
         Ok(revision)
     }
 }
@@ -166,22 +192,43 @@ struct Benchmark<'a> {
     puts: Cell<u64>,
 }
 
-pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
-    let (rounds, seconds, revisions, bytes) = if quick { (1, 4, 4000, 64 << 20) } else { (3, 10, 20_000, 1 << 30) };
+pub(crate) async fn run(
+    options: &Options,
+    quick: bool,
+    launcher: &Launcher,
+    report: &Report,
+) -> Result<()> {
+    let (rounds, seconds, revisions, bytes) = if quick {
+        (1, 4, 4000, 64 << 20)
+    } else {
+        (3, 10, 20_000, 1 << 30)
+    };
     let benchmark = Benchmark {
         options,
         launcher,
         report,
-        duration: options.duration.map_or(Duration::from_secs(seconds), Into::into),
+        duration: options
+            .duration
+            .map_or(Duration::from_secs(seconds), Into::into),
         revisions: options.revisions.unwrap_or(revisions),
         home: launcher.cluster(3, !options.no_fsync).await?,
         standby_layout: layout(3, &launcher.new_dir("standby")?)?,
         puts: Cell::new(0),
     };
     options.data.fill(&benchmark.home.client).await?;
-    report.section("catch-up", benchmark.catch_up(options.rounds.unwrap_or(rounds))).await;
+    report
+        .section(
+            "catch-up",
+            benchmark.catch_up(options.rounds.unwrap_or(rounds)),
+        )
+        .await;
     report.section("lag", benchmark.lag()).await;
-    report.section("bootstrap", benchmark.bootstrap(options.bootstrap_bytes.unwrap_or(bytes))).await;
+    report
+        .section(
+            "bootstrap",
+            benchmark.bootstrap(options.bootstrap_bytes.unwrap_or(bytes)),
+        )
+        .await;
     Ok(())
 }
 
@@ -189,7 +236,8 @@ impl Benchmark<'_> {
     async fn catch_up(&self, rounds: usize) -> Result<()> {
         let (mut best, mut put_rate) = (BTreeMap::new(), 0.0);
         let mut record = |name, rtt, result: CatchUp| {
-            self.report.detail(format!("catch-up, {name}, RTT {rtt} ms"), result);
+            self.report
+                .detail(format!("catch-up, {name}, RTT {rtt} ms"), result);
             let best = best.entry((name, rtt)).or_insert(result);
             if result.per_second > best.per_second {
                 *best = result;
@@ -200,10 +248,23 @@ impl Benchmark<'_> {
             for (mode, name, rtt) in self.variants() {
                 record(name, rtt, self.mirror_catch_up(&standby, mode, rtt).await?);
             }
-            for &rtt in self.options.round_trips.iter().filter(|_| !self.options.no_peers) {
-                record(NEAR_STANDBY, rtt, self.make_mirror_catch_up(&standby, rtt, 0).await?);
+            for &rtt in self
+                .options
+                .round_trips
+                .iter()
+                .filter(|_| !self.options.no_peers)
+            {
+                record(
+                    NEAR_STANDBY,
+                    rtt,
+                    self.make_mirror_catch_up(&standby, rtt, 0).await?,
+                );
                 if rtt > 0 {
-                    record(NEAR_HOME, rtt, self.make_mirror_catch_up(&standby, 0, rtt).await?);
+                    record(
+                        NEAR_HOME,
+                        rtt,
+                        self.make_mirror_catch_up(&standby, 0, rtt).await?,
+                    );
                 }
             }
             put_rate = self.put_rate(&standby).await?.max(put_rate);
@@ -211,55 +272,117 @@ impl Benchmark<'_> {
         for (mode, name, rtt) in self.variants() {
             let values = |peer, value: fn(&CatchUp) -> f64| {
                 let theirs = best.get(&(peer, rtt)).map(|result| (peer, value(result)));
-                [("meridian", value(&best[&(name, rtt)]))].into_iter().chain(theirs)
+                [("meridian", value(&best[&(name, rtt)]))]
+                    .into_iter()
+                    .chain(theirs)
             };
             let rates = |peer| values(peer, |result| result.per_second);
             let metric = format!("catch-up, {name}, RTT {rtt} ms");
             let goal = Goal::AtLeastTimes(if mode == Mode::Logical { 2.5 } else { 0.5 }, PUTS);
-            self.report.compare(&metric, "rev/s", rates(PUTS).chain([(PUTS, put_rate)]), goal);
-            let (factor, peer) = if rtt == 0 { (4.0, NEAR_STANDBY) } else { (100.0, NEAR_HOME) };
-            self.report.compare(&metric, "rev/s", rates(peer), Goal::AtLeastTimes(factor, peer));
+            self.report.compare(
+                &metric,
+                "rev/s",
+                rates(PUTS).chain([(PUTS, put_rate)]),
+                goal,
+            );
+            let (factor, peer) = if rtt == 0 {
+                (4.0, NEAR_STANDBY)
+            } else {
+                (100.0, NEAR_HOME)
+            };
+            self.report.compare(
+                &metric,
+                "rev/s",
+                rates(peer),
+                Goal::AtLeastTimes(factor, peer),
+            );
             let cpu = values(NEAR_STANDBY, |result| result.mirror_cpu_us);
-            self.report.compare(format!("{metric}, mirror CPU"), "µs", cpu, Goal::None);
+            self.report
+                .compare(format!("{metric}, mirror CPU"), "µs", cpu, Goal::None);
         }
         Ok(())
     }
 
     async fn mirror_catch_up(&self, standby: &Cluster, mode: Mode, rtt_ms: u64) -> Result<CatchUp> {
         let (file, network) = self.configure(mode, rtt_ms).await?;
-        let (from, progress, mut revisions) = (self.home.client.revision().await?, Progress::of(mode), self.revisions);
+        let (from, progress, mut revisions) = (
+            self.home.client.revision().await?,
+            Progress::of(mode),
+            self.revisions,
+        );
         if mode == Mode::Logical {
             // Exclude the initial copy. Use more revisions, because thousands fit into one transaction.
-            progress.reach(standby, &mut self.launcher.node(&file).await?, from).await?;
+            progress
+                .reach(standby, &mut self.launcher.node(&file).await?, from)
+                .await?;
             revisions *= 4;
         }
         self.write(Schedule::Count(revisions)).await?;
         let mut mirror = self.launcher.spawn_node(&file)?;
-        let result = self.time_catch_up(standby, &mut mirror, &network, progress, from).await?;
-        progress.reach(standby, &mut mirror, from + revisions as i64).await?;
+        let result = self
+            .time_catch_up(standby, &mut mirror, &network, progress, from)
+            .await?;
+        progress
+            .reach(standby, &mut mirror, from + revisions as i64)
+            .await?;
         self.verify(standby, mode).await?;
         let status = admin_json(file.admin, "/mirror.json").await?;
-        self.report.detail("transactions", json!({"revisions": revisions, "refused": status["refused"]}));
+        self.report.detail(
+            "transactions",
+            json!({"revisions": revisions, "refused": status["refused"]}),
+        );
         Ok(result)
     }
 
-    async fn make_mirror_catch_up(&self, standby: &Cluster, home_rtt_ms: u64, standby_rtt_ms: u64) -> Result<CatchUp> {
+    async fn make_mirror_catch_up(
+        &self,
+        standby: &Cluster,
+        home_rtt_ms: u64,
+        standby_rtt_ms: u64,
+    ) -> Result<CatchUp> {
         let (from, mut network) = (self.home.client.revision().await?, Network::default());
         let progress = Progress::Revision(from - standby.client.revision().await?);
         self.write(Schedule::Count(self.revisions)).await?;
-        let (source, target) = (network.delay(self.home.leader(), home_rtt_ms)?, network.delay(standby.leader(), standby_rtt_ms)?);
+        let (source, target) = (
+            network.delay(self.home.leader(), home_rtt_ms)?,
+            network.delay(standby.leader(), standby_rtt_ms)?,
+        );
         // `--rev` skips the initial copy.
-        let arguments = format!("--endpoints {source} make-mirror --prefix {PREFIX} --dest-prefix {PREFIX} --rev {} {target}", from + 1);
-        let mut mirror = self.launcher.spawn("make-mirror", &mut self.launcher.etcd_tool("etcdctl", &arguments))?;
-        self.time_catch_up(standby, &mut mirror, &network, progress, from).await
+        let arguments = format!(
+            "--endpoints {source} make-mirror --prefix {PREFIX} --dest-prefix {PREFIX} --rev {} {target}",
+            from + 1
+        );
+        let mut mirror = self.launcher.spawn(
+            "make-mirror",
+            &mut self.launcher.etcd_tool("etcdctl", &arguments),
+        )?;
+        self.time_catch_up(standby, &mut mirror, &network, progress, from)
+            .await
     }
 
     /// Measures from the first mirrored revision after `from`, which excludes the mirror's start-up.
-    async fn time_catch_up(&self, standby: &Cluster, mirror: &mut Process, network: &Network, progress: Progress, from: i64) -> Result<CatchUp> {
+    async fn time_catch_up(
+        &self,
+        standby: &Cluster,
+        mirror: &mut Process,
+        network: &Network,
+        progress: Progress,
+        from: i64,
+    ) -> Result<CatchUp> {
         let end = self.home.client.revision().await?;
-        let (first, started) = (progress.reach(standby, mirror, from + 1).await?, Instant::now());
-        let home_cpu = CpuTimer::start(self.home.pids().chain(network.hub.iter().map(|hub| hub.process.id())))?;
-        let (mirror_cpu, standby_cpu) = (CpuTimer::start([mirror.id()])?, CpuTimer::start(standby.pids())?);
+        let (first, started) = (
+            progress.reach(standby, mirror, from + 1).await?,
+            Instant::now(),
+        );
+        let home_cpu = CpuTimer::start(
+            self.home
+                .pids()
+                .chain(network.hub.iter().map(|hub| hub.process.id())),
+        )?;
+        let (mirror_cpu, standby_cpu) = (
+            CpuTimer::start([mirror.id()])?,
+            CpuTimer::start(standby.pids())?,
+        );
         let revisions = (progress.poll(standby, mirror, end, self.duration).await? - first) as u64;
         ensure!(revisions > 0, "too fast to measure: raise --revisions");
         Ok(CatchUp {
@@ -282,21 +405,41 @@ impl Benchmark<'_> {
             let (file, _network) = self.configure(mode, rtt).await?;
             let mut mirror = self.launcher.node(&file).await?;
             for rate in [200.0, high_rate] {
-                self.write(Schedule::Rate(rate, Duration::from_secs(2))).await?;
-                Progress::of(mode).reach(&standby, &mut mirror, self.home.client.revision().await?).await?;
-                let (arrivals, mut watches) = ([Arrivals::default(), Arrivals::default()], Vec::new());
-                for (cluster, arrivals) in [&self.home, &standby].into_iter().zip(arrivals.clone()) {
-                    watches.push(cluster.client.watch(PREFIX, 1, move |event| arrivals.record(event.stamp())).await?);
+                self.write(Schedule::Rate(rate, Duration::from_secs(2)))
+                    .await?;
+                Progress::of(mode)
+                    .reach(&standby, &mut mirror, self.home.client.revision().await?)
+                    .await?;
+                let (arrivals, mut watches) =
+                    ([Arrivals::default(), Arrivals::default()], Vec::new());
+                for (cluster, arrivals) in [&self.home, &standby].into_iter().zip(arrivals.clone())
+                {
+                    watches.push(
+                        cluster
+                            .client
+                            .watch(PREFIX, 1, move |event| arrivals.record(event.stamp()))
+                            .await?,
+                    );
                 }
                 let load = self.write(Schedule::Rate(rate, self.duration)).await?;
                 Delivery::wait(load.operations as usize, &arrivals).await;
                 let delivery = Delivery::take(&arrivals[0].times(), &arrivals[1..]);
                 let metric = format!("lag, {name}, RTT {rtt} ms, {:.0} rev/s", load.per_second);
                 self.report.detail(&metric, delivery);
-                self.report.value(format!("{metric}, p99"), "ms", delivery.latency_ms.p99, Goal::AtMost(rtt as f64 / 2.0 + 50.0));
+                self.report.value(
+                    format!("{metric}, p99"),
+                    "ms",
+                    delivery.latency_ms.p99,
+                    Goal::AtMost(rtt as f64 / 2.0 + 50.0),
+                );
                 // A logical mirror may skip a put whose key is overwritten.
                 if mode != Mode::Logical {
-                    self.report.value(format!("{metric}, missing or duplicate"), "rev", delivery.errors(), Goal::AtMost(0.0));
+                    self.report.value(
+                        format!("{metric}, missing or duplicate"),
+                        "rev",
+                        delivery.errors(),
+                        Goal::AtMost(0.0),
+                    );
                 }
             }
         }
@@ -304,65 +447,135 @@ impl Benchmark<'_> {
     }
 
     async fn bootstrap(&self, bytes: u64) -> Result<()> {
-        Dataset { value_bytes: 4096, ..Dataset::new(bytes / 4096) }.fill(&self.home.client).await?;
+        Dataset {
+            value_bytes: 4096,
+            ..Dataset::new(bytes / 4096)
+        }
+        .fill(&self.home.client)
+        .await?;
         let tools_seconds = self.restore_standby()?.as_secs_f64();
         for &rtt in &self.options.round_trips {
-            let ((file, _network), dir) = (self.configure(Mode::ClientPorts, rtt).await?, self.clear_standby()?);
+            let ((file, _network), dir) = (
+                self.configure(Mode::ClientPorts, rtt).await?,
+                self.clear_standby()?,
+            );
             let mut command = clean_command(&self.launcher.meridian);
-            command.args(["mirror", "bootstrap", "--config"]).arg(&file.path);
-            command.arg("--to").arg(dir.join("snapshot.db")).arg("--data-dir").arg(dir);
-            command.arg("--tool").arg(self.launcher.etcd.with_file_name("etcdutl"));
+            command
+                .args(["mirror", "bootstrap", "--config"])
+                .arg(&file.path);
+            command
+                .arg("--to")
+                .arg(dir.join("snapshot.db"))
+                .arg("--data-dir")
+                .arg(dir);
+            command
+                .arg("--tool")
+                .arg(self.launcher.etcd.with_file_name("etcdutl"));
             for member in &self.standby_layout {
                 command.arg(format!("--member={}={}", member.name, member.peer_url));
             }
-            let (started, mut process, mut peak) = (Instant::now(), self.launcher.spawn("bootstrap", &mut command)?, 0.0);
+            let (started, mut process, mut peak) = (
+                Instant::now(),
+                self.launcher.spawn("bootstrap", &mut command)?,
+                0.0,
+            );
             while process.exit_status()?.is_none() {
                 peak = peak_mib(process.id()).unwrap_or(peak);
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            ensure!(process.exit_status()?.is_some_and(|status| status.success()), process.log_tail());
+            ensure!(
+                process
+                    .exit_status()?
+                    .is_some_and(|status| status.success()),
+                process.log_tail()
+            );
             let metric = format!("bootstrap of {} MiB, RTT {rtt} ms", bytes >> 20);
-            let times = [("meridian", started.elapsed().as_secs_f64()), ("etcdctl and etcdutl, RTT 0", tools_seconds)];
+            let times = [
+                ("meridian", started.elapsed().as_secs_f64()),
+                ("etcdctl and etcdutl, RTT 0", tools_seconds),
+            ];
             self.report.compare(&metric, "s", times, Goal::None);
-            self.report.value(format!("{metric}, peak memory"), "MiB", peak, Goal::AtMost(256.0));
+            self.report.value(
+                format!("{metric}, peak memory"),
+                "MiB",
+                peak,
+                Goal::AtMost(256.0),
+            );
         }
         Ok(())
     }
 
     /// Returns every combination of mode and round-trip time.
     fn variants(&self) -> impl Iterator<Item = (Mode, &'static str, u64)> {
-        MODES.into_iter().flat_map(|(mode, name)| self.options.round_trips.iter().map(move |rtt| (mode, name, *rtt)))
+        MODES.into_iter().flat_map(|(mode, name)| {
+            self.options
+                .round_trips
+                .iter()
+                .map(move |rtt| (mode, name, *rtt))
+        })
     }
 
     async fn configure(&self, mode: Mode, rtt_ms: u64) -> Result<(NodeFile, Network)> {
         let mut network = Network::default();
         let upstream = if self.options.hub {
-            let mut hub = network.hub.insert(self.launcher.hub(&self.home, "").await?).address;
+            let mut hub = network
+                .hub
+                .insert(self.launcher.hub(&self.home, "").await?)
+                .address;
             if rtt_ms > 0 {
-                hub = network.wan.insert(udp_wan(hub, Duration::from_millis(rtt_ms))?).address();
+                hub = network
+                    .wan
+                    .insert(udp_wan(hub, Duration::from_millis(rtt_ms))?)
+                    .address();
             }
-            let ([listen], link) = (ports::free()?, self.launcher.link_table(&NodeCertificate::node("ap", "mirror"))?);
+            let ([listen], link) = (
+                ports::free()?,
+                self.launcher
+                    .link_table(&NodeCertificate::node("ap", "mirror"))?,
+            );
             format!("{link}hubs = ['{hub}']\nlisten = '{listen}'\n")
         } else {
-            let addresses: Result<Vec<_>> = self.home.addresses().map(|address| network.delay(address, rtt_ms)).collect();
+            let addresses: Result<Vec<_>> = self
+                .home
+                .addresses()
+                .map(|address| network.delay(address, rtt_ms))
+                .collect();
             format!("[home]\n{}", endpoints(addresses?))
         };
-        let peers: Vec<_> = self.standby_layout.iter().map(|member| &member.peer_url).collect();
+        let peers: Vec<_> = self
+            .standby_layout
+            .iter()
+            .map(|member| &member.peer_url)
+            .collect();
         let (mode, extra) = match mode {
-            Mode::PeerPorts => ("parity", format!("[mirror.standby.peers]\nendpoints = {peers:?}")),
+            Mode::PeerPorts => (
+                "parity",
+                format!("[mirror.standby.peers]\nendpoints = {peers:?}"),
+            ),
             Mode::ClientPorts => ("parity", String::new()),
-            Mode::Logical => ("logical", format!("[mirror.logical]\nrules = [{{ prefix = '{PREFIX}' }}]")),
+            Mode::Logical => (
+                "logical",
+                format!("[mirror.logical]\nrules = [{{ prefix = '{PREFIX}' }}]"),
+            ),
         };
         let standby = endpoints(self.standby_layout.iter().map(|member| member.client));
-        let tables = format!("{upstream}[mirror]\nname = '{mode}'\nmode = '{mode}'\n[mirror.standby]\n{standby}{extra}");
+        let tables = format!(
+            "{upstream}[mirror]\nname = '{mode}'\nmode = '{mode}'\n[mirror.standby]\n{standby}{extra}"
+        );
         Ok((self.launcher.configure("ap", "mirror", &tables)?, network))
     }
 
     async fn write(&self, schedule: Schedule) -> Result<Throughput> {
-        let (clients, data) = (Client::connect_many(self.home.leader(), 4).await?, self.options.data);
+        let (clients, data) = (
+            Client::connect_many(self.home.leader(), 4).await?,
+            self.options.data,
+        );
         let put = async |n: usize| {
             let number = self.puts.replace(self.puts.get() + 1);
-            clients[n % clients.len()].put(data.key(number % data.keys), data.value(number)).await.map(drop)
+            clients[n % clients.len()]
+                .put(data.key(number % data.keys), data.value(number))
+                .await
+                .map(drop)
         };
         schedule.run(256, put).await
     }
@@ -371,10 +584,18 @@ impl Benchmark<'_> {
     async fn put_rate(&self, standby: &Cluster) -> Result<f64> {
         let (clients, mut best) = (Client::connect_many(standby.leader(), 8).await?, 0.0);
         for in_flight in [64, 256] {
-            let mut puts = Workload::new(Operation::Put, self.options.data, &clients, in_flight, &standby.client).await?;
+            let mut puts = Workload::new(
+                Operation::Put,
+                self.options.data,
+                &clients,
+                in_flight,
+                &standby.client,
+            )
+            .await?;
             puts.run(Schedule::For(Duration::from_millis(500))).await?;
             let load = puts.run(Schedule::For(self.duration)).await?;
-            self.report.detail(format!("{PUTS}, {in_flight} in flight"), load);
+            self.report
+                .detail(format!("{PUTS}, {in_flight} in flight"), load);
             best = load.per_second.max(best);
         }
         Ok(best)
@@ -385,15 +606,24 @@ impl Benchmark<'_> {
         let all = self.options.data.range(0, self.options.data.keys, false);
         let home: RangeResponse = self.home.client.call(Method::KvRange, &all).await?;
         let copy: RangeResponse = standby.client.call(Method::KvRange, &all).await?;
-        let [expected, actual] = [&home, &copy].map(|range| range.kvs.iter().map(|kv| (&kv.key, &kv.value)));
-        ensure!(expected.eq(actual), "the standby's values differ from the home's");
-        ensure!(mode == Mode::Logical || home.kvs == copy.kvs, "the standby's revisions differ from the home's");
+        let [expected, actual] =
+            [&home, &copy].map(|range| range.kvs.iter().map(|kv| (&kv.key, &kv.value)));
+        ensure!(
+            expected.eq(actual),
+            "the standby's values differ from the home's"
+        );
+        ensure!(
+            mode == Mode::Logical || home.kvs == copy.kvs,
+            "the standby's revisions differ from the home's"
+        );
         Ok(())
     }
 
     async fn new_standby(&self) -> Result<Cluster> {
         self.restore_standby()?;
-        self.launcher.start_cluster(&self.standby_layout, !self.options.no_fsync).await
+        self.launcher
+            .start_cluster(&self.standby_layout, !self.options.no_fsync)
+            .await
     }
 
     /// Copies the home into the standby's data directories with etcd's tools, and returns how long that took.
@@ -403,14 +633,21 @@ impl Benchmark<'_> {
         stdout_of(self.launcher.etcd_tool("etcdctl", &save).arg(&file))?;
         for member in &self.standby_layout {
             let mut restore = self.launcher.etcd_tool("etcdutl", "snapshot restore");
-            stdout_of(restore.arg(&file).args(member.bootstrap_flags(&self.standby_layout)))?;
+            stdout_of(
+                restore
+                    .arg(&file)
+                    .args(member.bootstrap_flags(&self.standby_layout)),
+            )?;
         }
         Ok(started.elapsed())
     }
 
     /// Empties the standby's directory and returns it.
     fn clear_standby(&self) -> Result<&Path> {
-        let dir = self.standby_layout[0].data_dir.parent().context("no directory")?;
+        let dir = self.standby_layout[0]
+            .data_dir
+            .parent()
+            .context("no directory")?;
         fs::remove_dir_all(dir)?;
         fs::create_dir(dir)?;
         Ok(dir)

@@ -32,15 +32,32 @@ pub(crate) struct Options {
     rtt: u64,
 }
 
-pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
-    ensure!(launcher.meridian == meridian_tests::gateway::binary(), "this benchmark needs MERIDIAN_BIN instead of --meridian-bin");
+pub(crate) async fn run(
+    options: &Options,
+    quick: bool,
+    launcher: &Launcher,
+    report: &Report,
+) -> Result<()> {
+    ensure!(
+        launcher.meridian == meridian_tests::gateway::binary(),
+        "this benchmark needs MERIDIAN_BIN instead of --meridian-bin"
+    );
     let (moves, watchers) = if quick { (4, 500) } else { (20, 10_000) };
-    report.section("switchover", switchovers(options, moves, watchers, report)).await;
-    report.section("failover", failovers(options, moves / 4, report)).await;
+    report
+        .section("switchover", switchovers(options, moves, watchers, report))
+        .await;
+    report
+        .section("failover", failovers(options, moves / 4, report))
+        .await;
     Ok(())
 }
 
-async fn switchovers(options: &Options, count: usize, watchers: usize, report: &Report) -> Result<()> {
+async fn switchovers(
+    options: &Options,
+    count: usize,
+    watchers: usize,
+    report: &Report,
+) -> Result<()> {
     let (sites, gateways) = start_sites(options).await?;
     let clients = Client::connect_many(gateways[0], watchers / 100).await?;
     let watches = FanOut::new(Dataset::new(1), &clients, watchers, &clients[0]).await?;
@@ -49,12 +66,19 @@ async fn switchovers(options: &Options, count: usize, watchers: usize, report: &
         for n in 0..count {
             let [from, to] = [n, n + 1].map(|n| REGIONS[n % REGIONS.len()]);
             longest_ms.take();
-            sites.site(from).run_move(&["switchover", "--to", to]).await?.expect_success()?;
+            sites
+                .site(from)
+                .run_move(&["switchover", "--to", to])
+                .await?
+                .expect_success()?;
             sites.wait_settled(to).await?;
             for region in REGIONS {
                 sites.mark(region).await?;
             }
-            report.detail(format!("{from} to {to}, longest write in ms"), longest_ms.get());
+            report.detail(
+                format!("{from} to {to}, longest write in ms"),
+                longest_ms.get(),
+            );
             pauses.push(longest_ms.get());
         }
         anyhow::Ok(())
@@ -64,10 +88,25 @@ async fn switchovers(options: &Options, count: usize, watchers: usize, report: &
         Err(error) = try_join_all(gateways.iter().map(|gateway| write_forever(*gateway, &longest_ms))) => return Err(error),
     }
     let goal = Goal::AtMost(2.0 * options.rtt as f64 + 300.0);
-    report.value("longest write during a switchover, median", "ms", median(pauses.clone()), goal);
-    report.value("longest write during a switchover, worst", "ms", pauses.into_iter().fold(0.0, f64::max), goal);
+    report.value(
+        "longest write during a switchover, median",
+        "ms",
+        median(pauses.clone()),
+        goal,
+    );
+    report.value(
+        "longest write during a switchover, worst",
+        "ms",
+        pauses.into_iter().fold(0.0, f64::max),
+        goal,
+    );
     let surviving = watches.run(Schedule::Count(1)).await?.operations;
-    report.value(format!("uninterrupted watches, of {watchers}"), "", surviving as f64, Goal::None);
+    report.value(
+        format!("uninterrupted watches, of {watchers}"),
+        "",
+        surviving as f64,
+        Goal::None,
+    );
     Ok(())
 }
 
@@ -85,14 +124,24 @@ async fn failovers(options: &Options, count: usize, report: &Report) -> Result<(
     let mut worst_ms = 0.0;
     for _ in 0..count {
         let (mut sites, gateways) = start_sites(options).await?;
-        sites.wait_for_revision(&REGIONS, sites.mark("us").await?).await?;
+        sites
+            .wait_for_revision(&REGIONS, sites.mark("us").await?)
+            .await?;
         sites.site("us").gate(Gate::Blackhole);
         sites.site_mut("us").machine.kill();
         sites.site_mut("us").cluster.kill(0);
         let (client, started) = (Client::connect(gateways[2]).await?, Instant::now());
-        let failover = sites.site("eu").run_move(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"]);
+        let failover =
+            sites
+                .site("eu")
+                .run_move(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"]);
         let first_write = eventually(TIMEOUT, "a write succeeds", || async {
-            within(Duration::from_millis(500), "put", client.put("bench/first", "x")).await??;
+            within(
+                Duration::from_millis(500),
+                "put",
+                client.put("bench/first", "x"),
+            )
+            .await??;
             anyhow::Ok(started.elapsed().as_secs_f64() * 1e3)
         });
         let (output, ms) = tokio::try_join!(failover, first_write)?;
@@ -100,14 +149,27 @@ async fn failovers(options: &Options, count: usize, report: &Report) -> Result<(
         report.detail("failover, ms to the first write", ms);
         worst_ms = ms.max(worst_ms);
     }
-    report.value("failover command to the first write in a third region, worst", "ms", worst_ms, Goal::AtMost(2000.0));
+    report.value(
+        "failover command to the first write in a third region, worst",
+        "ms",
+        worst_ms,
+        Goal::AtMost(2000.0),
+    );
     Ok(())
 }
 
 /// Returns the sites and the address of each region's gateway.
 async fn start_sites(options: &Options) -> Result<(Sites, Vec<SocketAddr>)> {
     let conditions = Conditions::half_of(Duration::from_millis(options.rtt));
-    let sites = Sites::start(&SitesPlan { conditions, ..SitesPlan::new(1) }).await?;
-    let gateways: Result<_, _> = sites.nodes.iter().map(|node| node.endpoint().trim_start_matches("http://").parse()).collect();
+    let sites = Sites::start(&SitesPlan {
+        conditions,
+        ..SitesPlan::new(1)
+    })
+    .await?;
+    let gateways: Result<_, _> = sites
+        .nodes
+        .iter()
+        .map(|node| node.endpoint().trim_start_matches("http://").parse())
+        .collect();
     Ok((sites, gateways?))
 }

@@ -12,7 +12,10 @@ use std::{
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use hickory_proto::{op::{Edns, Message, Query}, rr::RecordType};
+use hickory_proto::{
+    op::{Edns, Message, Query},
+    rr::RecordType,
+};
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::client::conn::http1;
@@ -61,15 +64,28 @@ struct Sample {
     cpu_us: f64,
 }
 
-pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
+pub(crate) async fn run(
+    options: &Options,
+    quick: bool,
+    launcher: &Launcher,
+    report: &Report,
+) -> Result<()> {
     let (services, seconds) = if quick { (1000, 2) } else { (10_000, 8) };
     let duration = Duration::from_secs(options.seconds.unwrap_or(seconds));
     let (home, mut agents) = (launcher.cluster(1, true).await?, Vec::new());
     for region in REGIONS {
         let [http, dns] = ports::free()?;
-        let tables = format!("[home]\n{}[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'", endpoints(home.addresses()));
+        let tables = format!(
+            "[home]\n{}[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'",
+            endpoints(home.addresses())
+        );
         let process = launcher.gateway(region, &tables).await?.process;
-        agents.push(Agent { name: "meridian", process, http, dns });
+        agents.push(Agent {
+            name: "meridian",
+            process,
+            http,
+            dns,
+        });
     }
     let remote_regions = agents.split_off(1);
     match start_consul(launcher, &options.consul_bin).await {
@@ -77,29 +93,68 @@ pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, rep
             report.version("consul", &options.consul_bin);
             agents.push(consul);
         }
-        Err(error) => report.progress(format_args!("skipping Consul (see --consul-bin): {error:#}")),
+        Err(error) => report.progress(format_args!(
+            "skipping Consul (see --consul-bin): {error:#}"
+        )),
     }
     for agent in &agents {
-        report.progress(format_args!("registering {services} services with {}", agent.name));
+        report.progress(format_args!(
+            "registering {services} services with {}",
+            agent.name
+        ));
         fill(agent, services).await?;
     }
-    remote_regions[0].process.signal(rustix::process::Signal::STOP)?;
+    remote_regions[0]
+        .process
+        .signal(rustix::process::Signal::STOP)?;
 
     let (a, srv) = (Some(RecordType::A), Some(RecordType::SRV));
     for (name, pattern, count, record_type) in [
-        ("execute, local", "/v1/query/static-#/execute?stale", STATIC_QUERIES, None),
-        ("execute, failover", "/v1/query/far-#/execute?stale", services, None),
-        ("execute, template", "/v1/query/near-#/execute?stale", services, None),
-        ("health service", "/v1/health/service/svc-#?passing&stale", services, None),
+        (
+            "execute, local",
+            "/v1/query/static-#/execute?stale",
+            STATIC_QUERIES,
+            None,
+        ),
+        (
+            "execute, failover",
+            "/v1/query/far-#/execute?stale",
+            services,
+            None,
+        ),
+        (
+            "execute, template",
+            "/v1/query/near-#/execute?stale",
+            services,
+            None,
+        ),
+        (
+            "health service",
+            "/v1/health/service/svc-#?passing&stale",
+            services,
+            None,
+        ),
         ("KV get", "/v1/kv/bench/k-#?stale", KV_KEYS, None),
         ("DNS A of a service", "svc-#.service.consul.", services, a),
-        ("DNS SRV of a service", "svc-#.service.consul.", services, srv),
+        (
+            "DNS SRV of a service",
+            "svc-#.service.consul.",
+            services,
+            srv,
+        ),
         ("DNS A of a query", "near-#.query.consul.", services, a),
-        ("DNS A of a query, failover", "far-#.query.consul.", services, a),
+        (
+            "DNS A of a query, failover",
+            "far-#.query.consul.",
+            services,
+            a,
+        ),
     ] {
         let failover = name.ends_with("failover");
         let numbers = (0..count).filter(|n| is_remote_only(*n) == failover);
-        let requests: Vec<_> = numbers.map(|n| pattern.replace('#', &n.to_string())).collect();
+        let requests: Vec<_> = numbers
+            .map(|n| pattern.replace('#', &n.to_string()))
+            .collect();
         let mut samples = Vec::new();
         for agent in if failover { &agents[..1] } else { &agents } {
             let sample = match record_type {
@@ -110,19 +165,47 @@ pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, rep
             samples.push((agent.name, sample));
         }
         let row = |metric, unit, value: fn(&Sample) -> f64, goal| {
-            report.compare(format!("{name}, {metric}"), unit, samples.iter().map(|(agent, sample)| (*agent, value(sample))), goal);
+            report.compare(
+                format!("{name}, {metric}"),
+                unit,
+                samples
+                    .iter()
+                    .map(|(agent, sample)| (*agent, value(sample))),
+                goal,
+            );
         };
-        let latency_goal = if name.starts_with("execute") { Goal::AtMost(1.0) } else { Goal::None };
-        let cpu_goal = record_type.map_or(Goal::AtMostTimes(1.0 / 3.0, "consul"), |_| Goal::AtMost(10.0));
-        row("p99", "ms", |sample| sample.one_client.latency_ms.p99, latency_goal);
+        let latency_goal = if name.starts_with("execute") {
+            Goal::AtMost(1.0)
+        } else {
+            Goal::None
+        };
+        let cpu_goal = record_type.map_or(Goal::AtMostTimes(1.0 / 3.0, "consul"), |_| {
+            Goal::AtMost(10.0)
+        });
+        row(
+            "p99",
+            "ms",
+            |sample| sample.one_client.latency_ms.p99,
+            latency_goal,
+        );
         row("CPU", "µs", |sample| sample.cpu_us, cpu_goal);
-        row("throughput", "/s", |sample| sample.all_clients.per_second, Goal::None);
+        row(
+            "throughput",
+            "/s",
+            |sample| sample.all_clients.per_second,
+            Goal::None,
+        );
     }
     let mut wake_ups = Vec::new();
     for agent in &agents {
         wake_ups.push((agent.name, agent.measure_wake_up(duration).await?));
     }
-    report.compare("blocking KV read, write to wake-up, p99", "ms", wake_ups, Goal::None);
+    report.compare(
+        "blocking KV read, write to wake-up, p99",
+        "ms",
+        wake_ups,
+        Goal::None,
+    );
     Ok(())
 }
 
@@ -138,12 +221,19 @@ impl Agent {
         .await
     }
 
-    async fn measure_dns(&self, names: &[String], record_type: RecordType, duration: Duration) -> Result<Sample> {
+    async fn measure_dns(
+        &self,
+        names: &[String],
+        record_type: RecordType,
+        duration: Duration,
+    ) -> Result<Sample> {
         let mut queries = Vec::new();
         for name in names {
             let (mut message, mut edns) = (Message::query(), Edns::new());
             edns.set_max_payload(1232);
-            message.add_query(Query::query(name.parse()?, record_type)).set_edns(edns);
+            message
+                .add_query(Query::query(name.parse()?, record_type))
+                .set_edns(edns);
             queries.push(message.to_vec()?);
         }
         let sockets = try_join_all((0..CLIENTS).map(|_| UdpSocket::bind("127.0.0.1:0"))).await?;
@@ -152,28 +242,53 @@ impl Agent {
             socket.send_to(&queries[n], self.dns).await?;
             socket.recv(&mut header).await?;
             let (id, answer_count) = (&header[..2], &header[6..8]);
-            ensure!(queries[n].starts_with(id) && answer_count != [0, 0], "no answer for {}", names[n]);
+            ensure!(
+                queries[n].starts_with(id) && answer_count != [0, 0],
+                "no answer for {}",
+                names[n]
+            );
             Ok(())
         })
         .await
     }
 
-    async fn measure<C>(&self, mut clients: Vec<C>, duration: Duration, request: impl AsyncFn(&mut C) -> Result<()>) -> Result<Sample> {
-        Schedule::For(Duration::from_millis(500)).run_with(&mut clients, &request).await?;
-        let one_client = Schedule::For(duration / 2).run_with(&mut clients[..1], &request).await?;
+    async fn measure<C>(
+        &self,
+        mut clients: Vec<C>,
+        duration: Duration,
+        request: impl AsyncFn(&mut C) -> Result<()>,
+    ) -> Result<Sample> {
+        Schedule::For(Duration::from_millis(500))
+            .run_with(&mut clients, &request)
+            .await?;
+        let one_client = Schedule::For(duration / 2)
+            .run_with(&mut clients[..1], &request)
+            .await?;
         let cpu = CpuTimer::start([self.process.id()])?;
-        let all_clients = Schedule::For(duration).run_with(&mut clients, &request).await?;
-        Ok(Sample { one_client, all_clients, cpu_us: cpu.micros_per(all_clients.operations)? })
+        let all_clients = Schedule::For(duration)
+            .run_with(&mut clients, &request)
+            .await?;
+        Ok(Sample {
+            one_client,
+            all_clients,
+            cpu_us: cpu.micros_per(all_clients.operations)?,
+        })
     }
 
     /// Returns the p99, in milliseconds, from the start of a write to the end of a blocking read.
     async fn measure_wake_up(&self, duration: Duration) -> Result<f64> {
         const KEY: &str = "/v1/kv/bench/k-0";
-        let (mut reader, mut writer) = (HttpClient::connect(self.http).await?, HttpClient::connect(self.http).await?);
+        let (mut reader, mut writer) = (
+            HttpClient::connect(self.http).await?,
+            HttpClient::connect(self.http).await?,
+        );
         let (mut latencies, end) = (Latencies::default(), Instant::now() + duration);
         let mut response = reader.send("GET", KEY, "").await?;
         while Instant::now() < end {
-            let path = format!("{KEY}?stale&wait=20s&index={}", response.headers()["x-consul-index"].to_str()?);
+            let path = format!(
+                "{KEY}?stale&wait=20s&index={}",
+                response.headers()["x-consul-index"].to_str()?
+            );
             let read = async { anyhow::Ok((reader.send("GET", &path, "").await?, Instant::now())) };
             let write = async {
                 // Let the read start waiting.
@@ -182,7 +297,10 @@ impl Agent {
                 writer.send("PUT", KEY, &path).await.map(|_| started)
             };
             let ((changed, woken), started) = tokio::try_join!(read, write)?;
-            ensure!(changed.body() != response.body(), "the read returned without a change");
+            ensure!(
+                changed.body() != response.body(),
+                "the read returned without a change"
+            );
             latencies.record(woken.saturating_duration_since(started));
             response = changed;
         }
@@ -202,23 +320,37 @@ async fn fill(agent: &Agent, services: usize) -> Result<()> {
         let node = |n| json!({"Node": {"Verb": "set", "Node": {"Node": format!("{region}-n{n}"), "Address": format!("10.{subnet}.0.{n}")}}});
         let mut operations: Vec<_> = (0..NODES_PER_REGION).map(node).collect();
         for service in 0..services {
-            let placement = if is_remote_only(service) { ["eu", "eu", "ap", "ap", "ap"] } else { ["us", "us", "eu", "eu", "ap"] };
-            operations.extend((0..5).filter(|n| placement[*n] == region).flat_map(|n| instance(region, service, n)));
+            let placement = if is_remote_only(service) {
+                ["eu", "eu", "ap", "ap", "ap"]
+            } else {
+                ["us", "us", "eu", "eu", "ap"]
+            };
+            operations.extend(
+                (0..5)
+                    .filter(|n| placement[*n] == region)
+                    .flat_map(|n| instance(region, service, n)),
+            );
         }
         let datacenter = if agent.name == "consul" { "us" } else { region };
         for txn in operations.chunks(OPERATIONS_PER_TXN) {
-            client.send("PUT", &format!("/v1/txn?dc={datacenter}"), json!(txn)).await?;
+            client
+                .send("PUT", &format!("/v1/txn?dc={datacenter}"), json!(txn))
+                .await?;
         }
     }
     for key in 0..KV_KEYS {
-        client.send("PUT", &format!("/v1/kv/bench/k-{key}"), "x".repeat(200)).await?;
+        client
+            .send("PUT", &format!("/v1/kv/bench/k-{key}"), "x".repeat(200))
+            .await?;
     }
-    let service = |name: &str| json!({"Service": name, "OnlyPassing": true, "Failover": {"NearestN": 2}});
+    let service =
+        |name: &str| json!({"Service": name, "OnlyPassing": true, "Failover": {"NearestN": 2}});
     let templates = ["near-", "far-"].map(|prefix| {
         let template = json!({"Type": "name_prefix_match", "Regexp": format!("^{prefix}(.*)$")});
         json!({"Name": prefix, "Template": template, "Service": service("svc-${match(1)}")})
     });
-    let queries = (0..STATIC_QUERIES).map(|n| json!({"Name": format!("static-{n}"), "Service": service(&format!("svc-{n}"))}));
+    let queries = (0..STATIC_QUERIES)
+        .map(|n| json!({"Name": format!("static-{n}"), "Service": service(&format!("svc-{n}"))}));
     for query in queries.chain(templates) {
         client.send("POST", "/v1/query", query).await?;
     }
@@ -241,13 +373,30 @@ fn instance(region: &str, service: usize, n: usize) -> [Value; 2] {
 async fn start_consul(launcher: &Launcher, program: &Path) -> Result<Agent> {
     let addresses @ [http, dns, ..] = ports::free::<5>()?;
     let mut command = Command::new(program);
-    command.args("agent -dev -bind 127.0.0.1 -datacenter us -grpc-port -1 -log-level warn".split(' '));
-    for (name, address) in ["http", "dns", "server", "serf-lan", "serf-wan"].iter().zip(addresses) {
+    command
+        .args("agent -dev -bind 127.0.0.1 -datacenter us -grpc-port -1 -log-level warn".split(' '));
+    for (name, address) in ["http", "dns", "server", "serf-lan", "serf-wan"]
+        .iter()
+        .zip(addresses)
+    {
         command.arg(format!("-{name}-port={}", address.port()));
     }
     let mut process = launcher.spawn("consul", &mut command)?;
-    process.wait_ready(|| async { HttpClient::connect(http).await?.send("PUT", "/v1/kv/ready", "").await.map(drop) }).await?;
-    Ok(Agent { name: "consul", process, http, dns })
+    process
+        .wait_ready(|| async {
+            HttpClient::connect(http)
+                .await?
+                .send("PUT", "/v1/kv/ready", "")
+                .await
+                .map(drop)
+        })
+        .await?;
+    Ok(Agent {
+        name: "consul",
+        process,
+        http,
+        dns,
+    })
 }
 
 /// A persistent HTTP/1.1 connection.
@@ -263,12 +412,28 @@ impl HttpClient {
     }
 
     /// Sends a request. Any status other than 200 is an error.
-    async fn send(&mut self, method: &str, path: &str, body: impl ToString) -> Result<Response<Bytes>> {
-        let request = Request::builder().method(method).uri(path).header("host", "localhost");
+    async fn send(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: impl ToString,
+    ) -> Result<Response<Bytes>> {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "localhost");
         self.0.ready().await?;
-        let (head, body) = self.0.send_request(request.body(body.to_string())?).await?.into_parts();
+        let (head, body) = self
+            .0
+            .send_request(request.body(body.to_string())?)
+            .await?
+            .into_parts();
         let body = body.collect().await?.to_bytes();
-        ensure!(head.status == 200, "{method} {path} returned {}: {body:?}", head.status);
+        ensure!(
+            head.status == 200,
+            "{method} {path} returned {}: {body:?}",
+            head.status
+        );
         Ok(Response::from_parts(head, body))
     }
 }

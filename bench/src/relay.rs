@@ -5,19 +5,34 @@
 
 mod objects;
 
-use std::{cell::RefCell, net::SocketAddr, sync::Arc, time::{Duration, Instant}};
+use std::{
+    cell::RefCell,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, anyhow, ensure};
 use futures_util::StreamExt;
 use meridian_delegate::{
     Congestion, Endpoint, LinkConfig, Node, NodeConfig, NodeName, StreamKind,
-    link::{WINDOW_BYTES, wire::{LogReply, Subscribe}},
+    link::{
+        WINDOW_BYTES,
+        wire::{LogReply, Subscribe},
+    },
 };
 use meridian_keyspace::Revision;
 use meridian_revlog::FrameReader;
 use meridian_runtime::TaskGroup;
-use meridian_testkit::{Identity, ports, wait::{TIMEOUT, eventually}};
-use meridian_tests::{pki::NodeCertificate, plain_http::admin_json, wan::{Conditions, Wan}};
+use meridian_testkit::{
+    Identity, ports,
+    wait::{TIMEOUT, eventually},
+};
+use meridian_tests::{
+    pki::NodeCertificate,
+    plain_http::admin_json,
+    wan::{Conditions, Wan},
+};
 use serde::Serialize;
 use serde_json::json;
 
@@ -69,7 +84,12 @@ struct Region {
 
 impl Region {
     fn new() -> Self {
-        Self { arrivals: Vec::new(), servers: Vec::new(), readers: Vec::new(), tasks: TaskGroup::root("region") }
+        Self {
+            arrivals: Vec::new(),
+            servers: Vec::new(),
+            readers: Vec::new(),
+            tasks: TaskGroup::root("region"),
+        }
     }
 
     fn add_consumer(&mut self) -> Arrivals {
@@ -80,7 +100,11 @@ impl Region {
 
     async fn watch(&mut self, address: SocketAddr) -> Result<()> {
         let (client, arrivals) = (Client::connect(address).await?, self.add_consumer());
-        self.readers.push(client.watch(PREFIX, 1, move |event| arrivals.record(event.revision())).await?);
+        self.readers.push(
+            client
+                .watch(PREFIX, 1, move |event| arrivals.record(event.revision()))
+                .await?,
+        );
         Ok(())
     }
 }
@@ -109,20 +133,35 @@ struct Benchmark<'a> {
     objects: RefCell<Objects>,
 }
 
-pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
-    let (seconds, counts) = if quick { (3, vec![1, 10]) } else { (10, vec![1, 10, 50]) };
+pub(crate) async fn run(
+    options: &Options,
+    quick: bool,
+    launcher: &Launcher,
+    report: &Report,
+) -> Result<()> {
+    let (seconds, counts) = if quick {
+        (3, vec![1, 10])
+    } else {
+        (10, vec![1, 10, 50])
+    };
     let counts = options.consumers.as_ref().unwrap_or(&counts);
     let benchmark = Benchmark {
         options,
         launcher,
         report,
-        duration: options.duration.map_or(Duration::from_secs(seconds), Into::into),
+        duration: options
+            .duration
+            .map_or(Duration::from_secs(seconds), Into::into),
         // Without fsync, the disk does not add to the latencies.
         home: launcher.cluster(1, false).await?,
         objects: RefCell::new(Objects::new(options.objects, 11_357)),
     };
-    benchmark.write(Schedule::Count(3 * options.objects as u64), &[]).await?;
-    report.section("consumers", benchmark.consumers(counts)).await;
+    benchmark
+        .write(Schedule::Count(3 * options.objects as u64), &[])
+        .await?;
+    report
+        .section("consumers", benchmark.consumers(counts))
+        .await;
     report.section("hub-cpu", benchmark.hub_cpu(counts)).await;
     report.section("hop", benchmark.hop()).await;
     report.section("fan-out", benchmark.fan_out()).await;
@@ -140,16 +179,37 @@ impl Benchmark<'_> {
                 }
             }
             for (name, sample) in &samples {
-                self.report.detail(format!("{count} consumers, {name}"), sample);
+                self.report
+                    .detail(format!("{count} consumers, {name}"), sample);
             }
             let row = |metric, unit, value: fn(&Sample) -> f64, goal| {
                 let values = samples.iter().map(|(name, sample)| (*name, value(sample)));
-                self.report.compare(format!("{count} consumers, {metric}"), unit, values, goal);
+                self.report
+                    .compare(format!("{count} consumers, {metric}"), unit, values, goal);
             };
-            let goal = if count == PROXIES_MAX { Goal::AtMostTimes(1.0 / 40.0, PROXIES) } else { Goal::None };
-            row("WAN bytes per revision", "B", |sample| sample.bytes_per_revision, goal);
-            row("p99 at 80 ms RTT", "ms", |sample| sample.steady.latency_ms.p99, Goal::AtMost(55.0));
-            row("missing or duplicate", "rev", |sample| sample.steady.errors() + sample.burst.errors(), Goal::AtMost(0.0));
+            let goal = if count == PROXIES_MAX {
+                Goal::AtMostTimes(1.0 / 40.0, PROXIES)
+            } else {
+                Goal::None
+            };
+            row(
+                "WAN bytes per revision",
+                "B",
+                |sample| sample.bytes_per_revision,
+                goal,
+            );
+            row(
+                "p99 at 80 ms RTT",
+                "ms",
+                |sample| sample.steady.latency_ms.p99,
+                Goal::AtMost(55.0),
+            );
+            row(
+                "missing or duplicate",
+                "rev",
+                |sample| sample.steady.errors() + sample.burst.errors(),
+                Goal::AtMost(0.0),
+            );
         }
         Ok(())
     }
@@ -157,8 +217,13 @@ impl Benchmark<'_> {
     async fn through_delegate(&self, count: usize) -> Result<Sample> {
         let hub = self.hub().await?;
         let wan = udp_wan(hub.address, RTT)?;
-        let region = self.region("eu", wan.address(), count.min(2), count).await?;
-        self.sample(&region.arrivals, || wan.forward().sent.wire_bytes + wan.reverse().sent.wire_bytes).await
+        let region = self
+            .region("eu", wan.address(), count.min(2), count)
+            .await?;
+        self.sample(&region.arrivals, || {
+            wan.forward().sent.wire_bytes + wan.reverse().sent.wire_bytes
+        })
+        .await
     }
 
     async fn through_grpc(&self, count: usize, use_proxies: bool) -> Result<Sample> {
@@ -166,11 +231,23 @@ impl Benchmark<'_> {
         wan.set(Conditions::half_of(RTT));
         for _ in 0..count {
             if use_proxies {
-                region.servers.push(self.launcher.grpc_proxy(wan.address()).await?);
+                region
+                    .servers
+                    .push(self.launcher.grpc_proxy(wan.address()).await?);
             }
-            region.watch(region.servers.last().map_or(wan.address(), |proxy| proxy.address)).await?;
+            region
+                .watch(
+                    region
+                        .servers
+                        .last()
+                        .map_or(wan.address(), |proxy| proxy.address),
+                )
+                .await?;
         }
-        self.sample(&region.arrivals, || wan.forward().sent.wire_bytes + wan.reverse().sent.wire_bytes).await
+        self.sample(&region.arrivals, || {
+            wan.forward().sent.wire_bytes + wan.reverse().sent.wire_bytes
+        })
+        .await
     }
 
     /// Measures steady writes, then a burst, then an idle period.
@@ -190,27 +267,52 @@ impl Benchmark<'_> {
         let before = wan_bytes();
         tokio::time::sleep(period).await;
         let idle_bytes_per_second = (wan_bytes() - before) as f64 / period.as_secs_f64();
-        Ok(Sample { bytes_per_revision, idle_bytes_per_second, steady, burst, burst_per_second })
+        Ok(Sample {
+            bytes_per_revision,
+            idle_bytes_per_second,
+            steady,
+            burst,
+            burst_per_second,
+        })
     }
 
     /// Runs a hub with many consumers and a hub with one at the same time, so that noise affects both.
     async fn hub_cpu(&self, counts: &[usize]) -> Result<()> {
         for &count in counts.iter().filter(|count| **count > 1) {
             let hubs = [self.hub().await?, self.hub().await?];
-            let wans = [udp_wan(hubs[0].address, RTT)?, udp_wan(hubs[1].address, RTT)?];
+            let wans = [
+                udp_wan(hubs[0].address, RTT)?,
+                udp_wan(hubs[1].address, RTT)?,
+            ];
             let region = self.region("eu", wans[0].address(), 1, count).await?;
             let _baseline = self.region("ap", wans[1].address(), 1, 1).await?;
             let mut ratios = Vec::new();
             self.warm_up(&region.arrivals).await?;
             for _ in 0..3 {
-                let [many, one] = hubs.each_ref().map(|hub| CpuTimer::start([hub.process.id()]));
+                let [many, one] = hubs
+                    .each_ref()
+                    .map(|hub| CpuTimer::start([hub.process.id()]));
                 let written = self.write(self.steady(), &region.arrivals).await?;
-                let (many, one) = (many?.micros_per(written.len() as u64)?, one?.micros_per(written.len() as u64)?);
-                ensure!(Delivery::take(&written, &region.arrivals).missing == 0, "revisions are missing");
-                self.report.detail(format!("{count} consumers"), json!({"hub_cpu_us": many, "baseline_cpu_us": one}));
+                let (many, one) = (
+                    many?.micros_per(written.len() as u64)?,
+                    one?.micros_per(written.len() as u64)?,
+                );
+                ensure!(
+                    Delivery::take(&written, &region.arrivals).missing == 0,
+                    "revisions are missing"
+                );
+                self.report.detail(
+                    format!("{count} consumers"),
+                    json!({"hub_cpu_us": many, "baseline_cpu_us": one}),
+                );
                 ratios.push(many / one);
             }
-            self.report.value(format!("hub CPU, {count} consumers relative to 1"), "×", median(ratios), Goal::AtMost(1.1));
+            self.report.value(
+                format!("hub CPU, {count} consumers relative to 1"),
+                "×",
+                median(ratios),
+                Goal::AtMost(1.1),
+            );
         }
         Ok(())
     }
@@ -218,14 +320,27 @@ impl Benchmark<'_> {
     /// Compares a node behind a delegate with a node that reads from the hub, revision by revision.
     async fn hop(&self) -> Result<()> {
         let hub = self.hub().await?;
-        let (direct, relayed) = (self.region("ap", hub.address, 0, 1).await?, self.region("eu", hub.address, 1, 2).await?);
+        let (direct, relayed) = (
+            self.region("ap", hub.address, 0, 1).await?,
+            self.region("eu", hub.address, 1, 2).await?,
+        );
         let both = [direct.arrivals[0].clone(), relayed.arrivals[1].clone()];
         self.warm_up(&both).await?;
         for rate in [self.options.rate, 100.0] {
-            let written = self.write(Schedule::Rate(rate, self.duration), &both).await?;
+            let written = self
+                .write(Schedule::Rate(rate, self.duration), &both)
+                .await?;
             let added = Delivery::take(&both[0].times(), &both[1..]);
-            self.report.detail(format!("{rate} rev/s"), json!({"direct": Delivery::take(&written, &both[..1]), "added": added}));
-            self.report.value(format!("latency added by a delegate, {rate} rev/s, p99"), "ms", added.latency_ms.p99, Goal::AtMost(1.0));
+            self.report.detail(
+                format!("{rate} rev/s"),
+                json!({"direct": Delivery::take(&written, &both[..1]), "added": added}),
+            );
+            self.report.value(
+                format!("latency added by a delegate, {rate} rev/s, p99"),
+                "ms",
+                added.latency_ms.p99,
+                Goal::AtMost(1.0),
+            );
         }
         Ok(())
     }
@@ -235,23 +350,38 @@ impl Benchmark<'_> {
         const LINKS_PER_PORT: usize = 100;
         let (hub, count) = (self.hub().await?, self.options.subscribers);
         let mut region = self.region("eu", hub.address, 1, 1).await?;
-        let (address, from) = (region.servers[0].address.to_string(), self.home.client.revision().await? + 1);
+        let (address, from) = (
+            region.servers[0].address.to_string(),
+            self.home.client.revision().await? + 1,
+        );
         for first in (0..count).step_by(LINKS_PER_PORT) {
             let name = node_name("eu", first + 1);
-            let endpoint = Arc::new(Endpoint::open(None, &self.link_config(&name)?, &name, &region.tasks)?);
+            let endpoint = Arc::new(Endpoint::open(
+                None,
+                &self.link_config(&name)?,
+                &name,
+                &region.tasks,
+            )?);
             for _ in (first..count).take(LINKS_PER_PORT) {
                 let link = endpoint.connect_node(&address, &node_name("eu", 0)).await?;
                 let (mut send, mut receive) = link.open(StreamKind::Log).await?;
-                send.message(&Subscribe { from, ..Subscribe::default() }).await?;
+                send.message(&Subscribe {
+                    from,
+                    ..Subscribe::default()
+                })
+                .await?;
                 let reply: LogReply = receive.message_within(TIMEOUT).await?;
-                reply.into_result().map_err(|error| anyhow!("subscription rejected: {error:?}"))?;
+                reply
+                    .into_result()
+                    .map_err(|error| anyhow!("subscription rejected: {error:?}"))?;
                 let (arrivals, endpoint) = (region.add_consumer(), Arc::clone(&endpoint));
                 region.readers.push(spawn(async move {
                     let (_keep_open, mut frames) = ((endpoint, link, send), FrameReader::default());
                     while let Some(chunk) = receive.chunk().await? {
                         frames.push(chunk);
                         while let Some(batch) = frames.next()? {
-                            (batch.first().get().max(from)..=batch.last().get()).for_each(|revision| arrivals.record(revision));
+                            (batch.first().get().max(from)..=batch.last().get())
+                                .for_each(|revision| arrivals.record(revision));
                         }
                     }
                     Ok(())
@@ -261,32 +391,74 @@ impl Benchmark<'_> {
         self.warm_up(&region.arrivals).await?;
         let cpu = CpuTimer::start([region.servers[0].process.id()])?;
         let written = self.write(self.steady(), &region.arrivals).await?;
-        let row = |metric, unit, value, goal| self.report.value(format!("{count} subscribers, {metric}"), unit, value, goal);
-        row("delegate CPU per revision", "µs", cpu.micros_per(written.len() as u64)?, Goal::None);
+        let row = |metric, unit, value, goal| {
+            self.report
+                .value(format!("{count} subscribers, {metric}"), unit, value, goal)
+        };
+        row(
+            "delegate CPU per revision",
+            "µs",
+            cpu.micros_per(written.len() as u64)?,
+            Goal::None,
+        );
         let delivery = Delivery::take(&written, &region.arrivals);
-        row("maximum latency", "ms", delivery.latency_ms.max, Goal::AtMost(1000.0));
-        row("missing or duplicate", "rev", delivery.errors(), Goal::AtMost(0.0));
+        row(
+            "maximum latency",
+            "ms",
+            delivery.latency_ms.max,
+            Goal::AtMost(1000.0),
+        );
+        row(
+            "missing or duplicate",
+            "rev",
+            delivery.errors(),
+            Goal::AtMost(0.0),
+        );
         Ok(())
     }
 
     async fn hub(&self) -> Result<Server> {
-        self.launcher.hub(&self.home, &format!("congestion = '{}'", self.options.congestion)).await
+        self.launcher
+            .hub(
+                &self.home,
+                &format!("congestion = '{}'", self.options.congestion),
+            )
+            .await
     }
 
     /// Starts `count` consumers, of which the first `processes` are gateways. The first is the delegate.
-    async fn region(&self, name: &str, hub: SocketAddr, processes: usize, count: usize) -> Result<Region> {
-        let (mut region, from) = (Region::new(), Revision::new(self.home.client.revision().await? + 1));
+    async fn region(
+        &self,
+        name: &str,
+        hub: SocketAddr,
+        processes: usize,
+        count: usize,
+    ) -> Result<Region> {
+        let (mut region, from) = (
+            Region::new(),
+            Revision::new(self.home.client.revision().await? + 1),
+        );
         let expected_source = |n| if n == 0 { "hub" } else { "delegate" };
         for n in 0..processes {
             let ([address, client], node) = (ports::free()?, node_name(name, n).name);
-            let link = self.launcher.link_table(&NodeCertificate::node(name, &node))?;
+            let link = self
+                .launcher
+                .link_table(&NodeCertificate::node(name, &node))?;
             let congestion = &self.options.congestion;
-            let tables = format!("{link}hubs = ['{hub}']\nlisten = '{address}'\ncongestion = '{congestion}'\n[gateway.etcd]\nlisten = '{client}'");
+            let tables = format!(
+                "{link}hubs = ['{hub}']\nlisten = '{address}'\ncongestion = '{congestion}'\n[gateway.etcd]\nlisten = '{client}'"
+            );
             let file = self.launcher.configure(name, &node, &tables)?;
-            region.servers.push(Server { process: self.launcher.node(&file).await?, address });
+            region.servers.push(Server {
+                process: self.launcher.node(&file).await?,
+                address,
+            });
             region.watch(client).await?;
             eventually(TIMEOUT, "the gateway follows the log", || async {
-                ensure!(admin_json(file.admin, "/status.json").await?["link"]["source"] == expected_source(n));
+                ensure!(
+                    admin_json(file.admin, "/status.json").await?["link"]["source"]
+                        == expected_source(n)
+                );
                 Ok(())
             })
             .await?;
@@ -302,7 +474,8 @@ impl Benchmark<'_> {
             };
             let (node, arrivals) = (Node::start(config, &region.tasks)?, region.add_consumer());
             let log = node.log();
-            let mut commits = eventually(TIMEOUT, "the node connects", || log.follow(from, None)).await?;
+            let mut commits =
+                eventually(TIMEOUT, "the node connects", || log.follow(from, None)).await?;
             eventually(TIMEOUT, "the node follows the log", || async {
                 ensure!(node.status().source == expected_source(n));
                 Ok(())
@@ -311,7 +484,9 @@ impl Benchmark<'_> {
             region.readers.push(spawn(async move {
                 let _keep_running = node;
                 while let Some(batch) = commits.next().await {
-                    batch?.iter().for_each(|commit| arrivals.record(commit.revision.get()));
+                    batch?
+                        .iter()
+                        .for_each(|commit| arrivals.record(commit.revision.get()));
                 }
                 Ok(())
             }));
@@ -321,8 +496,16 @@ impl Benchmark<'_> {
 
     fn link_config(&self, node: &NodeName) -> Result<LinkConfig> {
         let authority = &self.launcher.authority;
-        let Identity { cert, key } = authority.issue_node(&NodeCertificate::node(&node.region, &node.name))?;
-        Ok(LinkConfig { crl: None, ca: authority.file(), cert, key, window_bytes: WINDOW_BYTES, congestion: Congestion::Cubic })
+        let Identity { cert, key } =
+            authority.issue_node(&NodeCertificate::node(&node.region, &node.name))?;
+        Ok(LinkConfig {
+            crl: None,
+            ca: authority.file(),
+            cert,
+            key,
+            window_bytes: WINDOW_BYTES,
+            congestion: Congestion::Cubic,
+        })
     }
 
     fn steady(&self) -> Schedule {
@@ -330,8 +513,16 @@ impl Benchmark<'_> {
     }
 
     async fn warm_up(&self, consumers: &[Arrivals]) -> Result<()> {
-        let written = self.write(Schedule::Rate(self.options.rate, self.duration / 3), consumers).await?;
-        ensure!(Delivery::take(&written, consumers).missing == 0, "the warm-up writes did not arrive");
+        let written = self
+            .write(
+                Schedule::Rate(self.options.rate, self.duration / 3),
+                consumers,
+            )
+            .await?;
+        ensure!(
+            Delivery::take(&written, consumers).missing == 0,
+            "the warm-up writes did not arrive"
+        );
         Ok(())
     }
 
@@ -350,5 +541,8 @@ impl Benchmark<'_> {
 }
 
 fn node_name(region: &str, n: usize) -> NodeName {
-    NodeName { region: region.to_owned(), name: format!("node-{n}") }
+    NodeName {
+        region: region.to_owned(),
+        name: format!("node-{n}"),
+    }
 }

@@ -1,6 +1,9 @@
 //! Collects results, compares them with their goals, and prints them as a table or as JSON.
 
-use std::{cell::RefCell, collections::BTreeMap, fmt::Display, fs, path::Path, process::Command, time::Instant};
+use std::{
+    cell::RefCell, collections::BTreeMap, fmt::Display, fs, path::Path, process::Command,
+    time::Instant,
+};
 
 use anyhow::{Context, Result, ensure};
 use meridian_testkit::process::stdout_of;
@@ -48,18 +51,30 @@ pub(crate) struct Report {
 impl Report {
     pub(crate) fn new(selected: &[String]) -> Self {
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-        let cpus: Vec<_> = cpuinfo.lines().filter_map(|line| line.strip_prefix("model name\t: ")).collect();
+        let cpus: Vec<_> = cpuinfo
+            .lines()
+            .filter_map(|line| line.strip_prefix("model name\t: "))
+            .collect();
         let environment = BTreeMap::from([
-            ("cpu", format!("{} × {}", cpus.len(), cpus.first().unwrap_or(&"unknown"))),
+            (
+                "cpu",
+                format!("{} × {}", cpus.len(), cpus.first().unwrap_or(&"unknown")),
+            ),
             ("kernel", first_line(Command::new("uname").arg("-sr"))),
-            ("commit", first_line(Command::new("git").args(["describe", "--always", "--dirty"]))),
+            (
+                "commit",
+                first_line(Command::new("git").args(["describe", "--always", "--dirty"])),
+            ),
             ("load before", load_average()),
         ]);
         Self {
             started: Instant::now(),
             selected: selected.to_vec(),
             sections: RefCell::default(),
-            results: RefCell::new(Results { environment, ..Results::default() }),
+            results: RefCell::new(Results {
+                environment,
+                ..Results::default()
+            }),
         }
     }
 
@@ -70,12 +85,19 @@ impl Report {
     }
 
     /// Runs a section if it is selected. A failure is recorded, so that later sections still run.
-    pub(crate) async fn section(&self, name: &'static str, section: impl Future<Output = Result<()>>) {
+    pub(crate) async fn section(
+        &self,
+        name: &'static str,
+        section: impl Future<Output = Result<()>>,
+    ) {
         self.sections.borrow_mut().push(name);
         if self.selected.is_empty() || self.selected.iter().any(|selected| selected == name) {
             self.progress(format_args!("section {name}"));
             if let Err(error) = section.await {
-                self.results.borrow_mut().failures.push(format!("section {name} failed: {error:#}"));
+                self.results
+                    .borrow_mut()
+                    .failures
+                    .push(format!("section {name} failed: {error:#}"));
             }
         }
     }
@@ -88,7 +110,10 @@ impl Report {
     pub(crate) fn detail(&self, name: impl Display, values: impl Serialize) {
         let values = json!(values);
         self.progress(format_args!("{name}: {}", format_value(&values)));
-        self.results.borrow_mut().details.push(json!({"name": name.to_string(), "values": values}));
+        self.results
+            .borrow_mut()
+            .details
+            .push(json!({"name": name.to_string(), "values": values}));
     }
 
     /// Adds a result that has no peers.
@@ -97,18 +122,48 @@ impl Report {
     }
 
     /// Adds the results of several systems. Ours is named `meridian`.
-    pub(crate) fn compare(&self, metric: impl Display, unit: &'static str, values: impl IntoIterator<Item = (&'static str, f64)>, goal: Goal) {
+    pub(crate) fn compare(
+        &self,
+        metric: impl Display,
+        unit: &'static str,
+        values: impl IntoIterator<Item = (&'static str, f64)>,
+        goal: Goal,
+    ) {
         let mut peers: BTreeMap<_, _> = values.into_iter().collect();
         let ours = peers.remove("meridian");
         let ratio = |peer| Some(ours? / peers.get(peer)?);
         let (ratio, holds, goal) = match goal {
-            Goal::None => (peers.keys().next().and_then(|peer| ratio(*peer)), None, "-".to_owned()),
-            Goal::AtMost(limit) => (None, ours.map(|ours| ours <= limit), format!("≤ {}", number(limit))),
-            Goal::AtMostTimes(factor, peer) => (ratio(peer), ratio(peer).map(|ratio| ratio <= factor), format!("≤ {} × {peer}", number(factor))),
-            Goal::AtLeastTimes(factor, peer) => (ratio(peer), ratio(peer).map(|ratio| ratio >= factor), format!("≥ {} × {peer}", number(factor))),
+            Goal::None => (
+                peers.keys().next().and_then(|peer| ratio(*peer)),
+                None,
+                "-".to_owned(),
+            ),
+            Goal::AtMost(limit) => (
+                None,
+                ours.map(|ours| ours <= limit),
+                format!("≤ {}", number(limit)),
+            ),
+            Goal::AtMostTimes(factor, peer) => (
+                ratio(peer),
+                ratio(peer).map(|ratio| ratio <= factor),
+                format!("≤ {} × {peer}", number(factor)),
+            ),
+            Goal::AtLeastTimes(factor, peer) => (
+                ratio(peer),
+                ratio(peer).map(|ratio| ratio >= factor),
+                format!("≥ {} × {peer}", number(factor)),
+            ),
         };
         let metric = metric.to_string();
-        self.results.borrow_mut().rows.push(Row { metric, unit, ours, peers, ratio, goal, holds });
+        self.results.borrow_mut().rows.push(Row {
+            metric,
+            unit,
+            ours,
+            peers,
+            ratio,
+            goal,
+            holds,
+        });
     }
 
     /// Prints the table. Fails if a section failed; a missed goal is not a failure.
@@ -129,12 +184,17 @@ impl Report {
         }
         println!("\n{}", format_value(&json!(results.environment)));
         if let Some(path) = json {
-            fs::write(path, serde_json::to_vec_pretty(&results)?).with_context(|| format!("cannot write {}", path.display()))?;
+            fs::write(path, serde_json::to_vec_pretty(&results)?)
+                .with_context(|| format!("cannot write {}", path.display()))?;
         }
         ensure!(results.failures.is_empty(), results.failures.join("\n"));
         let sections = self.sections.take();
         for name in &self.selected {
-            ensure!(sections.contains(&name.as_str()), "unknown section {name}: choose from {}", sections.join(", "));
+            ensure!(
+                sections.contains(&name.as_str()),
+                "unknown section {name}: choose from {}",
+                sections.join(", ")
+            );
         }
         Ok(())
     }
@@ -160,7 +220,10 @@ fn format_value(value: &Value) -> String {
 
 /// Formats `value` with about three significant digits.
 fn number(value: f64) -> String {
-    let decimals = [100.0, 10.0, 1.0].iter().filter(|limit| value != 0.0 && value.abs() < **limit).count();
+    let decimals = [100.0, 10.0, 1.0]
+        .iter()
+        .filter(|limit| value != 0.0 && value.abs() < **limit)
+        .count();
     format!("{value:.decimals$}")
 }
 

@@ -10,7 +10,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{Method, etcdserverpb::StatusResponse};
-use meridian_testkit::{Identity, MemberLayout, Release, ports, process::{Process, clean_command}};
+use meridian_testkit::{
+    Identity, MemberLayout, Release, ports,
+    process::{Process, clean_command},
+};
 use meridian_tests::{
     pki::{Authority, NodeCertificate},
     plain_http,
@@ -86,12 +89,24 @@ impl Launcher {
             Some(etcd) => etcd.clone(),
             None => Release::newest()?.etcd.clone(),
         };
-        let meridian = options.meridian_bin.clone().unwrap_or(env::current_exe()?.with_file_name("meridian"));
-        ensure!(meridian.is_file(), "{} does not exist: use `cargo xtask bench` or --meridian-bin", meridian.display());
+        let meridian = options
+            .meridian_bin
+            .clone()
+            .unwrap_or(env::current_exe()?.with_file_name("meridian"));
+        ensure!(
+            meridian.is_file(),
+            "{} does not exist: use `cargo xtask bench` or --meridian-bin",
+            meridian.display()
+        );
         let mut dir = TempDir::with_prefix_in("meridian-bench-", &options.dir)?;
         dir.disable_cleanup(options.keep);
         let authority = Authority::new(dir.path(), "ca")?;
-        Ok(Self { etcd, meridian, authority, dir })
+        Ok(Self {
+            etcd,
+            meridian,
+            authority,
+            dir,
+        })
     }
 
     /// Creates a directory with a unique name.
@@ -113,19 +128,31 @@ impl Launcher {
 
     /// Starts an empty cluster.
     pub(crate) async fn cluster(&self, size: usize, fsync: bool) -> Result<Cluster> {
-        self.start_cluster(&layout(size, &self.new_dir("cluster")?)?, fsync).await
+        self.start_cluster(&layout(size, &self.new_dir("cluster")?)?, fsync)
+            .await
     }
 
-    pub(crate) async fn start_cluster(&self, layout: &[MemberLayout], fsync: bool) -> Result<Cluster> {
+    pub(crate) async fn start_cluster(
+        &self,
+        layout: &[MemberLayout],
+        fsync: bool,
+    ) -> Result<Cluster> {
         let mut members = Vec::new();
         for member in layout {
             let mut command = member.command(&self.etcd, layout);
-            command.args(ETCD_FLAGS.split(' ')).args((!fsync).then_some("--unsafe-no-fsync"));
-            members.push(Server { process: self.spawn("etcd", &mut command)?, address: member.client });
+            command
+                .args(ETCD_FLAGS.split(' '))
+                .args((!fsync).then_some("--unsafe-no-fsync"));
+            members.push(Server {
+                process: self.spawn("etcd", &mut command)?,
+                address: member.client,
+            });
         }
         let mut leader = None;
         for (n, Server { process, address }) in members.iter_mut().enumerate() {
-            process.wait_ready(|| async { is_leader(*address).await.map(drop) }).await?;
+            process
+                .wait_ready(|| async { is_leader(*address).await.map(drop) })
+                .await?;
             leader = leader.or(is_leader(*address).await?.then_some(n));
         }
         members.swap(0, leader.context("the cluster has no leader")?);
@@ -138,23 +165,39 @@ impl Launcher {
         let arguments = format!(
             "grpc-proxy start --endpoints {home} --listen-addr {address} --advertise-client-url {address} --max-send-bytes 67108864 --data-dir"
         );
-        let mut process = self.spawn("grpc-proxy", self.etcd_tool("etcd", &arguments).arg(self.new_dir("proxy")?))?;
-        process.wait_ready(|| async { Client::connect(address).await?.revision().await.map(drop) }).await?;
+        let mut process = self.spawn(
+            "grpc-proxy",
+            self.etcd_tool("etcd", &arguments)
+                .arg(self.new_dir("proxy")?),
+        )?;
+        process
+            .wait_ready(|| async { Client::connect(address).await?.revision().await.map(drop) })
+            .await?;
         Ok(Server { process, address })
     }
 
     pub(crate) async fn echo(&self, response_bytes: usize) -> Result<Server> {
         let [address] = ports::free()?;
         let mut command = Command::new(env::current_exe()?);
-        let mut process = self.spawn("echo", command.args(["echo", &address.to_string(), &response_bytes.to_string()]))?;
-        process.wait_ready(|| async { Client::connect(address).await.map(drop) }).await?;
+        let mut process = self.spawn(
+            "echo",
+            command.args(["echo", &address.to_string(), &response_bytes.to_string()]),
+        )?;
+        process
+            .wait_ready(|| async { Client::connect(address).await.map(drop) })
+            .await?;
         Ok(Server { process, address })
     }
 
     /// Writes a configuration that consists of `[node]`, `[admin]` and `tables`.
     pub(crate) fn configure(&self, region: &str, name: &str, tables: &str) -> Result<NodeFile> {
         let ([admin], path) = (ports::free()?, self.new_dir(name)?.join("meridian.toml"));
-        fs::write(&path, format!("[node]\nname = '{name}'\nregion = '{region}'\n[admin]\nlisten = '{admin}'\n{tables}"))?;
+        fs::write(
+            &path,
+            format!(
+                "[node]\nname = '{name}'\nregion = '{region}'\n[admin]\nlisten = '{admin}'\n{tables}"
+            ),
+        )?;
         Ok(NodeFile { path, admin })
     }
 
@@ -168,40 +211,68 @@ impl Launcher {
     /// Starts `meridian run` and waits until it is ready.
     pub(crate) async fn node(&self, file: &NodeFile) -> Result<Process> {
         let mut process = self.spawn_node(file)?;
-        process.wait_ready(|| plain_http::check_ready(file.admin)).await?;
+        process
+            .wait_ready(|| plain_http::check_ready(file.admin))
+            .await?;
         Ok(process)
     }
 
     /// Starts a gateway for etcd clients. `tables` connects it to the home.
     pub(crate) async fn gateway(&self, region: &str, tables: &str) -> Result<Server> {
         let [address] = ports::free()?;
-        let file = self.configure(region, &format!("bench-{region}"), &format!("[gateway.etcd]\nlisten = '{address}'\n{tables}"))?;
-        Ok(Server { process: self.node(&file).await?, address })
+        let file = self.configure(
+            region,
+            &format!("bench-{region}"),
+            &format!("[gateway.etcd]\nlisten = '{address}'\n{tables}"),
+        )?;
+        Ok(Server {
+            process: self.node(&file).await?,
+            address,
+        })
     }
 
     /// Starts a hub in region `us`. `link_keys` is added to its `[link]` table.
     pub(crate) async fn hub(&self, home: &Cluster, link_keys: &str) -> Result<Server> {
         let [address] = ports::free()?;
         let name = format!("hub-{}", address.port());
-        let link = self.link_table(&NodeCertificate { is_hub: true, ..NodeCertificate::node("us", &name) })?;
-        let tables = format!("[home]\n{}[hub]\nlisten = '{address}'\n{link}{link_keys}", endpoints(home.addresses()));
-        Ok(Server { process: self.node(&self.configure("us", &name, &tables)?).await?, address })
+        let link = self.link_table(&NodeCertificate {
+            is_hub: true,
+            ..NodeCertificate::node("us", &name)
+        })?;
+        let tables = format!(
+            "[home]\n{}[hub]\nlisten = '{address}'\n{link}{link_keys}",
+            endpoints(home.addresses())
+        );
+        Ok(Server {
+            process: self.node(&self.configure("us", &name, &tables)?).await?,
+            address,
+        })
     }
 
     /// Issues `certificate` and returns the start of a `[link]` table that uses it.
     pub(crate) fn link_table(&self, certificate: &NodeCertificate) -> Result<String> {
-        let (ca, Identity { cert, key }) = (self.authority.file(), self.authority.issue_node(certificate)?);
-        Ok(format!("[link]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n"))
+        let (ca, Identity { cert, key }) = (
+            self.authority.file(),
+            self.authority.issue_node(certificate)?,
+        );
+        Ok(format!(
+            "[link]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n"
+        ))
     }
 }
 
 pub(crate) fn layout(size: usize, dir: &Path) -> Result<Vec<MemberLayout>> {
-    (0..size).map(|n| MemberLayout::new(&format!("m{n}"), dir)).collect()
+    (0..size)
+        .map(|n| MemberLayout::new(&format!("m{n}"), dir))
+        .collect()
 }
 
 /// Returns the `endpoints` line of a configuration table.
 pub(crate) fn endpoints(addresses: impl IntoIterator<Item = SocketAddr>) -> String {
-    let urls: Vec<_> = addresses.into_iter().map(|address| format!("http://{address}")).collect();
+    let urls: Vec<_> = addresses
+        .into_iter()
+        .map(|address| format!("http://{address}"))
+        .collect();
     format!("endpoints = {urls:?}\n")
 }
 
@@ -214,7 +285,10 @@ pub(crate) fn udp_wan(hub: SocketAddr, rtt: Duration) -> Result<UdpWan> {
 
 /// Fails until the cluster has a leader.
 async fn is_leader(member: SocketAddr) -> Result<bool> {
-    let status: StatusResponse = Client::connect(member).await?.call(Method::MaintenanceStatus, &()).await?;
+    let status: StatusResponse = Client::connect(member)
+        .await?
+        .call(Method::MaintenanceStatus, &())
+        .await?;
     ensure!(status.leader != 0, "no leader yet");
     Ok(status.leader == status.header.unwrap_or_default().member_id)
 }

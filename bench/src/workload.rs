@@ -9,7 +9,10 @@ use std::{
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use meridian_etcd_api::{Method, etcdserverpb::{self as pb, compare, request_op::Request}};
+use meridian_etcd_api::{
+    Method,
+    etcdserverpb::{self as pb, compare, request_op::Request},
+};
 use parking_lot::Mutex;
 
 use crate::{
@@ -45,11 +48,19 @@ pub(crate) struct Dataset {
 
 impl Dataset {
     pub(crate) fn new(keys: u64) -> Self {
-        Self { keys, key_bytes: 42, value_bytes: 256 }
+        Self {
+            keys,
+            key_bytes: 42,
+            value_bytes: 256,
+        }
     }
 
     pub(crate) fn key(self, n: u64) -> Bytes {
-        format!("{PREFIX}{n:00$}", usize::from(self.key_bytes) - PREFIX.len()).into()
+        format!(
+            "{PREFIX}{n:00$}",
+            usize::from(self.key_bytes) - PREFIX.len()
+        )
+        .into()
     }
 
     /// Returns a value whose first eight bytes are `stamp`.
@@ -63,35 +74,67 @@ impl Dataset {
     /// Writes every key once.
     pub(crate) async fn fill(self, client: &Client) -> Result<()> {
         // Stay within etcd's default limits on operations and bytes per request.
-        let batch = ((1 << 20) / (u64::from(self.key_bytes) + u64::from(self.value_bytes))).clamp(1, 128);
+        let batch =
+            ((1 << 20) / (u64::from(self.key_bytes) + u64::from(self.value_bytes))).clamp(1, 128);
         let write = async |n| {
             let keys = (n as u64 * batch..self.keys).take(batch as usize);
-            let success = keys.map(|n| operation(Request::RequestPut(self.put(n)))).collect();
-            client.call(Method::KvTxn, &pb::TxnRequest { success, ..Default::default() }).await
+            let success = keys
+                .map(|n| operation(Request::RequestPut(self.put(n))))
+                .collect();
+            client
+                .call(
+                    Method::KvTxn,
+                    &pb::TxnRequest {
+                        success,
+                        ..Default::default()
+                    },
+                )
+                .await
         };
-        Schedule::Count(self.keys.div_ceil(batch)).run(16, write).await?;
+        Schedule::Count(self.keys.div_ceil(batch))
+            .run(16, write)
+            .await?;
         // After large batches, etcd 3.4 reads ten times slower until it commits a batch without keys.
         let next_commit = || tokio::time::sleep(Duration::from_millis(300));
         next_commit().await;
         let id = grant_lease(client).await?;
         next_commit().await;
-        client.call::<()>(Method::LeaseRevoke, &pb::LeaseRevokeRequest { id }).await?;
+        client
+            .call::<()>(Method::LeaseRevoke, &pb::LeaseRevokeRequest { id })
+            .await?;
         next_commit().await;
         Ok(())
     }
 
     fn put(self, n: u64) -> pb::PutRequest {
-        pb::PutRequest { key: self.key(n), value: self.value(n), ..Default::default() }
+        pb::PutRequest {
+            key: self.key(n),
+            value: self.value(n),
+            ..Default::default()
+        }
     }
 
     pub(crate) fn range(self, first: u64, count: u64, serializable: bool) -> pb::RangeRequest {
         let first = first % (self.keys - count + 1);
-        let range_end = if count == 1 { Bytes::new() } else { self.key(first + count) };
-        pb::RangeRequest { key: self.key(first), range_end, serializable, ..Default::default() }
+        let range_end = if count == 1 {
+            Bytes::new()
+        } else {
+            self.key(first + count)
+        };
+        pb::RangeRequest {
+            key: self.key(first),
+            range_end,
+            serializable,
+            ..Default::default()
+        }
     }
 
     fn txn(self, n: u64) -> pb::TxnRequest {
-        let exists = pb::Compare { result: compare::CompareResult::Greater.into(), key: self.key(n), ..Default::default() };
+        let exists = pb::Compare {
+            result: compare::CompareResult::Greater.into(),
+            key: self.key(n),
+            ..Default::default()
+        };
         pb::TxnRequest {
             compare: vec![exists],
             success: vec![operation(Request::RequestPut(self.put(n)))],
@@ -119,20 +162,42 @@ pub(crate) enum Operation {
 
 /// An operation with its connections and encoded requests, ready to run.
 pub(crate) enum Workload {
-    Unary { clients: Vec<Client>, method: Method, requests: Vec<Bytes>, in_flight: usize },
+    Unary {
+        clients: Vec<Client>,
+        method: Method,
+        requests: Vec<Bytes>,
+        in_flight: usize,
+    },
     KeepAlive(Vec<(Stream, Bytes)>),
     Watch(FanOut),
 }
 
 impl Workload {
     /// Prepares `operation` on `clients`. Only [`Operation::Watch`] uses `writer`.
-    pub(crate) async fn new(operation: Operation, data: Dataset, clients: &[Client], in_flight: usize, writer: &Client) -> Result<Self> {
+    pub(crate) async fn new(
+        operation: Operation,
+        data: Dataset,
+        clients: &[Client],
+        in_flight: usize,
+        writer: &Client,
+    ) -> Result<Self> {
         let unary = |method, count, encode: &dyn Fn(u64) -> Bytes| {
             let mut random = fastrand::Rng::with_seed(7);
-            let requests = (0..count).map(|_| encode(random.u64(..data.keys))).collect();
-            Self::Unary { clients: clients.to_vec(), method, requests, in_flight }
+            let requests = (0..count)
+                .map(|_| encode(random.u64(..data.keys)))
+                .collect();
+            Self::Unary {
+                clients: clients.to_vec(),
+                method,
+                requests,
+                in_flight,
+            }
         };
-        let reads = |count, serializable| unary(Method::KvRange, DISTINCT_READS, &|n| frame(&data.range(n, count, serializable)));
+        let reads = |count, serializable| {
+            unary(Method::KvRange, DISTINCT_READS, &|n| {
+                frame(&data.range(n, count, serializable))
+            })
+        };
         Ok(match operation {
             Operation::GetSerializable => reads(1, true),
             Operation::GetLinearizable => reads(1, false),
@@ -144,8 +209,12 @@ impl Workload {
             Operation::KeepAlive => {
                 let mut streams = Vec::new();
                 for client in clients.iter().cycle().take(in_flight) {
-                    let request = frame(&pb::LeaseKeepAliveRequest { id: grant_lease(client).await? });
-                    let mut stream = client.stream(Method::LeaseKeepAlive, request.clone()).await?;
+                    let request = frame(&pb::LeaseKeepAliveRequest {
+                        id: grant_lease(client).await?,
+                    });
+                    let mut stream = client
+                        .stream(Method::LeaseKeepAlive, request.clone())
+                        .await?;
                     stream.receive().await?;
                     streams.push((stream, request));
                 }
@@ -156,10 +225,17 @@ impl Workload {
 
     pub(crate) async fn run(&mut self, schedule: Schedule) -> Result<Throughput> {
         match self {
-            Self::Unary { clients, method, requests, in_flight } => {
+            Self::Unary {
+                clients,
+                method,
+                requests,
+                in_flight,
+            } => {
                 let call = async |n: usize| {
                     let request = requests[fastrand::usize(..requests.len())].clone();
-                    clients[n % clients.len()].send(*method, request, |_| ()).await
+                    clients[n % clients.len()]
+                        .send(*method, request, |_| ())
+                        .await
                 };
                 schedule.run(*in_flight, call).await
             }
@@ -186,7 +262,12 @@ pub(crate) struct FanOut {
 }
 
 impl FanOut {
-    pub(crate) async fn new(data: Dataset, clients: &[Client], watchers: usize, writer: &Client) -> Result<Self> {
+    pub(crate) async fn new(
+        data: Dataset,
+        clients: &[Client],
+        watchers: usize,
+        writer: &Client,
+    ) -> Result<Self> {
         let (origin, events) = (Instant::now(), Arc::<Mutex<(u64, Latencies)>>::default());
         let (clients, mut streams) = (&clients[..clients.len().min(watchers)], Vec::new());
         for (n, client) in clients.iter().enumerate() {
@@ -195,12 +276,23 @@ impl FanOut {
                 let (count, latencies) = &mut *events.lock();
                 *count += 1;
                 if count.is_multiple_of(EVENTS_PER_SAMPLE) {
-                    latencies.record(origin.elapsed().saturating_sub(Duration::from_nanos(event.stamp() as u64)));
+                    latencies.record(
+                        origin
+                            .elapsed()
+                            .saturating_sub(Duration::from_nanos(event.stamp() as u64)),
+                    );
                 }
             });
             streams.push(watch.await?);
         }
-        Ok(Self { data, writer: writer.clone(), watchers: watchers as u64, origin, events, _streams: streams })
+        Ok(Self {
+            data,
+            writer: writer.clone(),
+            watchers: watchers as u64,
+            origin,
+            events,
+            _streams: streams,
+        })
     }
 
     /// Counts delivered events as operations. Fails unless each watcher receives as many events as were written.
@@ -208,15 +300,29 @@ impl FanOut {
         let started = Instant::now();
         let put = async |n: usize| {
             let value = self.data.value(self.origin.elapsed().as_nanos() as u64);
-            self.writer.put(format!("{WATCH_PREFIX}{:037}", n % 1000), value).await.map(drop)
+            self.writer
+                .put(format!("{WATCH_PREFIX}{:037}", n % 1000), value)
+                .await
+                .map(drop)
         };
-        let in_flight = if matches!(schedule, Schedule::Rate(..)) { 256 } else { 1 };
+        let in_flight = if matches!(schedule, Schedule::Rate(..)) {
+            256
+        } else {
+            1
+        };
         let expected = schedule.run(in_flight, put).await?.operations * self.watchers;
         wait_for(|| self.events.lock().0 >= expected).await;
         let (operations, latencies) = std::mem::take(&mut *self.events.lock());
-        anyhow::ensure!(operations == expected, "watchers received {operations} events instead of {expected}");
+        anyhow::ensure!(
+            operations == expected,
+            "watchers received {operations} events instead of {expected}"
+        );
         let per_second = operations as f64 / started.elapsed().as_secs_f64();
-        Ok(Throughput { operations, per_second, latency_ms: latencies.percentiles() })
+        Ok(Throughput {
+            operations,
+            per_second,
+            latency_ms: latencies.percentiles(),
+        })
     }
 }
 
@@ -252,22 +358,43 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(options: &Options, report: &Report) -> Result<()> {
     let mut clients = Vec::new();
-    for endpoint in options.endpoint.iter().cycle().take(options.connections.get()) {
+    for endpoint in options
+        .endpoint
+        .iter()
+        .cycle()
+        .take(options.connections.get())
+    {
         clients.push(Client::connect(*endpoint).await?);
     }
     let writer = Client::connect(options.writer.unwrap_or(options.endpoint[0])).await?;
     if options.fill {
         options.data.fill(&writer).await?;
     }
-    let mut workload = Workload::new(options.operation, options.data, &clients, options.in_flight.get(), &writer).await?;
-    workload.run(Schedule::new(options.rate, Duration::from_secs(1))).await?;
+    let mut workload = Workload::new(
+        options.operation,
+        options.data,
+        &clients,
+        options.in_flight.get(),
+        &writer,
+    )
+    .await?;
+    workload
+        .run(Schedule::new(options.rate, Duration::from_secs(1)))
+        .await?;
     let cpu = CpuTimer::start(options.pid)?;
-    let result = workload.run(Schedule::new(options.rate, *options.duration)).await?;
+    let result = workload
+        .run(Schedule::new(options.rate, *options.duration))
+        .await?;
     report.detail("load", result);
     report.value("throughput", "/s", result.per_second, Goal::None);
     report.value("p99", "ms", result.latency_ms.p99, Goal::None);
     if let Some(pid) = options.pid {
-        report.value("CPU per operation", "µs", cpu.micros_per(result.operations)?, Goal::None);
+        report.value(
+            "CPU per operation",
+            "µs",
+            cpu.micros_per(result.operations)?,
+            Goal::None,
+        );
         report.value("resident memory", "MiB", resident_mib(pid)?, Goal::None);
     }
     Ok(())
@@ -279,7 +406,9 @@ fn resolve(endpoint: &str) -> Result<SocketAddr> {
 }
 
 fn operation(request: Request) -> pb::RequestOp {
-    pb::RequestOp { request: Some(request) }
+    pb::RequestOp {
+        request: Some(request),
+    }
 }
 
 async fn grant_lease(client: &Client) -> Result<i64> {

@@ -144,20 +144,28 @@ mod tests {
 
     #[test]
     fn valid_urls_round_trip() {
-    for url in [
-        "http://127.0.0.1:2379",
-        "https://etcd-1.example.org:2379",
-        "http://[::1]:1",
-    ] {
-        assert_eq!(url.parse::<Endpoint>().unwrap().to_string(), url);
+        for url in [
+            "http://127.0.0.1:2379",
+            "https://etcd-1.example.org:2379",
+            "http://[::1]:1",
+        ] {
+            assert_eq!(url.parse::<Endpoint>().unwrap().to_string(), url);
+        }
+        let tidied: Endpoint = "http://ETCD:2379/".parse().unwrap();
+        assert_eq!(tidied.to_string(), "http://etcd:2379");
     }
-    let tidied: Endpoint = "http://ETCD:2379/".parse().unwrap();
-    assert_eq!(tidied.to_string(), "http://etcd:2379");
-}
 
     #[test]
     fn invalid_hosts_and_ports_are_rejected() {
-        for text in ["", ":1", "a b:1", "root:secret@a:1", "a/b:1", "::1:1", "[::g]:1"] {
+        for text in [
+            "",
+            ":1",
+            "a b:1",
+            "root:secret@a:1",
+            "a/b:1",
+            "::1:1",
+            "[::g]:1",
+        ] {
             assert_eq!(text.parse::<HostPort>(), Err(BAD_HOST), "{text}");
         }
         for text in ["a", "[::1]", "a:0", "a:65536", "a:http"] {

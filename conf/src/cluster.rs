@@ -2,7 +2,11 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use crate::{address::{Endpoint, Scheme}, section::{Section, tables}, values::{endpoint, file, list, string_if, timeout}};
+use crate::{
+    address::{Endpoint, Scheme},
+    section::{Section, tables},
+    values::{endpoint, file, list, string_if, timeout},
+};
 
 tables! {
     /// An etcd cluster.
@@ -65,7 +69,10 @@ impl Cluster {
             section.report("peers.tls", UNUSED);
         }
         if peers.endpoints.len() != self.endpoints.len() {
-            section.report("peers.endpoints", "has the wrong length; list one peer URL for each client URL, in the same order");
+            section.report(
+                "peers.endpoints",
+                "has the wrong length; list one peer URL for each client URL, in the same order",
+            );
         }
     }
 }

@@ -1,18 +1,26 @@
 //! `[gateway.consul]`: the Consul frontend.
 
-use std::{net::{IpAddr, SocketAddr}, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use ipnet::IpNet;
 
 use crate::{
-    address::is_word, cluster::Login,
+    address::is_word,
+    cluster::Login,
     listener::{Browsers, Listener, ServerTls, check_advertised, server_tls},
     section::{Section, defaults, tables},
-    values::{Parser, Secret, address, boolean, check_name, duration, list, name, number, one_of, secret, string, string_if},
+    values::{
+        Parser, Secret, address, boolean, check_name, duration, list, name, number, one_of, secret,
+        string, string_if,
+    },
 };
 
 const KV_PREFIX: &str = "meridian/v1/consul/kv/";
-const PRIVATE_NETWORKS: &str = "127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10, ::1/128, fc00::/7";
+const PRIVATE_NETWORKS: &str =
+    "127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10, ::1/128, fc00::/7";
 
 tables! {
     /// The Consul frontend.
@@ -121,10 +129,19 @@ impl Consul {
         const FIX: &str = "set tokens, or allow_open = true";
         let is_open = self.tokens.is_empty() && !self.allow_open;
         if is_open && !self.http.ip().is_loopback() {
-            section.report("http", format!("{} is reachable from other machines and requires no token; {FIX}", self.http));
+            section.report(
+                "http",
+                format!(
+                    "{} is reachable from other machines and requires no token; {FIX}",
+                    self.http
+                ),
+            );
         }
         if is_open && self.login.is_some() {
-            section.report("user", format!("would let anyone who reaches the port act as this user; {FIX}"));
+            section.report(
+                "user",
+                format!("would let anyone who reaches the port act as this user; {FIX}"),
+            );
         }
         check_advertised(section, self.http, self.advertise.is_some());
     }
@@ -132,7 +149,8 @@ impl Consul {
     pub(crate) fn listeners(&self) -> [Listener; 3] {
         let fix = "add [gateway.consul.tls], or set gateway.consul.allow_plaintext = true";
         let http = (self.tls.is_none() && !self.allow_plaintext).then_some(fix);
-        let fix = "use [gateway.consul.dns_tls] instead, or set gateway.consul.allow_plaintext = true";
+        let fix =
+            "use [gateway.consul.dns_tls] instead, or set gateway.consul.allow_plaintext = true";
         let dns = (!self.allow_plaintext).then_some(fix);
         let dns_tls = self.dns_tls.as_ref().map(|dns| dns.listen);
         [
@@ -172,7 +190,11 @@ pub enum StaleRegions {
     Serve,
 }
 
-const STALE_REGIONS: &[(&str, StaleRegions)] = &[("last", StaleRegions::Last), ("skip", StaleRegions::Skip), ("serve", StaleRegions::Serve)];
+const STALE_REGIONS: &[(&str, StaleRegions)] = &[
+    ("last", StaleRegions::Last),
+    ("skip", StaleRegions::Skip),
+    ("serve", StaleRegions::Serve),
+];
 
 /// The node name of a client machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -186,7 +208,10 @@ pub struct ClientNode {
 fn client_node(text: &str) -> Option<ClientNode> {
     let (name, address) = text.split_once('=')?;
     check_name(name).ok()?;
-    Some(ClientNode { name: name.to_owned(), address: address.parse().ok()? })
+    Some(ClientNode {
+        name: name.to_owned(),
+        address: address.parse().ok()?,
+    })
 }
 
 /// One entry of a node's metadata.
@@ -200,7 +225,10 @@ pub struct NodeMeta {
 
 fn meta_entry(text: &str) -> Option<NodeMeta> {
     let (name, value) = text.split_once(':').filter(|(name, _)| !name.is_empty())?;
-    Some(NodeMeta { name: name.to_owned(), value: value.to_owned() })
+    Some(NodeMeta {
+        name: name.to_owned(),
+        value: value.to_owned(),
+    })
 }
 
 /// The DNS TTL of one or more services.
@@ -248,5 +276,7 @@ fn networks() -> Parser<Vec<IpNet>> {
 }
 
 fn http_names() -> Parser<Vec<String>> {
-    list(string_if("a name or *", |text| text == "*" || is_word(text, "-_.")))
+    list(string_if("a name or *", |text| {
+        text == "*" || is_word(text, "-_.")
+    }))
 }

@@ -3,10 +3,12 @@
 use std::{net::SocketAddr, time::Duration};
 
 use crate::{
-    address::Endpoint, consul::Consul, zookeeper::ZooKeeper,
+    address::Endpoint,
+    consul::Consul,
     listener::{Browsers, Listener, ServerTls, check_advertised, server_tls},
     section::{Read, Section, tables},
     values::{address, boolean, check_name, duration, endpoint, list, number, string, timeout},
+    zookeeper::ZooKeeper,
 };
 
 const MIB: u64 = 1 << 20;
@@ -103,9 +105,16 @@ pub struct Limit {
 fn limit(min: u64, per_client: u64, total: u64) -> impl Read<Limit> {
     move |section: &mut Section<'_>| {
         let mut read = |key, default, doc| section.key(key, doc).or(default, number(min..=1 << 40));
-        let per_client = read("per_client", per_client, "For one IPv4 address or IPv6 /64 network.");
+        let per_client = read(
+            "per_client",
+            per_client,
+            "For one IPv4 address or IPv6 /64 network.",
+        );
         let total = read("total", total, "For all clients together.");
-        Some(Limit { per_client: per_client?, total: total? })
+        Some(Limit {
+            per_client: per_client?,
+            total: total?,
+        })
     }
 }
 
@@ -121,7 +130,10 @@ pub struct EtcdPeer {
 fn peer(text: &str) -> Option<EtcdPeer> {
     let (name, url) = text.split_once('=')?;
     check_name(name).ok()?;
-    Some(EtcdPeer { name: name.to_owned(), url: url.parse().ok()? })
+    Some(EtcdPeer {
+        name: name.to_owned(),
+        url: url.parse().ok()?,
+    })
 }
 
 /// The client URLs that a gateway advertises.
@@ -162,7 +174,10 @@ impl Gateway {
         if let (Some(consul), Some(zookeeper)) = (&self.consul, &self.zookeeper)
             && consul.login != zookeeper.login
         {
-            section.report("zookeeper.user", "differs from gateway.consul.user; set the same user and password_file in both");
+            section.report(
+                "zookeeper.user",
+                "differs from gateway.consul.user; set the same user and password_file in both",
+            );
         }
     }
 
@@ -172,7 +187,11 @@ impl Gateway {
         let restriction = (etcd.tls.is_none() && !etcd.allow_plaintext).then_some(fix);
         let mut listeners = vec![("gateway.etcd.listen", Some(etcd.listen), restriction)];
         listeners.extend(self.consul.iter().flat_map(|consul| consul.listeners()));
-        listeners.extend(self.zookeeper.iter().flat_map(|zookeeper| zookeeper.listeners()));
+        listeners.extend(
+            self.zookeeper
+                .iter()
+                .flat_map(|zookeeper| zookeeper.listeners()),
+        );
         listeners
     }
 }

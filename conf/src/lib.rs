@@ -21,7 +21,6 @@ mod zookeeper;
 pub use address::{AddressError, Endpoint, HostPort, Scheme};
 pub use cluster::*;
 pub use consul::*;
-pub use zookeeper::ZooKeeper;
 pub use gateway::*;
 pub use link::*;
 pub use listener::*;
@@ -29,6 +28,7 @@ pub use mirror::*;
 pub use node::*;
 pub use section::Environment;
 pub use values::{Secret, check_name};
+pub use zookeeper::ZooKeeper;
 
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,13 @@
 
 use std::{net::SocketAddr, path::PathBuf};
 
-use crate::{address::HostPort, cluster::FilePair, listener::check_advertised, section::{Section, tables}, values::{address, file, host_port, list, number, one_of}};
+use crate::{
+    address::HostPort,
+    cluster::FilePair,
+    listener::check_advertised,
+    section::{Section, tables},
+    values::{address, file, host_port, list, number, one_of},
+};
 
 tables! {
     /// The hub role.
@@ -55,7 +61,11 @@ pub enum Congestion {
     NewReno,
 }
 
-const CONGESTION: &[(&str, Congestion)] = &[("cubic", Congestion::Cubic), ("bbr", Congestion::Bbr), ("newreno", Congestion::NewReno)];
+const CONGESTION: &[(&str, Congestion)] = &[
+    ("cubic", Congestion::Cubic),
+    ("bbr", Congestion::Bbr),
+    ("newreno", Congestion::NewReno),
+];
 
 impl Uplink {
     fn check(&self, section: &mut Section<'_>) {
@@ -63,7 +73,10 @@ impl Uplink {
         let advertised = self.advertise.as_ref().map(HostPort::to_string);
         let own = advertised.unwrap_or(self.listen.to_string());
         if self.hubs.iter().any(|hub| hub.to_string() == own) {
-            section.report("hubs", format!("{own} is this node's own address; list only hubs"));
+            section.report(
+                "hubs",
+                format!("{own} is this node's own address; list only hubs"),
+            );
         }
     }
 }

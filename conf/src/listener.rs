@@ -1,8 +1,17 @@
 //! `[admin]`, and the settings and checks that all listeners share.
 
-use std::{fmt, net::{IpAddr, SocketAddr}, path::PathBuf};
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+};
 
-use crate::{address::is_word, cluster::FilePair, section::{Section, tables}, values::{Parser, file, list, one_of, string, string_if}};
+use crate::{
+    address::is_word,
+    cluster::FilePair,
+    section::{Section, tables},
+    values::{Parser, file, list, one_of, string, string_if},
+};
 
 tables! {
     /// The admin port.
@@ -52,7 +61,10 @@ pub enum ClientAuth {
     Optional,
 }
 
-const CLIENT_AUTH: &[(&str, ClientAuth)] = &[("required", ClientAuth::Required), ("optional", ClientAuth::Optional)];
+const CLIENT_AUTH: &[(&str, ClientAuth)] = &[
+    ("required", ClientAuth::Required),
+    ("optional", ClientAuth::Optional),
+];
 
 /// Where the admin port listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,13 +99,22 @@ impl Admin {
         // The CA may issue certificates to nodes and applications too, so it is not enough by itself.
         let has_ca = self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
         if has_ca && self.operators.is_empty() {
-            section.report("operators", "is missing; list the common names of the operators' client certificates");
+            section.report(
+                "operators",
+                "is missing; list the common names of the operators' client certificates",
+            );
         }
         if !has_ca && !self.operators.is_empty() {
-            section.report("operators", "has no effect without a CA; set admin.tls.client_ca");
+            section.report(
+                "operators",
+                "has no effect without a CA; set admin.tls.client_ca",
+            );
         }
         if self.tls.is_some() && self.listen.tcp().is_none() {
-            section.report("tls", "has no effect on a Unix socket; remove it, or listen on a TCP address");
+            section.report(
+                "tls",
+                "has no effect on a Unix socket; remove it, or listen on a TCP address",
+            );
         }
     }
 }
@@ -162,10 +183,16 @@ pub(crate) fn check_listeners(root: &mut Section<'_>, listeners: Vec<Listener>) 
     for (key, address, restriction) in listeners {
         let Some(address) = address else { continue };
         if let Some((other, at)) = taken.iter().find(|(_, at)| conflict(*at, address)) {
-            root.report(key, format!("{address} is taken by {other} ({at}); change one of the ports"));
+            root.report(
+                key,
+                format!("{address} is taken by {other} ({at}); change one of the ports"),
+            );
         }
         if let Some(fix) = restriction.filter(|_| !address.ip().to_canonical().is_loopback()) {
-            root.report(key, format!("{address} is reachable from other machines and has no TLS; {fix}"));
+            root.report(
+                key,
+                format!("{address} is reachable from other machines and has no TLS; {fix}"),
+            );
         }
         taken.push((key, address));
     }
@@ -173,6 +200,7 @@ pub(crate) fn check_listeners(root: &mut Section<'_>, listeners: Vec<Listener>) 
 
 fn conflict(a: SocketAddr, b: SocketAddr) -> bool {
     // On Linux, [::] also binds the IPv4 port.
-    let covers = |a: IpAddr, b: IpAddr| a == b || (a.is_unspecified() && (a.is_ipv6() || b.is_ipv4()));
+    let covers =
+        |a: IpAddr, b: IpAddr| a == b || (a.is_unspecified() && (a.is_ipv6() || b.is_ipv4()));
     a.port() == b.port() && a.port() != 0 && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
 }

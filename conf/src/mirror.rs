@@ -5,8 +5,14 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 use serde::Deserialize;
 
 use crate::{
-    address::HostPort, cluster::{Cluster, Login}, listener::check_advertised, section::{Section, tables},
-    values::{Parser, address, boolean, check_name, duration, host_port, list, name, one_of, path, string, string_if},
+    address::HostPort,
+    cluster::{Cluster, Login},
+    listener::check_advertised,
+    section::{Section, tables},
+    values::{
+        Parser, address, boolean, check_name, duration, host_port, list, name, one_of, path,
+        string, string_if,
+    },
 };
 
 tables! {
@@ -106,14 +112,22 @@ impl LogicalMirror {
             }
             for (earlier, other) in self.rules[..index].iter().enumerate() {
                 if overlap(&rule.prefix, &other.prefix) || overlap(rule.target(), other.target()) {
-                    section.report(&key, format!("overlaps rules[{earlier}]; no prefix or target may start with another"));
+                    section.report(
+                        &key,
+                        format!(
+                            "overlaps rules[{earlier}]; no prefix or target may start with another"
+                        ),
+                    );
                 }
             }
         }
         for (index, prefix) in self.exclude.iter().enumerate() {
             let is_under = |rule: &MirrorRule| prefix.starts_with(&rule.prefix);
             if !self.rules.iter().any(is_under) {
-                section.report(&format!("exclude[{index}]"), "is not under the prefix of a rule; correct or remove it");
+                section.report(
+                    &format!("exclude[{index}]"),
+                    "is not under the prefix of a rule; correct or remove it",
+                );
             }
         }
     }
@@ -122,7 +136,10 @@ impl LogicalMirror {
 impl Move {
     fn check(&self, section: &mut Section<'_>) {
         if self.sites.len() < 2 {
-            section.report("sites", "has fewer than two sites; list each as REGION = [\"HOST:PORT\"]");
+            section.report(
+                "sites",
+                "has fewer than two sites; list each as REGION = [\"HOST:PORT\"]",
+            );
         }
         if !self.sites.contains_key(&self.first) {
             section.report("first", "is not a site; use a region from [move.sites]");
@@ -150,7 +167,10 @@ fn read_mode(section: &mut Section<'_>) -> Option<MirrorMode> {
 fn read_home_login(section: &mut Section<'_>) -> Option<Option<Login>> {
     let doc = "The mirror's credentials at the home. Defaults to those in `[home]`.";
     let login = |home: &mut Section<'_>| home.key("login", "").all_or_none(Login::read);
-    section.key("home", doc).optional_table(login).map(Option::flatten)
+    section
+        .key("home", doc)
+        .optional_table(login)
+        .map(Option::flatten)
 }
 
 fn read_sites(section: &mut Section<'_>) -> Option<BTreeMap<String, Vec<HostPort>>> {
@@ -166,11 +186,16 @@ fn read_sites(section: &mut Section<'_>) -> Option<BTreeMap<String, Vec<HostPort
 }
 
 fn rule() -> Parser<MirrorRule> {
-    Parser::new("PREFIX or { prefix = PREFIX, to = TARGET }", |raw| match raw.value.clone() {
-        toml::Value::String(prefix) => Ok(MirrorRule { prefix, to: None }),
-        table @ toml::Value::Table(_) => MirrorRule::deserialize(table).map_err(|error| error.message().to_owned()),
-        other => Err(crate::values::wrong_type(&other)),
-    })
+    Parser::new(
+        "PREFIX or { prefix = PREFIX, to = TARGET }",
+        |raw| match raw.value.clone() {
+            toml::Value::String(prefix) => Ok(MirrorRule { prefix, to: None }),
+            table @ toml::Value::Table(_) => {
+                MirrorRule::deserialize(table).map_err(|error| error.message().to_owned())
+            }
+            other => Err(crate::values::wrong_type(&other)),
+        },
+    )
 }
 
 fn lease_hold() -> Parser<Duration> {

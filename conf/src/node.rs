@@ -1,10 +1,18 @@
 //! The top level of a configuration: loading it, and which tables may be combined.
 
-use std::{fs, io, path::{Path, PathBuf}, time::Duration};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use crate::{
-    address::is_word, cluster::Cluster, gateway::Gateway, link::{Hub, Link, Uplink, read_link},
-    listener::{Admin, check_listeners}, mirror::{Mirror, Move},
+    address::is_word,
+    cluster::Cluster,
+    gateway::Gateway,
+    link::{Hub, Link, Uplink, read_link},
+    listener::{Admin, check_listeners},
+    mirror::{Mirror, Move},
     section::{Environment, Fallback, Reader, Section, TableInfo, tables},
     values::{Parser, name, one_of, string_if, timeout},
 };
@@ -60,11 +68,26 @@ pub enum LogFormat {
 #[allow(missing_docs, clippy::large_enum_variant, reason = "one per process")]
 pub enum Roles {
     /// A gateway, a mirror or both, connected directly to the home.
-    Direct { home: Cluster, gateway: Option<Gateway>, mirror: Option<Mirror> },
+    Direct {
+        home: Cluster,
+        gateway: Option<Gateway>,
+        mirror: Option<Mirror>,
+    },
     /// A hub. With `[move]`, its region is a site.
-    Hub { home: Cluster, hub: Hub, link: Link, gateway: Option<Gateway>, moving: Option<Move> },
+    Hub {
+        home: Cluster,
+        hub: Hub,
+        link: Link,
+        gateway: Option<Gateway>,
+        moving: Option<Move>,
+    },
     /// A gateway, a mirror or both, behind hubs.
-    Region { link: Link, uplink: Uplink, gateway: Option<Gateway>, mirror: Option<Mirror> },
+    Region {
+        link: Link,
+        uplink: Uplink,
+        gateway: Option<Gateway>,
+        mirror: Option<Mirror>,
+    },
 }
 
 impl Roles {
@@ -110,7 +133,9 @@ impl Roles {
 
     /// Returns `[gateway]`.
     pub fn gateway(&self) -> Option<&Gateway> {
-        let (Self::Direct { gateway, .. } | Self::Hub { gateway, .. } | Self::Region { gateway, .. }) = self;
+        let (Self::Direct { gateway, .. }
+        | Self::Hub { gateway, .. }
+        | Self::Region { gateway, .. }) = self;
         gateway.as_ref()
     }
 
@@ -147,9 +172,14 @@ pub fn load(path: &Path) -> Result<Conf, LoadError> {
     // Absolute, so that the effective configuration works from any directory.
     let mut dir = std::path::absolute(path).map_err(unreadable)?;
     dir.pop();
-    let variables = std::env::vars_os().map(|(key, value)| (key.display().to_string(), value.display().to_string()));
+    let variables = std::env::vars_os()
+        .map(|(key, value)| (key.display().to_string(), value.display().to_string()));
     let host_name = fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let environment = Environment { variables: variables.collect(), host_name: host_name.map(|name| name.trim().to_owned()), dir };
+    let environment = Environment {
+        variables: variables.collect(),
+        host_name: host_name.map(|name| name.trim().to_owned()),
+        dir,
+    };
     parse(&text, path, environment)
 }
 
@@ -165,7 +195,10 @@ pub fn parse(text: &str, path: &Path, environment: Environment) -> Result<Conf, 
     })?;
     let mut reader = Reader::new(&mut file, environment);
     match reader.read(String::new(), "", file, read_root) {
-        Some(conf) if reader.problems.is_empty() => Ok(Conf { effective: to_toml(&reader.tables[1..]), ..conf }),
+        Some(conf) if reader.problems.is_empty() => Ok(Conf {
+            effective: to_toml(&reader.tables[1..]),
+            ..conf
+        }),
         _ => Err(LoadError::Invalid(path.to_owned(), reader.problems)),
     }
 }
@@ -174,7 +207,11 @@ pub fn parse(text: &str, path: &Path, environment: Environment) -> Result<Conf, 
 pub fn reference() -> String {
     let mut text = String::new();
     for table in &Reader::describe(read_root)[1..] {
-        let level = if table.path.contains('.') { "###" } else { "##" };
+        let level = if table.path.contains('.') {
+            "###"
+        } else {
+            "##"
+        };
         text += &format!("\n{level} `[{}]`\n\n{}\n", table.path, table.doc.trim());
         if !table.keys.is_empty() {
             text += "\n| key | default | description | value |\n|---|---|---|---|\n";
@@ -229,8 +266,16 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     let admin = root.key("admin", doc).table(Admin::read);
     let log = root.key("log", "Logging to stderr.").table(Log::read);
 
-    if let (Some(node), Some(Some(moving))) = (&node, &moving) && !moving.sites.contains_key(&node.region) {
-        root.report("move.sites", format!("lacks this node's region; add {} = [\"HOST:PORT\"]", node.region));
+    if let (Some(node), Some(Some(moving))) = (&node, &moving)
+        && !moving.sites.contains_key(&node.region)
+    {
+        root.report(
+            "move.sites",
+            format!(
+                "lacks this node's region; add {} = [\"HOST:PORT\"]",
+                node.region
+            ),
+        );
     }
     let mut listeners = Vec::from_iter(gateway.iter().flatten().flat_map(Gateway::listeners));
     if let Some(Admin { listen, tls, .. }) = &admin {
@@ -241,45 +286,85 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
 
     let (gateway, mirror, moving) = (gateway?, mirror?, moving?);
     let roles = match (home?, hub?, link?) {
-        (Some(home), None, None) => Roles::Direct { home, gateway, mirror },
-        (Some(home), Some(hub), Some((link, None))) => Roles::Hub { home, hub, link, gateway, moving },
-        (None, None, Some((link, Some(uplink)))) => Roles::Region { link, uplink, gateway, mirror },
+        (Some(home), None, None) => Roles::Direct {
+            home,
+            gateway,
+            mirror,
+        },
+        (Some(home), Some(hub), Some((link, None))) => Roles::Hub {
+            home,
+            hub,
+            link,
+            gateway,
+            moving,
+        },
+        (None, None, Some((link, Some(uplink)))) => Roles::Region {
+            link,
+            uplink,
+            gateway,
+            mirror,
+        },
         // Reported by `check_combination`.
         _ => return None,
     };
-    Some(Conf { node: node?, roles, admin: admin?, log: log?, effective: String::new() })
+    Some(Conf {
+        node: node?,
+        roles,
+        admin: admin?,
+        log: log?,
+        effective: String::new(),
+    })
 }
 
 fn check_combination(root: &mut Section<'_>) {
-    let [home, hub, link, gateway, mirror, site] = ["home", "hub", "link", "gateway", "mirror", "move"].map(|key| root.peek(key).is_some());
+    let [home, hub, link, gateway, mirror, site] =
+        ["home", "hub", "link", "gateway", "mirror", "move"].map(|key| root.peek(key).is_some());
     let has = |table, key: &str| root.peek(table).and_then(|table| table.get(key)).is_some();
     let (hubs, peers) = (has("link", "hubs"), has("home", "peers"));
     if !home && (hub || !link) {
-        root.report("home", "is missing; add [home] with the endpoints of the etcd cluster");
+        root.report(
+            "home",
+            "is missing; add [home] with the endpoints of the etcd cluster",
+        );
     }
     if home && hubs && !hub {
         root.report("home", "conflicts with link.hubs; remove [home] to use the hubs, or [link] to connect directly");
     }
     if hub && !link {
-        root.report("link", "is missing; a hub needs [link] with ca, cert and key (see `meridian pki init`)");
+        root.report(
+            "link",
+            "is missing; a hub needs [link] with ca, cert and key (see `meridian pki init`)",
+        );
     }
     if !hub && !gateway && !mirror {
-        root.report("gateway", "is missing, so this node has no role; add [gateway.etcd], [mirror] or [hub]");
+        root.report(
+            "gateway",
+            "is missing, so this node has no role; add [gateway.etcd], [mirror] or [hub]",
+        );
     }
     if site && !hub {
         root.report("move", "requires a hub; add [hub], or remove [move]");
     }
     if peers && !site {
-        root.report("home.peers", "has no effect without [move]; remove it (a mirror uses [mirror.standby.peers])");
+        root.report(
+            "home.peers",
+            "has no effect without [move]; remove it (a mirror uses [mirror.standby.peers])",
+        );
     }
     if hub && mirror {
-        root.report("mirror", "is not allowed on a hub; run it on a node next to the standby, or use [move]");
+        root.report(
+            "mirror",
+            "is not allowed on a hub; run it on a node next to the standby, or use [move]",
+        );
     }
 }
 
 fn log_level() -> Parser<String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-    let expected = format!("{}, optionally per target: \"info,meridian_engine=debug\"", LEVELS.join(", "));
+    let expected = format!(
+        "{}, optionally per target: \"info,meridian_engine=debug\"",
+        LEVELS.join(", ")
+    );
     string_if(&expected, |text| {
         text.split(',').all(|part| match part.split_once('=') {
             Some((target, level)) => is_word(target, "_:-") && LEVELS.contains(&level),

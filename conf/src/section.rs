@@ -95,22 +95,40 @@ impl Reader {
                 overrides.insert(path, variable.clone());
             }
         }
-        Self { environment, overrides, ..Self::default() }
+        Self {
+            environment,
+            overrides,
+            ..Self::default()
+        }
     }
 
     /// Returns every table and key that `read` supports.
     pub(crate) fn describe<T>(read: impl Read<T>) -> Vec<TableInfo> {
-        let mut reader = Self { visits_all: true, ..Self::default() };
+        let mut reader = Self {
+            visits_all: true,
+            ..Self::default()
+        };
         reader.environment.host_name = Some("HOSTNAME".to_owned());
         reader.read(String::new(), "", Table::new(), read);
         reader.tables
     }
 
     /// Reads the table at `path` and reports its unknown keys.
-    pub(crate) fn read<T>(&mut self, path: String, doc: &'static str, table: Table, read: impl Read<T>) -> Option<T> {
+    pub(crate) fn read<T>(
+        &mut self,
+        path: String,
+        doc: &'static str,
+        table: Table,
+        read: impl Read<T>,
+    ) -> Option<T> {
         let (index, keys) = (self.tables.len(), Vec::new());
         self.tables.push(TableInfo { path, doc, keys });
-        let mut section = Section { reader: self, index, unread: table, known: Vec::new() };
+        let mut section = Section {
+            reader: self,
+            index,
+            unread: table,
+            known: Vec::new(),
+        };
         let value = read(&mut section);
         for key in section.unread_keys() {
             let fix = match suggest(&key, &section.known) {
@@ -165,7 +183,11 @@ pub(crate) struct Section<'r> {
 
 impl<'r> Section<'r> {
     pub(crate) fn key<'s>(&'s mut self, name: &'s str, doc: &'static str) -> Key<'s, 'r> {
-        Key { section: self, name, doc }
+        Key {
+            section: self,
+            name,
+            doc,
+        }
     }
 
     /// Returns the value of a key that has not been read yet.
@@ -190,7 +212,9 @@ impl<'r> Section<'r> {
         let mut line = format!("{path}: {}", message.as_ref());
         let prefix = format!("{}.", path.split('[').next().unwrap_or(&path));
         let mut overrides = self.reader.overrides.iter();
-        if let Some((_, variable)) = overrides.find(|(key, _)| format!("{key}.").starts_with(&prefix)) {
+        if let Some((_, variable)) =
+            overrides.find(|(key, _)| format!("{key}.").starts_with(&prefix))
+        {
             line += &format!(" (set by {variable})");
         }
         self.reader.problems.push(line);
@@ -289,13 +313,19 @@ impl Key<'_, '_> {
     fn value<T>(mut self, fallback: Fallback, parser: Parser<T>) -> Option<Option<T>> {
         let mut value = self.take();
         let Self { section, name, doc } = self;
-        let is_untyped = value.is_none() || section.reader.overrides.contains_key(&section.path(name));
+        let is_untyped =
+            value.is_none() || section.reader.overrides.contains_key(&section.path(name));
         if let Fallback::Text(default) = &fallback {
             value.get_or_insert_with(|| default.as_str().into());
         }
         let dir = &section.reader.environment.dir;
         let result = match (&mut value, &fallback) {
-            (Some(value), _) => (parser.parse)(Raw { value, is_untyped, dir }).map(Some),
+            (Some(value), _) => (parser.parse)(Raw {
+                value,
+                is_untyped,
+                dir,
+            })
+            .map(Some),
             (None, Fallback::Error) => Err(vec![(None, "is missing".to_owned())]),
             (None, _) => Ok(None),
         };
@@ -305,7 +335,13 @@ impl Key<'_, '_> {
             section.report(&key, format!("{problem}; expected {expected}"));
         }
         let name = name.to_owned();
-        section.keys().push(KeyInfo { name, doc, expected, fallback, value });
+        section.keys().push(KeyInfo {
+            name,
+            doc,
+            expected,
+            fallback,
+            value,
+        });
         result.ok()
     }
 }

@@ -12,8 +12,18 @@ const LINK: &str = "link = { ca = FILE, cert = FILE, key = FILE }";
 const GATEWAY: &[&str] = &[NODE, HOME, "[gateway]"];
 const HUB: &[&str] = &[NODE, HOME, LINK, "[hub]"];
 const REGION: &[&str] = &[NODE, LINK, "link.hubs = 'h:1'", "[gateway]"];
-const MIRROR: &[&str] = &[NODE, HOME, "mirror = { name = 'm', standby.endpoints = 'http://b:1' }"];
-const SITE: &[&str] = &[NODE, HOME, LINK, "[hub]", "move = { first = 'us', state_dir = 's', sites = { us = 'a:1', 'e.u' = 'b:1' } }"];
+const MIRROR: &[&str] = &[
+    NODE,
+    HOME,
+    "mirror = { name = 'm', standby.endpoints = 'http://b:1' }",
+];
+const SITE: &[&str] = &[
+    NODE,
+    HOME,
+    LINK,
+    "[hub]",
+    "move = { first = 'us', state_dir = 's', sites = { us = 'a:1', 'e.u' = 'b:1' } }",
+];
 
 fn merge(into: &mut Table, from: Table) {
     for (key, value) in from {
@@ -28,10 +38,17 @@ fn merge(into: &mut Table, from: Table) {
 fn read(base: &[&str], extra: &str, variables: &[(&str, &str)]) -> Result<Conf, Vec<String>> {
     let mut file = Table::new();
     for text in base.iter().chain([&extra]) {
-        merge(&mut file, text.replace("FILE", "'Cargo.toml'").parse().unwrap());
+        merge(
+            &mut file,
+            text.replace("FILE", "'Cargo.toml'").parse().unwrap(),
+        );
     }
     let variable = |(key, value): &(&str, &str)| (format!("MERIDIAN__{key}"), (*value).to_owned());
-    let environment = Environment { variables: variables.iter().map(variable).collect(), host_name: Some("host".to_owned()), dir: env!("CARGO_MANIFEST_DIR").into() };
+    let environment = Environment {
+        variables: variables.iter().map(variable).collect(),
+        host_name: Some("host".to_owned()),
+        dir: env!("CARGO_MANIFEST_DIR").into(),
+    };
     parse(&file.to_string(), Path::new("t"), environment).map_err(|error| match error {
         LoadError::Invalid(_, problems) => problems,
         other => panic!("{other}"),
@@ -47,9 +64,14 @@ fn assert_round_trip(conf: &Conf) {
 fn check(base: &[&str], table: &str, cases: &str) {
     for case in cases.lines().map(str::trim) {
         let (keys, expected) = case.split_once(" => ").unwrap_or((case, ""));
-        match (read(base, &format!("{table} = {{ {keys} }}"), &[]), expected) {
+        match (
+            read(base, &format!("{table} = {{ {keys} }}"), &[]),
+            expected,
+        ) {
             (Ok(conf), "") => assert_round_trip(&conf),
-            (Err(problems), _) if !expected.is_empty() && problems[0].starts_with(&format!("{table}.{expected}")) => {}
+            (Err(problems), _)
+                if !expected.is_empty()
+                    && problems[0].starts_with(&format!("{table}.{expected}")) => {}
             (result, _) => panic!("{case}: {result:#?}"),
         }
     }
@@ -62,7 +84,9 @@ fn problem_keys(base: &[&str], extra: &str) -> String {
 
 #[test]
 fn node_and_log_keys_are_validated() {
-    check(GATEWAY, "node",
+    check(
+        GATEWAY,
+        "node",
         r#"name = '' => name: "" is not valid; expected 1 to 63 letters
         name = 'é' => name:
         name = '-a' => name:
@@ -70,18 +94,24 @@ fn node_and_log_keys_are_validated() {
         drain_timeout = '2h' => drain_timeout: "2h" is not valid; expected a duration from "10ms" to "1h"
         drain_timeout = 'soon' => drain_timeout:
         regoin = 'x' => regoin: is not a known key; did you mean region?
-        wormhole = 1 => wormhole: is not a known key; expected one of name, region, drain_timeout"#);
+        wormhole = 1 => wormhole: is not a known key; expected one of name, region, drain_timeout"#,
+    );
     assert!(check_name(&"x".repeat(64)).is_err());
-    check(GATEWAY, "log",
+    check(
+        GATEWAY,
+        "log",
         r#"level = 'warn,meridian_engine=debug', format = 'json'
         level = 'loud' => level:
         level = 'info,=debug' => level:
-        format = 'xml' => format: "xml" is not valid; expected "text" or "json""#);
+        format = 'xml' => format: "xml" is not valid; expected "text" or "json""#,
+    );
 }
 
 #[test]
 fn cluster_keys_are_validated() {
-    check(SITE, "home",
+    check(
+        SITE,
+        "home",
         r#"endpoints = 'https://a:1', tls = { cert = FILE, key = FILE }, user = 'u', password_file = FILE
         peers.endpoints = 'http://a:2'
         endpoints = [] => endpoints: is empty
@@ -97,7 +127,8 @@ fn cluster_keys_are_validated() {
         tls.cert = FILE => tls.key: is missing
         user = 'u' => password_file: is missing
         password_file = FILE => user: is missing
-        peers.endpoints = ['http://a:2', 'http://b:2'] => peers.endpoints: has the wrong length"#);
+        peers.endpoints = ['http://a:2', 'http://b:2'] => peers.endpoints: has the wrong length"#,
+    );
 }
 
 #[test]
@@ -113,20 +144,29 @@ fn gateway_and_admin_keys_are_validated() {
         replica.history_revisions = 0 => replica.history_revisions: 0 is out of range
         replica.history_bytes = -1 => replica.history_bytes: -1 is out of range
         replica.history_revisions = '1' => replica.history_revisions: is a string");
-    check(GATEWAY, "admin",
+    check(
+        GATEWAY,
+        "admin",
         "listen = 'unix:admin.sock', token_file = FILE, allowed_hosts = '*.example.org'
         listen = '[::]:2379' => listen: [::]:2379 is taken by gateway.etcd.listen
         listen = '10.0.0.1:1' => listen: 10.0.0.1:1 is reachable
         allowed_origins = 'https://a/b' => allowed_origins[0]:
         operators = 'ann' => operators: has no effect
-        tls = { cert = FILE, key = FILE, client_ca = FILE } => operators: is missing");
+        tls = { cert = FILE, key = FILE, client_ca = FILE } => operators: is missing",
+    );
 }
 
 #[test]
 fn client_certificates_are_required_by_default_except_on_the_admin_port() {
     let tls = "tls = { cert = FILE, key = FILE, client_ca = FILE }";
-    let conf = read(GATEWAY, &format!("gateway.etcd.{tls}\nadmin.{tls}\nadmin.operators = 'ann'"), &[]).unwrap();
-    let modes = [&conf.roles.gateway().unwrap().etcd.tls, &conf.admin.tls].map(|tls| tls.as_ref().unwrap().client_auth.unwrap());
+    let conf = read(
+        GATEWAY,
+        &format!("gateway.etcd.{tls}\nadmin.{tls}\nadmin.operators = 'ann'"),
+        &[],
+    )
+    .unwrap();
+    let modes = [&conf.roles.gateway().unwrap().etcd.tls, &conf.admin.tls]
+        .map(|tls| tls.as_ref().unwrap().client_auth.unwrap());
     assert_eq!(modes, [ClientAuth::Required, ClientAuth::Optional]);
 }
 
@@ -157,16 +197,22 @@ fn consul_keys_are_validated() {
 fn tokens_are_never_printed_and_the_placeholder_is_rejected() {
     let conf = read(GATEWAY, "gateway.consul.tokens = 'a-long-secret'", &[]).unwrap();
     assert!(!format!("{conf:?}").contains("a-long-secret"));
-    assert_eq!(problem_keys(&[], &conf.effective), "gateway.consul.tokens[0]");
+    assert_eq!(
+        problem_keys(&[], &conf.effective),
+        "gateway.consul.tokens[0]"
+    );
 }
 
 #[test]
 fn link_keys_are_validated() {
-    check(REGION, "link",
+    check(
+        REGION,
+        "link",
         "listen = '[::]:1', advertise = 'a:1', congestion = 'bbr', window.bytes = 8388608
         listen = '[::]:1' => advertise: is missing
         hubs = '127.0.0.1:7380' => hubs: 127.0.0.1:7380 is this node's own address
-        window.bytes = 8388607 => window.bytes:");
+        window.bytes = 8388607 => window.bytes:",
+    );
     check(HUB, "link", "hubs = 'a:1' => hubs: is not allowed on a hub");
 }
 
@@ -180,19 +226,29 @@ fn mirror_and_site_keys_are_validated() {
         mode = 'logical' => logical: is missing
         logical.rules = 'a' => logical: has no effect
         mode = 'logical', logical.rules = 'a', standby.peers.endpoints = 'http://b:2' => standby.peers:");
-    check(&[MIRROR, &["mirror.mode = 'logical'"]].concat(), "mirror.logical",
+    check(
+        &[MIRROR, &["mirror.mode = 'logical'"]].concat(),
+        "mirror.logical",
         "rules = ['app/', { prefix = 'jobs/', to = 'us/jobs/' }], exclude = 'app/tmp/'
         rules = [{ to = 'a' }] => rules[0]: missing field `prefix`
         rules = [{ prefix = 'a', of = 'b' }] => rules[0]: unknown field `of`
         rules = ['a', { prefix = 'ab', to = 'x' }] => rules[1]: overlaps rules[0]
         rules = ['x', { prefix = 'a', to = 'xy' }] => rules[1]: overlaps rules[0]
         rules = 'meridian/v1/mirror/a' => rules[0]: writes to the mirror's own keys
-        rules = 'a/', exclude = ['a/b', 'c'] => exclude[1]:");
-    check(SITE, "move",
+        rules = 'a/', exclude = ['a/b', 'c'] => exclude[1]:",
+    );
+    check(
+        SITE,
+        "move",
         "first = 'ap' => first: is not a site
         sites.ap = [] => sites.ap: is empty
-        sites.ap = 'https://a:1' => sites.ap[0]:");
-    check(HUB, "move", "first = 'us', state_dir = 's', sites.us = 'a:1' => sites: has fewer");
+        sites.ap = 'https://a:1' => sites.ap[0]:",
+    );
+    check(
+        HUB,
+        "move",
+        "first = 'us', state_dir = 's', sites.us = 'a:1' => sites: has fewer",
+    );
 }
 
 #[test]
@@ -213,8 +269,14 @@ fn invalid_combinations_of_tables_are_rejected() {
 
 #[test]
 fn all_problems_are_reported_together() {
-    let keys = problem_keys(&[], "node.name = ''\nhome.endpoints = ['x', 'y']\nhub.listen = 1");
-    assert_eq!(keys, "link node.name node.region home.endpoints[0] home.endpoints[1] hub.listen");
+    let keys = problem_keys(
+        &[],
+        "node.name = ''\nhome.endpoints = ['x', 'y']\nhub.listen = 1",
+    );
+    assert_eq!(
+        keys,
+        "link node.name node.region home.endpoints[0] home.endpoints[1] hub.listen"
+    );
 }
 
 #[test]
@@ -228,27 +290,44 @@ fn environment_overrides_the_file() {
     let file = "node = { name = 'host', region = 'eu' }
         home.endpoints = ['http://b:1', 'http://c:1']
         gateway = { etcd.allow_plaintext = true, replica.history_revisions = 7 }";
-    assert_eq!(read(&[HOME], "", &variables).unwrap(), read(&[], file, &[]).unwrap());
+    assert_eq!(
+        read(&[HOME], "", &variables).unwrap(),
+        read(&[], file, &[]).unwrap()
+    );
 }
 
 #[test]
 fn problems_name_the_environment_variable() {
-    for (base, key, value) in [(GATEWAY, "HOME__ENDPOINTS", "b"), (GATEWAY, "GATWAY__ETCD__LISTEN", "b"), (REGION, "HOME__ENDPOINTS", "http://a:1")] {
+    for (base, key, value) in [
+        (GATEWAY, "HOME__ENDPOINTS", "b"),
+        (GATEWAY, "GATWAY__ETCD__LISTEN", "b"),
+        (REGION, "HOME__ENDPOINTS", "http://a:1"),
+    ] {
         let problems = read(base, "", &[(key, value)]).unwrap_err();
-        assert!(problems[0].ends_with(&format!("(set by MERIDIAN__{key})")), "{problems:?}");
+        assert!(
+            problems[0].ends_with(&format!("(set by MERIDIAN__{key})")),
+            "{problems:?}"
+        );
     }
 }
 
 #[test]
 fn syntax_errors_have_a_line_and_column() {
-    let error = parse("[node]\na = 1\na = 2", Path::new("t"), Environment::default());
+    let error = parse(
+        "[node]\na = 1\na = 2",
+        Path::new("t"),
+        Environment::default(),
+    );
     assert_eq!(error.unwrap_err().to_string(), "t:3:1: duplicate key");
 }
 
 #[test]
 fn examples_are_valid() {
     let root = tempfile::tempdir().unwrap();
-    let (dir, pki) = (root.path().join("conf/examples"), root.path().join(".meridian/pki"));
+    let (dir, pki) = (
+        root.path().join("conf/examples"),
+        root.path().join(".meridian/pki"),
+    );
     for dir in [&dir, &pki.join("us"), &pki.join("eu")] {
         fs::create_dir_all(dir).unwrap();
     }

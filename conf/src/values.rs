@@ -1,12 +1,20 @@
 //! Parsers for the value types that several tables use.
 
-use std::{fmt, fs::File, net::SocketAddr, ops::RangeInclusive, path::{Path, PathBuf}, time::Duration};
+use std::{
+    fmt,
+    fs::File,
+    net::SocketAddr,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use toml::Value;
 
 use crate::address::{Endpoint, HostPort, is_word};
 
-const NAME: &str = "1 to 63 letters, digits, dots, dashes or underscores, starting with a letter or digit";
+const NAME: &str =
+    "1 to 63 letters, digits, dots, dashes or underscores, starting with a letter or digit";
 const HIDDEN: &str = "<hidden>";
 
 /// The input of a parser.
@@ -34,7 +42,10 @@ pub(crate) struct Parser<T> {
 }
 
 impl<T> Parser<T> {
-    pub(crate) fn new(expected: impl Into<String>, parse: impl Fn(Raw<'_>) -> Result<T, String> + 'static) -> Self {
+    pub(crate) fn new(
+        expected: impl Into<String>,
+        parse: impl Fn(Raw<'_>) -> Result<T, String> + 'static,
+    ) -> Self {
         Self {
             expected: expected.into(),
             parse: Box::new(move |raw| parse(raw).map_err(|problem| vec![(None, problem)])),
@@ -60,7 +71,10 @@ fn quoted(text: &str) -> String {
 }
 
 /// A string that `parse` accepts.
-pub(crate) fn string<T>(expected: impl Into<String>, parse: impl Fn(&str) -> Option<T> + 'static) -> Parser<T> {
+pub(crate) fn string<T>(
+    expected: impl Into<String>,
+    parse: impl Fn(&str) -> Option<T> + 'static,
+) -> Parser<T> {
     Parser::new(expected, move |raw| {
         let text = raw.text()?;
         parse(text).ok_or_else(|| format!("{} is not valid", quoted(text)))
@@ -68,7 +82,9 @@ pub(crate) fn string<T>(expected: impl Into<String>, parse: impl Fn(&str) -> Opt
 }
 
 pub(crate) fn string_if(expected: &str, is_valid: fn(&str) -> bool) -> Parser<String> {
-    string(expected, move |text| is_valid(text).then(|| text.to_owned()))
+    string(expected, move |text| {
+        is_valid(text).then(|| text.to_owned())
+    })
 }
 
 /// A non-empty list without duplicates. A single value is a list of one. In environment variables,
@@ -78,7 +94,9 @@ pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
     let parse = move |raw: Raw<'_>| {
         let mut values = match raw.value.clone() {
             Value::Array(values) => values,
-            Value::String(text) if raw.is_untyped => text.split(',').map(|entry| entry.trim().into()).collect(),
+            Value::String(text) if raw.is_untyped => {
+                text.split(',').map(|entry| entry.trim().into()).collect()
+            }
             single => vec![single],
         };
         let (mut list, mut errors) = (Vec::new(), Vec::new());
@@ -86,7 +104,11 @@ pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
             errors.push((None, "is empty".to_owned()));
         }
         for (index, value) in values.iter_mut().enumerate() {
-            match (entry.parse)(Raw { value, is_untyped: raw.is_untyped, dir: raw.dir }) {
+            match (entry.parse)(Raw {
+                value,
+                is_untyped: raw.is_untyped,
+                dir: raw.dir,
+            }) {
                 Ok(parsed) if !list.contains(&parsed) => list.push(parsed),
                 Ok(_) => errors.push((Some(index), "is a duplicate".to_owned())),
                 Err(inner) => errors.extend(inner.into_iter().map(|(_, text)| (Some(index), text))),
@@ -101,7 +123,9 @@ pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
 
 pub(crate) fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> Parser<T> {
     let names = Vec::from_iter(choices.iter().map(|(name, _)| quoted(name)));
-    string(names.join(" or "), move |text| Some(choices.iter().find(|(name, _)| *name == text)?.1))
+    string(names.join(" or "), move |text| {
+        Some(choices.iter().find(|(name, _)| *name == text)?.1)
+    })
 }
 
 /// Checks the name of a node or region. The error continues a sentence whose subject is the name.
@@ -132,13 +156,16 @@ pub(crate) fn host_port() -> Parser<HostPort> {
 fn from_str<T: std::str::FromStr<Err: fmt::Display> + 'static>(expected: &str) -> Parser<T> {
     Parser::new(expected, |raw| {
         let text = raw.text()?;
-        text.parse().map_err(|error| format!("{} {error}", quoted(text)))
+        text.parse()
+            .map_err(|error| format!("{} {error}", quoted(text)))
     })
 }
 
 pub(crate) fn boolean() -> Parser<bool> {
     Parser::new("true or false", |raw| {
-        if raw.is_untyped && let Ok(parsed) = raw.text()?.parse() {
+        if raw.is_untyped
+            && let Ok(parsed) = raw.text()?.parse()
+        {
             *raw.value = Value::Boolean(parsed);
         }
         raw.value.as_bool().ok_or_else(|| wrong_type(raw.value))
@@ -148,7 +175,9 @@ pub(crate) fn boolean() -> Parser<bool> {
 pub(crate) fn number(range: RangeInclusive<u64>) -> Parser<u64> {
     let expected = format!("an integer from {} to {}", range.start(), range.end());
     Parser::new(expected, move |raw| {
-        if raw.is_untyped && let Ok(parsed) = raw.text()?.parse() {
+        if raw.is_untyped
+            && let Ok(parsed) = raw.text()?.parse()
+        {
             *raw.value = Value::Integer(parsed);
         }
         let Value::Integer(number) = *raw.value else {

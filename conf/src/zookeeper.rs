@@ -44,18 +44,34 @@ tables! {
 impl ZooKeeper {
     fn check(&self, section: &mut Section<'_>) {
         if self.min_session_timeout > self.max_session_timeout {
-            section.report("min_session_timeout", "exceeds max_session_timeout; change one of them");
+            section.report(
+                "min_session_timeout",
+                "exceeds max_session_timeout; change one of them",
+            );
         }
-        let is_digest = |id: &str| id.split_once(':').is_some_and(|(_, hash)| hash.len() == 28 && hash.ends_with('='));
-        if self.super_digest.as_ref().is_some_and(|id| !is_digest(id.reveal())) {
-            section.report("super_digest", "is not USER:HASH; create it with `meridian zookeeper digest`");
+        let is_digest = |id: &str| {
+            id.split_once(':')
+                .is_some_and(|(_, hash)| hash.len() == 28 && hash.ends_with('='))
+        };
+        if self
+            .super_digest
+            .as_ref()
+            .is_some_and(|id| !is_digest(id.reveal()))
+        {
+            section.report(
+                "super_digest",
+                "is not USER:HASH; create it with `meridian zookeeper digest`",
+            );
         }
     }
 
     pub(crate) fn listeners(&self) -> [Listener; 2] {
         let fix = "add [gateway.zookeeper.tls], or set gateway.zookeeper.allow_plaintext = true";
         let restriction = (self.tls.is_none() && !self.allow_plaintext).then_some(fix);
-        [("gateway.zookeeper.listen", Some(self.listen), restriction), ("gateway.zookeeper.http", self.http, restriction)]
+        [
+            ("gateway.zookeeper.listen", Some(self.listen), restriction),
+            ("gateway.zookeeper.http", self.http, restriction),
+        ]
     }
 }
 

@@ -50,7 +50,12 @@ pub(crate) enum ControlEvent {
 }
 
 impl<'a> ControlStream<'a> {
-    pub(crate) fn new(local: &'a LocalNode, link: &'a Link, send: SendStream, recv: RecvStream) -> Self {
+    pub(crate) fn new(
+        local: &'a LocalNode,
+        link: &'a Link,
+        send: SendStream,
+        recv: RecvStream,
+    ) -> Self {
         Self {
             local,
             link,

@@ -84,7 +84,11 @@ impl Hub {
         let log_server = LogServer::new(config.window_bytes, Some(cluster.clone()));
         let local = LocalNode::start(endpoint, log_server, config.link.trust()?, tasks);
         let admission = Admission::new(local.server.gate.clone());
-        let home = Arc::new(RoutedHome::new(cluster.clone(), admission.clone(), tasks.clone()));
+        let home = Arc::new(RoutedHome::new(
+            cluster.clone(),
+            admission.clone(),
+            tasks.clone(),
+        ));
         let server = Arc::new(HubServer {
             local: local.clone(),
             admission,
@@ -142,7 +146,9 @@ impl Hub {
             if record.home == self.local.me.region {
                 self.cluster.set_term_epoch(record.epoch);
             }
-            self.local.relay().lead(ClusterId(record.cluster_id), record.epoch());
+            self.local
+                .relay()
+                .lead(ClusterId(record.cluster_id), record.epoch());
         }
         self.server.admission.set_role(role);
     }
@@ -175,7 +181,9 @@ impl Hub {
     /// Whether `node` is connected with a certificate that has the hub right.
     pub fn has_hub_right(&self, node: &NodeName) -> bool {
         let links = self.server.registry.lock().links();
-        links.iter().any(|link| link.peer() == node && link.peer_is_hub())
+        links
+            .iter()
+            .any(|link| link.peer() == node && link.peer_is_hub())
     }
 
     /// Advertises this process's etcd client URLs to the gateways of its region.

@@ -34,4 +34,6 @@ pub use name::NodeName;
 pub use node::{Node, NodeConfig, RttMonitor, RttTarget};
 pub use peer::{PeerClient, SpoolDownload, SpoolError, SpoolOffset};
 pub use replica::ReplicaSource;
-pub use status::{LinkRole, LinkStatus, MemberStatus, NodeDocument, PeerStatus, RegionStatus, SnapshotProgress};
+pub use status::{
+    LinkRole, LinkStatus, MemberStatus, NodeDocument, PeerStatus, RegionStatus, SnapshotProgress,
+};

@@ -49,7 +49,12 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    pub(crate) fn start(endpoint: Endpoint, server: LogServer, trust: Trust, tasks: &TaskGroup) -> Arc<Self> {
+    pub(crate) fn start(
+        endpoint: Endpoint,
+        server: LogServer,
+        trust: Trust,
+        tasks: &TaskGroup,
+    ) -> Arc<Self> {
         let tracker = Arc::<LinkTracker>::default();
         task::spawn_permanent(tasks, "link statistics", tracker.clone().sample());
         Arc::new(Self {
@@ -98,8 +103,11 @@ impl LocalNode {
 
     /// Serves the streams that the peer opens, until the link closes. Handles the log, snapshots and status, and
     /// passes all other streams to `handler`. When this returns, all handlers have been dropped.
-    pub(crate) async fn serve_link<F>(self: &Arc<Self>, link: &Link, handler: impl Fn(Accepted) -> F)
-    where
+    pub(crate) async fn serve_link<F>(
+        self: &Arc<Self>,
+        link: &Link,
+        handler: impl Fn(Accepted) -> F,
+    ) where
         F: Future<Output = Result<(), StreamError>> + Send + 'static,
     {
         let _tracked = self.tracker.track(link, self.distance(link));
@@ -129,7 +137,11 @@ impl LocalNode {
         tasks.stop(STOP_TIMEOUT).await;
     }
 
-    async fn serve_stream(self: Arc<Self>, link: Link, accepted: Accepted) -> Result<(), StreamError> {
+    async fn serve_stream(
+        self: Arc<Self>,
+        link: Link,
+        accepted: Accepted,
+    ) -> Result<(), StreamError> {
         let (node, scope) = (link.peer(), &link.peer_identity().scope);
         match accepted {
             (StreamKind::Log, send, recv) => {
@@ -173,7 +185,8 @@ impl LocalNode {
             lan_out_bytes: lan.sent,
             raw_bytes: log.raw_bytes,
             coded_bytes: log.coded_bytes,
-            compression_ratio: (log.coded_bytes > 0).then(|| log.raw_bytes as f64 / log.coded_bytes as f64),
+            compression_ratio: (log.coded_bytes > 0)
+                .then(|| log.raw_bytes as f64 / log.coded_bytes as f64),
             subscribers: self.server.subscribers.load(Ordering::Relaxed),
             direct_members: self.server.bypassing.load(Ordering::Relaxed),
             window_bytes: log.bytes as u64,

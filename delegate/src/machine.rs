@@ -18,10 +18,7 @@ pub(crate) mod hubs;
 pub(crate) mod source;
 mod timing;
 
-use std::{
-    fmt,
-    time::Duration,
-};
+use std::{fmt, time::Duration};
 
 use crate::name::NodeName;
 

@@ -75,10 +75,16 @@ impl Node {
     }
 
     /// Like [`Node::start`], for a node that shares `trust` with the hub in its process.
-    pub fn start_with(config: NodeConfig, trust: Trust, tasks: &TaskGroup) -> Result<Self, OpenError> {
+    pub fn start_with(
+        config: NodeConfig,
+        trust: Trust,
+        tasks: &TaskGroup,
+    ) -> Result<Self, OpenError> {
         let tasks = &tasks.child("link");
         let endpoint = Endpoint::open(Some(config.listen), &config.link, &config.me, tasks)?;
-        let address = config.advertise.unwrap_or(endpoint.local_addr().to_string());
+        let address = config
+            .advertise
+            .unwrap_or(endpoint.local_addr().to_string());
         let server = LogServer::new(config.window_bytes, None);
         let local = LocalNode::start(endpoint, server, trust, tasks);
         let (state, events) = NodeState::new(local.clone(), address);
@@ -153,12 +159,18 @@ impl Node {
 
     /// Reports the last revision that this process's mirror has applied, for the hub's status.
     pub fn set_mirror(&self, revision: Arc<dyn Fn() -> Revision + Send + Sync>) {
-        let _ = self.state.components.mirror.set(MirrorPosition { revision, is_site: false });
+        let _ = self.state.components.mirror.set(MirrorPosition {
+            revision,
+            is_site: false,
+        });
     }
 
     /// Like [`Node::set_mirror`], for a standby that can become the home. A switchover relies on this position.
     pub fn set_site_mirror(&self, revision: Arc<dyn Fn() -> Revision + Send + Sync>) {
-        let _ = self.state.components.mirror.set(MirrorPosition { revision, is_site: true });
+        let _ = self.state.components.mirror.set(MirrorPosition {
+            revision,
+            is_site: true,
+        });
     }
 
     /// Sends the mirror's position within 10 ms instead of with the next heartbeat.
@@ -199,7 +211,12 @@ impl Node {
             "this node is not connected to a hub. Query another node, or check link.hubs and that their UDP ports are reachable.",
         )?;
         let all = StreamError::within(STATUS_ALL_TIMEOUT, fetch_documents(&hub)).await;
-        all.map_err(|error| format!("hub {} did not respond: {error}. Run `meridian status` there.", hub.peer()))
+        all.map_err(|error| {
+            format!(
+                "hub {} did not respond: {error}. Run `meridian status` there.",
+                hub.peer()
+            )
+        })
     }
 
     /// Returns the state of the links and the log.

@@ -69,7 +69,9 @@ impl PeerClient {
         let mut error = "timed out".to_owned();
         match timeout(CONNECT_TIMEOUT, self.connect(&mut error)).await {
             Ok(link) => SpoolDownload::start(link, resume, credentials).await,
-            Err(_) => Err(SpoolError::Interrupted(format!("no hub can be reached: {error}"))),
+            Err(_) => Err(SpoolError::Interrupted(format!(
+                "no hub can be reached: {error}"
+            ))),
         }
     }
 
@@ -145,24 +147,42 @@ impl From<StreamError> for SpoolError {
 }
 
 impl SpoolDownload {
-    async fn start(link: Link, resume: Option<SpoolOffset>, credentials: &MetadataMap) -> Result<Self, SpoolError> {
+    async fn start(
+        link: Link,
+        resume: Option<SpoolOffset>,
+        credentials: &MetadataMap,
+    ) -> Result<Self, SpoolError> {
         let SpoolOffset { id, offset } = resume.unwrap_or_default();
-        let request = SpoolRequest { id, offset, metadata: convert::entries(credentials) };
-        let (reply, recv): (SpoolReply, _) = link.request(StreamKind::Spool, &request, DOWNLOAD_TIMEOUT).await?;
+        let request = SpoolRequest {
+            id,
+            offset,
+            metadata: convert::entries(credentials),
+        };
+        let (reply, recv): (SpoolReply, _) = link
+            .request(StreamKind::Spool, &request, DOWNLOAD_TIMEOUT)
+            .await?;
         let SpoolHead { id, offset, size } = match reply.into_result() {
             Ok(head) => head,
             Err(error) if error.retryable => return Err(SpoolError::Interrupted(error.reason)),
             Err(error) => return Err(SpoolError::Rejected(error.reason)),
         };
-        let bytes = stream::try_unfold((link, recv, offset), move |(link, mut recv, offset)| async move {
-            if offset >= size {
-                return Ok(None);
-            }
-            let chunk = StreamError::within(DOWNLOAD_TIMEOUT, recv.chunk()).await?;
-            let chunk = chunk.ok_or(StreamError::Ended)?;
-            let offset = offset + chunk.len() as u64;
-            Ok(Some((chunk, (link, recv, offset))))
-        });
-        Ok(Self { id, offset, size, bytes: bytes.boxed() })
+        let bytes = stream::try_unfold(
+            (link, recv, offset),
+            move |(link, mut recv, offset)| async move {
+                if offset >= size {
+                    return Ok(None);
+                }
+                let chunk = StreamError::within(DOWNLOAD_TIMEOUT, recv.chunk()).await?;
+                let chunk = chunk.ok_or(StreamError::Ended)?;
+                let offset = offset + chunk.len() as u64;
+                Ok(Some((chunk, (link, recv, offset))))
+            },
+        );
+        Ok(Self {
+            id,
+            offset,
+            size,
+            bytes: bytes.boxed(),
+        })
     }
 }

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use meridian_home::VirtualCluster;
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
-    DecodeError, Commits, Decoder, Epoch, Log, LogError, LogSnapshot, Position, SeekError,
+    Commits, DecodeError, Decoder, Epoch, Log, LogError, LogSnapshot, Position, SeekError,
 };
 use tokio::sync::watch;
 
@@ -98,7 +98,10 @@ struct Reader {
 
 enum Source {
     Unpositioned,
-    Window { cursor: ReadCursor, decoder: Decoder },
+    Window {
+        cursor: ReadCursor,
+        decoder: Decoder,
+    },
     History(Commits),
 }
 

@@ -328,7 +328,11 @@ impl Relay {
     }
 
     /// Like [`Self::seek`], but only if the reader can continue the group that it has.
-    pub(crate) fn resume(&self, from: Revision, have: Option<(GroupId, u32)>) -> Option<ReadCursor> {
+    pub(crate) fn resume(
+        &self,
+        from: Revision,
+        have: Option<(GroupId, u32)>,
+    ) -> Option<ReadCursor> {
         let state = self.state.lock();
         let cursor = state.window.seek(from, Some(have?)).ok()?;
         let without = state.window.seek(from, None).ok()?;

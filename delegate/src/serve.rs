@@ -80,7 +80,9 @@ impl LogServer {
 
     /// Waits briefly for the window to reach `revision`.
     async fn catches_up_to(&self, revision: Revision) -> bool {
-        timeout(CATCH_UP_TIMEOUT, self.relay.wait_for(revision)).await.is_ok()
+        timeout(CATCH_UP_TIMEOUT, self.relay.wait_for(revision))
+            .await
+            .is_ok()
     }
 }
 

@@ -142,7 +142,10 @@ struct WireDocument {
     error: Option<String>,
 }
 
-pub(crate) async fn send_documents(mut send: SendStream, all: Vec<NodeDocument>) -> Result<(), StreamError> {
+pub(crate) async fn send_documents(
+    mut send: SendStream,
+    all: Vec<NodeDocument>,
+) -> Result<(), StreamError> {
     for NodeDocument { node, document } in all {
         let message = WireDocument {
             node: Some(node),

@@ -62,8 +62,13 @@ pub(crate) async fn put_key(home: &dyn Home, key: impl Into<Bytes>, value: impl 
         #[prost(bytes = "bytes", tag = "2")]
         value: Bytes,
     }
-    let request = PutRequest { key: key.into(), value: value.into() };
-    home.unary(Call::new(Method::KvPut, request.encode_to_vec().into())).await.unwrap();
+    let request = PutRequest {
+        key: key.into(),
+        value: value.into(),
+    };
+    home.unary(Call::new(Method::KvPut, request.encode_to_vec().into()))
+        .await
+        .unwrap();
 }
 
 pub(crate) fn node(region: &str, name: &str) -> NodeName {

@@ -139,11 +139,15 @@ impl LinkTracker {
         for distance in [Distance::Wan, Distance::Lan] {
             let (label, traffic) = (distance.label(), totals[distance as usize]);
             for (direction, bytes) in [("in", traffic.received), ("out", traffic.sent)] {
-                gauge!(metrics::LINK_BYTES, "distance" => label, "direction" => direction).set(bytes as f64);
+                gauge!(metrics::LINK_BYTES, "distance" => label, "direction" => direction)
+                    .set(bytes as f64);
             }
-            let peers = peers.iter().filter(|peer| peer.wan == (distance == Distance::Wan));
+            let peers = peers
+                .iter()
+                .filter(|peer| peer.wan == (distance == Distance::Wan));
             if let Some(nearest) = peers.min_by(|a, b| a.rtt_ms.total_cmp(&b.rtt_ms)) {
-                let rtt = |kind: &'static str| gauge!(metrics::RTT, "distance" => label, "kind" => kind);
+                let rtt =
+                    |kind: &'static str| gauge!(metrics::RTT, "distance" => label, "kind" => kind);
                 rtt("smoothed").set(nearest.rtt_ms / 1e3);
                 rtt("min").set(nearest.rtt_min_ms / 1e3);
                 rtt("jitter").set(nearest.jitter_ms / 1e3);

@@ -14,10 +14,9 @@ use bytes::Bytes;
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
 use meridian_gateway_consul::{
-    self as consul,
+    self as consul, Regions, RegionsConfig,
     catalog::Catalog,
-    dns::{Zone, ZoneConfig, Transport},
-    Regions, RegionsConfig,
+    dns::{Transport, Zone, ZoneConfig},
     rtt::NoRttSource,
 };
 use meridian_gateway_etcd as etcd;
@@ -241,7 +240,12 @@ impl Gateway {
             http(consul, line, body).await?;
         }
         let (query, mut response) = (include_bytes!("../corpus/dns/service"), Vec::new());
-        zone.answer(query, Ipv4Addr::LOCALHOST.into(), Transport::Udp, &mut response);
+        zone.answer(
+            query,
+            Ipv4Addr::LOCALHOST.into(),
+            Transport::Udp,
+            &mut response,
+        );
         assert_eq!(response[3] & 0x0f, 0, "the seed service does not resolve");
         Ok(Self {
             home,

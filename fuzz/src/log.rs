@@ -34,7 +34,10 @@ fn with_checksum(magic: [u8; 2], data: &[u8]) -> Option<Bytes> {
 
 /// Parses and decodes one batch.
 fn batch(data: &[u8]) {
-    let frames = [Some(Bytes::copy_from_slice(data)), with_checksum(*b"mB", data)];
+    let frames = [
+        Some(Bytes::copy_from_slice(data)),
+        with_checksum(*b"mB", data),
+    ];
     for frame in frames.into_iter().flatten() {
         if let Ok(batch) = Batch::parse(frame) {
             decode(&mut Decoder::new(), &batch);
@@ -87,7 +90,10 @@ fn stream(size: usize, stream: &[u8]) {
 
 /// Extracts and decodes one snapshot chunk.
 fn chunk(data: &[u8]) {
-    let frames = [Some(Bytes::copy_from_slice(data)), with_checksum(*b"mC", data)];
+    let frames = [
+        Some(Bytes::copy_from_slice(data)),
+        with_checksum(*b"mC", data),
+    ];
     for frame in frames.into_iter().flatten() {
         let mut reader = ChunkReader::default();
         reader.push(frame.clone());
@@ -107,7 +113,10 @@ fn assert_round_trip(records: &[Record]) {
 
 /// Decodes one list of changes.
 fn changes(data: &[u8]) {
-    let frames = [Some(Bytes::copy_from_slice(data)), with_checksum(*b"mH", data)];
+    let frames = [
+        Some(Bytes::copy_from_slice(data)),
+        with_checksum(*b"mH", data),
+    ];
     for frame in frames.into_iter().flatten() {
         if let Ok((changes, complete_to)) = decode_changes(&frame) {
             let again = encode_changes(&changes, complete_to);

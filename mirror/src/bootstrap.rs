@@ -16,11 +16,13 @@ mod tool;
 
 pub use bolt::DatabaseError;
 pub use check::{CheckError, CheckedStandby, check};
-pub use download::{DirectSnapshots, Download, DownloadError, Progress, ResumePoint, SnapshotSource};
+pub use download::{
+    DirectSnapshots, Download, DownloadError, Progress, ResumePoint, SnapshotSource,
+};
 pub use error::{BootstrapError, MemberError};
 pub use plan::{Bootstrapped, Plan, SnapshotInfo};
-pub use restore::{BootstrapOptions, Commands, Fetch, LocalMembers, Member};
 pub(crate) use restore::drill_restore_arguments;
 pub use restore::shell_command;
+pub use restore::{BootstrapOptions, Commands, Fetch, LocalMembers, Member};
 pub use snapshot::fuzz_database;
 pub use tool::Tool;

@@ -4,9 +4,15 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_home::{CallError, cluster::{Cluster, ExpectedKey, RangeRead, WriteOp}};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, ExpectedKey, RangeRead, WriteOp},
+};
 use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision, record::Fields};
-use meridian_revlog::{Epoch, Log, LogError, topology::{Topology, Trust, self}};
+use meridian_revlog::{
+    Epoch, Log, LogError,
+    topology::{self, Topology, Trust},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::reserved;
@@ -58,13 +64,24 @@ impl fmt::Display for Side {
 }
 
 /// Reads one key at a past revision.
-pub(crate) async fn get_at(cluster: &Cluster, key: &[u8], at: Revision) -> Result<Option<Record>, CallError> {
-    let read = RangeRead { at: Some(at), ..RangeRead::of(KeyRange::single(key)) };
+pub(crate) async fn get_at(
+    cluster: &Cluster,
+    key: &[u8],
+    at: Revision,
+) -> Result<Option<Record>, CallError> {
+    let read = RangeRead {
+        at: Some(at),
+        ..RangeRead::of(KeyRange::single(key))
+    };
     Ok(cluster.range(read).await?.records.pop())
 }
 
 /// Reads one commit from a log.
-pub(crate) async fn commit_at(log: &dyn Log, at: Revision, epoch: Option<Epoch>) -> Result<Option<Commit>, LogError> {
+pub(crate) async fn commit_at(
+    log: &dyn Log,
+    at: Revision,
+    epoch: Option<Epoch>,
+) -> Result<Option<Commit>, LogError> {
     let batch = log.follow(at, epoch).await?.next().await.transpose()?;
     let first = batch.into_iter().flatten().next();
     Ok(first.filter(|commit| commit.revision == at))
@@ -95,12 +112,21 @@ pub(crate) fn replay_op(key: Vec<u8>, record: &Record) -> WriteOp {
 
 /// Returns a put without a lease.
 pub(crate) fn put_op(key: &'static [u8], value: impl Into<Bytes>) -> WriteOp {
-    WriteOp::Put { key: key.into(), value: value.into(), lease: LeaseId::NONE }
+    WriteOp::Put {
+        key: key.into(),
+        value: value.into(),
+        lease: LeaseId::NONE,
+    }
 }
 
 /// Returns the condition that `key` has this `mod_revision`. Zero means that it does not exist.
 pub(crate) fn modified_at(key: &'static [u8], mod_revision: Revision) -> ExpectedKey {
-    ExpectedKey { key: key.into(), mod_revision, version: None, value: None }
+    ExpectedKey {
+        key: key.into(),
+        mod_revision,
+        version: None,
+        value: None,
+    }
 }
 
 /// Returns the leases that `ops` attach keys to. They may repeat.

@@ -39,7 +39,9 @@ pub(crate) async fn track_compactions(tracker: StatusTracker, home: Cluster, sta
         let may_compact = status.mode == Mode::Parity && !status.state.needs_bootstrap();
         if let Some(revision) = compactions.standby_target(mirrored).filter(|_| may_compact) {
             match standby.compact(Revision::new(revision), false).await {
-                Err(error) if !is_compacted(&error) => tracing::warn!(%error, revision, "standby compaction failed"),
+                Err(error) if !is_compacted(&error) => {
+                    tracing::warn!(%error, revision, "standby compaction failed")
+                }
                 _ => compactions.standby = revision,
             }
         }
@@ -49,7 +51,11 @@ pub(crate) async fn track_compactions(tracker: StatusTracker, home: Cluster, sta
             (Some(_), None) => tracing::info!(mirror = %status.name, "compaction warning cleared"),
             _ => {}
         }
-        tracker.set_compaction(CompactionStatus { home_compacted: compactions.home.unwrap_or(0), standby_compacted: compactions.standby, warning });
+        tracker.set_compaction(CompactionStatus {
+            home_compacted: compactions.home.unwrap_or(0),
+            standby_compacted: compactions.standby,
+            warning,
+        });
         sleep(POLL_INTERVAL.mul_f64(0.8 + 0.4 * fastrand::f64())).await;
     }
 }
@@ -86,21 +92,28 @@ impl Compactions {
     }
 
     fn standby_target(&self, mirrored: i64) -> Option<i64> {
-        self.home.filter(|home| self.standby < *home && *home < mirrored)
+        self.home
+            .filter(|home| self.standby < *home && *home < mirrored)
     }
 
     fn warning(&self, mirrored: i64) -> Option<String> {
         let compacted = self.home?;
         if mirrored < compacted {
-            return Some(format!("the home has compacted up to revision {compacted}, but the mirror is at \
+            return Some(format!(
+                "the home has compacted up to revision {compacted}, but the mirror is at \
                  {mirrored}. It can only continue while the hub still buffers the missing \
-                 revisions"));
+                 revisions"
+            ));
         }
         let by_count = self.retained.map(|retained| self.head - retained);
         let next = self.head_at_compaction.max(by_count)?;
-        (mirrored < next).then(|| format!("the home's next compaction may reach revision {next}, but the mirror is at \
+        (mirrored < next).then(|| {
+            format!(
+                "the home's next compaction may reach revision {next}, but the mirror is at \
              {mirrored}. Check whether the standby is slow or down, or delay the \
-             compaction"))
+             compaction"
+            )
+        })
     }
 }
 
@@ -110,7 +123,9 @@ mod tests {
 
     fn observed(samples: &[(i64, i64)]) -> Compactions {
         let mut compactions = Compactions::default();
-        for (compacted, head) in samples { compactions.observe(*compacted, *head); }
+        for (compacted, head) in samples {
+            compactions.observe(*compacted, *head);
+        }
         compactions
     }
 
@@ -130,7 +145,13 @@ mod tests {
 
     #[test]
     fn predicts_compactions_that_retain_a_number_of_revisions() {
-        let samples = [(10_000, 50_000), (50_000, 60_500), (50_000, 95_000), (90_000, 100_500), (90_000, 130_000)];
+        let samples = [
+            (10_000, 50_000),
+            (50_000, 60_500),
+            (50_000, 95_000),
+            (90_000, 100_500),
+            (90_000, 130_000),
+        ];
         assert_warns_below(93_000, &samples[..3]);
         assert_warns_below(125_000, &samples);
     }

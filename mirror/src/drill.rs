@@ -11,12 +11,24 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_home::{CallError, cluster::{CheckpointedWrite, Cluster, is_compacted}};
+use meridian_home::{
+    CallError,
+    cluster::{CheckpointedWrite, Cluster, is_compacted},
+};
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::Trust;
 use tokio::{fs::File, io::AsyncWriteExt};
 
-use crate::{bootstrap::Tool, promote::{self, PromoteOptions}, reserved::DRILL, status::unix_now, site::{record::{self as topology, with_timeout}, state::StateFile}};
+use crate::{
+    bootstrap::Tool,
+    promote::{self, PromoteOptions},
+    reserved::DRILL,
+    site::{
+        record::{self as topology, with_timeout},
+        state::StateFile,
+    },
+    status::unix_now,
+};
 
 pub use record::{Record, Step, describe_metrics, publish};
 pub use scratch::DrillError;
@@ -44,7 +56,12 @@ pub enum Progress<'a> {
 }
 
 /// Checks that the site in `region` is a standby, and returns the options that it would promote with.
-pub async fn site_options(cluster: &Cluster, trust: &Trust, region: &str, state_dir: &Path) -> Result<PromoteOptions, DrillError> {
+pub async fn site_options(
+    cluster: &Cluster,
+    trust: &Trust,
+    region: &str,
+    state_dir: &Path,
+) -> Result<PromoteOptions, DrillError> {
     let local = topology::read(cluster, trust, region).await?;
     if local.record.ok_or(DrillError::NoRecord)?.0.home == region {
         return Err(DrillError::IsHome(region.to_owned()));
@@ -58,7 +75,11 @@ pub async fn site_options(cluster: &Cluster, trust: &Trust, region: &str, state_
 }
 
 /// Runs a drill of `standby`.
-pub async fn run(config: &DrillConfig, standby: &Cluster, progress: impl Fn(Progress<'_>)) -> Result<Record, DrillError> {
+pub async fn run(
+    config: &DrillConfig,
+    standby: &Cluster,
+    progress: impl Fn(Progress<'_>),
+) -> Result<Record, DrillError> {
     let scratch = Scratch::create(&config.scratch)?;
     let status = with_timeout(standby.status()).await?;
     let tool = Tool::find(config.tool.as_deref(), &status.version).await?;
@@ -90,11 +111,23 @@ pub async fn run(config: &DrillConfig, standby: &Cluster, progress: impl Fn(Prog
 
     etcd.stop().await;
     std::fs::remove_dir_all(&config.scratch).map_err(disk_error(&config.scratch))?;
-    Ok(Record { at_unix: unix_now(), revision: revision.get(), bytes, compared, leases: promoted.leases, takeover_ms, steps })
+    Ok(Record {
+        at_unix: unix_now(),
+        revision: revision.get(),
+        bytes,
+        compared,
+        leases: promoted.leases,
+        takeover_ms,
+        steps,
+    })
 }
 
 /// Downloads a snapshot and returns its size. The restore tool verifies its hash.
-async fn fetch(standby: &Cluster, path: &Path, progress: impl Fn(Progress<'_>)) -> Result<u64, DrillError> {
+async fn fetch(
+    standby: &Cluster,
+    path: &Path,
+    progress: impl Fn(Progress<'_>),
+) -> Result<u64, DrillError> {
     let disk = disk_error(path);
     let mut parts = standby.snapshot().await.map_err(DrillError::NoSnapshot)?;
     let mut options = File::options();

@@ -17,8 +17,18 @@ use meridian_revlog::{Epoch, LogError};
 use meridian_runtime::Backoff;
 use tokio::time::MissedTickBehavior;
 
-use crate::{clusters::{LOG_OPEN_TIMEOUT, Source, Standby}, leases::keeper::LeaseKeeper, retry::Retry, status::tracker::{State, StatusTracker}};
-use self::{batch::Batcher, context::{Context, History, Stop}, copy::copy_snapshot, writer::Writer};
+use self::{
+    batch::Batcher,
+    context::{Context, History, Stop},
+    copy::copy_snapshot,
+    writer::Writer,
+};
+use crate::{
+    clusters::{LOG_OPEN_TIMEOUT, Source, Standby},
+    leases::keeper::LeaseKeeper,
+    retry::Retry,
+    status::tracker::{State, StatusTracker},
+};
 
 pub use batch::Limits;
 pub use checkpoint::{Checkpoint, CheckpointError, Phase};
@@ -36,7 +46,13 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs a logical mirror until an operator has to act. `leases` must have the mirror's name.
 ///
 /// Cancel safe: the next run continues from the checkpoint.
-pub async fn run(config: LogicalConfig, source: Source, standby: Standby, leases: Arc<LeaseKeeper>, tracker: StatusTracker) -> LogicalError {
+pub async fn run(
+    config: LogicalConfig,
+    source: Source,
+    standby: Standby,
+    leases: Arc<LeaseKeeper>,
+    tracker: StatusTracker,
+) -> LogicalError {
     writer::describe_metrics();
     let context = Context::new(config, source, standby, tracker);
     let mut writer = None;
@@ -52,8 +68,14 @@ pub async fn run(config: LogicalConfig, source: Source, standby: Standby, leases
                 context.tracker.set_state(State::Blocked, error.to_string());
                 return error;
             }
-            Stop::TooLarge(reason) => { context.shrink_batches(&reason); continue; }
-            Stop::CheckpointDeleted => { writer = None; stop.to_string() }
+            Stop::TooLarge(reason) => {
+                context.shrink_batches(&reason);
+                continue;
+            }
+            Stop::CheckpointDeleted => {
+                writer = None;
+                stop.to_string()
+            }
             Stop::Unavailable(reason) => reason,
         };
         context.tracker.set_state(State::Waiting, reason);
@@ -61,7 +83,12 @@ pub async fn run(config: LogicalConfig, source: Source, standby: Standby, leases
     }
 }
 
-async fn session<'a>(context: &'a Context, leases: &'a LeaseKeeper, writer: &mut Option<Writer<'a>>, backoff: &mut Backoff) -> Result<Infallible, Stop> {
+async fn session<'a>(
+    context: &'a Context,
+    leases: &'a LeaseKeeper,
+    writer: &mut Option<Writer<'a>>,
+    backoff: &mut Backoff,
+) -> Result<Infallible, Stop> {
     let writer = match writer {
         Some(writer) => writer,
         None => writer.insert(Writer::claim(context, leases).await?),
@@ -88,7 +115,9 @@ async fn session<'a>(context: &'a Context, leases: &'a LeaseKeeper, writer: &mut
             tracing::info!(mirror = %context.config.name, reason, "copy started");
             copy_snapshot(context, writer, &home).await?;
             // The home may have been restored during a long copy, so check it again.
-            if interruption.take().is_some() { continue; }
+            if interruption.take().is_some() {
+                continue;
+            }
         }
         backoff.reset();
         interruption = Some(follow(context, leases, writer, max_age).await?);
@@ -99,7 +128,12 @@ async fn session<'a>(context: &'a Context, leases: &'a LeaseKeeper, writer: &mut
 ///
 /// One batch is in flight while the next is collected. So an idle mirror sends immediately, and a
 /// busy one sends large batches.
-async fn follow(context: &Context, leases: &LeaseKeeper, writer: &mut Writer<'_>, max_age: Duration) -> Result<String, Stop> {
+async fn follow(
+    context: &Context,
+    leases: &LeaseKeeper,
+    writer: &mut Writer<'_>,
+    max_age: Duration,
+) -> Result<String, Stop> {
     let (source, tracker) = (&context.source, &context.tracker);
     let position = writer.checkpoint.position();
     let epoch = Some(Epoch::new(writer.checkpoint.epoch.unwrap_or(0)));
@@ -110,7 +144,12 @@ async fn follow(context: &Context, leases: &LeaseKeeper, writer: &mut Writer<'_>
     };
     tracker.set_standby_revision(position.revision, writer.revision);
     tracker.set_state(State::Following, "");
-    let mut batcher = Batcher::new(&context.config.rules, context.limits(), position, &source.trust);
+    let mut batcher = Batcher::new(
+        &context.config.rules,
+        context.limits(),
+        position,
+        &source.trust,
+    );
     let heartbeat = (max_age / 4).clamp(CHECKPOINT_INTERVAL, HEARTBEAT_INTERVAL);
     let mut ticks = tokio::time::interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

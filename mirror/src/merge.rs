@@ -2,7 +2,10 @@
 
 use std::{cmp::Ordering, collections::VecDeque, mem};
 
-use futures_util::{StreamExt, TryStreamExt, stream::{BoxStream, Fuse}};
+use futures_util::{
+    StreamExt, TryStreamExt,
+    stream::{BoxStream, Fuse},
+};
 use meridian_keyspace::Record;
 
 use crate::clusters::Side;
@@ -18,18 +21,31 @@ pub(crate) struct Pair {
 }
 
 /// A merge join of two sorted streams.
-pub(crate) struct Merge<'a, E> { home: Cursor<'a, E>, standby: Cursor<'a, E> }
+pub(crate) struct Merge<'a, E> {
+    home: Cursor<'a, E>,
+    standby: Cursor<'a, E>,
+}
 
 impl<'a, E: 'a> Merge<'a, E> {
     /// `home_key` returns a key's name on the home, or `None` to skip the key. Both streams must be
     /// sorted by that name.
-    pub(crate) fn new(home: Pages<'a, E>, standby: Pages<'a, E>, home_key: impl Fn(Side, &[u8]) -> Option<Vec<u8>> + Copy + Send + 'a) -> Self {
+    pub(crate) fn new(
+        home: Pages<'a, E>,
+        standby: Pages<'a, E>,
+        home_key: impl Fn(Side, &[u8]) -> Option<Vec<u8>> + Copy + Send + 'a,
+    ) -> Self {
         let cursor = |side, pages: Pages<'a, E>| {
             let with_key = move |record: Record| Some((home_key(side, record.key())?, record));
             let pages = pages.map_ok(move |page| page.into_iter().filter_map(with_key).collect());
-            Cursor { pages: pages.boxed().fuse(), page: VecDeque::new() }
+            Cursor {
+                pages: pages.boxed().fuse(),
+                page: VecDeque::new(),
+            }
         };
-        Self { home: cursor(Side::Home, home), standby: cursor(Side::Standby, standby) }
+        Self {
+            home: cursor(Side::Home, home),
+            standby: cursor(Side::Standby, standby),
+        }
     }
 
     /// Returns the next pairs in key order, or `None` at the end. Cancel safe.
@@ -44,24 +60,37 @@ impl<'a, E: 'a> Merge<'a, E> {
                 (None, Some((key, _))) => (Ordering::Greater, key),
                 (Some((a, _)), Some((b, _))) => (a.cmp(&b), a.min(b)),
             };
-            pairs.push(Pair { key: mem::take(key), home: home.pop_if(order.is_le()), standby: standby.pop_if(order.is_ge()) });
+            pairs.push(Pair {
+                key: mem::take(key),
+                home: home.pop_if(order.is_le()),
+                standby: standby.pop_if(order.is_ge()),
+            });
         }
         Ok((!pairs.is_empty()).then_some(pairs))
     }
 }
 type KeyedPage = VecDeque<(Vec<u8>, Record)>;
 
-struct Cursor<'a, E> { pages: Fuse<BoxStream<'a, Result<KeyedPage, E>>>, page: KeyedPage }
+struct Cursor<'a, E> {
+    pages: Fuse<BoxStream<'a, Result<KeyedPage, E>>>,
+    page: KeyedPage,
+}
 
 impl<E> Cursor<'_, E> {
-    fn needs_page(&self) -> bool { self.page.is_empty() && !self.pages.is_done() }
+    fn needs_page(&self) -> bool {
+        self.page.is_empty() && !self.pages.is_done()
+    }
 
     async fn fill(&mut self) -> Result<(), E> {
-        while self.needs_page() { self.page = self.pages.try_next().await?.unwrap_or_default(); }
+        while self.needs_page() {
+            self.page = self.pages.try_next().await?.unwrap_or_default();
+        }
         Ok(())
     }
 
-    fn pop_if(&mut self, condition: bool) -> Option<Record> { Some(self.page.pop_front_if(|_| condition)?.1) }
+    fn pop_if(&mut self, condition: bool) -> Option<Record> {
+        Some(self.page.pop_front_if(|_| condition)?.1)
+    }
 }
 
 #[cfg(test)]

@@ -13,8 +13,16 @@ use std::{convert::Infallible, time::Instant};
 
 use tokio::time::sleep;
 
-use crate::{leases::hold::is_promoted, retry::{Retry, retried}, status::tracker::{OPERATOR_POLL_INTERVAL, State}};
-use self::{intake::Intake, replay::Replay, start::{Stop, check_standby}};
+use self::{
+    intake::Intake,
+    replay::Replay,
+    start::{Stop, check_standby},
+};
+use crate::{
+    leases::hold::is_promoted,
+    retry::{Retry, retried},
+    status::tracker::{OPERATOR_POLL_INTERVAL, State},
+};
 
 pub(crate) use replay::Context;
 
@@ -43,7 +51,9 @@ pub(crate) async fn run(context: Context) {
             // Only passing the checks in `session` ends a divergence. An outage does not.
             _ if tracker.status().state == State::Diverged => {}
             Stop::Unavailable(reason) => {
-                if started.elapsed() > OPERATOR_POLL_INTERVAL { backoff.reset(); }
+                if started.elapsed() > OPERATOR_POLL_INTERVAL {
+                    backoff.reset();
+                }
                 delay = backoff.next();
                 tracker.set_state(State::Waiting, reason);
             }
@@ -65,8 +75,12 @@ async fn session(context: &Context) -> Result<Infallible, Stop> {
     let (source, tracker) = (&context.source, &context.tracker);
     let check = check_standby(source, &context.standby);
     let state = context.unless_draining(check).await??;
-    if context.leases.was_promoted() { return Err(Stop::promoted()); }
-    if tracker.status().state == State::Diverged { tracker.set_state(State::Starting, ""); }
+    if context.leases.was_promoted() {
+        return Err(Stop::promoted());
+    }
+    if tracker.status().state == State::Diverged {
+        tracker.set_state(State::Starting, "");
+    }
     tracker.set_standby_id(state.cluster_id);
     context.leases.admit();
     tracker.set_standby_revision(state.revision, state.revision);

@@ -6,18 +6,42 @@
 
 mod journal;
 
-use std::{collections::{BTreeMap, BTreeSet, HashSet}, convert::Infallible, time::{Duration, Instant}};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    convert::Infallible,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use meridian_home::{CallError, cluster::{Cluster, KeyCondition, LeaseChange, LeaseMove, LeaseState, MoveMarker, RangePage, RangeRead, WriteOp, is_lease_missing, is_lease_present, self}};
+use meridian_home::{
+    CallError,
+    cluster::{
+        self, Cluster, KeyCondition, LeaseChange, LeaseMove, LeaseState, MoveMarker, RangePage,
+        RangeRead, WriteOp, is_lease_missing, is_lease_present,
+    },
+};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
 use meridian_revlog::topology;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::{clusters::{modified_at, put_op}, leases::{hold::{Hold, LOGICAL_MARKER, MARKER, PromotionState, Stage, current_hold, current_logical_hold, original_ttl, override_id, override_ttl, promotion_key, read_promotion, standby_ttl}, renew::{list_since, renew_all, renew_leases}}, reserved::{GUARD, MARKER_CHECK, PROMOTION, self}, retry::{Failure, Retry, retried}};
-use self::journal::{DetachedLease, JournalBuilder, JournalEntry, entry_key, next_entry_number, to_json};
+use self::journal::{
+    DetachedLease, JournalBuilder, JournalEntry, entry_key, next_entry_number, to_json,
+};
+use crate::{
+    clusters::{modified_at, put_op},
+    leases::{
+        hold::{
+            Hold, LOGICAL_MARKER, MARKER, PromotionState, Stage, current_hold,
+            current_logical_hold, original_ttl, override_id, override_ttl, promotion_key,
+            read_promotion, standby_ttl,
+        },
+        renew::{list_since, renew_all, renew_leases},
+    },
+    reserved::{self, GUARD, MARKER_CHECK, PROMOTION},
+    retry::{Failure, Retry, retried},
+};
 
 const CONCURRENT_READS: usize = 32;
 const CONCURRENT_GRANTS: usize = 16;
@@ -139,7 +163,11 @@ type OnProgress<'a> = &'a (dyn Fn(Progress) + Sync);
 /// Promotes a standby whose mirror has stopped, or resumes an interrupted promotion.
 ///
 /// The leases are renewed throughout, so clients have a full TTL to reconnect afterwards.
-pub async fn run(standby: &Cluster, options: &PromoteOptions, progress: OnProgress<'_>) -> Result<Promoted> {
+pub async fn run(
+    standby: &Cluster,
+    options: &PromoteOptions,
+    progress: OnProgress<'_>,
+) -> Result<Promoted> {
     let promotion = Promotion::new(standby, options, progress);
     let only = options.logical.as_ref().map(|_| &promotion.restored);
     renew_during(standby, only, promotion.run()).await
@@ -167,10 +195,16 @@ pub async fn clear_completed(cluster: &Cluster) -> Result<()> {
 
 /// Decodes a journal entry, for `fuzz/`.
 #[doc(hidden)]
-pub fn fuzz_record(value: &[u8]) { let _ = JournalEntry::decode(value); }
+pub fn fuzz_record(value: &[u8]) {
+    let _ = JournalEntry::decode(value);
+}
 
 /// Without renewals, the first leases would expire before the last ones are restored.
-async fn renew_during<T, E>(standby: &Cluster, only: Option<&Mutex<BTreeSet<LeaseId>>>, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+async fn renew_during<T, E>(
+    standby: &Cluster,
+    only: Option<&Mutex<BTreeSet<LeaseId>>>,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
     // Failures are ignored here. The promotion reports those that matter.
     let renew = || async {
         let ids = only.map(|ids| ids.lock().iter().copied().collect());
@@ -192,7 +226,9 @@ async fn renew_during<T, E>(standby: &Cluster, only: Option<&Mutex<BTreeSet<Leas
         result = work => result?,
         never = renew_forever => never,
     };
-    if started.elapsed() >= RENEW_INTERVAL { renew().await; }
+    if started.elapsed() >= RENEW_INTERVAL {
+        renew().await;
+    }
     Ok(result)
 }
 
@@ -209,22 +245,34 @@ struct Promotion<'a> {
 impl<'a> Promotion<'a> {
     fn new(standby: &'a Cluster, options: &'a PromoteOptions, progress: OnProgress<'a>) -> Self {
         let key = promotion_key(options.logical.as_ref().map(|scope| &*scope.mirror));
-        Self { standby, options, progress, journal_prefix: [&key[..], b"/"].concat(), key, restored: Mutex::default() }
+        Self {
+            standby,
+            options,
+            progress,
+            journal_prefix: [&key[..], b"/"].concat(),
+            key,
+            restored: Mutex::default(),
+        }
     }
 
     async fn run(&self) -> Result<Promoted> {
         let mut promoted = Promoted::default();
         let (mut state, mut written) = self.start_or_resume().await?;
-        if state.stage == Stage::Done { return Err(PromoteError::AlreadyPromoted); }
+        if state.stage == Stage::Done {
+            return Err(PromoteError::AlreadyPromoted);
+        }
         self.revoke_markers().await?;
         let is_standalone = self.options.logical.is_none() && !self.options.is_fenced;
-        if is_standalone { self.fence_mirror().await?; }
+        if is_standalone {
+            self.fence_mirror().await?;
+        }
         if state.stage == Stage::Detaching {
             let hold = Hold::of_seconds(state.hold_s);
             promoted.leases_skipped = self.detach_all(hold, written).await?;
             (state, written) = self.advance(state, written, Stage::Granting).await?;
         }
-        self.attach_all(Hold::of_seconds(state.hold_s), &mut promoted).await?;
+        self.attach_all(Hold::of_seconds(state.hold_s), &mut promoted)
+            .await?;
         self.report(Step::Finishing, 0, 1);
         if is_standalone {
             // The record names the former home, so hubs at this cluster would reject all requests.
@@ -237,7 +285,9 @@ impl<'a> Promotion<'a> {
         Ok(promoted)
     }
 
-    fn report(&self, step: Step, done: u64, total: u64) { (self.progress)(Progress { step, done, total }); }
+    fn report(&self, step: Step, done: u64, total: u64) {
+        (self.progress)(Progress { step, done, total });
+    }
 
     async fn read_state(&self) -> Result<(Option<PromotionState>, Revision)> {
         Ok(retried(|| read_promotion(self.standby, &self.key)).await?)
@@ -245,28 +295,49 @@ impl<'a> Promotion<'a> {
 
     /// Replaces the state written at revision `over`, and reads it back. The response may have been
     /// lost, or a concurrent promotion may have won.
-    async fn write_state(&self, state: PromotionState, over: Revision) -> Result<(PromotionState, Revision)> {
+    async fn write_state(
+        &self,
+        state: PromotionState,
+        over: Revision,
+    ) -> Result<(PromotionState, Revision)> {
         let (key, value) = (self.key.clone(), to_json(&state));
         let marker = match over {
             Revision::ZERO => MoveMarker::Put { key, value },
-            written => MoveMarker::Replace { key, value, written },
+            written => MoveMarker::Replace {
+                key,
+                value,
+                written,
+            },
         };
         move_keys(self.standby, marker, Vec::new()).await?;
         let (state, written) = self.read_state().await?;
         Ok((state.ok_or(PromoteError::Removed)?, written))
     }
 
-    async fn advance(&self, state: PromotionState, written: Revision, stage: Stage) -> Result<(PromotionState, Revision)> {
+    async fn advance(
+        &self,
+        state: PromotionState,
+        written: Revision,
+        stage: Stage,
+    ) -> Result<(PromotionState, Revision)> {
         // Keys are detached by now, so continue even if someone has deleted or damaged the state.
-        let over = match self.read_state().await? { (Some(_), _) => written, (None, current) => current };
-        self.write_state(PromotionState { stage, ..state }, over).await
+        let over = match self.read_state().await? {
+            (Some(_), _) => written,
+            (None, current) => current,
+        };
+        self.write_state(PromotionState { stage, ..state }, over)
+            .await
     }
 
     async fn start_or_resume(&self) -> Result<(PromotionState, Revision)> {
-        if self.options.logical.is_none() { self.discard_mirrored_state().await?; }
+        if self.options.logical.is_none() {
+            self.discard_mirrored_state().await?;
+        }
         let (state, written) = self.read_state().await?;
         if let Some(state) = state {
-            if written >= self.options.resume_from { return Ok((state, written)); }
+            if written >= self.options.resume_from {
+                return Ok((state, written));
+            }
             reserved::report_ignored(&self.key, "this site did not start that promotion");
         }
         let hold = match self.options.logical {
@@ -275,7 +346,11 @@ impl<'a> Promotion<'a> {
         };
         let hold = hold.or(self.options.hold.map(Hold::of));
         let (header, _) = retried(|| self.standby.get(&self.key)).await?;
-        let state = PromotionState { cluster_id: header.cluster_id, hold_s: hold.ok_or(PromoteError::NoMarker)?.seconds(), stage: Stage::Detaching };
+        let state = PromotionState {
+            cluster_id: header.cluster_id,
+            hold_s: hold.ok_or(PromoteError::NoMarker)?.seconds(),
+            stage: Stage::Detaching,
+        };
         self.write_state(state, written).await
     }
 
@@ -285,19 +360,36 @@ impl<'a> Promotion<'a> {
     /// there is nothing to resume, whatever the keys contain.
     async fn discard_mirrored_state(&self) -> Result<()> {
         let end = prefix_end(&self.journal_prefix).expect("the prefix ends with a slash");
-        let page = self.list_keys(KeyRange::from_wire(PROMOTION, &end), 1).await?;
-        if page.records.is_empty() { return Ok(()); }
-        let Some(hold) = retried(|| current_hold(self.standby)).await? else { return Ok(()); };
+        let page = self
+            .list_keys(KeyRange::from_wire(PROMOTION, &end), 1)
+            .await?;
+        if page.records.is_empty() {
+            return Ok(());
+        }
+        let Some(hold) = retried(|| current_hold(self.standby)).await? else {
+            return Ok(());
+        };
         // The key of a home that was itself promoted is expected here.
         if self.read_state().await?.0.is_some() || page.count > 1 {
             reserved::report_ignored(PROMOTION, "no promotion has started on this standby");
         }
-        let state = PromotionState { cluster_id: page.header.cluster_id, hold_s: hold.seconds(), stage: Stage::Detaching };
+        let state = PromotionState {
+            cluster_id: page.header.cluster_id,
+            hold_s: hold.seconds(),
+            stage: Stage::Detaching,
+        };
         let ops = [
-            WriteOp::DeleteRange { key: self.journal_prefix.clone().into(), end: end.into() },
+            WriteOp::DeleteRange {
+                key: self.journal_prefix.clone().into(),
+                end: end.into(),
+            },
             put_op(PROMOTION, to_json(&state)),
             // Fails the transaction if the marker is gone: reading a lease is not linearizable.
-            WriteOp::Put { key: MARKER_CHECK.into(), value: Bytes::new(), lease: MARKER },
+            WriteOp::Put {
+                key: MARKER_CHECK.into(),
+                value: Bytes::new(),
+                lease: MARKER,
+            },
         ];
         match retried(|| self.standby.transact(&[], &ops)).await {
             Err(error) if !is_lease_missing(&error) => Err(error.into()),
@@ -312,7 +404,9 @@ impl<'a> Promotion<'a> {
             for checkpoint in self.list_keys(KeyRange::prefix(&prefix), 0).await?.records {
                 let key = reserved::promotion_of(&checkpoint.key()[prefix.len()..]);
                 let (state, _) = retried(|| read_promotion(self.standby, &key)).await?;
-                if state.is_none() { return Ok(()); }
+                if state.is_none() {
+                    return Ok(());
+                }
             }
             retried(|| self.standby.lease_revoke(LOGICAL_MARKER)).await?;
         }
@@ -326,13 +420,22 @@ impl<'a> Promotion<'a> {
         loop {
             let (_, guard) = retried(|| self.standby.get(GUARD)).await?;
             let guard = guard.as_ref().map(Record::fields).unwrap_or_default();
-            let steps = [&cluster::Step { expect: vec![modified_at(GUARD, guard.mod_revision)], ops: vec![put_op(GUARD, guard.value.to_vec())] }];
-            if retried(|| self.standby.step(&steps)).await?.taken.is_some() { return Ok(()); }
+            let steps = [&cluster::Step {
+                expect: vec![modified_at(GUARD, guard.mod_revision)],
+                ops: vec![put_op(GUARD, guard.value.to_vec())],
+            }];
+            if retried(|| self.standby.step(&steps)).await?.taken.is_some() {
+                return Ok(());
+            }
         }
     }
 
     async fn list_keys(&self, range: KeyRange, limit: i64) -> Result<RangePage> {
-        let read = RangeRead { keys_only: true, limit, ..RangeRead::of(range) };
+        let read = RangeRead {
+            keys_only: true,
+            limit,
+            ..RangeRead::of(range)
+        };
         Ok(retried(|| self.standby.range(read.clone())).await?)
     }
 
@@ -348,10 +451,14 @@ impl<'a> Promotion<'a> {
         let mut number = next_entry_number(&self.journal_prefix, &existing);
         let (mut builder, mut overrides) = (JournalBuilder::default(), Vec::new());
         let (mut done, mut skipped) = (0, 0);
-        let mut leases = stream::iter(ids).map(|id| self.read_lease(id, &all)).buffered(CONCURRENT_READS);
+        let mut leases = stream::iter(ids)
+            .map(|id| self.read_lease(id, &all))
+            .buffered(CONCURRENT_READS);
         while let Some(lease) = leases.try_next().await? {
             done += 1;
-            let Some((id, lease, overridden)) = lease else { continue; };
+            let Some((id, lease, overridden)) = lease else {
+                continue;
+            };
             match overridden.or(original_ttl(lease.granted_ttl, hold)) {
                 Some(ttl) if self.owns(id, &lease) => {
                     overrides.extend(overridden.map(|_| override_id(id)));
@@ -364,13 +471,21 @@ impl<'a> Promotion<'a> {
             }
             self.report(Step::Detaching, done, all.len() as u64);
         }
-        if let Some(entry) = builder.flush() { self.detach(&entry, &mut number).await?; }
-        for id in overrides { retried(|| self.standby.lease_revoke(id)).await?; }
+        if let Some(entry) = builder.flush() {
+            self.detach(&entry, &mut number).await?;
+        }
+        for id in overrides {
+            retried(|| self.standby.lease_revoke(id)).await?;
+        }
         Ok(skipped)
     }
 
     /// Reads a lease and its TTL override. Returns `None` if it is gone or is itself an override.
-    async fn read_lease(&self, id: LeaseId, all: &HashSet<LeaseId>) -> Result<Option<(LeaseId, LeaseState, Option<i64>)>> {
+    async fn read_lease(
+        &self,
+        id: LeaseId,
+        all: &HashSet<LeaseId>,
+    ) -> Result<Option<(LeaseId, LeaseState, Option<i64>)>> {
         let lease = retried(|| self.standby.lease_time_to_live(id, true)).await?;
         let mut paired = None;
         if all.contains(&override_id(id)) {
@@ -395,17 +510,27 @@ impl<'a> Promotion<'a> {
         loop {
             let key = entry_key(&self.journal_prefix, *number);
             *number += 1;
-            let marker = MoveMarker::Put { key: key.clone(), value: value.clone() };
+            let marker = MoveMarker::Put {
+                key: key.clone(),
+                value: value.clone(),
+            };
             let changes = entry.changes(|id| (KeyCondition::HasLease(id), LeaseId::NONE));
-            if move_keys(self.standby, marker, changes).await?.is_some() { return Ok(()); }
+            if move_keys(self.standby, marker, changes).await?.is_some() {
+                return Ok(());
+            }
             // Either a response was lost, or a concurrent promotion has used the number.
             let (_, stored) = retried(|| self.standby.get(&key)).await?;
-            if stored.is_some_and(|stored| stored.fields().value == value) { return Ok(()); }
+            if stored.is_some_and(|stored| stored.fields().value == value) {
+                return Ok(());
+            }
         }
     }
 
     async fn attach_all(&self, hold: Hold, promoted: &mut Promoted) -> Result<()> {
-        let first = RangeRead { limit: 1, ..RangeRead::of(KeyRange::prefix(&self.journal_prefix)) };
+        let first = RangeRead {
+            limit: 1,
+            ..RangeRead::of(KeyRange::prefix(&self.journal_prefix))
+        };
         let mut total = None;
         loop {
             let page = retried(|| self.standby.range(first.clone())).await?;
@@ -426,9 +551,15 @@ impl<'a> Promotion<'a> {
             JournalEntry::default()
         });
         for attempt in 1..=ATTACH_ATTEMPTS {
-            let grants: Vec<_> = entry.leases.iter().map(|lease| self.restore_ttl(lease, hold)).collect();
+            let grants: Vec<_> = entry
+                .leases
+                .iter()
+                .map(|lease| self.restore_ttl(lease, hold))
+                .collect();
             let mut grants = stream::iter(grants).buffer_unordered(CONCURRENT_GRANTS);
-            while let Some(is_changed) = grants.try_next().await? { promoted.leases += u64::from(is_changed); }
+            while let Some(is_changed) = grants.try_next().await? {
+                promoted.leases += u64::from(is_changed);
+            }
             let (key, written) = (stored.key().to_vec(), stored.mod_revision());
             let changes = entry.changes(|id| (KeyCondition::ModifiedAt(written), id));
             let keys = changes.len();
@@ -464,7 +595,12 @@ impl<'a> Promotion<'a> {
                 Err(error) => Err(error.into()),
             }
         };
-        let is_race = |result: &Result<bool>| matches!(result, Err(PromoteError::Busy(_) | PromoteError::Contested(_)));
+        let is_race = |result: &Result<bool>| {
+            matches!(
+                result,
+                Err(PromoteError::Busy(_) | PromoteError::Contested(_))
+            )
+        };
         let is_changed = REGRANT_RETRY.run(regrant, is_race).await?;
         self.restored.lock().insert(id);
         Ok(is_changed)
@@ -473,7 +609,11 @@ impl<'a> Promotion<'a> {
 
 /// Returns the number of keys changed, or `None` if the marker's condition failed. That condition
 /// makes the call safe to repeat.
-async fn move_keys(cluster: &Cluster, marker: MoveMarker, changes: Vec<LeaseChange>) -> Result<Option<usize>, CallError> {
+async fn move_keys(
+    cluster: &Cluster,
+    marker: MoveMarker,
+    changes: Vec<LeaseChange>,
+) -> Result<Option<usize>, CallError> {
     let request = LeaseMove { marker, changes };
     let result = retried(|| cluster.move_leases(&request)).await?;
     Ok(result.map(|result| result.keys))

@@ -28,18 +28,33 @@ impl Retry {
 
     /// Repeats forever, with exponential backoff.
     pub(crate) const fn with_delays(first_ms: u64, max_ms: u64) -> Self {
-        Self { first_delay: Duration::from_millis(first_ms), max_delay: Duration::from_millis(max_ms), attempts: u64::MAX, timeout: Duration::MAX }
+        Self {
+            first_delay: Duration::from_millis(first_ms),
+            max_delay: Duration::from_millis(max_ms),
+            attempts: u64::MAX,
+            timeout: Duration::MAX,
+        }
     }
 
-    pub(crate) const fn attempts(self, attempts: u64) -> Self { Self { attempts, ..self } }
+    pub(crate) const fn attempts(self, attempts: u64) -> Self {
+        Self { attempts, ..self }
+    }
 
     /// Stops repeating after `timeout`. A running attempt is not cancelled.
-    pub(crate) const fn timeout(self, timeout: Duration) -> Self { Self { timeout, ..self } }
+    pub(crate) const fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
 
-    pub(crate) fn backoff(self) -> Backoff { Backoff::new(self.first_delay, self.max_delay) }
+    pub(crate) fn backoff(self) -> Backoff {
+        Backoff::new(self.first_delay, self.max_delay)
+    }
 
     /// Runs `operation` while `should_repeat` and the limits allow it. Returns the last result.
-    pub(crate) async fn run<T, F: Future<Output = T>>(self, mut operation: impl FnMut() -> F, mut should_repeat: impl FnMut(&T) -> bool) -> T {
+    pub(crate) async fn run<T, F: Future<Output = T>>(
+        self,
+        mut operation: impl FnMut() -> F,
+        mut should_repeat: impl FnMut(&T) -> bool,
+    ) -> T {
         let (started, mut backoff) = (Instant::now(), self.backoff());
         for _ in 1..self.attempts {
             let result = operation().await;
@@ -53,9 +68,14 @@ impl Retry {
 }
 
 /// Makes a call that is safe to repeat, and retries it for long enough to outlast an election.
-pub(crate) async fn retried<T, F>(call: impl FnMut() -> F) -> Result<T, CallError> where F: Future<Output = Result<T, CallError>> {
+pub(crate) async fn retried<T, F>(call: impl FnMut() -> F) -> Result<T, CallError>
+where
+    F: Future<Output = Result<T, CallError>>,
+{
     let retry = Retry::with_delays(50, 4000).attempts(10);
-    retry.run(call, |result| result.as_ref().is_err_and(is_retryable)).await
+    retry
+        .run(call, |result| result.as_ref().is_err_and(is_retryable))
+        .await
 }
 
 pub(crate) fn is_retryable(error: &CallError) -> bool {
@@ -63,7 +83,10 @@ pub(crate) fn is_retryable(error: &CallError) -> bool {
 }
 
 /// Fails `call` with an unknown outcome if it takes longer than `limit`.
-pub(crate) async fn call_within<T>(limit: Duration, call: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
+pub(crate) async fn call_within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
     let result = timeout(limit, call).await;
     result.unwrap_or_else(|_| Err(CallError::deadline_exceeded(Outcome::Unknown)))
 }
@@ -75,7 +98,12 @@ pub(crate) fn unavailable(message: &str) -> CallError {
 /// The cause of a failed call to the standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    TooLarge, TooManyOps, DuplicateKey, LeaseMissing, NoSpace, Denied,
+    TooLarge,
+    TooManyOps,
+    DuplicateKey,
+    LeaseMissing,
+    NoSpace,
+    Denied,
     /// Any other failure of the member or the connection.
     Unavailable,
 }
@@ -108,7 +136,11 @@ mod tests {
     #[tokio::test]
     async fn retry_stops_at_success_or_at_a_limit() {
         let retry = Retry::with_delays(0, 0);
-        for (retry, expected) in [(retry, 5), (retry.attempts(3), 3), (retry.timeout(Duration::ZERO), 1)] {
+        for (retry, expected) in [
+            (retry, 5),
+            (retry.attempts(3), 3),
+            (retry.timeout(Duration::ZERO), 1),
+        ] {
             let mut attempts = 1..;
             let attempt = || std::future::ready(attempts.next());
             assert_eq!(retry.run(attempt, |n| *n < Some(5)).await, Some(expected));

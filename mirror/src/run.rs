@@ -1,13 +1,24 @@
 //! Starts and stops the tasks of one mirror.
 
-use std::{sync::{Arc, Once}, time::{Duration, Instant}};
+use std::{
+    sync::{Arc, Once},
+    time::{Duration, Instant},
+};
 
 use meridian_home::cluster::Cluster;
 use meridian_runtime::TaskGroup;
 use tokio::time::{MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::{clusters::{Source, Standby}, compaction::track_compactions, leases::keeper::LeaseKeeper, logical::{LogicalConfig, self}, parity, retry::call_within, status::tracker::{MirrorStatus, Mode, OPERATOR_POLL_INTERVAL, StatusTracker}};
+use crate::{
+    clusters::{Source, Standby},
+    compaction::track_compactions,
+    leases::keeper::LeaseKeeper,
+    logical::{self, LogicalConfig},
+    parity,
+    retry::call_within,
+    status::tracker::{MirrorStatus, Mode, OPERATOR_POLL_INTERVAL, StatusTracker},
+};
 
 /// The home's revision is polled so that the lag is known even if the log stalls.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +62,12 @@ pub struct Mirror {
 
 impl Mirror {
     /// Starts the mirror in the background.
-    pub fn start(config: MirrorConfig, source: Source, standby: Standby, tasks: &TaskGroup) -> Self {
+    pub fn start(
+        config: MirrorConfig,
+        source: Source,
+        standby: Standby,
+        tasks: &TaskGroup,
+    ) -> Self {
         let tasks = tasks.child("mirror");
         let (home, copy) = (source.home.clone(), standby.cluster.clone());
         let (mode, logical_name) = match &config.mode {
@@ -60,19 +76,45 @@ impl Mirror {
         };
         let leases = LeaseKeeper::start(logical_name, &home, &copy, config.lease_hold, &tasks);
         let tracker = StatusTracker::new(&config.name, mode);
-        let mirror = Self { tracker: tracker.clone(), leases: leases.clone(), drain: CancellationToken::new(), drained: CancellationToken::new(), tasks: tasks.clone() };
-        mirror.spawn("probe", probe(home.clone(), leases.clone(), tracker.clone()));
+        let mirror = Self {
+            tracker: tracker.clone(),
+            leases: leases.clone(),
+            drain: CancellationToken::new(),
+            drained: CancellationToken::new(),
+            tasks: tasks.clone(),
+        };
+        mirror.spawn(
+            "probe",
+            probe(home.clone(), leases.clone(), tracker.clone()),
+        );
         mirror.spawn("compaction", track_compactions(tracker.clone(), home, copy));
         let (drain, drained) = (mirror.drain.clone(), mirror.drained.clone());
         match config.mode {
             MirrorMode::Parity => mirror.spawn("parity", async move {
                 let _drained = drained.drop_guard();
-                parity::run(parity::Context { source, standby, leases, tracker, tasks, drain, peer_warning: Once::new() }).await;
+                parity::run(parity::Context {
+                    source,
+                    standby,
+                    leases,
+                    tracker,
+                    tasks,
+                    drain,
+                    peer_warning: Once::new(),
+                })
+                .await;
             }),
             MirrorMode::Logical(config) => {
                 drained.cancel();
                 mirror.spawn("logical", async move {
-                    let run = || logical::run(config.clone(), source.clone(), standby.clone(), leases.clone(), tracker.clone());
+                    let run = || {
+                        logical::run(
+                            config.clone(),
+                            source.clone(),
+                            standby.clone(),
+                            leases.clone(),
+                            tracker.clone(),
+                        )
+                    };
                     while !run().await.is_final() {
                         sleep(OPERATOR_POLL_INTERVAL).await;
                     }
@@ -115,7 +157,9 @@ impl Mirror {
     }
 
     /// Returns the shared status.
-    pub fn tracker(&self) -> &StatusTracker { &self.tracker }
+    pub fn tracker(&self) -> &StatusTracker {
+        &self.tracker
+    }
 }
 
 async fn probe(home: Cluster, leases: Arc<LeaseKeeper>, tracker: StatusTracker) {

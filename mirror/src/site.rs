@@ -32,7 +32,10 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::{Source, Standby, leases, status::{MirrorStatus, Mode, State, StatusTracker}};
+use crate::{
+    Source, Standby, leases,
+    status::{MirrorStatus, Mode, State, StatusTracker},
+};
 use context::{Context, Input, Snapshot, record_of};
 use progress::{Move, Refused};
 
@@ -40,7 +43,10 @@ pub use context::{Divergence, SiteConfig, SiteHub, WritePause};
 pub use fitness::Fitness;
 pub use lockout::DIRECT_ROLE;
 pub use loss::Loss;
-pub use lost::{LostTail, history::{Blob, LostKey, LostRevision, LostTailError}};
+pub use lost::{
+    LostTail,
+    history::{Blob, LostKey, LostRevision, LostTailError},
+};
 pub use machine::Stage;
 pub use progress::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord, TAKEOVER_TIMEOUT};
 pub use repair::{Repair, RepairError};
@@ -107,7 +113,12 @@ pub struct SiteHandle {
 
 impl SiteHandle {
     /// Starts the site of the cluster `local`. The hub rejects requests until its role is determined.
-    pub fn start(config: SiteConfig, hub: Arc<dyn SiteHub>, local: Standby, tasks: &TaskGroup) -> Result<Self, StateError> {
+    pub fn start(
+        config: SiteConfig,
+        hub: Arc<dyn SiteHub>,
+        local: Standby,
+        tasks: &TaskGroup,
+    ) -> Result<Self, StateError> {
         let state = state::StateFile::open(&config.state_dir)?;
         state.verify(&config.trust);
         // A hub leads by default.
@@ -118,9 +129,22 @@ impl SiteHandle {
             lockout: lockout::Lockout::new(config.lockout.then(|| local.cluster.clone())),
             verification: verification::LastVerification::open(&config.state_dir),
             read_requests: Notify::new(),
-            snapshot: Mutex::new(Snapshot { stage: Stage::Reading, epoch: state.get().epoch, record: None, role: Role::Unknown, last_move: None, problem: None }),
-            mirror: Mutex::default(), fitness: Mutex::default(), home_auth: Mutex::default(),
-            config, hub, local, state, inputs,
+            snapshot: Mutex::new(Snapshot {
+                stage: Stage::Reading,
+                epoch: state.get().epoch,
+                record: None,
+                role: Role::Unknown,
+                last_move: None,
+                problem: None,
+            }),
+            mirror: Mutex::default(),
+            fitness: Mutex::default(),
+            home_auth: Mutex::default(),
+            config,
+            hub,
+            local,
+            state,
+            inputs,
         });
         let (jobs, job) = watch::channel(worker::Job::Idle);
         let (driver, shared) = (driver::Driver::new(cx.clone(), jobs), cx.clone());
@@ -147,11 +171,17 @@ impl SiteHandle {
         self.cx.spawn("move", async move {
             let mut pause = None;
             let checked = match request {
-                MoveRequest::Switchover { max_pause, allow_direct_writes, .. } => {
+                MoveRequest::Switchover {
+                    max_pause,
+                    allow_direct_writes,
+                    ..
+                } => {
                     let max_pause = *pause.insert(max_pause.unwrap_or(cx.config.max_pause));
                     checks::switchover(&cx, &mut report, max_pause, allow_direct_writes).await
                 }
-                MoveRequest::Failover { accept_loss, force } => checks::failover(&cx, &mut report, accept_loss, force, dry_run).await,
+                MoveRequest::Failover { accept_loss, force } => {
+                    checks::failover(&cx, &mut report, accept_loss, force, dry_run).await
+                }
             };
             if let Err(Refused { reason, fix }) = checked {
                 return report.fail(format!("refused: {reason}"), fix);
@@ -182,7 +212,10 @@ impl SiteHandle {
 
     /// Returns the last observed health of the site's cluster.
     pub fn fitness(&self) -> Fitness {
-        Fitness { verified: self.cx.verification.last(), ..self.cx.fitness.lock().clone() }
+        Fitness {
+            verified: self.cx.verification.last(),
+            ..self.cx.fitness.lock().clone()
+        }
     }
 
     /// Returns the two sides of a verification and the tracker for its result, if a mirror is running.
@@ -207,7 +240,10 @@ impl SiteHandle {
             position: cx.position().get(),
             lag: cx.lag(),
             incomplete_seconds: incomplete_for.map(|time| time.as_secs_f64()),
-            mirror: cx.mirror_status().map(|mirror| MirrorStatus { last_verify: cx.verification.last(), ..mirror }),
+            mirror: cx.mirror_status().map(|mirror| MirrorStatus {
+                last_verify: cx.verification.last(),
+                ..mirror
+            }),
             divergence: cx.divergence(),
             moving: snapshot.last_move,
             problem: problem.or(cx.lockout.problem()),

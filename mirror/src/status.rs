@@ -3,4 +3,7 @@
 pub mod metrics;
 pub(crate) mod tracker;
 
-pub use tracker::{CompactionStatus, MirrorStatus, Mode, State, StatusTracker, VerifySummary, VerifyVerdict, unix_now};
+pub use tracker::{
+    CompactionStatus, MirrorStatus, Mode, State, StatusTracker, VerifySummary, VerifyVerdict,
+    unix_now,
+};

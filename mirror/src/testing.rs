@@ -2,10 +2,19 @@
 
 use meridian_keyspace::{Commit, LeaseId, Record, Revision, record::Fields};
 
-pub(crate) fn rev(number: i64) -> Revision { Revision::new(number) }
+pub(crate) fn rev(number: i64) -> Revision {
+    Revision::new(number)
+}
 
 pub(crate) fn put_record(key: impl AsRef<[u8]>, value: &[u8], revision: i64) -> Record {
-    Record::new(Fields { key: key.as_ref(), value, create_revision: rev(revision), mod_revision: rev(revision), version: 1, lease: LeaseId::NONE })
+    Record::new(Fields {
+        key: key.as_ref(),
+        value,
+        create_revision: rev(revision),
+        mod_revision: rev(revision),
+        version: 1,
+        lease: LeaseId::NONE,
+    })
 }
 
 pub(crate) fn commit(revision: i64, records: Vec<Record>) -> Commit {

@@ -8,16 +8,29 @@ pub mod hashkv;
 mod progress;
 mod report;
 
-use std::{ops::ControlFlow, sync::Arc, time::{Duration, Instant}};
+use std::{
+    ops::ControlFlow,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures_util::{StreamExt, stream};
-use meridian_home::{CallError, cluster::{Cluster, KeyScan, is_future}};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, KeyScan, is_future},
+};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::Backoff;
 use tonic::Code;
 
-use crate::{logical::{Checkpoint, Phase, Rules}, merge::{Merge, Pages}, reserved::{GUARD, PROMOTION, self}, retry::{Retry, call_within, is_retryable}, status::tracker::Mode};
 use self::{auth::compare_auth, progress::current_revision, report::ReportBuilder};
+use crate::{
+    logical::{Checkpoint, Phase, Rules},
+    merge::{Merge, Pages},
+    reserved::{self, GUARD, PROMOTION},
+    retry::{Retry, call_within, is_retryable},
+    status::tracker::Mode,
+};
 
 pub use crate::clusters::Side;
 pub use auth::AuthComparison;
@@ -74,7 +87,12 @@ impl Options {
 }
 
 /// Compares the standby with the home. An error means that nothing is known either way.
-pub async fn run(home: &Cluster, standby: &Cluster, options: &Options, progress: OnProgress<'_>) -> Result<Report, VerifyError> {
+pub async fn run(
+    home: &Cluster,
+    standby: &Cluster,
+    options: &Options,
+    progress: OnProgress<'_>,
+) -> Result<Report, VerifyError> {
     let started = Instant::now();
     let mut report = compare_keys(home, standby, options, progress).await?;
     report.auth = compare_auth(home, standby).await;
@@ -82,9 +100,14 @@ pub async fn run(home: &Cluster, standby: &Cluster, options: &Options, progress:
         let hashes = match options.subject {
             Subject::Logical { .. } => Err("a logical mirror has its own revisions".to_owned()),
             Subject::Parity if report.counts.keys > 0 => Err("the keys already differ".to_owned()),
-            Subject::Parity => hashkv::compare(home, standby, members, options.timeout, progress).await.map_err(|error| error.to_string()),
+            Subject::Parity => hashkv::compare(home, standby, members, options.timeout, progress)
+                .await
+                .map_err(|error| error.to_string()),
         };
-        report.hashkv = match hashes { Ok(hashes) => HashComparison::Compared(hashes), Err(reason) => HashComparison::Failed { reason } };
+        report.hashkv = match hashes {
+            Ok(hashes) => HashComparison::Compared(hashes),
+            Err(reason) => HashComparison::Failed { reason },
+        };
     }
     report.seconds = started.elapsed().as_secs_f64();
     Ok(report)
@@ -121,7 +144,12 @@ pub async fn continuous<F>(
     }
 }
 
-async fn compare_keys(home: &Cluster, standby: &Cluster, options: &Options, progress: OnProgress<'_>) -> Result<Report, VerifyError> {
+async fn compare_keys(
+    home: &Cluster,
+    standby: &Cluster,
+    options: &Options,
+    progress: OnProgress<'_>,
+) -> Result<Report, VerifyError> {
     let current = || Revisions::read(home, standby, &options.subject);
     let (mut revisions, mut restarts) = (current().await?, 0);
     loop {
@@ -132,42 +160,84 @@ async fn compare_keys(home: &Cluster, standby: &Cluster, options: &Options, prog
             }
             result => return result.map(|report| Report { restarts, ..report }),
         }
-        let is_old = |new: &Revisions| new.home <= revisions.home || new.standby <= revisions.standby;
+        let is_old =
+            |new: &Revisions| new.home <= revisions.home || new.standby <= revisions.standby;
         let retry = Retry::POLL.timeout(options.timeout);
-        let new = retry.run(current, |new| new.as_ref().is_ok_and(is_old)).await?;
+        let new = retry
+            .run(current, |new| new.as_ref().is_ok_and(is_old))
+            .await?;
         if is_old(&new) {
-            return Err(VerifyError::StandbyBehind { standby: new.standby, needed: revisions.standby.next(), waited_s: options.timeout.as_secs() });
+            return Err(VerifyError::StandbyBehind {
+                standby: new.standby,
+                needed: revisions.standby.next(),
+                waited_s: options.timeout.as_secs(),
+            });
         }
         (revisions, restarts) = (new, restarts + 1);
     }
 }
 
-async fn compare_at(home: &Cluster, standby: &Cluster, options: &Options, at: Revisions, progress: OnProgress<'_>) -> Result<Report, VerifyError> {
+async fn compare_at(
+    home: &Cluster,
+    standby: &Cluster,
+    options: &Options,
+    at: Revisions,
+    progress: OnProgress<'_>,
+) -> Result<Report, VerifyError> {
     // The count is only for the progress bar.
     let (mode, rules, keys) = match &options.subject {
-        Subject::Parity => (Mode::Parity, None, home.count(&KeyRange::all(), None).await.ok()),
+        Subject::Parity => (
+            Mode::Parity,
+            None,
+            home.count(&KeyRange::all(), None).await.ok(),
+        ),
         Subject::Logical { rules, .. } => (Mode::Logical, Some(&**rules), None),
     };
-    progress(Progress::Started { home: at.home.get(), standby: at.standby.get(), keys: keys.map(i64::unsigned_abs) });
-    let mut merge = Merge::new(scan(Side::Home, home, rules, at.home), scan(Side::Standby, standby, rules, at.standby), move |side, key| match rules {
-        Some(rules) => rules.home_key(side, key),
-        None => (key != GUARD && key != PROMOTION).then(|| key.to_vec()),
+    progress(Progress::Started {
+        home: at.home.get(),
+        standby: at.standby.get(),
+        keys: keys.map(i64::unsigned_abs),
     });
+    let mut merge = Merge::new(
+        scan(Side::Home, home, rules, at.home),
+        scan(Side::Standby, standby, rules, at.standby),
+        move |side, key| match rules {
+            Some(rules) => rules.home_key(side, key),
+            None => (key != GUARD && key != PROMOTION).then(|| key.to_vec()),
+        },
+    );
     let mut builder = ReportBuilder::new(mode, options.listed_max);
     while let Some(pairs) = merge.next().await? {
-        for pair in &pairs { builder.add(pair, || rules?.target(&pair.key)); }
+        for pair in &pairs {
+            builder.add(pair, || rules?.target(&pair.key));
+        }
         progress(builder.progress());
     }
-    Ok(Report { home_revision: at.home.get(), standby_revision: at.standby.get(), home_newest: at.home_newest.get(), ..builder.finish() })
+    Ok(Report {
+        home_revision: at.home.get(),
+        standby_revision: at.standby.get(),
+        home_newest: at.home_newest.get(),
+        ..builder.finish()
+    })
 }
 
-fn scan<'a>(side: Side, cluster: &'a Cluster, rules: Option<&Rules>, at: Revision) -> Pages<'a, VerifyError> {
+fn scan<'a>(
+    side: Side,
+    cluster: &'a Cluster,
+    rules: Option<&Rules>,
+    at: Revision,
+) -> Pages<'a, VerifyError> {
     let ranges = rules.map_or(vec![KeyRange::all()], |rules| rules.ranges(side));
     // Also wait for a member that is overloaded or has not reached the revision.
-    let should_retry = |e: &CallError| is_retryable(e) || e.code == Code::ResourceExhausted || is_future(e);
+    let should_retry =
+        |e: &CallError| is_retryable(e) || e.code == Code::ResourceExhausted || is_future(e);
     let next_page = move |scan: tokio::sync::Mutex<KeyScan>| async move {
         let read = || async { call_within(PAGE_TIMEOUT, scan.lock().await.next_page()).await };
-        let page = Retry::OUTAGE.timeout(PAGE_TIMEOUT).run(read, |page| page.as_ref().is_err_and(should_retry)).await.map_err(VerifyError::read_at(side, "read the keys", at))?;
+        let page = Retry::OUTAGE
+            .timeout(PAGE_TIMEOUT)
+            .run(read, |page| page.as_ref().is_err_and(should_retry))
+            .await
+            .map_err(VerifyError::read_at(side, "read the keys", at))?;
         Ok(page.map(|page| (page, scan)))
     };
     let scan_range = move |range| stream::try_unfold(cluster.scan(&range, at).into(), next_page);
@@ -176,11 +246,19 @@ fn scan<'a>(side: Side, cluster: &'a Cluster, rules: Option<&Rules>, at: Revisio
 
 /// The revisions at which the clusters should be equal.
 #[derive(Clone, Copy)]
-struct Revisions { home: Revision, standby: Revision, home_newest: Revision }
+struct Revisions {
+    home: Revision,
+    standby: Revision,
+    home_newest: Revision,
+}
 
 impl Revisions {
     /// Reads the standby first, so that a healthy one never appears to be ahead of the home.
-    async fn read(home: &Cluster, standby: &Cluster, subject: &Subject) -> Result<Self, VerifyError> {
+    async fn read(
+        home: &Cluster,
+        standby: &Cluster,
+        subject: &Subject,
+    ) -> Result<Self, VerifyError> {
         let (mirrored, standby) = match subject {
             Subject::Parity => {
                 let revision = current_revision(Side::Standby, standby).await?;
@@ -189,17 +267,33 @@ impl Revisions {
             Subject::Logical { name, .. } => checkpoint_revisions(standby, name).await?,
         };
         let home_newest = current_revision(Side::Home, home).await?;
-        if mirrored > home_newest { return Err(VerifyError::StandbyAhead { standby: mirrored, home: home_newest }); }
-        Ok(Self { home: mirrored, standby, home_newest })
+        if mirrored > home_newest {
+            return Err(VerifyError::StandbyAhead {
+                standby: mirrored,
+                home: home_newest,
+            });
+        }
+        Ok(Self {
+            home: mirrored,
+            standby,
+            home_newest,
+        })
     }
 }
 
 /// Returns the home's and the standby's revision according to a logical mirror's checkpoint.
-async fn checkpoint_revisions(standby: &Cluster, name: &str) -> Result<(Revision, Revision), VerifyError> {
-    let unusable = |reason: &str| VerifyError::NoCheckpoint { name: name.to_owned(), reason: reason.to_owned() };
+async fn checkpoint_revisions(
+    standby: &Cluster,
+    name: &str,
+) -> Result<(Revision, Revision), VerifyError> {
+    let unusable = |reason: &str| VerifyError::NoCheckpoint {
+        name: name.to_owned(),
+        reason: reason.to_owned(),
+    };
     let read = || async {
         let stored = standby.get(&reserved::checkpoint(name)).await;
-        let (_, stored) = stored.map_err(VerifyError::call(Side::Standby, "read the checkpoint"))?;
+        let (_, stored) =
+            stored.map_err(VerifyError::call(Side::Standby, "read the checkpoint"))?;
         let stored = stored.ok_or_else(|| unusable("the standby has no checkpoint for it"))?;
         let state = Checkpoint::read(&stored).map_err(|error| unusable(&error.to_string()))?;
         let revisions = (Revision::new(state.home_revision), stored.mod_revision());

@@ -50,10 +50,7 @@ async fn every_etcdctl_works_with_every_home_release() -> Result<()> {
     for home in Release::installed()? {
         let target = Target::start(Kind::Gateway(home)).await?;
         for client in Release::installed()? {
-            println!(
-                "etcdctl {} with home {}",
-                client.version, home.version
-            );
+            println!("etcdctl {} with home {}", client.version, home.version);
             all(&target, client, home).await?;
         }
     }
@@ -198,12 +195,16 @@ async fn locks(ctl: &Ctl<'_>) -> Result<()> {
     observer.interrupt().await?;
     leader.interrupt().await?;
     holder.interrupt().await?;
-    eventually(TIMEOUT, "the lock and the leadership are released", || async {
-        let left = ctl.run("get --prefix mutex --keys-only").await?
-            + &ctl.run("get --prefix office --keys-only").await?;
-        ensure!(left.is_empty(), "{left:?} is left");
-        Ok(())
-    })
+    eventually(
+        TIMEOUT,
+        "the lock and the leadership are released",
+        || async {
+            let left = ctl.run("get --prefix mutex --keys-only").await?
+                + &ctl.run("get --prefix office --keys-only").await?;
+            ensure!(left.is_empty(), "{left:?} is left");
+            Ok(())
+        },
+    )
     .await
 }
 

@@ -73,7 +73,8 @@ async fn pythons_etcd3_works_through_a_gateway() -> Result<()> {
     }
     for kind in [Kind::Gateway(Release::newest()?), Kind::DevEu] {
         let target = Target::start(kind).await?;
-        let output = script::run(&python, &["-c", SCRIPT, &target.address().to_string()], "").await?;
+        let output =
+            script::run(&python, &["-c", SCRIPT, &target.address().to_string()], "").await?;
         ensure!(output.ends_with("done\n"), "{output}");
     }
     Ok(())

@@ -108,7 +108,9 @@ async fn expect_denied(client: &Client, key: &'static str, code: Code, text: &st
     expect::refused(client.put(request::put(key, "")).await, code, text)?;
     expect::refused(client.delete(request::delete(key)).await, code, text)?;
     expect::refused(
-        client.txn(request::txn(vec![request::op_put(key, "")])).await,
+        client
+            .txn(request::txn(vec![request::op_put(key, "")]))
+            .await,
         code,
         text,
     )
@@ -125,7 +127,11 @@ async fn calls_without_a_valid_token_are_refused(ctx: CaseContext) -> Result<()>
     .await?;
     let stranger = target.connect()?.with("token", "made-up.7")?;
     for request in reads("secret/k") {
-        expect::refused(stranger.range(request).await, Code::Unauthenticated, BAD_TOKEN)?;
+        expect::refused(
+            stranger.range(request).await,
+            Code::Unauthenticated,
+            BAD_TOKEN,
+        )?;
     }
     let wrong = AuthenticateRequest {
         name: "root".to_owned(),
@@ -315,9 +321,7 @@ async fn authentication_is_disabled_by_default(ctx: CaseContext) -> Result<()> {
     )?;
     // Tokens are ignored while authentication is disabled.
     let client = ctx.client()?.with("token", "made-up.7")?;
-    client
-        .range(request::get(ctx.key("k")))
-        .await?;
+    client.range(request::get(ctx.key("k"))).await?;
     Ok(())
 }
 
@@ -333,8 +337,7 @@ async fn enabling_without_root_is_refused(ctx: CaseContext) -> Result<()> {
 async fn status_reports_disabled(ctx: CaseContext) -> Result<()> {
     expect::same(
         "enabled",
-        ctx
-            .client()?
+        ctx.client()?
             .auth_status(AuthStatusRequest {})
             .await?
             .enabled,

@@ -12,7 +12,11 @@ async fn deletes_a_single_key(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let before = client.revision().await?;
     let response = client.delete(request::delete(ctx.key("a"))).await?;
-    expect::same("deleted", (response.deleted, response.prev_kvs.len()), (1, 0))?;
+    expect::same(
+        "deleted",
+        (response.deleted, response.prev_kvs.len()),
+        (1, 0),
+    )?;
     expect::same(
         "revision",
         expect::revision(response.header.as_ref())?,

@@ -10,7 +10,13 @@ pub(crate) struct Difference {
 }
 
 pub(crate) fn find(target: &str, case: &str) -> Option<&'static Difference> {
-    KNOWN.iter().find(|known| known.cases.contains(&case) && known.targets.iter().any(|prefix| target.starts_with(prefix)))
+    KNOWN.iter().find(|known| {
+        known.cases.contains(&case)
+            && known
+                .targets
+                .iter()
+                .any(|prefix| target.starts_with(prefix))
+    })
 }
 
 const ETCD_3_4: &[&str] = &["etcd-3.4"];
@@ -29,7 +35,10 @@ const KNOWN: &[Difference] = &[
     },
     Difference {
         targets: ETCD_3_4,
-        cases: &["range::unknown_sort_target_is_refused", "range::unknown_sort_target_inside_a_txn_is_refused"],
+        cases: &[
+            "range::unknown_sort_target_is_refused",
+            "range::unknown_sort_target_inside_a_txn_is_refused",
+        ],
         error: "transport error",
         reason: "3.4.23 panics, so a gateway must not forward this request",
     },
@@ -53,7 +62,10 @@ const KNOWN: &[Difference] = &[
     },
     Difference {
         targets: HOME_3_4,
-        cases: &["json::url_safe_base64_is_accepted", "json::unpadded_base64_is_accepted"],
+        cases: &[
+            "json::url_safe_base64_is_accepted",
+            "json::unpadded_base64_is_accepted",
+        ],
         error: "base64",
         reason: "only padded standard base64 is accepted before 3.6",
     },
@@ -101,7 +113,16 @@ const KNOWN: &[Difference] = &[
     },
     Difference {
         targets: DEV,
-        cases: &["auth::member_list_requires_a_login", "auth::enabling_without_root_is_refused", "auth::calls_without_a_valid_token_are_refused", "auth::token_grants_the_permissions_of_its_roles", "auth::watches_are_checked_when_created", "auth::enabling_directly_at_the_home_takes_effect", "auth::disabling_restores_anonymous_access", "auth::json_calls_carry_tokens"],
+        cases: &[
+            "auth::member_list_requires_a_login",
+            "auth::enabling_without_root_is_refused",
+            "auth::calls_without_a_valid_token_are_refused",
+            "auth::token_grants_the_permissions_of_its_roles",
+            "auth::watches_are_checked_when_created",
+            "auth::enabling_directly_at_the_home_takes_effect",
+            "auth::disabling_restores_anonymous_access",
+            "auth::json_calls_carry_tokens",
+        ],
         error: "implemented",
         reason: "the embedded home has no authentication",
     },

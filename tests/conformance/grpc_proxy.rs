@@ -16,7 +16,12 @@ fn local(request: RangeRequest) -> RangeRequest {
 }
 
 /// Repeats a serializable read until it returns `want` at revision `at` or later.
-async fn wait_for_value(client: &Client, request: &RangeRequest, want: &str, at: i64) -> Result<()> {
+async fn wait_for_value(
+    client: &Client,
+    request: &RangeRequest,
+    want: &str,
+    at: i64,
+) -> Result<()> {
     eventually(TIMEOUT, "the local read shows the write", || async {
         let response = client.range(local(request.clone())).await?;
         let value = response
@@ -54,9 +59,7 @@ async fn serializable_read_is_fresh_after_a_compaction(ctx: CaseContext) -> Resu
     let (client, key) = (ctx.client()?, ctx.key("k"));
     let at = client.write(key.clone(), "old").await?;
     client.range(local(request::get(key.clone()))).await?;
-    client
-        .compact_at(at)
-        .await?;
+    client.compact_at(at).await?;
     client.range(local(request::get(key.clone()))).await?;
     let at = write_at_home(&ctx, &key, "new").await?;
     wait_for_value(&client, &request::get(key), "new", at).await
@@ -97,7 +100,11 @@ async fn watch_is_cancelled_by_its_chosen_id(ctx: CaseContext) -> Result<()> {
     let (mut watch, _) = WatchStream::start(&client, request).await?;
     watch.cancel(42);
     let response = watch.next().await?;
-    expect::same("response", (response.canceled, response.watch_id), (true, 42))
+    expect::same(
+        "response",
+        (response.canceled, response.watch_id),
+        (true, 42),
+    )
 }
 
 async fn empty_result_is_not_cached(ctx: CaseContext) -> Result<()> {

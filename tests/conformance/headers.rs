@@ -151,11 +151,7 @@ async fn cluster_calls_carry_no_revision(ctx: CaseContext) -> Result<()> {
 async fn defragment_has_no_header(ctx: CaseContext) -> Result<()> {
     expect::same(
         "header",
-        ctx
-            .client()?
-            .defragment(DefragmentRequest {})
-            .await?
-            .header,
+        ctx.client()?.defragment(DefragmentRequest {}).await?.header,
         None,
     )
 }
@@ -193,9 +189,7 @@ async fn calls_without_changes_create_no_revision(ctx: CaseContext) -> Result<()
     let before = client.write(ctx.key("k"), "1").await?;
     let lease = client.grant(3600).await?;
     client.delete(request::delete(ctx.key("missing"))).await?;
-    client
-        .revoke(lease)
-        .await?;
+    client.revoke(lease).await?;
     let put = request::op_put(ctx.key("k"), "");
     client
         .txn(request::txn_if(

@@ -23,7 +23,9 @@ async fn old_revision_shows_the_old_value(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let mut revisions = Vec::new();
     for n in 0..4 {
-        let response = client.put(request::put(ctx.key("k"), n.to_string())).await?;
+        let response = client
+            .put(request::put(ctx.key("k"), n.to_string()))
+            .await?;
         revisions.push(expect::revision(response.header.as_ref())?);
     }
     for serializable in [false, true] {
@@ -33,7 +35,11 @@ async fn old_revision_shows_the_old_value(ctx: CaseContext) -> Result<()> {
                 ..at_revision(*revision, request::get(ctx.key("k")))
             };
             let response = client.range(request).await?;
-            expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
+            expect::same(
+                "value",
+                &response.kvs[0].value[..],
+                n.to_string().as_bytes(),
+            )?;
             let metadata = (response.kvs[0].mod_revision, response.kvs[0].version);
             expect::same("metadata", metadata, (*revision, i64::try_from(n)? + 1))?;
             expect::same(
@@ -50,7 +56,9 @@ async fn negative_revision_is_the_newest(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "1").await?;
     for revision in [-1, i64::MIN] {
-        let response = client.range(at_revision(revision, request::get(ctx.key("k")))).await?;
+        let response = client
+            .range(at_revision(revision, request::get(ctx.key("k"))))
+            .await?;
         expect::same("keys", response.kvs.len(), 1)?;
     }
     Ok(())
@@ -100,7 +108,11 @@ async fn recreated_key_starts_at_version_one(ctx: CaseContext) -> Result<()> {
     client.write(ctx.key("k"), "2").await?;
     client.delete(request::delete(ctx.key("k"))).await?;
     let again = client.write(ctx.key("k"), "3").await?;
-    let kv = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
+    let kv = client
+        .range(request::get(ctx.key("k")))
+        .await?
+        .kvs
+        .remove(0);
     expect::same(
         "metadata",
         (kv.create_revision, kv.mod_revision, kv.version),
@@ -159,7 +171,9 @@ async fn put_five_versions(ctx: &CaseContext) -> Result<(Client, Vec<i64>)> {
     let client = ctx.client()?;
     let mut revisions = Vec::new();
     for n in 0..5 {
-        let response = client.put(request::put(ctx.key("k"), n.to_string())).await?;
+        let response = client
+            .put(request::put(ctx.key("k"), n.to_string()))
+            .await?;
         revisions.push(expect::revision(response.header.as_ref())?);
     }
     Ok((client, revisions))
@@ -204,20 +218,14 @@ async fn repeated_compaction_is_refused(ctx: CaseContext) -> Result<()> {
             COMPACTED,
         )?;
     }
-    client
-        .compact_at(at[3])
-        .await?;
+    client.compact_at(at[3]).await?;
     Ok(())
 }
 
 async fn future_compaction_is_refused(ctx: CaseContext) -> Result<()> {
     let (client, at) = put_five_versions(&ctx).await?;
     let text = "etcdserver: mvcc: required revision is a future revision";
-    expect::refused(
-        client.compact_at(at[4] + 1).await,
-        Code::OutOfRange,
-        text,
-    )?;
+    expect::refused(client.compact_at(at[4] + 1).await, Code::OutOfRange, text)?;
     let old = client
         .range(RangeRequest {
             revision: at[3],

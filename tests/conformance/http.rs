@@ -93,7 +93,10 @@ async fn watch_streams_json_lines(ctx: CaseContext) -> Result<()> {
     client.write(ctx.key("k"), "2").await?;
     let event = &lines.next().await?["result"]["events"][0];
     expect::same("prev_kv", &event["prev_kv"]["value"], &json!(b64("1")))?;
-    ensure!(event.get("type").is_none(), "the default type PUT must be omitted: {event}");
+    ensure!(
+        event.get("type").is_none(),
+        "the default type PUT must be omitted: {event}"
+    );
     client.delete(request::delete(ctx.key("k"))).await?;
     let event = &lines.next().await?["result"]["events"][0];
     expect::same("type", &event["type"], &json!("DELETE"))
@@ -131,10 +134,7 @@ async fn keepalive_is_a_line(ctx: CaseContext) -> Result<()> {
 
 async fn locks_and_elections(ctx: CaseContext) -> Result<()> {
     let address = ctx.target.address();
-    let lease = ctx
-        .client()?
-        .grant(3600).await?
-        .to_string();
+    let lease = ctx.client()?.grant(3600).await?.to_string();
     let call = |path: &'static str, body: Value| async move {
         let response = plain_http::post(address, path, body.to_string()).await?;
         ensure!(

@@ -25,12 +25,7 @@ async fn ok(ctx: &CaseContext, path: &str, body: Value) -> Result<Value> {
 
 async fn put_and_range(ctx: CaseContext) -> Result<()> {
     let key = b64(ctx.key("k"));
-    let put = ok(
-        &ctx,
-        "/v3/kv/put",
-        json!({"key": key, "value": b64("bar")}),
-    )
-    .await?;
+    let put = ok(&ctx, "/v3/kv/put", json!({"key": key, "value": b64("bar")})).await?;
     let revision = put["header"]["revision"]
         .as_str()
         .unwrap_or_default()
@@ -163,12 +158,7 @@ async fn leases(ctx: CaseContext) -> Result<()> {
         (&json!("7654321"), &json!("3600")),
     )?;
     let key = b64(ctx.key("k"));
-    ok(
-        &ctx,
-        "/v3/kv/put",
-        json!({"key": key, "lease": "7654321"}),
-    )
-    .await?;
+    ok(&ctx, "/v3/kv/put", json!({"key": key, "lease": "7654321"})).await?;
     for path in ["/v3/lease/timetolive", "/v3/kv/lease/timetolive"] {
         let found = ok(&ctx, path, json!({"ID": "7654321", "keys": true})).await?;
         let shape = (&found["ID"], &found["grantedTTL"], &found["keys"]);
@@ -297,12 +287,7 @@ async fn errors_are_objects(ctx: CaseContext) -> Result<()> {
         11,
         "etcdserver: mvcc: required revision is a future revision",
     )?;
-    let lease = post(
-        &ctx,
-        "/v3/kv/put",
-        json!({"key": b64("k"), "lease": "99"}),
-    )
-    .await?;
+    let lease = post(&ctx, "/v3/kv/put", json!({"key": b64("k"), "lease": "99"})).await?;
     is_error(
         lease,
         StatusCode::NOT_FOUND,

@@ -56,9 +56,7 @@ async fn revoked_lease_gets_zero(ctx: CaseContext) -> Result<()> {
     let mut stream = keep_alive(&client);
     stream.send(LeaseKeepAliveRequest { id });
     expect::same("ttl", stream.next().await?.ttl, 3600)?;
-    client
-        .revoke(id)
-        .await?;
+    client.revoke(id).await?;
     stream.send(LeaseKeepAliveRequest { id });
     expect::same("ttl", stream.next().await?.ttl, 0)
 }
@@ -208,7 +206,10 @@ async fn lease_expires_without_renewals(ctx: CaseContext) -> Result<()> {
     })
     .await?;
     let taken = started.elapsed();
-    ensure!(taken > Duration::from_secs(2), "the lease expired after {taken:?}");
+    ensure!(
+        taken > Duration::from_secs(2),
+        "the lease expired after {taken:?}"
+    );
     Ok(())
 }
 

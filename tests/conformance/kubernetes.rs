@@ -26,14 +26,22 @@ fn optimistic(
 
 async fn create(client: &Client, key: &Bytes, value: &'static str) -> Result<i64> {
     let response = client
-        .txn(optimistic(key, 0, request::op_put(key.clone(), value), None))
+        .txn(optimistic(
+            key,
+            0,
+            request::op_put(key.clone(), value),
+            None,
+        ))
         .await?;
     ensure!(response.succeeded, "it exists");
     expect::revision(response.header.as_ref())
 }
 
 fn conflicting_values(response: TxnResponse) -> Result<Vec<Bytes>> {
-    ensure!(!response.succeeded, "the transaction succeeded despite the conflict");
+    ensure!(
+        !response.succeeded,
+        "the transaction succeeded despite the conflict"
+    );
     match response
         .responses
         .into_iter()
@@ -65,7 +73,12 @@ async fn conflicting_update_returns_the_object(ctx: CaseContext) -> Result<()> {
     let seen = create(&client, &key, "1").await?;
     let get = || Some(request::op_range(request::get(key.clone())));
     let won = client
-        .txn(optimistic(&key, seen, request::op_put(key.clone(), "2"), get()))
+        .txn(optimistic(
+            &key,
+            seen,
+            request::op_put(key.clone(), "2"),
+            get(),
+        ))
         .await?;
     expect::same(
         "won",
@@ -73,7 +86,12 @@ async fn conflicting_update_returns_the_object(ctx: CaseContext) -> Result<()> {
         (true, seen + 1),
     )?;
     let lost = client
-        .txn(optimistic(&key, seen, request::op_put(key.clone(), "3"), get()))
+        .txn(optimistic(
+            &key,
+            seen,
+            request::op_put(key.clone(), "3"),
+            get(),
+        ))
         .await?;
     expect::same(
         "the object",
@@ -226,9 +244,7 @@ async fn compactor_is_elected_by_a_txn(ctx: CaseContext) -> Result<()> {
     )?;
     expect::same("its next turn", client.txn(turn(1)).await?.succeeded, true)?;
     let revision = expect::revision(first.header.as_ref())?;
-    client
-        .compact_at(revision)
-        .await?;
+    client.compact_at(revision).await?;
     Ok(())
 }
 

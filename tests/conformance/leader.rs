@@ -16,7 +16,10 @@ const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCAL_READS_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn three_members(ctx: &CaseContext) -> Result<Target> {
-    ensure!(ctx.target.kind.release().is_some(), Skipped("the embedded home has no quorum to lose"));
+    ensure!(
+        ctx.target.kind.release().is_some(),
+        Skipped("the embedded home has no quorum to lose")
+    );
     Target::with_members(ctx.target.kind, 3).await
 }
 
@@ -140,7 +143,10 @@ async fn linearizable_calls_fail_in_time(ctx: CaseContext) -> Result<()> {
     client.write("k", "1").await?;
     lose_quorum(&mut target)?;
     // etcd's own timeout is 5 s plus two election timeouts.
-    let (read, write) = tokio::join!(client.range(request::get("k")), client.put(request::put("k", "2")));
+    let (read, write) = tokio::join!(
+        client.range(request::get("k")),
+        client.put(request::put("k", "2"))
+    );
     expect::refused_with(read, Code::Unavailable, |_| true)?;
     expect::refused_with(write, Code::Unavailable, |_| true)
 }

@@ -61,12 +61,8 @@ async fn id_is_granted_once(ctx: CaseContext) -> Result<()> {
         Code::FailedPrecondition,
         "etcdserver: lease already exists",
     )?;
-    client
-        .revoke(request.id)
-        .await?;
-    client
-        .lease_grant(request)
-        .await?;
+    client.revoke(request.id).await?;
+    client.lease_grant(request).await?;
     Ok(())
 }
 
@@ -92,9 +88,7 @@ async fn longest_ttl_is_nine_billion_seconds(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let response = client.lease_grant(request::lease(9_000_000_000)).await?;
     expect::same("ttl", response.ttl, 9_000_000_000)?;
-    client
-        .revoke(response.id)
-        .await?;
+    client.revoke(response.id).await?;
     Ok(())
 }
 
@@ -102,7 +96,11 @@ async fn longer_ttl_is_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     for ttl in [9_000_000_001, i64::MAX] {
         let response = client.lease_grant(request::lease(ttl)).await;
-        expect::refused(response, Code::OutOfRange, "etcdserver: too large lease TTL")?;
+        expect::refused(
+            response,
+            Code::OutOfRange,
+            "etcdserver: too large lease TTL",
+        )?;
     }
     Ok(())
 }
@@ -151,7 +149,12 @@ async fn time_to_live_of_an_unknown_lease_is_minus_one(ctx: CaseContext) -> Resu
         .await?;
     expect::same(
         "lease",
-        (response.id, response.ttl, response.granted_ttl, response.keys.len()),
+        (
+            response.id,
+            response.ttl,
+            response.granted_ttl,
+            response.keys.len(),
+        ),
         (id, -1, 0, 0),
     )
 }
@@ -201,9 +204,7 @@ async fn revoking_without_keys_uses_no_revision(ctx: CaseContext) -> Result<()> 
 
 async fn revoking_an_unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let response = client
-        .revoke(0x1234_5604)
-        .await;
+    let response = client.revoke(0x1234_5604).await;
     expect::refused(response, Code::NotFound, NOT_FOUND)?;
     let response = client.revoke(0).await;
     expect::refused(response, Code::NotFound, NOT_FOUND)
@@ -212,9 +213,7 @@ async fn revoking_an_unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
 async fn leases_are_listed(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let (first, second) = (client.grant(3600).await?, client.grant(3600).await?);
-    client
-        .revoke(second)
-        .await?;
+    client.revoke(second).await?;
     let listed: Vec<i64> = client
         .lease_leases(LeaseLeasesRequest {})
         .await?
@@ -234,17 +233,13 @@ async fn key_belongs_to_its_latest_lease(ctx: CaseContext) -> Result<()> {
     let (first, second) = (client.grant(3600).await?, client.grant(3600).await?);
     attach(&client, &ctx, "k", first).await?;
     attach(&client, &ctx, "k", second).await?;
-    client
-        .revoke(first)
-        .await?;
+    client.revoke(first).await?;
     expect::same(
         "after the first",
         client.range(request::get(ctx.key("k"))).await?.count,
         1,
     )?;
-    client
-        .revoke(second)
-        .await?;
+    client.revoke(second).await?;
     expect::same(
         "after the second",
         client.range(request::get(ctx.key("k"))).await?.count,
@@ -269,9 +264,7 @@ async fn negative_id_is_accepted(ctx: CaseContext) -> Result<()> {
         client.range(request::get(ctx.key("k"))).await?.kvs[0].lease,
         id,
     )?;
-    client
-        .revoke(id)
-        .await?;
+    client.revoke(id).await?;
     Ok(())
 }
 
@@ -299,11 +292,7 @@ async fn expiry_deletes_the_keys_in_one_revision(ctx: CaseContext) -> Result<()>
         .iter()
         .filter_map(|(_, kv)| Some(kv.as_ref()?.key.clone()))
         .collect();
-    expect::same(
-        "keys, sorted",
-        keys,
-        ctx.keys(&["a", "b"]),
-    )?;
+    expect::same("keys, sorted", keys, ctx.keys(&["a", "b"]))?;
     expect::same(
         "deleted",
         found.iter().all(|(kind, _)| *kind == EventType::Delete),
@@ -318,5 +307,9 @@ async fn expiry_deletes_the_keys_in_one_revision(ctx: CaseContext) -> Result<()>
         ..request::put(ctx.key("late"), "")
     };
     expect::refused(client.put(late).await, Code::NotFound, NOT_FOUND)?;
-    expect::same("keys", client.range(request::list(&ctx.prefix())).await?.count, 0)
+    expect::same(
+        "keys",
+        client.range(request::list(&ctx.prefix())).await?.count,
+        0,
+    )
 }

@@ -35,7 +35,11 @@ async fn lock_is_a_key_under_its_name(ctx: CaseContext) -> Result<()> {
             key: response.key.clone(),
         })
         .await?;
-    expect::same("after", client.range(request::get(response.key)).await?.count, 0)
+    expect::same(
+        "after",
+        client.range(request::get(response.key)).await?.count,
+        0,
+    )
 }
 
 async fn second_locker_waits_for_the_first(ctx: CaseContext) -> Result<()> {
@@ -93,9 +97,7 @@ async fn lock_without_lease_is_given_one(ctx: CaseContext) -> Result<()> {
         client.range(request::get(key.clone())).await?.kvs[0].lease != 0,
         "no lease"
     );
-    client
-        .unlock(UnlockRequest { key })
-        .await?;
+    client.unlock(UnlockRequest { key }).await?;
     Ok(())
 }
 
@@ -109,9 +111,7 @@ async fn unlock_is_idempotent(ctx: CaseContext) -> Result<()> {
         .await?
         .key;
     client.unlock(UnlockRequest { key: key.clone() }).await?;
-    client
-        .unlock(UnlockRequest { key })
-        .await?;
+    client.unlock(UnlockRequest { key }).await?;
     Ok(())
 }
 
@@ -144,11 +144,7 @@ async fn waiting_lock_can_be_cancelled(ctx: CaseContext) -> Result<()> {
     queued(1).await
 }
 
-async fn campaign(
-    client: &Client,
-    ctx: &CaseContext,
-    value: &'static str,
-) -> Result<LeaderKey> {
+async fn campaign(client: &Client, ctx: &CaseContext, value: &'static str) -> Result<LeaderKey> {
     let request = CampaignRequest {
         name: ctx.key("election"),
         lease: client.grant(3600).await?,

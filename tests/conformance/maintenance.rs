@@ -24,11 +24,7 @@ async fn status_version_is_parseable(ctx: CaseContext) -> Result<()> {
 }
 
 async fn version_matches_the_home(ctx: CaseContext) -> Result<()> {
-    let home = ctx
-        .target
-        .connect_home()?
-        .status(StatusRequest {})
-        .await?;
+    let home = ctx.target.connect_home()?.status(StatusRequest {}).await?;
     let status = ctx.client()?.status(StatusRequest {}).await?;
     expect::same("version", status.version, home.version)
 }
@@ -105,7 +101,11 @@ async fn nospace_alarm_refuses_puts_but_not_deletes(ctx: CaseContext) -> Result<
         text,
     )?;
     expect::same("read", client.range(request::get("k")).await?.count, 1)?;
-    expect::same("deleted", client.delete(request::delete("k")).await?.deleted, 1)?;
+    expect::same(
+        "deleted",
+        client.delete(request::delete("k")).await?.deleted,
+        1,
+    )?;
     let listed = client
         .alarm(AlarmRequest {
             action: AlarmAction::Get.into(),
@@ -192,11 +192,7 @@ async fn snapshot_is_complete(ctx: CaseContext) -> Result<()> {
     }
     // A snapshot consists of whole pages, followed by their SHA-256.
     expect::same("checksum bytes", bytes % 512, 32)?;
-    expect::same(
-        "end",
-        stream.ends(TIMEOUT).await?.0,
-        Code::Ok,
-    )
+    expect::same("end", stream.ends(TIMEOUT).await?.0, Code::Ok)
 }
 
 async fn moving_the_leader_to_an_unknown_member_is_refused(ctx: CaseContext) -> Result<()> {
@@ -252,9 +248,7 @@ async fn member_urls_lead_to_the_target(ctx: CaseContext) -> Result<()> {
 async fn member_list_has_the_cluster_id(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let listed = client.member_list(MemberListRequest::default()).await?;
-    let read = client
-        .range(request::get(ctx.key("k")))
-        .await?;
+    let read = client.range(request::get(ctx.key("k"))).await?;
     let (listed, read) = (
         expect::header(listed.header.as_ref())?,
         expect::header(read.header.as_ref())?,

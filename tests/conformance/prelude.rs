@@ -1,6 +1,9 @@
 //! The imports and fixtures that the cases share.
 
-pub(crate) use std::{collections::BTreeSet, time::{Duration, Instant}};
+pub(crate) use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 pub(crate) use anyhow::{Context, Result, ensure};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -8,14 +11,29 @@ pub(crate) use bytes::Bytes;
 pub(crate) use http::{Method, StatusCode};
 pub(crate) use meridian_etcd_api::{
     authpb::{Permission, permission},
-    etcdserverpb::{alarm_request::AlarmAction, compare::{CompareResult, TargetUnion}, range_request::{SortOrder, SortTarget}, response_op::Response, watch_create_request::FilterType, *},
+    etcdserverpb::{
+        alarm_request::AlarmAction,
+        compare::{CompareResult, TargetUnion},
+        range_request::{SortOrder, SortTarget},
+        response_op::Response,
+        watch_create_request::FilterType,
+        *,
+    },
     mvccpb::{Event, KeyValue, event::EventType},
     v3electionpb::*,
     v3lockpb::*,
 };
 pub(crate) use meridian_tests::{
-    request, client::Client, cluster::PROGRESS_INTERVAL, stream::GrpcStream, expect, plain_http::{self, JsonLines},
-    release::Version, target::Target, wait::{TIMEOUT, eventually, within}, watching::{self, WatchStream},
+    client::Client,
+    cluster::PROGRESS_INTERVAL,
+    expect,
+    plain_http::{self, JsonLines},
+    release::Version,
+    request,
+    stream::GrpcStream,
+    target::Target,
+    wait::{TIMEOUT, eventually, within},
+    watching::{self, WatchStream},
 };
 pub(crate) use prost::Message;
 pub(crate) use serde_json::{Value, json};

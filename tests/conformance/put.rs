@@ -21,7 +21,11 @@ async fn every_put_is_one_revision(ctx: CaseContext) -> Result<()> {
 async fn prev_kv_is_the_previous_value(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "1").await?;
-    let before = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
+    let before = client
+        .range(request::get(ctx.key("k")))
+        .await?
+        .kvs
+        .remove(0);
     let response = client
         .put(PutRequest {
             prev_kv: true,
@@ -45,7 +49,11 @@ async fn empty_value_is_stored(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "").await?;
     let response = client.range(request::get(ctx.key("k"))).await?;
-    expect::same("value", (response.count, response.kvs[0].value.len()), (1, 0))
+    expect::same(
+        "value",
+        (response.count, response.kvs[0].value.len()),
+        (1, 0),
+    )
 }
 
 async fn ignore_value_keeps_the_value(ctx: CaseContext) -> Result<()> {
@@ -59,7 +67,11 @@ async fn ignore_value_keeps_the_value(ctx: CaseContext) -> Result<()> {
             ..request::put(ctx.key("k"), "")
         })
         .await?;
-    let kv = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
+    let kv = client
+        .range(request::get(ctx.key("k")))
+        .await?
+        .kvs
+        .remove(0);
     expect::same(
         "key-value",
         (&kv.value[..], kv.lease, kv.version),
@@ -82,7 +94,11 @@ async fn ignore_lease_keeps_the_lease(ctx: CaseContext) -> Result<()> {
             ..request::put(ctx.key("k"), "2")
         })
         .await?;
-    let kv = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
+    let kv = client
+        .range(request::get(ctx.key("k")))
+        .await?
+        .kvs
+        .remove(0);
     expect::same(
         "key-value",
         (&kv.value[..], kv.lease, kv.version),
@@ -105,9 +121,7 @@ async fn put_without_lease_detaches(ctx: CaseContext) -> Result<()> {
         client.range(request::get(ctx.key("k"))).await?.kvs[0].lease,
         0,
     )?;
-    client
-        .revoke(lease)
-        .await?;
+    client.revoke(lease).await?;
     expect::same(
         "keys",
         client.range(request::get(ctx.key("k"))).await?.count,

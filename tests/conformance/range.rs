@@ -35,7 +35,11 @@ async fn key_comes_with_its_metadata(ctx: CaseContext) -> Result<()> {
     expect::same("value", &kv.value[..], &b"2"[..])?;
     let metadata = (kv.create_revision, kv.mod_revision, kv.version, kv.lease);
     expect::same("metadata", metadata, (first, second, 2, 0))?;
-    expect::same("count and more", (response.count, response.more), (1, false))
+    expect::same(
+        "count and more",
+        (response.count, response.more),
+        (1, false),
+    )
 }
 
 async fn missing_key_returns_nothing(ctx: CaseContext) -> Result<()> {
@@ -242,7 +246,9 @@ async fn keys_are_bytes_in_byte_order(ctx: CaseContext) -> Result<()> {
 async fn response_may_exceed_grpc_default_limits(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     for n in 0..6 {
-        client.write(ctx.key(&n.to_string()), vec![n; 1 << 20]).await?;
+        client
+            .write(ctx.key(&n.to_string()), vec![n; 1 << 20])
+            .await?;
     }
     for serializable in [false, true] {
         let response = client
@@ -288,7 +294,9 @@ async fn pages_at_one_revision_are_consistent(ctx: CaseContext) -> Result<()> {
         let page = client.range(request.clone()).await?;
         // Writes between pages must not appear.
         client.write(ctx.key("b"), "later").await?;
-        client.write(ctx.key(&format!("new{}", found.len())), "later").await?;
+        client
+            .write(ctx.key(&format!("new{}", found.len())), "later")
+            .await?;
         found.extend(page.kvs);
         if !page.more {
             break;

@@ -85,9 +85,7 @@ async fn every_target_in_every_order(ctx: CaseContext) -> Result<()> {
 async fn target_without_an_order_ascends(ctx: CaseContext) -> Result<()> {
     let (client, _) = different_orders(&ctx).await?;
     for (target, ascending) in ASCENDING {
-        let response = client
-            .range(sorted(&ctx, target, SortOrder::None))
-            .await?;
+        let response = client.range(sorted(&ctx, target, SortOrder::None)).await?;
         expect::same(&format!("{target:?}"), names(&ctx, &response), ascending)?;
     }
     Ok(())
@@ -102,7 +100,11 @@ async fn sorting_comes_before_the_limit(ctx: CaseContext) -> Result<()> {
     let response = client.range(request).await?;
     expect::same(
         "keys",
-        (names(&ctx, &response).as_str(), response.more, response.count),
+        (
+            names(&ctx, &response).as_str(),
+            response.more,
+            response.count,
+        ),
         ("c", true, 3),
     )?;
     let request = RangeRequest {
@@ -112,7 +114,11 @@ async fn sorting_comes_before_the_limit(ctx: CaseContext) -> Result<()> {
     let response = client.range(request).await?;
     expect::same(
         "keys",
-        (names(&ctx, &response).as_str(), response.more, response.count),
+        (
+            names(&ctx, &response).as_str(),
+            response.more,
+            response.count,
+        ),
         ("bc", true, 3),
     )
 }
@@ -210,7 +216,11 @@ async fn limit_applies_after_the_filters(ctx: CaseContext) -> Result<()> {
     let response = client.range(request).await?;
     expect::same(
         "one left",
-        (names(&ctx, &response).as_str(), response.more, response.count),
+        (
+            names(&ctx, &response).as_str(),
+            response.more,
+            response.count,
+        ),
         ("b", false, 3),
     )?;
     let request = RangeRequest {
@@ -221,7 +231,11 @@ async fn limit_applies_after_the_filters(ctx: CaseContext) -> Result<()> {
     let response = client.range(request).await?;
     expect::same(
         "two left",
-        (names(&ctx, &response).as_str(), response.more, response.count),
+        (
+            names(&ctx, &response).as_str(),
+            response.more,
+            response.count,
+        ),
         ("a", true, 3),
     )
 }
@@ -237,7 +251,11 @@ async fn filters_and_sorting_together(ctx: CaseContext) -> Result<()> {
     let response = client.range(request).await?;
     expect::same(
         "response",
-        (names(&ctx, &response).as_str(), response.more, response.count),
+        (
+            names(&ctx, &response).as_str(),
+            response.more,
+            response.count,
+        ),
         ("c", true, 3),
     )
 }

@@ -1,11 +1,19 @@
 //! Runs every case against every target, and compares the results with the known differences.
 
-use std::{fmt, sync::Arc, time::{Duration, Instant}};
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
-use meridian_tests::{client::Client, target::{Kind, Target, is_hub_lost}, wait::{retry_if, within}};
+use meridian_tests::{
+    client::Client,
+    target::{Kind, Target, is_hub_lost},
+    wait::{retry_if, within},
+};
 
 use crate::differences;
 
@@ -15,7 +23,11 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(180);
 const CONCURRENT_TARGETS: usize = 2;
 
 /// The groups of cases in execution order, and how many cases of each run concurrently.
-const GROUPS: [(Isolation, usize); 3] = [(Isolation::Exclusive, 1), (Isolation::Shared, 6), (Isolation::Dedicated, 2)];
+const GROUPS: [(Isolation, usize); 3] = [
+    (Isolation::Exclusive, 1),
+    (Isolation::Shared, 6),
+    (Isolation::Dedicated, 2),
+];
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Isolation {
@@ -93,19 +105,35 @@ impl fmt::Display for Skipped {
 
 /// Runs the cases that the command line selects.
 pub(crate) async fn run(cases: &[Case]) -> Result<()> {
-    let (flags, filters): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|arg| arg.starts_with('-'));
+    let (flags, filters): (Vec<_>, Vec<_>) = std::env::args()
+        .skip(1)
+        .partition(|arg| arg.starts_with('-'));
     let mut runs = Vec::new();
     for kind in Kind::all()? {
         let mut selected = cases.to_vec();
-        selected.retain(|case| filters.iter().all(|filter| label(kind, case).contains(filter)));
+        selected.retain(|case| {
+            filters
+                .iter()
+                .all(|filter| label(kind, case).contains(filter))
+        });
         if flags.iter().any(|flag| flag == "--list") {
-            selected.iter().for_each(|case| println!("{}: test", label(kind, case)));
+            selected
+                .iter()
+                .for_each(|case| println!("{}: test", label(kind, case)));
         } else if !selected.is_empty() {
             runs.push(run_target(kind, selected));
         }
     }
-    let failures = stream::iter(runs).buffer_unordered(CONCURRENT_TARGETS).try_concat().await?;
-    ensure!(failures.is_empty(), "{} cases FAILED:\n{}", failures.len(), failures.join("\n"));
+    let failures = stream::iter(runs)
+        .buffer_unordered(CONCURRENT_TARGETS)
+        .try_concat()
+        .await?;
+    ensure!(
+        failures.is_empty(),
+        "{} cases FAILED:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
     Ok(())
 }
 
@@ -116,7 +144,11 @@ fn label(kind: Kind, case: &Case) -> String {
 /// Returns a message for each failed case.
 async fn run_target(kind: Kind, cases: Vec<Case>) -> Result<Vec<String>> {
     let (started, name) = (Instant::now(), kind.name());
-    let target = Arc::new(Target::start(kind).await.with_context(|| format!("cannot start {name}"))?);
+    let target = Arc::new(
+        Target::start(kind)
+            .await
+            .with_context(|| format!("cannot start {name}"))?,
+    );
     let (mut passed, mut different, mut skipped, mut failures) = (0, 0, 0, Vec::new());
     for (isolation, concurrency) in GROUPS {
         let group = cases.iter().filter(|case| case.isolation == isolation);
@@ -126,7 +158,9 @@ async fn run_target(kind: Kind, cases: Vec<Case>) -> Result<Vec<String>> {
             let label = label(kind, case);
             match (result, differences::find(&name, case.name)) {
                 (Ok(()), None) => passed += 1,
-                (Ok(()), Some(_)) => failures.push(format!("{label}: passes now. Remove it from differences.rs.")),
+                (Ok(()), Some(_)) => failures.push(format!(
+                    "{label}: passes now. Remove it from differences.rs."
+                )),
                 (Err(error), Some(known)) if format!("{error:#}").contains(known.error) => {
                     different += 1;
                     println!("differs {label}: {}", known.reason);
@@ -140,8 +174,12 @@ async fn run_target(kind: Kind, cases: Vec<Case>) -> Result<Vec<String>> {
         }
     }
     let (failed, elapsed) = (failures.len(), started.elapsed());
-    println!("{name}: {passed} passed, {different} known differences, {skipped} skipped, {failed} failed, {elapsed:.1?}");
-    if failed > 0 && let Some(mut target) = Arc::into_inner(target) {
+    println!(
+        "{name}: {passed} passed, {different} known differences, {skipped} skipped, {failed} failed, {elapsed:.1?}"
+    );
+    if failed > 0
+        && let Some(mut target) = Arc::into_inner(target)
+    {
         println!("{}", target.log_tails());
     }
     Ok(failures)
@@ -155,7 +193,10 @@ async fn run_case(case: &Case, shared: &Arc<Target>) -> Result<()> {
             Some(target) => target,
             None => Arc::new(Target::start(shared.kind).await?),
         };
-        let test = (case.run)(CaseContext { target, name: case.name });
+        let test = (case.run)(CaseContext {
+            target,
+            name: case.name,
+        });
         // In a separate task, a panic fails only this case.
         tokio::spawn(within(CASE_TIMEOUT, case.name, test)).await??
     };

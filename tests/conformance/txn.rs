@@ -88,7 +88,11 @@ async fn empty_txn_succeeds(ctx: CaseContext) -> Result<()> {
     let response = client.txn(TxnRequest::default()).await?;
     expect::same(
         "response",
-        (response.succeeded, response.responses.len(), revision(&response)?),
+        (
+            response.succeeded,
+            response.responses.len(),
+            revision(&response)?,
+        ),
         (true, 0, before),
     )
 }
@@ -191,7 +195,10 @@ async fn nested_conditions_see_the_initial_state(ctx: CaseContext) -> Result<()>
         vec![request::op_put(ctx.key("inner yes"), "")],
         vec![request::op_put(ctx.key("inner no"), "")],
     );
-    let outer = request::txn(vec![request::op_put(ctx.key("k"), ""), request::op_txn(inner)]);
+    let outer = request::txn(vec![
+        request::op_put(ctx.key("k"), ""),
+        request::op_txn(inner),
+    ]);
     let response = client.txn(outer).await?;
     expect::same("outer", response.succeeded, true)?;
     // etcd evaluates all conditions, including nested ones, before it applies any operation.
@@ -201,7 +208,10 @@ async fn nested_conditions_see_the_initial_state(ctx: CaseContext) -> Result<()>
     }
     expect::same(
         "inner yes",
-        client.range(request::get(ctx.key("inner yes"))).await?.count,
+        client
+            .range(request::get(ctx.key("inner yes")))
+            .await?
+            .count,
         1,
     )
 }
@@ -212,7 +222,10 @@ async fn both_branches_may_put_one_key(ctx: CaseContext) -> Result<()> {
     let inner = request::txn_if(vec![], put(), put());
     expect::same(
         "outer",
-        client.txn(request::txn_if(vec![], put(), put())).await?.succeeded,
+        client
+            .txn(request::txn_if(vec![], put(), put()))
+            .await?
+            .succeeded,
         true,
     )?;
     expect::same(
@@ -322,7 +335,10 @@ async fn operations_return_prev_kv(ctx: CaseContext) -> Result<()> {
             request::op_delete(delete),
         ]))
         .await?;
-    match (&response.responses[0].response, &response.responses[1].response) {
+    match (
+        &response.responses[0].response,
+        &response.responses[1].response,
+    ) {
         (Some(Response::ResponsePut(put)), Some(Response::ResponseDeleteRange(delete))) => {
             expect::same("put's", put.prev_kv.as_ref(), Some(&before[0]))?;
             expect::same("delete's", &delete.prev_kvs[..], &before[1..2])

@@ -160,13 +160,8 @@ async fn values_compare_as_bytes(ctx: CaseContext) -> Result<()> {
 
 async fn all_conditions_must_hold(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let version = |key, n| {
-        request::compare(
-            ctx.key(key),
-            CompareResult::Equal,
-            TargetUnion::Version(n),
-        )
-    };
+    let version =
+        |key, n| request::compare(ctx.key(key), CompareResult::Equal, TargetUnion::Version(n));
     let both = request::txn_if(vec![version("a", 1), version("b", 1)], vec![], vec![]);
     expect::same("both", client.txn(both).await?.succeeded, true)?;
     let one = request::txn_if(vec![version("a", 1), version("b", 2)], vec![], vec![]);
@@ -196,22 +191,16 @@ async fn condition_without_a_value_means_zero(ctx: CaseContext) -> Result<()> {
 
 async fn unknown_relation_holds(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let mut condition = request::compare(
-        ctx.key("a"),
-        CompareResult::Equal,
-        TargetUnion::Version(9),
-    );
+    let mut condition =
+        request::compare(ctx.key("a"), CompareResult::Equal, TargetUnion::Version(9));
     condition.result = 9;
     expect::same("holds", holds(&client, condition).await?, true)
 }
 
 async fn unknown_target_is_equal(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let mut condition = request::compare(
-        ctx.key("a"),
-        CompareResult::Equal,
-        TargetUnion::Version(9),
-    );
+    let mut condition =
+        request::compare(ctx.key("a"), CompareResult::Equal, TargetUnion::Version(9));
     condition.target = 9;
     expect::same("equal", holds(&client, condition.clone()).await?, true)?;
     condition.result = CompareResult::Less.into();

@@ -35,7 +35,9 @@ async fn too_many_operations_are_refused(ctx: CaseContext) -> Result<()> {
         TOO_MANY,
     )
     .await?;
-    let reads = (0..129).map(|_| request::op_range(request::get("k"))).collect();
+    let reads = (0..129)
+        .map(|_| request::op_range(request::get("k")))
+        .collect();
     invalid(&client, request::txn(reads), TOO_MANY).await
 }
 
@@ -66,9 +68,7 @@ async fn empty_operation_is_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     invalid(&client, txn, "etcdserver: key not found").await?;
     // This request crashes `etcd grpc-proxy`, so check that the server still runs.
-    client
-        .range(request::get(ctx.key("k")))
-        .await?;
+    client.range(request::get(ctx.key("k"))).await?;
     Ok(())
 }
 
@@ -80,7 +80,12 @@ async fn empty_keys_are_refused(ctx: CaseContext) -> Result<()> {
         request::op_delete(request::delete("")),
     ] {
         invalid(&client, request::txn(vec![op.clone()]), NO_KEY).await?;
-        invalid(&client, request::txn_if(vec![], vec![], vec![op.clone()]), NO_KEY).await?;
+        invalid(
+            &client,
+            request::txn_if(vec![], vec![], vec![op.clone()]),
+            NO_KEY,
+        )
+        .await?;
         invalid(
             &client,
             request::txn(vec![request::op_txn(request::txn(vec![op]))]),
@@ -89,7 +94,12 @@ async fn empty_keys_are_refused(ctx: CaseContext) -> Result<()> {
         .await?;
     }
     let condition = request::compare("", CompareResult::Equal, TargetUnion::Version(0));
-    invalid(&client, request::txn_if(vec![condition], vec![], vec![]), NO_KEY).await
+    invalid(
+        &client,
+        request::txn_if(vec![condition], vec![], vec![]),
+        NO_KEY,
+    )
+    .await
 }
 
 async fn one_key_put_twice_is_refused(ctx: CaseContext) -> Result<()> {
@@ -111,7 +121,12 @@ async fn put_inside_a_deleted_range_is_refused(ctx: CaseContext) -> Result<()> {
     };
     for delete in [request::delete(ctx.key("k")), range] {
         let delete = request::op_delete(delete);
-        invalid(&client, request::txn(vec![put(), delete.clone()]), DUPLICATE).await?;
+        invalid(
+            &client,
+            request::txn(vec![put(), delete.clone()]),
+            DUPLICATE,
+        )
+        .await?;
         invalid(&client, request::txn(vec![delete, put()]), DUPLICATE).await?;
     }
     // The range end is exclusive.
@@ -266,9 +281,7 @@ async fn future_revision_is_refused(ctx: CaseContext) -> Result<()> {
 async fn compacted_revision_is_refused(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let at = client.write(ctx.key("x"), "").await?;
-    client
-        .compact_at(at)
-        .await?;
+    client.compact_at(at).await?;
     let read = RangeRequest {
         revision: at - 1,
         ..request::get(ctx.key("x"))

@@ -168,8 +168,7 @@ async fn is_silent(ctx: &CaseContext, watch: &mut WatchStream) -> Result<()> {
 }
 
 async fn cancelling_an_unknown_id_is_silent(ctx: CaseContext) -> Result<()> {
-    let (mut watch, _) =
-        WatchStream::start(&ctx.client()?, watching::of_key(ctx.key("k"))).await?;
+    let (mut watch, _) = WatchStream::start(&ctx.client()?, watching::of_key(ctx.key("k"))).await?;
     for watch_id in [99, -1, -7, i64::MIN] {
         watch.cancel(watch_id);
     }
@@ -217,8 +216,7 @@ async fn negative_start_is_refused(ctx: CaseContext) -> Result<()> {
 }
 
 async fn message_without_a_request_is_ignored(ctx: CaseContext) -> Result<()> {
-    let (mut watch, _) =
-        WatchStream::start(&ctx.client()?, watching::of_key(ctx.key("k"))).await?;
+    let (mut watch, _) = WatchStream::start(&ctx.client()?, watching::of_key(ctx.key("k"))).await?;
     watch.stream.send(WatchRequest {
         request_union: None,
     });
@@ -257,8 +255,7 @@ async fn ids_are_per_stream(ctx: CaseContext) -> Result<()> {
 
 async fn refusal_leaves_the_others_alone(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (mut watch, created) =
-        WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
+    let (mut watch, created) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
     watch.create(WatchCreateRequest {
         range_end: Bytes::from_static(b"a"),
         ..watching::of_key("b")

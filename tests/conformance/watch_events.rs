@@ -20,8 +20,7 @@ fn kv(event: &Event) -> Result<&KeyValue> {
 async fn put_event_has_the_full_key_value(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let lease = client.grant(3600).await?;
-    let (mut watch, created) =
-        WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
+    let (mut watch, created) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
     client.write(ctx.key("k"), "1").await?;
     client
         .put(PutRequest {
@@ -29,7 +28,11 @@ async fn put_event_has_the_full_key_value(ctx: CaseContext) -> Result<()> {
             ..request::put(ctx.key("k"), "2")
         })
         .await?;
-    let stored = client.range(request::get(ctx.key("k"))).await?.kvs.remove(0);
+    let stored = client
+        .range(request::get(ctx.key("k")))
+        .await?
+        .kvs
+        .remove(0);
     let events = watch.events(2).await?;
     expect::same("type", events[1].r#type(), EventType::Put)?;
     expect::same("key-value", kv(&events[1])?, &stored)?;
@@ -111,7 +114,9 @@ async fn every_change_comes_once_in_order(ctx: CaseContext) -> Result<()> {
         let (client, ctx) = (client.clone(), ctx.clone());
         tokio::spawn(async move {
             for n in 0..40 {
-                client.write(ctx.key(&format!("{writer}")), n.to_string()).await?;
+                client
+                    .write(ctx.key(&format!("{writer}")), n.to_string())
+                    .await?;
             }
             anyhow::Ok(())
         })
@@ -185,14 +190,9 @@ async fn large_revision_arrives_in_one_response(ctx: CaseContext) -> Result<()> 
 
 async fn direct_writes_to_the_home_are_delivered(ctx: CaseContext) -> Result<()> {
     let home = ctx.target.connect_home()?;
-    let (mut watch, _) =
-        WatchStream::start(&ctx.client()?, watching::of_key(ctx.key("k"))).await?;
+    let (mut watch, _) = WatchStream::start(&ctx.client()?, watching::of_key(ctx.key("k"))).await?;
     let at = home.write(ctx.key("k"), "").await?;
-    expect::same(
-        "revision",
-        kv(&watch.events(1).await?[0])?.mod_revision,
-        at,
-    )
+    expect::same("revision", kv(&watch.events(1).await?[0])?.mod_revision, at)
 }
 
 async fn each_watch_gets_its_own_events(ctx: CaseContext) -> Result<()> {
@@ -251,7 +251,11 @@ async fn big_revisions_split_only_when_asked(ctx: CaseContext) -> Result<()> {
     .await?;
     let at = expect::revision(client.txn(puts(b'b')).await?.header.as_ref())?;
     let response = unsplit.batch().await?;
-    expect::same("unsplit", (response.events.len(), response.fragment), (10, false))?;
+    expect::same(
+        "unsplit",
+        (response.events.len(), response.fragment),
+        (10, false),
+    )?;
     let (mut events, mut parts) = (Vec::new(), 0);
     loop {
         let response = split.batch().await?;
@@ -268,9 +272,7 @@ async fn big_revisions_split_only_when_asked(ctx: CaseContext) -> Result<()> {
     }
     ensure!(parts > 1, "not split");
     expect::same("events", events, response.events)?;
-    client
-        .delete(request::delete_all(&ctx.prefix()))
-        .await?;
+    client.delete(request::delete_all(&ctx.prefix())).await?;
     Ok(())
 }
 
@@ -333,11 +335,7 @@ async fn prefix_watch_selects_matching_keys(ctx: CaseContext) -> Result<()> {
     let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&ctx.key("k"))).await?;
     let writes = ctx.keys(&["j", "k", "k\u{7f}", "l", "kz"]);
     let found = seen(&client, &mut watch, &writes, &ctx.key("k last")).await?;
-    expect::same(
-        "seen",
-        found,
-        ctx.keys(&["k", "k\u{7f}", "kz", "k last"]),
-    )
+    expect::same("seen", found, ctx.keys(&["k", "k\u{7f}", "kz", "k last"]))
 }
 
 async fn end_of_zero_byte_is_to_the_last_key(ctx: CaseContext) -> Result<()> {
@@ -347,20 +345,12 @@ async fn end_of_zero_byte_is_to_the_last_key(ctx: CaseContext) -> Result<()> {
         ..watching::of_key(ctx.key("k"))
     };
     let (mut watch, _) = WatchStream::start(&client, request).await?;
-    let writes = [
-        ctx.key("j"),
-        ctx.key("k"),
-        Bytes::from_static(b"~beyond"),
-    ];
+    let writes = [ctx.key("j"), ctx.key("k"), Bytes::from_static(b"~beyond")];
     let found = seen(&client, &mut watch, &writes, &ctx.key("l")).await?;
     expect::same(
         "seen",
         found,
-        vec![
-            ctx.key("k"),
-            Bytes::from_static(b"~beyond"),
-            ctx.key("l"),
-        ],
+        vec![ctx.key("k"), Bytes::from_static(b"~beyond"), ctx.key("l")],
     )
 }
 

@@ -28,7 +28,9 @@ fn revisions(events: &[Event]) -> Vec<i64> {
 async fn write(client: &Client, ctx: &CaseContext, n: usize) -> Result<Vec<i64>> {
     let mut revisions = Vec::new();
     for n in 0..n {
-        let response = client.put(request::put(ctx.key("k"), n.to_string())).await?;
+        let response = client
+            .put(request::put(ctx.key("k"), n.to_string()))
+            .await?;
         revisions.push(expect::revision(response.header.as_ref())?);
     }
     Ok(revisions)
@@ -40,11 +42,7 @@ async fn history_precedes_live_events(ctx: CaseContext) -> Result<()> {
     let (mut watch, _) =
         WatchStream::start(&client, from(expected[0], watching::of_key(ctx.key("k")))).await?;
     expected.extend(write(&client, &ctx, 5).await?);
-    expect::same(
-        "revisions",
-        revisions(&watch.events(10).await?),
-        expected,
-    )
+    expect::same("revisions", revisions(&watch.events(10).await?), expected)
 }
 
 async fn start_is_inclusive(ctx: CaseContext) -> Result<()> {
@@ -84,7 +82,9 @@ async fn thousands_of_old_revisions_come_in_order(ctx: CaseContext) -> Result<()
         let (client, ctx) = (client.clone(), ctx.clone());
         writers.push(tokio::spawn(async move {
             for n in 0..160 {
-                client.write(ctx.key(&writer.to_string()), n.to_string()).await?;
+                client
+                    .write(ctx.key(&writer.to_string()), n.to_string())
+                    .await?;
             }
             anyhow::Ok(())
         }));

@@ -41,8 +41,7 @@ async fn progress_response_covers_the_stream(ctx: CaseContext) -> Result<()> {
 
 async fn progress_never_overtakes_events(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (mut watch, created) =
-        WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
+    let (mut watch, created) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
     let mut delivered = expect::revision(created.header.as_ref())?;
     let mut last = delivered;
     for round in 0..60 {
@@ -108,9 +107,7 @@ async fn idle_watch_gets_notifications(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let mut watch = WatchStream::open(&client);
     // A notification carries the id of the watch that requested it.
-    watch
-        .created(watching::of_key(ctx.key("silent")))
-        .await?;
+    watch.created(watching::of_key(ctx.key("silent"))).await?;
     let created = watch.created(notified(ctx.key("k"))).await?;
     expect::same("id", created.watch_id, 1)?;
     let mut latest = expect::revision(created.header.as_ref())?;

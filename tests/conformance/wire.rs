@@ -29,9 +29,7 @@ async fn broken_message_is_refused(ctx: CaseContext) -> Result<()> {
             expect::refused_with(response, Code::Internal, |_| true)?;
         }
     }
-    client
-        .range(request::get(ctx.key("k")))
-        .await?;
+    client.range(request::get(ctx.key("k"))).await?;
     Ok(())
 }
 
@@ -46,9 +44,7 @@ async fn broken_message_on_a_stream_ends_it(ctx: CaseContext) -> Result<()> {
         let (code, _) = stream.ends(TIMEOUT).await?;
         expect::same(path, code, Code::Internal)?;
     }
-    client
-        .range(request::get(ctx.key("k")))
-        .await?;
+    client.range(request::get(ctx.key("k"))).await?;
     Ok(())
 }
 
@@ -104,18 +100,14 @@ async fn unknown_metadata_is_accepted(ctx: CaseContext) -> Result<()> {
     let client = ctx
         .client()?
         .with("x-nobody-knows", "some text; \"quoted\"")?;
-    client
-        .range(request::get(ctx.key("k")))
-        .await?;
+    client.range(request::get(ctx.key("k"))).await?;
     Ok(())
 }
 
 async fn client_api_version_is_accepted(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?.with("client-api-version", "3.5.0")?;
     client.write(ctx.key("k"), "").await?;
-    client
-        .range(request::get(ctx.key("k")))
-        .await?;
+    client.range(request::get(ctx.key("k"))).await?;
     Ok(())
 }
 
@@ -154,9 +146,7 @@ async fn value_near_the_limit_is_stored(ctx: CaseContext) -> Result<()> {
             .await?;
         expect::same("bytes", response.kvs[0].value.len(), value.len())?;
     }
-    client
-        .delete(request::delete(ctx.key("k")))
-        .await?;
+    client.delete(request::delete(ctx.key("k"))).await?;
     Ok(())
 }
 

@@ -72,7 +72,11 @@ async fn agent_services_are_current_and_can_be_watched_by_hash() -> Result<()> {
     let refused = consul
         .request(Method::PUT, "/v1/agent/check/register", &orphan.to_string())
         .await?;
-    expect::same("check of an unknown service", refused.status, StatusCode::NOT_FOUND)
+    expect::same(
+        "check of an unknown service",
+        refused.status,
+        StatusCode::NOT_FOUND,
+    )
 }
 
 #[tokio::test]

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use anyhow::{Context, Result, ensure};
 use http::{Method, StatusCode};
 use meridian_tests::{
-    request,
     cluster::Cluster,
     consul::{Consul, ConsulGateway},
     expect,
@@ -14,6 +13,7 @@ use meridian_tests::{
     pki::Authority,
     plain_http, ports,
     release::Release,
+    request,
     users::{self, PASSWORD, enable},
     wait::{TIMEOUT, eventually},
 };
@@ -94,14 +94,19 @@ async fn frontend_with_an_etcd_user_works_with_authentication_enabled() -> Resul
     let root = enable(&home).await?;
     wait_for_auth(gateway.gateway.admin).await?;
     wait_until_readable(gateway.consul, "/v1/catalog/nodes").await?;
-    exercise_api(gateway.consul).await.context("a user of its own")?;
+    exercise_api(gateway.consul)
+        .await
+        .context("a user of its own")?;
     let written = request::get("meridian/v1/consul/kv/lock");
     let found = root.range(written).await?;
     expect::same("at the home", found.kvs.len(), 1)?;
     // A gateway that starts later and requires a token. Its anonymous etcd clients still get nothing.
     let token = "tokens = [\"0c7d3a2e-1f0b\"]";
     let own = ConsulGateway::start(&with_home(&home, &lines), token).await?;
-    let none = own.consul.request(Method::GET, "/v1/catalog/nodes", "").await?;
+    let none = own
+        .consul
+        .request(Method::GET, "/v1/catalog/nodes", "")
+        .await?;
     expect::same("without a token", none.status, StatusCode::FORBIDDEN)?;
     wait_until_readable(own.consul, "/v1/catalog/nodes?token=0c7d3a2e-1f0b").await?;
     let stale = own

@@ -56,9 +56,16 @@ async fn deletion_wakes_blocking_queries() -> Result<()> {
         watches.push((watch(consul, path).await?, status, body));
     }
     // A query that starts later and times out shows that the others are blocked by now.
-    consul.index(&format!("/v1/kv/one?index={}&wait=200ms", watches[0].0.known)).await?;
+    consul
+        .index(&format!(
+            "/v1/kv/one?index={}&wait=200ms",
+            watches[0].0.known
+        ))
+        .await?;
     consul.request(Method::DELETE, "/v1/kv/one", "").await?;
-    consul.request(Method::DELETE, "/v1/kv/many/one", "").await?;
+    consul
+        .request(Method::DELETE, "/v1/kv/many/one", "")
+        .await?;
     let gone = json!({"Node": "n1"}).to_string();
     consul.put("/v1/catalog/deregister", &gone).await?;
     let destroy = format!("/v1/session/destroy/{session}");
@@ -109,7 +116,10 @@ async fn service_watch_ignores_unrelated_changes() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     consul
-        .put("/v1/catalog/register", &registration("n1", "web", "passing"))
+        .put(
+            "/v1/catalog/register",
+            &registration("n1", "web", "passing"),
+        )
         .await?;
     let at = consul.index("/v1/health/service/web").await?;
     for n in 0..5 {
@@ -122,7 +132,10 @@ async fn service_watch_ignores_unrelated_changes() -> Result<()> {
             .await?;
         // An identical registration changes nothing.
         consul
-            .put("/v1/catalog/register", &registration("n1", "web", "passing"))
+            .put(
+                "/v1/catalog/register",
+                &registration("n1", "web", "passing"),
+            )
             .await?;
     }
     expect::same(
@@ -134,7 +147,10 @@ async fn service_watch_ignores_unrelated_changes() -> Result<()> {
     let path = format!("/v1/health/service/web?index={at}&wait=60s");
     let watching = tokio::spawn(async move { consul.request(Method::GET, &path, "").await });
     consul
-        .put("/v1/catalog/register", &registration("n1", "web", "critical"))
+        .put(
+            "/v1/catalog/register",
+            &registration("n1", "web", "critical"),
+        )
         .await?;
     let woken = within(TIMEOUT, "the watch wakes", watching).await???;
     ensure!(index(&woken)? > at, "the index has not moved");

@@ -71,9 +71,7 @@ async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -
         meridian_tests::consul::index(&woken)? > at,
         "its index has not moved"
     );
-    home_has("passing")
-        .await
-        .context("during the partition")?;
+    home_has("passing").await.context("during the partition")?;
 
     regions.wan.set(Network::Normal);
     eventually(Duration::from_secs(40), "the home has it critical", || {
@@ -110,7 +108,9 @@ async fn each_check_is_run_by_one_gateway_and_by_another_when_that_dies() -> Res
         .await
         .context("one gateway frozen")?;
     regions.us[0].gateway.process().signal(Signal::CONT)?;
-    wait_for_status(&us, "web", "critical").await.context("thawed")?;
+    wait_for_status(&us, "web", "critical")
+        .await
+        .context("thawed")?;
     regions.us[1].gateway.process().kill();
     target.set_status(200);
     wait_for_status(&us[..1], "web", "passing")
@@ -233,16 +233,22 @@ async fn results_are_written_after_a_frozen_home_resumes() -> Result<()> {
         target.set_status(status);
         *expected = new_status;
         let changed = Instant::now();
-        wait_for_status(&us, &name(n), new_status).await.context("the home is frozen")?;
+        wait_for_status(&us, &name(n), new_status)
+            .await
+            .context("the home is frozen")?;
         slowest = slowest.max(changed.elapsed());
         changes += 1;
         let count = usize::from(targets[0].1 == "passing");
-        eventually(TAKEOVER_TIMEOUT, "a query uses the local results", || async {
-            let executed = us[1].get("/v1/query/cut/execute?stale").await?;
-            let found = executed["Nodes"].as_array().map_or(0, Vec::len);
-            ensure!(found == count, "{found} instances, not {count}");
-            anyhow::Ok(())
-        })
+        eventually(
+            TAKEOVER_TIMEOUT,
+            "a query uses the local results",
+            || async {
+                let executed = us[1].get("/v1/query/cut/execute?stale").await?;
+                let found = executed["Nodes"].as_array().map_or(0, Vec::len);
+                ensure!(found == count, "{found} instances, not {count}");
+                anyhow::Ok(())
+            },
+        )
         .await?;
     }
     // The local results still apply, and no other region has them.
@@ -253,7 +259,10 @@ async fn results_are_written_after_a_frozen_home_resumes() -> Result<()> {
         let remote = eu
             .get(&format!("/v1/health/checks/{}?dc=us&stale", name(n)))
             .await?;
-        ensure!(remote[0]["Status"] == "passing", "eu has an unwritten result: {remote}");
+        ensure!(
+            remote[0]["Status"] == "passing",
+            "eu has an unwritten result: {remote}"
+        );
     }
     let leader = us[0].request(Method::GET, "/v1/catalog/nodes", "").await?;
     ensure!(

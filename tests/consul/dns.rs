@@ -86,7 +86,9 @@ async fn register(consul: Consul, region: &str, n: u8, status: &str) -> Result<(
         "Service": {"ID": "web", "Service": "web", "Port": 80, "Tags": ["v1"]},
         "Check": {"CheckID": "c", "Name": "c", "Status": status, "ServiceID": "web"},
     });
-    consul.put("/v1/catalog/register", &body.to_string()).await?;
+    consul
+        .put("/v1/catalog/register", &body.to_string())
+        .await?;
     Ok(())
 }
 
@@ -134,7 +136,8 @@ async fn a_query_is_answered_by_name_while_its_nearest_region_is_frozen() -> Res
     let mut regions = TwoRegions::start().await?;
     let (consul, dns) = (regions.us[0].consul, regions.us[0].dns);
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 2}}, "DNS": {"TTL": "9s"}});
-    consul.request(http::Method::POST, "/v1/query", &query.to_string())
+    consul
+        .request(http::Method::POST, "/v1/query", &query.to_string())
         .await?;
     register(consul, "eu", 9, "passing").await?;
     let name = "q.query.consul.";

@@ -3,9 +3,8 @@
 use anyhow::{Context, Result, ensure};
 use http::{Method, StatusCode};
 use meridian_tests::{
-    request,
     consul::ConsulGateway,
-    expect, plain_http,
+    expect, plain_http, request,
     wait::{TIMEOUT, eventually},
 };
 use serde_json::json;
@@ -123,8 +122,11 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
         etcd.put(request::put(format!("{PREFIX}/{key}"), value.clone()))
             .await?;
     }
-    etcd.put(request::put(format!("{PREFIX}/kv/{}", "k".repeat(1 << 20)), ""))
-        .await?;
+    etcd.put(request::put(
+        format!("{PREFIX}/kv/{}", "k".repeat(1 << 20)),
+        "",
+    ))
+    .await?;
     let thief = json!({"ID": "thief", "Lease": lease}).to_string();
     etcd.put(request::put(format!("{PREFIX}/session/dc1/thief"), thief))
         .await?;
@@ -141,8 +143,15 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
             &json!({"Name": "web", "Checks": checks}).to_string(),
         )
         .await?;
-    eventually(TIMEOUT, "all checks run", || consul.expect_status("web", "passing")).await?;
-    expect::same("connections to the made-up gateways", stranger.requests(), 0)?;
+    eventually(TIMEOUT, "all checks run", || {
+        consul.expect_status("web", "passing")
+    })
+    .await?;
+    expect::same(
+        "connections to the made-up gateways",
+        stranger.requests(),
+        0,
+    )?;
     ensure!(consul.index("/v1/health/service/web").await? < 1000);
     let metrics = plain_http::get(gateway.gateway.admin, "/metrics").await?;
     let metrics = String::from_utf8_lossy(&metrics.body);
@@ -203,7 +212,9 @@ async fn no_name_leads_out_of_the_consul_keys() -> Result<()> {
     consul
         .put("/v1/txn", r#"[{"KV": {"Verb": "delete-tree", "Key": ""}}]"#)
         .await?;
-    consul.request(Method::DELETE, "/v1/kv/?recurse", "").await?;
+    consul
+        .request(Method::DELETE, "/v1/kv/?recurse", "")
+        .await?;
     let kept = etcd.range(request::get("meridian/v1/secret")).await?;
     ensure!(
         kept.kvs.first().is_some_and(|found| found.version == 1),

@@ -36,16 +36,25 @@ async fn a_write_at_one_gateway_is_read_at_every_other() -> Result<()> {
             let read = other.request(Method::GET, "/v1/kv/shared?raw", "").await?;
             expect::same("value", &read.body[..], n.to_string().as_bytes())?;
         }
-        let here = one.request(Method::GET, "/v1/kv/shared?raw&stale", "").await?;
+        let here = one
+            .request(Method::GET, "/v1/kv/shared?raw&stale", "")
+            .await?;
         expect::same(
             "stale read of an own write",
             &here.body[..],
             n.to_string().as_bytes(),
         )?;
     }
-    one.put("/v1/catalog/register", &registration("n1", "web", "passing"))
+    one.put(
+        "/v1/catalog/register",
+        &registration("n1", "web", "passing"),
+    )
+    .await?;
+    let there = regions
+        .eu
+        .consul
+        .get("/v1/health/service/web?dc=us")
         .await?;
-    let there = regions.eu.consul.get("/v1/health/service/web?dc=us").await?;
     expect::same(
         "instances of us, read in eu",
         there.as_array().map(Vec::len),
@@ -61,7 +70,8 @@ async fn a_transaction_is_one_revision_or_none() -> Result<()> {
     let consul = gateway.consul;
     let set = |n: usize| json!({"KV": {"Verb": "set", "Key": format!("t/{n}"), "Value": "YQ=="}});
     let ops: Vec<Value> = (0..128).map(set).collect();
-    let reported: Value = serde_json::from_str(&consul.put("/v1/txn", &json!(ops).to_string()).await?)?;
+    let reported: Value =
+        serde_json::from_str(&consul.put("/v1/txn", &json!(ops).to_string()).await?)?;
     let revisions: std::collections::BTreeSet<_> = reported["Results"]
         .as_array()
         .context("results")?
@@ -82,7 +92,11 @@ async fn a_transaction_is_one_revision_or_none() -> Result<()> {
         &json!(3),
     )?;
     let new = consul.request(Method::GET, "/v1/kv/t/new", "").await?;
-    expect::same("key of the failed transaction", new.status, StatusCode::NOT_FOUND)
+    expect::same(
+        "key of the failed transaction",
+        new.status,
+        StatusCode::NOT_FOUND,
+    )
 }
 
 #[tokio::test]
@@ -96,7 +110,9 @@ async fn counters_by_cas_lose_nothing_over_two_gateways() -> Result<()> {
             for _ in 0..10 {
                 loop {
                     let found = consul.get("/v1/kv/counter").await?;
-                    let raw = consul.request(Method::GET, "/v1/kv/counter?raw", "").await?;
+                    let raw = consul
+                        .request(Method::GET, "/v1/kv/counter?raw", "")
+                        .await?;
                     let value: u64 = std::str::from_utf8(&raw.body)?.parse()?;
                     let at = &found[0]["ModifyIndex"];
                     let path = format!("/v1/kv/counter?cas={at}");
@@ -174,7 +190,10 @@ async fn a_replica_that_is_not_complete_answers_503() -> Result<()> {
     let regions = TwoRegions::start().await?;
     regions.us[0]
         .consul
-        .put("/v1/catalog/register", &registration("n1", "web", "passing"))
+        .put(
+            "/v1/catalog/register",
+            &registration("n1", "web", "passing"),
+        )
         .await?;
     regions.wan.set(Network::Cut);
     let [http, dns] = meridian_tests::ports::free::<2>()?;
@@ -203,8 +222,11 @@ async fn a_replica_that_is_not_complete_answers_503() -> Result<()> {
 async fn lookups_do_not_wait_for_a_failed_region() -> Result<()> {
     let mut regions = TwoRegions::start().await?;
     let (us, eu) = (regions.us[0].consul, regions.eu.consul);
-    eu.put("/v1/catalog/register", &registration("n-eu", "web", "passing"))
-        .await?;
+    eu.put(
+        "/v1/catalog/register",
+        &registration("n-eu", "web", "passing"),
+    )
+    .await?;
     let query = json!({"Name": "near-web", "Service": {"Service": "web", "Failover": {"Datacenters": ["eu"]}}});
     us.request(Method::POST, "/v1/query", &query.to_string())
         .await?;
@@ -326,7 +348,9 @@ async fn oversized_transactions_are_refused_with_the_limit() -> Result<()> {
             && text.contains("--max-txn-ops"),
         "{text}"
     );
-    let none = consul.request(Method::GET, "/v1/kv/txn/?recurse", "").await?;
+    let none = consul
+        .request(Method::GET, "/v1/kv/txn/?recurse", "")
+        .await?;
     expect::same("nothing is written", none.status, StatusCode::NOT_FOUND)
 }
 
@@ -351,7 +375,8 @@ async fn large_responses_are_compressed_on_request() -> Result<()> {
     let path = "/v1/health/service/web?stale";
     let plain = get_encoded(consul, path, "identity").await?;
     let compressed = get_encoded(consul, path, "deflate, gzip").await?;
-    let encoding = |response: &HttpResponse| response.headers.get(header::CONTENT_ENCODING).cloned();
+    let encoding =
+        |response: &HttpResponse| response.headers.get(header::CONTENT_ENCODING).cloned();
     expect::same("identity", encoding(&plain), None)?;
     expect::same(
         "gzip",

@@ -5,13 +5,13 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use http::{Method, StatusCode};
 use meridian_tests::{
-    request,
     cluster::Cluster,
     consul::{Consul, ConsulGateway},
     expect,
     namespaces::VethPair,
     plain_http,
     release::Release,
+    request,
     wait::{TIMEOUT, eventually},
     wan::Network,
 };
@@ -238,8 +238,10 @@ async fn checks_of_an_earlier_release_still_run() -> Result<()> {
     eventually(DETECT_TIMEOUT, "both checks are critical", || critical(2)).await?;
     let _owner =
         ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), "agent = \"old\"").await?;
-    eventually(DETECT_TIMEOUT, "the node's gateway takes its probe back", || {
-        critical(1)
-    })
+    eventually(
+        DETECT_TIMEOUT,
+        "the node's gateway takes its probe back",
+        || critical(1),
+    )
     .await
 }

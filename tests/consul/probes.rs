@@ -216,7 +216,8 @@ async fn grpc_h2ping_and_tls_checks_work_against_real_servers() -> Result<()> {
     wait_for_checks(gateway.consul, &good)
         .await
         .context("all servers are healthy")?;
-    servers.reporter
+    servers
+        .reporter
         .set_service_status(SERVICE, tonic_health::ServingStatus::NotServing)
         .await;
     let failing = [
@@ -228,7 +229,8 @@ async fn grpc_h2ping_and_tls_checks_work_against_real_servers() -> Result<()> {
     wait_for_checks(gateway.consul, &failing)
         .await
         .context("one service is not serving")?;
-    servers.reporter
+    servers
+        .reporter
         .set_service_status(SERVICE, tonic_health::ServingStatus::Serving)
         .await;
     wait_for_checks(gateway.consul, &good)
@@ -236,5 +238,7 @@ async fn grpc_h2ping_and_tls_checks_work_against_real_servers() -> Result<()> {
         .context("all servers are healthy again")?;
     servers.stop();
     let gone: Vec<_> = healthy.map(|id| (id, "critical", "")).into();
-    wait_for_checks(gateway.consul, &gone).await.context("all servers are stopped")
+    wait_for_checks(gateway.consul, &gone)
+        .await
+        .context("all servers are stopped")
 }

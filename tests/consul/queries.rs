@@ -10,7 +10,7 @@ use meridian_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::fixture::{TwoRegions, wait_for_regions, plan, single};
+use crate::fixture::{TwoRegions, plan, single, wait_for_regions};
 
 /// Registers one instance of `web` in a region.
 async fn register(consul: Consul, region: &str, node: &str) -> Result<()> {
@@ -19,12 +19,16 @@ async fn register(consul: Consul, region: &str, node: &str) -> Result<()> {
         "Service": {"ID": "web", "Service": "web", "Port": 80, "Tags": ["v1"]},
         "Check": {"CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "web"},
     });
-    consul.put("/v1/catalog/register", &body.to_string()).await?;
+    consul
+        .put("/v1/catalog/register", &body.to_string())
+        .await?;
     Ok(())
 }
 
 async fn create(consul: Consul, query: &Value) -> Result<HttpResponse> {
-    consul.request(Method::POST, "/v1/query", &query.to_string()).await
+    consul
+        .request(Method::POST, "/v1/query", &query.to_string())
+        .await
 }
 
 async fn created(consul: Consul, query: &Value) -> Result<String> {
@@ -175,11 +179,12 @@ async fn queries_are_written_and_read_with_consuls_statuses_and_texts() -> Resul
             text(&response)
         );
     }
-    consul.put(
-        &item,
-        &json!({"Name": "Moved", "Service": {"Service": "web"}}).to_string(),
-    )
-    .await?;
+    consul
+        .put(
+            &item,
+            &json!({"Name": "Moved", "Service": {"Service": "web"}}).to_string(),
+        )
+        .await?;
     created(consul, &query)
         .await
         .context("the old name is free again")?;
@@ -206,7 +211,11 @@ async fn a_template_is_found_by_the_longest_prefix_and_rendered() -> Result<()> 
         )
         .await?;
     }
-    expect::same("rendered", execute(consul, "GEO-web-v1").await.is_err(), true)?;
+    expect::same(
+        "rendered",
+        execute(consul, "GEO-web-v1").await.is_err(),
+        true,
+    )?;
     expect::same(
         "rendered",
         execute(consul, "geo-web-v1").await?.0,
@@ -249,9 +258,15 @@ async fn queries_are_global_and_each_region_prefers_itself() -> Result<()> {
         )
     };
     eventually(TIMEOUT, "eu answers for us", || expect_region(us, "eu", 1)).await?;
-    eventually(TIMEOUT, "eu answers for itself", || expect_region(eu, "eu", 0)).await?;
+    eventually(TIMEOUT, "eu answers for itself", || {
+        expect_region(eu, "eu", 0)
+    })
+    .await?;
     register(eu, "us", "u1").await?;
-    eventually(TIMEOUT, "us answers for itself", || expect_region(us, "us", 0)).await?;
+    eventually(TIMEOUT, "us answers for itself", || {
+        expect_region(us, "us", 0)
+    })
+    .await?;
     eventually(TIMEOUT, "so does its neighbour", || {
         expect_region(regions.us[1].consul, "us", 0)
     })
@@ -276,9 +291,13 @@ async fn response_header_reports_a_stale_region() -> Result<()> {
     .await?;
     register(consul, "eu", "e1").await?;
     let reported = || async {
-        let response = consul.request(Method::GET, "/v1/query/q/execute", "").await?;
+        let response = consul
+            .request(Method::GET, "/v1/query/q/execute", "")
+            .await?;
         let reported = response.headers.get("x-meridian-regions").cloned();
-        anyhow::Ok(reported.map(|reported| String::from_utf8_lossy(reported.as_bytes()).into_owned()))
+        anyhow::Ok(
+            reported.map(|reported| String::from_utf8_lossy(reported.as_bytes()).into_owned()),
+        )
     };
     // A gateway starts to report a few seconds after it starts.
     let reporting = || async {
@@ -302,7 +321,8 @@ async fn response_header_reports_a_stale_region() -> Result<()> {
     let silent = || async {
         let reported = reported().await?;
         ensure!(
-            reported.as_deref()
+            reported
+                .as_deref()
                 .is_some_and(|reported| reported.starts_with("eu;served;age=")),
             "{reported:?}"
         );
@@ -327,14 +347,21 @@ async fn a_query_ends_with_its_session_and_its_name_is_free() -> Result<()> {
     let query = json!({"Name": "bound", "Session": session, "Service": {"Service": "web"}});
     created(consul, &query).await?;
     execute(consul, "bound").await?;
-    consul.put(&format!("/v1/session/destroy/{session}"), "")
+    consul
+        .put(&format!("/v1/session/destroy/{session}"), "")
         .await?;
     let gone = || async {
-        let response = consul.request(Method::GET, "/v1/query/bound/execute", "").await?;
+        let response = consul
+            .request(Method::GET, "/v1/query/bound/execute", "")
+            .await?;
         expect::same("status", response.status, StatusCode::NOT_FOUND)
     };
     eventually(TIMEOUT, "the query is gone", gone).await?;
-    created(consul, &json!({"Name": "bound", "Service": {"Service": "web"}})).await?;
+    created(
+        consul,
+        &json!({"Name": "bound", "Service": {"Service": "web"}}),
+    )
+    .await?;
     Ok(())
 }
 
@@ -348,7 +375,11 @@ async fn a_watched_query_answers_when_its_instances_change() -> Result<()> {
         &json!({"Name": "w", "Service": {"Service": "web"}, "Meridian": {"Watch": true}}),
     )
     .await?;
-    created(consul, &json!({"Name": "plain", "Service": {"Service": "web"}})).await?;
+    created(
+        consul,
+        &json!({"Name": "plain", "Service": {"Service": "web"}}),
+    )
+    .await?;
     let plain = consul
         .request(Method::GET, "/v1/query/plain/execute?index=5&wait=60s", "")
         .await?;

@@ -45,19 +45,27 @@ async fn expired_session_releases_its_locks() -> Result<()> {
             .await?,
         "true".to_owned(),
     )?;
-    eventually(EXPIRY_TIMEOUT, "the expired session's locks are released", || async {
-        two.put(&format!("/v1/session/renew/{renewed}"), "").await?;
-        let all = two.get("/v1/kv/locks/?recurse").await?;
-        let held = all
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|pair| !pair["Session"].is_null());
-        ensure!(held.count() == 0, "some are held");
-        anyhow::Ok(())
-    })
+    eventually(
+        EXPIRY_TIMEOUT,
+        "the expired session's locks are released",
+        || async {
+            two.put(&format!("/v1/session/renew/{renewed}"), "").await?;
+            let all = two.get("/v1/kv/locks/?recurse").await?;
+            let held = all
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter(|pair| !pair["Session"].is_null());
+            ensure!(held.count() == 0, "some are held");
+            anyhow::Ok(())
+        },
+    )
     .await?;
-    expect::same("the renewed session's lock", holder(one, "kept").await?, json!(renewed))?;
+    expect::same(
+        "the renewed session's lock",
+        holder(one, "kept").await?,
+        json!(renewed),
+    )?;
     let info = one.get(&format!("/v1/session/info/{expiring}")).await?;
     expect::same("session info", info, json!([]))?;
     let late = one
@@ -191,11 +199,15 @@ async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()>
         .await?;
     ensure!(more.body.starts_with(b"invalid session"), "{:?}", more.body);
     regions.wan.set(Network::Normal);
-    eventually(EXPIRY_TIMEOUT, "another gateway releases the rest", || async {
-        let held = held(eu).await?;
-        ensure!(held == 0, "{held} are held, of {left}");
-        anyhow::Ok(())
-    })
+    eventually(
+        EXPIRY_TIMEOUT,
+        "another gateway releases the rest",
+        || async {
+            let held = held(eu).await?;
+            ensure!(held == 0, "{held} are held, of {left}");
+            anyhow::Ok(())
+        },
+    )
     .await?;
     let next = create_session(eu, &json!({"LockDelay": "0s"})).await?;
     lock_all(eu, &next, KEYS).await?;

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use fastrand::Rng;
 use meridian_etcd_api::{authpb::Permission, etcdserverpb as pb};
 use meridian_tests::{
-    request,
     campaign::{Campaign, env_number},
     client::Client,
     cluster::{Cluster, EtcdConfig, EtcdTls},
@@ -19,6 +18,7 @@ use meridian_tests::{
     link::{Hub, HubPlan, Node, NodePlan},
     pki::Authority,
     release::Release,
+    request,
     users::{self, PASSWORD},
     wait::{TIMEOUT, eventually},
     watching::{self, WatchStream},

@@ -13,10 +13,10 @@ use std::time::Instant;
 use anyhow::{Result, bail, ensure};
 use meridian_etcd_api::EtcdError;
 use meridian_tests::{
-    request,
     campaign::{Campaign, env_number},
     client::Client,
     release::Release,
+    request,
     target::{Kind, Target, retry_if_hub_lost},
     watching::WatchStream,
 };
@@ -53,12 +53,11 @@ async fn gateway_with_reserved_keys_matches_an_etcd_without_them() -> Result<()>
     let release = Release::newest()?;
     let etcd = Target::start(Kind::Etcd(release)).await?;
     let gateway = Target::start(Kind::Gateway(release)).await?;
-    let (plain, client, home) = (
-        etcd.connect()?,
-        gateway.connect()?,
-        gateway.connect_home()?,
-    );
-    let mut puts = vec![request::op_put("meridian.", "v"), request::op_put("meridian0", "v")];
+    let (plain, client, home) = (etcd.connect()?, gateway.connect()?, gateway.connect_home()?);
+    let mut puts = vec![
+        request::op_put("meridian.", "v"),
+        request::op_put("meridian0", "v"),
+    ];
     plain.txn(request::txn(puts.clone())).await?;
     puts.extend((0..100).map(|n| request::op_put(format!("meridian/test/{n}"), "secret")));
     home.txn(request::txn(puts)).await?;
@@ -113,15 +112,10 @@ async fn compare(left: Kind, right: Kind) -> Result<()> {
 }
 
 async fn run(left: Kind, right: Kind, campaign: Campaign, steps: usize) -> Result<()> {
-    let (mut left, mut right) = (
-        Target::start(left).await?,
-        Target::start(right).await?,
-    );
+    let (mut left, mut right) = (Target::start(left).await?, Target::start(right).await?);
     match compare_targets(&left, &right, campaign, steps).await {
         Ok(()) => Ok(()),
-        Err(error) => Err(error
-            .context(left.log_tails())
-            .context(right.log_tails())),
+        Err(error) => Err(error.context(left.log_tails()).context(right.log_tails())),
     }
 }
 

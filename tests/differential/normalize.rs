@@ -11,7 +11,7 @@ use meridian_etcd_api::{
     },
     mvccpb::{Event, event::EventType},
 };
-use meridian_tests::{request, client::Client, expect, watching::WatchStream};
+use meridian_tests::{client::Client, expect, request, watching::WatchStream};
 use tonic::{Code, Status};
 
 use crate::generate::Step;
@@ -82,12 +82,19 @@ async fn send(client: &Client, step: Step) -> Result<Outcome, Status> {
         Step::Grant(request) => outcome!(client.lease_grant(request).await),
         Step::Revoke(request) => outcome!(client.lease_revoke(request).await),
         Step::TimeToLive(request) => {
-            outcome!(client.lease_time_to_live(request).await.map(normalize_lease))
+            outcome!(
+                client
+                    .lease_time_to_live(request)
+                    .await
+                    .map(normalize_lease)
+            )
         }
-        Step::Leases(request) => outcome!(client.lease_leases(request).await.map(|mut response| {
-            response.leases.sort_by_key(|lease| lease.id);
-            response
-        })),
+        Step::Leases(request) => {
+            outcome!(client.lease_leases(request).await.map(|mut response| {
+                response.leases.sort_by_key(|lease| lease.id);
+                response
+            }))
+        }
     }
 }
 
@@ -131,7 +138,9 @@ fn normalize_op(op: &RequestOp, response: ResponseOp) -> ResponseOp {
 
 fn normalize_lease(mut response: LeaseTimeToLiveResponse) -> LeaseTimeToLiveResponse {
     response.keys.sort();
-    if (response.granted_ttl - 60..=response.granted_ttl).contains(&response.ttl) && response.ttl > 0 {
+    if (response.granted_ttl - 60..=response.granted_ttl).contains(&response.ttl)
+        && response.ttl > 0
+    {
         response.ttl = response.granted_ttl;
     }
     response

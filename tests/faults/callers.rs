@@ -12,10 +12,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    request,
     client::Client,
     expect,
     regions::Regions,
+    request,
     wait::{TIMEOUT, within},
 };
 use tokio::task::JoinHandle;
@@ -57,7 +57,12 @@ fn key(name: usize, turn: usize) -> String {
     format!("via/{name}/{turn:06}")
 }
 
-async fn call(name: usize, write: Client, read: Client, stopped: Arc<AtomicBool>) -> Result<CallerLog> {
+async fn call(
+    name: usize,
+    write: Client,
+    read: Client,
+    stopped: Arc<AtomicBool>,
+) -> Result<CallerLog> {
     let mut log = CallerLog {
         name,
         acks: Vec::new(),

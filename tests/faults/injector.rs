@@ -1,9 +1,18 @@
 //! Injects random faults and measures the recovery from each.
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::{Duration, Instant}};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
-use meridian_tests::{campaign::Campaign, regions::{Regions, Watcher, Writers}, wait::TIMEOUT};
+use meridian_tests::{
+    campaign::Campaign,
+    regions::{Regions, Watcher, Writers},
+    wait::TIMEOUT,
+};
 
 use crate::fault::{Fault, Recovery};
 
@@ -47,7 +56,12 @@ impl<'a> Injector<'a> {
     }
 
     /// Injects faults until the time limit or `faults_max` is reached. All faults are undone at the end.
-    pub(crate) async fn run(&mut self, started: Instant, campaign: Campaign, faults_max: u64) -> Result<Totals> {
+    pub(crate) async fn run(
+        &mut self,
+        started: Instant,
+        campaign: Campaign,
+        faults_max: u64,
+    ) -> Result<Totals> {
         let mut faults = 0;
         while faults < faults_max && !campaign.is_over(started) {
             faults += self.round(faults).await?;
@@ -171,7 +185,11 @@ impl<'a> Injector<'a> {
         let revision = Writers::mark(&self.regions.cluster.endpoints()).await?;
         let home_was_away = kind.starts_with("etcd");
         let since = if home_was_away { Instant::now() } else { since };
-        let awaited = self.watchers.iter().enumerate().filter(|(n, _)| includes(*n));
+        let awaited = self
+            .watchers
+            .iter()
+            .enumerate()
+            .filter(|(n, _)| includes(*n));
         let awaited = awaited.map(|(_, watcher)| async {
             let seen = watcher.wait_for(revision, TIMEOUT).await?;
             anyhow::Ok((watcher.name.as_str(), seen))

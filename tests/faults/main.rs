@@ -21,7 +21,9 @@ use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     campaign::{Campaign, env_number},
     cluster::UnplannedElection,
-    regions::{Watcher, PREFIX, Regions, RegionsPlan, Writers, compare, compare_replicas, home_events},
+    regions::{
+        PREFIX, Regions, RegionsPlan, Watcher, Writers, compare, compare_replicas, home_events,
+    },
     wait::{TIMEOUT, retry_if},
     wan::Conditions,
 };
@@ -48,9 +50,11 @@ fn plan(seed: u64) -> Result<RegionsPlan> {
 async fn faults_leave_every_replica_equal_and_every_watcher_complete() -> Result<()> {
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
-    retry_if(anyhow::Error::is::<UnplannedElection>, async || run(campaign).await)
-        .await
-        .with_context(|| format!("MERIDIAN_SEED={}", campaign.seed))
+    retry_if(anyhow::Error::is::<UnplannedElection>, async || {
+        run(campaign).await
+    })
+    .await
+    .with_context(|| format!("MERIDIAN_SEED={}", campaign.seed))
 }
 
 async fn run(campaign: Campaign) -> Result<()> {
@@ -64,9 +68,17 @@ async fn run(campaign: Campaign) -> Result<()> {
         .map(|node| Watcher::start(&node.machine.name, &node.endpoint(), PREFIX, from))
         .collect();
     let watchers = Arc::new(watchers);
-    let load = Writers::start(&regions.cluster.endpoints(), WRITES_PER_SECOND, campaign.seed)?;
+    let load = Writers::start(
+        &regions.cluster.endpoints(),
+        WRITES_PER_SECOND,
+        campaign.seed,
+    )?;
     let callers = callers::start(&regions)?;
-    let unless_timed = if campaign.is_timed() { u64::MAX } else { FAULTS };
+    let unless_timed = if campaign.is_timed() {
+        u64::MAX
+    } else {
+        FAULTS
+    };
     let mut injector = injector::Injector::new(&mut regions, &watchers, campaign.seed);
     let totals = injector
         .run(
@@ -102,11 +114,7 @@ async fn run(campaign: Campaign) -> Result<()> {
 }
 
 /// Compares every watcher and replica with the home.
-async fn verify(
-    regions: &Regions,
-    watchers: Arc<Vec<Watcher>>,
-    from: i64,
-) -> Result<(usize, i64)> {
+async fn verify(regions: &Regions, watchers: Arc<Vec<Watcher>>, from: i64) -> Result<(usize, i64)> {
     let until = Writers::mark(&regions.cluster.endpoints()).await?;
     for watcher in watchers.iter() {
         watcher.wait_for(until, TIMEOUT).await?;

@@ -43,14 +43,18 @@ async fn run(campaign: Campaign) -> Result<()> {
     let mut cluster = Cluster::triple(Release::newest()?).await?;
     let mut gateways = Vec::new();
     for node in ["gw-1", "gw-2"] {
-        let plan = GatewayPlan { node: node.to_owned(), ..GatewayPlan::new(cluster.endpoints()) };
+        let plan = GatewayPlan {
+            node: node.to_owned(),
+            ..GatewayPlan::new(cluster.endpoints())
+        };
         gateways.push(Gateway::start(&plan).await?);
     }
     let urls: Vec<_> = gateways.iter().map(Gateway::endpoint).collect();
     let term = cluster.term().await?;
     let watchers = [0, 0, 1, 1].map(|n| Watcher::start(&urls[n], &urls[n], PREFIX, 1));
     let registers = Registers::new(urls, campaign.seed, REGISTERS, CALL_TIMEOUT);
-    let clients = [0, 1, 2, 3, 4, 5].map(|n| tokio::spawn(registers::run_client(registers.clone(), n)));
+    let clients =
+        [0, 1, 2, 3, 4, 5].map(|n| tokio::spawn(registers::run_client(registers.clone(), n)));
     let readers = [0, 1].map(|n| tokio::spawn(registers::read_levels(registers.clone(), n)));
 
     let elections = inject_faults(campaign, &mut cluster, &mut gateways).await?;
@@ -66,7 +70,10 @@ async fn run(campaign: Campaign) -> Result<()> {
         reader.await??;
     }
     let home = cluster.connect(0)?;
-    let last = eventually(TIMEOUT, "the final write", || home.write(format!("{PREFIX}end"), "1")).await?;
+    let last = eventually(TIMEOUT, "the final write", || {
+        home.write(format!("{PREFIX}end"), "1")
+    })
+    .await?;
     let expected = home_events(&home, PREFIX, 1, last).await?;
     for watcher in watchers {
         let (name, reached) = (watcher.name.clone(), watcher.wait_for(last, TIMEOUT).await);
@@ -81,7 +88,11 @@ async fn run(campaign: Campaign) -> Result<()> {
 }
 
 /// Cycles through five faults and undoes each. Returns the number of elections that it caused.
-async fn inject_faults(campaign: Campaign, cluster: &mut Cluster, gateways: &mut [Gateway]) -> Result<u64> {
+async fn inject_faults(
+    campaign: Campaign,
+    cluster: &mut Cluster,
+    gateways: &mut [Gateway],
+) -> Result<u64> {
     let seconds = env_number("MERIDIAN_SECONDS").unwrap_or(DEFAULT_SECONDS);
     let deadline = Instant::now() + campaign.at_most(Duration::from_secs(seconds));
     let mut elections = 0;

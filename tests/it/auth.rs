@@ -5,13 +5,13 @@ use anyhow::{Context, Result, ensure};
 use http::{Method, header::AUTHORIZATION};
 use meridian_etcd_api::etcdserverpb::{AuthUserRevokeRoleRequest, WatchCreateRequest};
 use meridian_tests::{
-    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
     gateway::{Gateway, GatewayPlan},
     plain_http,
     release::Release,
+    request,
     users::{self, PASSWORD},
     wait::{TIMEOUT, eventually},
     watching::{self, WatchStream},

@@ -5,15 +5,15 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb::{CompactionRequest, RangeRequest, WatchCreateRequest};
 use meridian_tests::{
-    request,
     client::Client,
     cluster::Cluster,
     expect,
     gateway::Gateway,
     plain_http,
     release::Release,
+    request,
     wait::{TIMEOUT, eventually},
-    wan::{Wan, Network},
+    wan::{Network, Wan},
     watching::{self, WatchStream},
 };
 use tonic::Code;
@@ -93,7 +93,11 @@ async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result
     let response = eventually(TIMEOUT, "it is forwarded", || client.range(read())).await?;
     expect::same("count", response.count, KEYS)?;
     client.write("new", "v").await?;
-    expect::same("own write", client.range(request::get("new")).await?.count, 1)?;
+    expect::same(
+        "own write",
+        client.range(request::get("new")).await?.count,
+        1,
+    )?;
     // There is still no replica, so serializable reads fail.
     expect::refused_with(
         client.range(local("new")).await,
@@ -103,7 +107,10 @@ async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result
     let ready = plain_http::get(gateway.admin, "/readyz").await?;
     ensure!(!ready.status.is_success(), "ready without a replica");
     wan.set(Network::Normal);
-    let response = eventually(TIMEOUT, "the replica is loaded", || client.range(local("new"))).await?;
+    let response = eventually(TIMEOUT, "the replica is loaded", || {
+        client.range(local("new"))
+    })
+    .await?;
     expect::same("local count", response.count, 1)
 }
 
@@ -143,7 +150,10 @@ async fn replica_is_rebuilt_after_missing_compacted_history() -> Result<()> {
                 ..request::list(&"k".into())
             })
             .await?;
-        ensure!(expect::revision(response.header.as_ref())? >= last, "not yet");
+        ensure!(
+            expect::revision(response.header.as_ref())? >= last,
+            "not yet"
+        );
         ensure!(
             response.kvs.iter().all(|kv| &kv.value[..] == b"away"),
             "a stale value"
@@ -157,7 +167,10 @@ async fn replica_is_rebuilt_after_missing_compacted_history() -> Result<()> {
         if response.canceled {
             break response;
         }
-        ensure!(response.events.is_empty(), "events after a gap: {response:?}");
+        ensure!(
+            response.events.is_empty(),
+            "events after a gap: {response:?}"
+        );
     };
     expect::same("compaction", canceled.compact_revision, last)?;
     region.gateway.ready().await
@@ -167,7 +180,8 @@ async fn replica_is_rebuilt_after_missing_compacted_history() -> Result<()> {
 async fn log_resumes_without_a_gap_after_a_disconnect() -> Result<()> {
     let region = Region::start("").await?;
     let (home, client) = (region.home()?, region.gateway.connect()?);
-    let (mut watch, created) = WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
+    let (mut watch, created) =
+        WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
     let first = expect::revision(created.header.as_ref())? + 1;
     for round in 0..5 {
         region.wan.set(if round % 2 == 0 {

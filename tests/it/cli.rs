@@ -4,8 +4,9 @@ use std::{fs, net::TcpListener, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    request, expect,
+    expect,
     gateway::{binary, run_cli},
+    request,
     wait::{TIMEOUT, eventually},
     wan::Network,
     watching::{self, WatchStream},
@@ -77,7 +78,10 @@ async fn status_reports_identity_and_contents() -> Result<()> {
         "connections",
         "healthy",
     ] {
-        ensure!(page.contains(expected), "no {expected} on the page:\n{page}");
+        ensure!(
+            page.contains(expected),
+            "no {expected} on the page:\n{page}"
+        );
     }
     Ok(())
 }
@@ -99,7 +103,10 @@ async fn status_reports_an_unreachable_home() -> Result<()> {
 #[test]
 fn status_names_an_unreachable_node() -> Result<()> {
     let (code, text) = run_cli(&["status", "--admin", "http://127.0.0.1:1"], &[])?;
-    ensure!(code != Some(0) && text.contains("http://127.0.0.1:1"), "{text}");
+    ensure!(
+        code != Some(0) && text.contains("http://127.0.0.1:1"),
+        "{text}"
+    );
     ensure!(text.contains("is the node running"), "no remedy: {text}");
     Ok(())
 }
@@ -129,7 +136,10 @@ fn file(text: &str) -> Result<(tempfile::TempDir, String)> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("gateway.toml");
     fs::write(&path, text)?;
-    Ok((dir, path.to_str().context("the path is not UTF-8")?.to_owned()))
+    Ok((
+        dir,
+        path.to_str().context("the path is not UTF-8")?.to_owned(),
+    ))
 }
 
 const INVALID: &str = r#"
@@ -167,10 +177,7 @@ fn all_configuration_errors_are_reported_with_exit_code_2() -> Result<()> {
             "log.format",
             "nobody",
         ] {
-            ensure!(
-                text.contains(key),
-                "{args:?} does not name {key}: {text}"
-            );
+            ensure!(text.contains(key), "{args:?} does not name {key}: {text}");
         }
     }
     Ok(())

@@ -4,18 +4,21 @@ use std::{
     collections::BTreeMap,
     net::{SocketAddr, TcpListener},
     process::Stdio,
-    sync::{Arc, atomic::{AtomicU64, Ordering}},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{etcdserverpb::PutRequest, mvccpb::KeyValue};
 use meridian_tests::{
-    request,
     campaign::Campaign,
     client::Client,
     expect,
     gateway::{self, Dev},
+    request,
     wait::{TIMEOUT, eventually, faster_than, retry_if, within},
     watching::{self, WatchStream},
 };
@@ -59,11 +62,28 @@ async fn remote_region_reads_locally_and_writes_in_a_round_trip() -> Result<()> 
 #[test]
 fn startup_errors_are_short_and_name_the_port_or_directory() -> Result<()> {
     let (listener, dir) = (TcpListener::bind("127.0.0.1:0")?, tempfile::tempdir()?);
-    let (busy, writable) = (listener.local_addr()?.to_string(), dir.path().display().to_string());
+    let (busy, writable) = (
+        listener.local_addr()?.to_string(),
+        dir.path().display().to_string(),
+    );
     let (any, unwritable) = ("127.0.0.1:0", "/proc/meridian-cannot-be-here");
     for (dir, listen, cause) in [(&*writable, &*busy, &*busy), (unwritable, any, unwritable)] {
-        let (code, text) = gateway::run_cli(&["dev", "--dir", dir, "--us-listen", listen, "--eu-listen", any], &[])?;
-        ensure!(code != Some(0) && text.contains(cause) && text.lines().count() <= 2, "{text}");
+        let (code, text) = gateway::run_cli(
+            &[
+                "dev",
+                "--dir",
+                dir,
+                "--us-listen",
+                listen,
+                "--eu-listen",
+                any,
+            ],
+            &[],
+        )?;
+        ensure!(
+            code != Some(0) && text.contains(cause) && text.lines().count() <= 2,
+            "{text}"
+        );
     }
     Ok(())
 }
@@ -113,7 +133,11 @@ async fn write(
 }
 
 /// Kills and restarts the process during concurrent writes. Returns the lease and the attempted writes.
-async fn write_until_killed(dev: &mut Dev, round: u64, rng: &mut fastrand::Rng) -> Result<(i64, Writes)> {
+async fn write_until_killed(
+    dev: &mut Dev,
+    round: u64,
+    rng: &mut fastrand::Rng,
+) -> Result<(i64, Writes)> {
     let client = Client::connect(&format!("http://{}", dev.us))?;
     let lease = client.grant(900).await?;
     let done = Arc::new(AtomicU64::new(0));
@@ -213,7 +237,8 @@ async fn run_tour() -> Result<()> {
         .kill_on_drop(true);
     let out = within(TOUR_TIMEOUT, "the tour ends", command.output()).await?;
     let out = out.context("start the tour")?;
-    let output = [out.stdout, out.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
+    let output =
+        [out.stdout, out.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
     let output = output.concat();
     ensure!(out.status.success(), "{}: {output}", out.status);
     for scene in [
@@ -227,7 +252,10 @@ async fn run_tour() -> Result<()> {
         "eu   caught up",
         "all three clusters hold the same",
     ] {
-        ensure!(output.contains(scene), "{scene:?} is missing from:\n{output}");
+        ensure!(
+            output.contains(scene),
+            "{scene:?} is missing from:\n{output}"
+        );
     }
     Ok(())
 }

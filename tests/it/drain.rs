@@ -11,9 +11,8 @@ use std::{
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    request,
     client::Client,
-    expect, plain_http,
+    expect, plain_http, request,
     wait::{TIMEOUT, eventually},
     wan::Network,
     watching::{self, WatchStream},

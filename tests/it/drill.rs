@@ -5,13 +5,12 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::{HashKvRequest, LeaseGrantRequest, PutRequest};
 use meridian_tests::{
-    request,
     client::Client,
     cluster::Cluster,
     expect, gateway,
     pki::{Authority, NodeCertificate},
     release::Release,
-    users,
+    request, users,
 };
 use serde_json::{Value, json};
 
@@ -69,7 +68,14 @@ fn record(home: &str) -> String {
 fn drill(release: &Release, config: &str, scratch: &Path) -> Result<(Option<i32>, String)> {
     let bin_dir = release.etcd.parent().context("no parent directory")?;
     let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH")?);
-    let args = ["move", "drill", "--config", config, "--scratch", &scratch.to_string_lossy()];
+    let args = [
+        "move",
+        "drill",
+        "--config",
+        config,
+        "--scratch",
+        &scratch.to_string_lossy(),
+    ];
     gateway::run_cli(&args, &[("PATH", &path)])
 }
 

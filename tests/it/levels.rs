@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
 use meridian_tests::{
-    request,
     client::Client,
     cluster::Cluster,
+    expect,
     gateway::{Gateway, GatewayPlan},
     release::Release,
-    watching::{self, WatchStream},
-    expect,
+    request,
     wait::{TIMEOUT, eventually, within},
     wan::{Network, Wan},
+    watching::{self, WatchStream},
 };
 use tonic::{Code, Response, Status};
 
@@ -40,7 +40,11 @@ async fn response_reports_staleness_and_source() -> Result<()> {
     client.write("k", "v").await?;
     for request in [request::get("k"), local("k")] {
         let response = read(&client, request).await?;
-        expect::same("served by", metadata(&response, "meridian-served-by")?, "local")?;
+        expect::same(
+            "served by",
+            metadata(&response, "meridian-served-by")?,
+            "local",
+        )?;
         let staleness: u64 = metadata(&response, "meridian-staleness-ms")?.parse()?;
         ensure!(staleness < 30_000, "{staleness} ms stale without any delay");
     }
@@ -55,7 +59,11 @@ async fn linearizable_sees_every_acknowledged_write() -> Result<()> {
     for n in 0..40 {
         home.write("k", n.to_string()).await?;
         let response = client.range(request::get("k")).await?;
-        expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
+        expect::same(
+            "value",
+            &response.kvs[0].value[..],
+            n.to_string().as_bytes(),
+        )?;
     }
     Ok(())
 }
@@ -86,7 +94,12 @@ async fn session_in_the_future_is_refused_in_time() -> Result<()> {
         .gateway
         .connect()?
         .with("meridian-min-revision", "1000000")?;
-    let response = within(REJECTION_TIMEOUT, "a response", session.range(request::get("k"))).await?;
+    let response = within(
+        REJECTION_TIMEOUT,
+        "a response",
+        session.range(request::get("k")),
+    )
+    .await?;
     ensure!(response.is_err(), "answered {response:?}");
     Ok(())
 }
@@ -149,8 +162,10 @@ async fn only_serializable_reads_succeed_without_the_network() -> Result<()> {
         expect::same("before", client.range(request::get("k")).await?.count, 1)?;
         region.wan.set(network);
         let started = Instant::now();
-        let (strict, write) =
-            tokio::join!(client.range(request::get("k")), client.put(request::put("k", "w")));
+        let (strict, write) = tokio::join!(
+            client.range(request::get("k")),
+            client.put(request::put("k", "w"))
+        );
         ensure!(
             started.elapsed() < REJECTION_TIMEOUT,
             "refused only after {:?}",
@@ -163,13 +178,20 @@ async fn only_serializable_reads_succeed_without_the_network() -> Result<()> {
             for _ in 0..100 {
                 let response = read(&client, local("k")).await?;
                 ensure!(response.get_ref().count == 1, "the key is gone");
-                expect::same("served by", metadata(&response, "meridian-served-by")?, "local")?;
+                expect::same(
+                    "served by",
+                    metadata(&response, "meridian-served-by")?,
+                    "local",
+                )?;
             }
             Ok(())
         };
         within(LOCAL_READS_TIMEOUT, "local reads", reads).await??;
         region.wan.set(Network::Normal);
-        eventually(TIMEOUT, "linearizable reads succeed again", || client.range(request::get("k"))).await?;
+        eventually(TIMEOUT, "linearizable reads succeed again", || {
+            client.range(request::get("k"))
+        })
+        .await?;
     }
     Ok(())
 }
@@ -224,7 +246,11 @@ async fn session_carries_a_write_from_one_gateway_to_the_other() -> Result<()> {
             expect::revision(response.header.as_ref())? >= at,
             "behind {at}"
         );
-        expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
+        expect::same(
+            "value",
+            &response.kvs[0].value[..],
+            n.to_string().as_bytes(),
+        )?;
     }
     ensure!(
         behind > 0,
@@ -244,7 +270,11 @@ async fn linearizable_read_at_one_sees_what_the_other_wrote() -> Result<()> {
         for (writer, reader) in directions {
             writer.write("k", n.to_string()).await?;
             let response = reader.range(request::get("k")).await?;
-            expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
+            expect::same(
+                "value",
+                &response.kvs[0].value[..],
+                n.to_string().as_bytes(),
+            )?;
         }
     }
     Ok(())

@@ -19,13 +19,13 @@ use meridian_etcd_api::{
     v3electionpb::LeaderRequest,
 };
 use meridian_tests::{
-    request,
     client::Client,
     cluster::Cluster,
     consul::ConsulGateway,
     gateway::GatewayPlan,
     plain_http,
     release::Release,
+    request,
     wait::{TIMEOUT, eventually, within},
     watching::{self, WatchStream},
 };
@@ -232,8 +232,7 @@ async fn each_protocol_reports_too_many_requests_to_the_client_over_its_limit() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn defaults_admit_1000_connections_with_10000_watch_streams_from_one_address()
--> Result<()> {
+async fn defaults_admit_1000_connections_with_10000_watch_streams_from_one_address() -> Result<()> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
@@ -537,8 +536,12 @@ async fn dns_over_udp_is_small_and_rate_limited() -> Result<()> {
 
     let recurse = async {
         let mut packet = [0; 512];
-        let (length, from) =
-            within(TIMEOUT, "a forwarded query", recursor.recv_from(&mut packet)).await??;
+        let (length, from) = within(
+            TIMEOUT,
+            "a forwarded query",
+            recursor.recv_from(&mut packet),
+        )
+        .await??;
         let mut response = Message::from_vec(&packet[..length])?.into_response();
         let name = response.queries[0].name().clone();
         response.add_answers(vec![

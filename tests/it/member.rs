@@ -3,13 +3,13 @@
 use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb as pb;
 use meridian_tests::{
-    request,
     cluster::{Cluster, EtcdConfig},
     expect,
     gateway::{Gateway, GatewayPlan},
     plain_http,
     regions::{Regions, RegionsPlan},
     release::Release,
+    request,
     wait::{TIMEOUT, eventually},
     watching::{self, WatchStream},
 };

@@ -4,7 +4,6 @@ use std::{fs, net::SocketAddr, os::unix::fs::PermissionsExt, path::Path, sync::A
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect, gateway,
@@ -12,6 +11,7 @@ use meridian_tests::{
     ports,
     process::Process,
     release::Release,
+    request,
     wait::{TIMEOUT, eventually, within},
     watching::{self, WatchStream},
 };
@@ -388,7 +388,10 @@ async fn command_line_sends_no_token_to_a_stranger() -> Result<()> {
         }
         anyhow::Ok(head)
     };
-    let (_, head) = tokio::try_join!(meridian(dir, &verify), within(TIMEOUT, "a request", receive))?;
+    let (_, head) = tokio::try_join!(
+        meridian(dir, &verify),
+        within(TIMEOUT, "a request", receive)
+    )?;
     ensure!(!head?.contains("Bearer"));
 
     fs::write(dir.join("token"), TOKEN)?;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use anyhow::Result;
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
-    request,
     client::Client,
     cluster::Cluster,
     gateway::{Gateway, GatewayPlan},
     release::Release,
+    request,
     wan::Wan,
 };
 

@@ -6,14 +6,13 @@ use meridian_etcd_api::{
     Method, authpb, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock,
 };
 use meridian_tests::{
-    request,
     client::Client,
     cluster::Cluster,
     expect,
     gateway::{Gateway, GatewayPlan},
     plain_http,
     release::Release,
-    users,
+    request, users,
     watching::{self, WatchStream},
 };
 use prost::Message;
@@ -96,7 +95,11 @@ async fn only_operators_reach_reserved_keys() -> Result<()> {
             let (mut watch, _) = WatchStream::start(&operator, watching::of_key(KEY)).await?;
             operator.write(KEY, name).await?;
             watch.events(1).await?;
-            expect::same(name, operator.range(request::list(&"m".into())).await?.count, 1)?;
+            expect::same(
+                name,
+                operator.range(request::list(&"m".into())).await?.count,
+                1,
+            )?;
         }
     }
     Ok(())
@@ -150,8 +153,14 @@ async fn is_denied(client: &Client) -> Result<()> {
             ..Default::default()
         })
     };
-    let nested =
-        |op| request::txn_if(vec![], vec![], vec![request::op_txn(request::txn(vec![op]))]).encode_to_vec();
+    let nested = |op| {
+        request::txn_if(
+            vec![],
+            vec![],
+            vec![request::op_txn(request::txn(vec![op]))],
+        )
+        .encode_to_vec()
+    };
     let compare = request::txn_if(vec![request::unchanged_since(KEY, 1)], vec![], vec![]);
     for (method, message) in [
         (Method::KvRange, crate::region::local(KEY).encode_to_vec()),
@@ -164,7 +173,10 @@ async fn is_denied(client: &Client) -> Result<()> {
         (Method::KvDeleteRange, request::delete(KEY).encode_to_vec()),
         (Method::KvTxn, nested(request::op_put(KEY, ""))),
         (Method::KvTxn, nested(request::op_range(request::get(KEY)))),
-        (Method::KvTxn, nested(request::op_delete(request::delete(KEY)))),
+        (
+            Method::KvTxn,
+            nested(request::op_delete(request::delete(KEY))),
+        ),
         (Method::KvTxn, nested(request::op_txn(compare))),
         (
             Method::LeaseRevoke,
@@ -258,8 +270,10 @@ async fn is_hidden(client: &Client, home: &Client, old: i64) -> Result<()> {
             limit: 2,
             ..all.clone()
         };
-        let mut pieces =
-            client.server_stream::<_, pb::RangeStreamResponse>(Method::KvRangeStream.path(), read.clone());
+        let mut pieces = client.server_stream::<_, pb::RangeStreamResponse>(
+            Method::KvRangeStream.path(),
+            read.clone(),
+        );
         let streamed = pieces.next().await?.range_response.unwrap_or_default();
         let found = client.range(read).await?;
         let keys: Vec<_> = found.kvs.iter().map(|kv| kv.key.clone()).collect();

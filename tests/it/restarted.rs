@@ -11,10 +11,9 @@ use meridian_etcd_api::{
     mvccpb::Event,
 };
 use meridian_tests::{
-    request,
     client::Client,
+    expect, request,
     stream::GrpcStream,
-    expect,
     wait::{TIMEOUT, eventually},
     watching::{self, WatchStream},
 };
@@ -79,11 +78,18 @@ async fn lease_is_kept_alive_across_a_restart() -> Result<()> {
         );
         tokio::time::sleep(Duration::from_millis(900)).await;
     }
-    expect::same("tied keys", client.range(request::get("tied")).await?.count, 1)?;
+    expect::same(
+        "tied keys",
+        client.range(request::get("tied")).await?.count,
+        1,
+    )?;
     // When the client stops, the gateway must stop renewing, although its stream to the home stays open.
     drop(open_stream);
     eventually(TIMEOUT, "the lease expires", || async {
-        ensure!(home.range(request::get("tied")).await?.count == 0, "the key still exists");
+        ensure!(
+            home.range(request::get("tied")).await?.count == 0,
+            "the key still exists"
+        );
         anyhow::Ok(())
     })
     .await
@@ -168,7 +174,10 @@ async fn restarted_gateway_shows_nothing_older_than_it_did() -> Result<()> {
         });
         let response = local.await?;
         let revision = expect::revision(response.header.as_ref())?;
-        ensure!(revision >= last_revision, "revision {revision} after {last_revision}");
+        ensure!(
+            revision >= last_revision,
+            "revision {revision} after {last_revision}"
+        );
         let kv = response.kvs.first().context("the key is gone")?;
         expect::same("value", &kv.value[..], round.to_string().as_bytes())?;
     }

@@ -9,12 +9,12 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
-    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect, gateway,
     process::Process,
     release::Release,
+    request,
     wait::{TIMEOUT, eventually},
 };
 use serde_json::Value;
@@ -105,7 +105,9 @@ async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
     let client = cluster.connect(0)?;
     let mut revision = 0;
     for n in 0..KEYS {
-        let put = client.put(request::put(format!("k{n:02}"), "value")).await?;
+        let put = client
+            .put(request::put(format!("k{n:02}"), "value"))
+            .await?;
         revision = put.header.context("no header")?.revision;
     }
     eventually(TIMEOUT, "it serves", || async {

@@ -4,13 +4,13 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    request,
     client::Client,
     cluster::{Cluster, EtcdConfig, EtcdTls},
     expect,
     gateway::{Gateway, GatewayPlan},
     pki::{Authority, Identity},
     release::Release,
+    request,
     wait::{TIMEOUT, eventually},
     watching::{self, WatchStream},
 };
@@ -87,7 +87,12 @@ async fn calls_succeed_with_valid_certificates() -> Result<()> {
     expect::same("local count", client.range(local("k")).await?.count, 1)?;
     expect::same(
         "at the home",
-        fixture.cluster.connect(0)?.range(request::get("k")).await?.count,
+        fixture
+            .cluster
+            .connect(0)?
+            .range(request::get("k"))
+            .await?
+            .count,
         1,
     )?;
     let members = client
@@ -106,14 +111,18 @@ async fn home_certificate_with_a_common_name_is_refused_at_start_and_on_reload()
     const REASON: &str = "it has a common name";
     let mut fixture = Fixture::start().await?;
     meridian_tests::users::enable_through(&fixture.cluster.connect(0)?).await?;
-    let (root, own) = (fixture.home.issue_user("root")?, fixture.home.issue("gateway")?);
+    let (root, own) = (
+        fixture.home.issue_user("root")?,
+        fixture.home.issue("gateway")?,
+    );
     let mut refused = Gateway::launch(&fixture.plan(&fixture.home.file(), &root)?)?;
     ensure!(!refused.process().wait_exit(TIMEOUT).await?.success());
     ensure!(refused.process().log().contains(REASON));
 
     let mut plan = fixture.plan(&fixture.home.file(), &own)?;
     let password = meridian_tests::users::PASSWORD;
-    plan.home_lines = meridian_tests::users::login_config(fixture.dir.path(), "password", password)?;
+    plan.home_lines =
+        meridian_tests::users::login_config(fixture.dir.path(), "password", password)?;
     let mut gateway = Gateway::start(&plan).await?;
     std::fs::copy(&root.key, &own.key)?;
     std::fs::copy(&root.cert, &own.cert)?;
@@ -130,7 +139,8 @@ async fn home_certificate_with_a_common_name_is_refused_at_start_and_on_reload()
         fixture.cluster.restart(0)?;
     }
     for request in [request::get("k"), local("k")] {
-        let response = meridian_tests::wait::retry_unavailable(|| client.range(request.clone())).await;
+        let response =
+            meridian_tests::wait::retry_unavailable(|| client.range(request.clone())).await;
         expect::refused_with(response, Code::PermissionDenied, |_| true)?;
     }
     Ok(())
@@ -143,7 +153,10 @@ async fn clients_without_the_right_certificate_get_nothing() -> Result<()> {
     let gateway = Gateway::start(&plan).await?;
     let (url, ca) = (url(&gateway), fixture.frontend.file());
     let foreign_ca = Authority::new(fixture.dir.path(), "strangers")?;
-    let (own, foreign) = (fixture.frontend.issue("client")?, foreign_ca.issue("client")?);
+    let (own, foreign) = (
+        fixture.frontend.issue("client")?,
+        foreign_ca.issue("client")?,
+    );
     let refused = [
         ("no certificate", Client::connect_tls(&url, &ca, None)?),
         (
@@ -201,7 +214,12 @@ async fn status_reports_a_failed_handshake_with_the_home() -> Result<()> {
     }
     expect::same(
         "writes at the home",
-        fixture.cluster.connect(0)?.range(request::get("k")).await?.count,
+        fixture
+            .cluster
+            .connect(0)?
+            .range(request::get("k"))
+            .await?
+            .count,
         0,
     )
 }

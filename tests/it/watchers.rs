@@ -1,16 +1,18 @@
 //! Slow watchers and floods of watch requests use limited memory and do not delay other clients.
 
-use std::{fs, time::{Duration, Instant}};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::WatchCreateRequest;
 use meridian_tests::{
-    request,
     client::Client,
     gateway::Gateway,
-    plain_http,
+    plain_http, request,
     wait::{TIMEOUT, eventually, within},
-    wan::{Wan, Network},
+    wan::{Network, Wan},
     watching::{self, WatchStream},
 };
 
@@ -46,7 +48,10 @@ async fn wait_until_stable(gateway: &Gateway) -> Result<u64> {
     let started = Instant::now();
     let (mut count, mut since) = (0, Instant::now());
     while count < WATCHERS_MIN || since.elapsed() < STABLE_INTERVAL {
-        ensure!(started.elapsed() < FLOOD_TIMEOUT, "{count} watchers, and still changing");
+        ensure!(
+            started.elapsed() < FLOOD_TIMEOUT,
+            "{count} watchers, and still changing"
+        );
         let now = watchers(gateway).await?;
         if now != count {
             (count, since) = (now, Instant::now());
@@ -117,10 +122,16 @@ async fn watches_over_the_stream_limit_are_refused() -> Result<()> {
     let (mut created, mut refused) = (0_u64, 0_u64);
     while refused == 0 {
         let response = flooding.next().await?;
-        ensure!(response.created, "not a response to a create request: {response:?}");
+        ensure!(
+            response.created,
+            "not a response to a create request: {response:?}"
+        );
         if response.canceled {
             refused += 1;
-            ensure!(!response.cancel_reason.is_empty(), "no reason: {response:?}");
+            ensure!(
+                !response.cancel_reason.is_empty(),
+                "no reason: {response:?}"
+            );
             println!("refused after {created}: {}", response.cancel_reason);
         } else {
             created += 1;
@@ -166,7 +177,8 @@ async fn stalled_watchers_use_limited_memory_and_do_not_delay_others() -> Result
                 .0,
         );
     }
-    let (mut quick, _) = WatchStream::start(&region.gateway.connect()?, watching::of_key("k")).await?;
+    let (mut quick, _) =
+        WatchStream::start(&region.gateway.connect()?, watching::of_key("k")).await?;
     let before = resident(region.gateway.process().id())?;
     // Each watcher gets 100 MB of events. Buffering them all would take 4 GB.
     for n in 0..200_u32 {

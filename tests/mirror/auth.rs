@@ -4,10 +4,9 @@ use std::{fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    request,
     cluster::{Cluster, EtcdConfig},
     mirror::{Mirror, MirrorPlan},
-    standby,
+    request, standby,
     users::{PASSWORD, enable},
     wait::eventually,
 };

@@ -11,9 +11,8 @@ use meridian_etcd_api::etcdserverpb::CompactionRequest;
 use meridian_tests::{campaign::Campaign as Told, wait::eventually};
 
 use crate::{
-    FAULTS, REVISIONS_MIN, STALL_TIMEOUT, WRITES_PER_SECOND,
+    FAULTS, REVISIONS_MIN, STALL_TIMEOUT, WRITES_PER_SECOND, compare,
     fault::{ALL, Fault},
-    compare,
     workload::Workload,
     world::World,
 };
@@ -123,9 +122,7 @@ impl Campaign {
         };
         let time = Duration::from_millis(self.rng.u64(100..most));
         println!("{number}: {fault:?} for {time:?}");
-        fault
-            .inject(&mut self.world, time, &mut self.rng)
-            .await?;
+        fault.inject(&mut self.world, time, &mut self.rng).await?;
         let over = Instant::now();
         let revision = self.world.mark().await?;
         let caught_up = self.world.wait_for_revision(revision, STALL_TIMEOUT).await;
@@ -188,10 +185,7 @@ impl Campaign {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "catch-up time after a fault in ms: n, median, max"
-        )?;
+        writeln!(f, "catch-up time after a fault in ms: n, median, max")?;
         for (kind, times) in &self.figures {
             let mut times = times.clone();
             times.sort_unstable();

@@ -9,7 +9,8 @@ use meridian_etcd_api::{
     mvccpb::{Event, KeyValue},
 };
 use meridian_tests::{
-    client::Client, cluster::Cluster, expect, mirror::Mirror, wait::eventually, watching::WatchStream,
+    client::Client, cluster::Cluster, expect, mirror::Mirror, wait::eventually,
+    watching::WatchStream,
 };
 
 use crate::{STALL_TIMEOUT, world::World};
@@ -179,7 +180,8 @@ fn etcdctl_hash(cluster: &Cluster, revision: i64) -> Result<(u32, i64)> {
         "etcdctl: {output}{}",
         String::from_utf8_lossy(&ran.stderr)
     );
-    let rows: serde_json::Value = serde_json::from_str(&output).with_context(|| output.to_string())?;
+    let rows: serde_json::Value =
+        serde_json::from_str(&output).with_context(|| output.to_string())?;
     let mut seen = BTreeSet::new();
     for row in rows.as_array().context("rows")? {
         let hash = &row["HashKV"];

@@ -9,8 +9,8 @@
 
 mod auth;
 mod campaign;
-mod fault;
 mod compare;
+mod fault;
 mod operator;
 mod workload;
 mod world;
@@ -70,9 +70,13 @@ async fn the_oldest_release_is_mirrored_too() -> Result<()> {
         return Ok(());
     }
     let options = Told::from_env();
-    run(options, 3, World::start(oldest, 1, !raft_proposals(options)).await?)
-        .await
-        .with_context(|| format!("MERIDIAN_SEED={}", options.seed))
+    run(
+        options,
+        3,
+        World::start(oldest, 1, !raft_proposals(options)).await?,
+    )
+    .await
+    .with_context(|| format!("MERIDIAN_SEED={}", options.seed))
 }
 
 /// Decides whether the mirror sends raft proposals or pipelined transactions.

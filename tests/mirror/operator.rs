@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
     release::Release,
-    standby,
+    request, standby,
     wait::eventually,
 };
 use tonic::Code;
@@ -36,7 +35,9 @@ async fn pair(flags: &[&str]) -> Result<World> {
 async fn write(client: &Client, prefix: &str, keys: u32) -> Result<i64> {
     let mut revision = 0;
     for n in 0..keys {
-        let put = client.put(request::put(format!("{prefix}/{n}"), "v")).await?;
+        let put = client
+            .put(request::put(format!("{prefix}/{n}"), "v"))
+            .await?;
         revision = expect::revision(put.header.as_ref())?;
     }
     Ok(revision)
@@ -47,7 +48,11 @@ async fn assert_stays_stopped(world: &World, state: &str) -> Result<()> {
     let before = current_revision(&world.standby).await?;
     write(&world.home.connect(0)?, "later", 20).await?;
     tokio::time::sleep(OBSERVATION_TIME).await;
-    expect::same("the standby's revision", current_revision(&world.standby).await?, before)?;
+    expect::same(
+        "the standby's revision",
+        current_revision(&world.standby).await?,
+        before,
+    )?;
     let status = world.mirrors[0].status().await?;
     ensure!(status["state"] == state, "{status}");
     Ok(())
@@ -73,7 +78,9 @@ async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
     let foreign = write(&standby, "foreign", 1).await?;
     expect::same("the foreign revision", foreign, caught_up + 1)?;
     write(&home, "b", 100).await?;
-    let status = world.mirrors[0].wait_for_state("diverged", STALL_TIMEOUT).await?;
+    let status = world.mirrors[0]
+        .wait_for_state("diverged", STALL_TIMEOUT)
+        .await?;
     let first = format!("the first foreign revision is {foreign} (put \"foreign/0\")");
     let written = current_revision(&world.standby).await?;
     let revisions = format!("matched the home at revision {caught_up}, but not at {written}");
@@ -85,7 +92,9 @@ async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
     assert_stays_stopped(&world, "diverged").await?;
     world.mirrors[0].machine.kill();
     world.mirrors[0].machine.launch()?;
-    let status = world.mirrors[0].wait_for_state("diverged", STALL_TIMEOUT).await?;
+    let status = world.mirrors[0]
+        .wait_for_state("diverged", STALL_TIMEOUT)
+        .await?;
     assert_reason(&status, &[&first, "meridian mirror bootstrap"])?;
     assert_stays_stopped(&world, "diverged").await
 }
@@ -97,19 +106,28 @@ async fn unrelated_cluster_is_refused_as_a_standby() -> Result<()> {
     // The standby is ahead of the home.
     let ahead = write(&standby, "theirs", 3).await?;
     world.mirrors[0].machine.launch()?;
-    let status = world.mirrors[0].wait_for_state("needs-bootstrap", STALL_TIMEOUT).await?;
+    let status = world.mirrors[0]
+        .wait_for_state("needs-bootstrap", STALL_TIMEOUT)
+        .await?;
     assert_reason(
         &status,
         &["ahead", &ahead.to_string(), &(ahead - 3).to_string()],
     )?;
-    expect::same("the standby's revision", current_revision(&world.standby).await?, ahead)?;
+    expect::same(
+        "the standby's revision",
+        current_revision(&world.standby).await?,
+        ahead,
+    )?;
     // Now it has the same revision and number of keys, but different keys.
     write(&home, "ours", 5).await?;
     let reported = eventually(STALL_TIMEOUT, "the difference is reported", || async {
         let status = world.mirrors[0].status().await?;
         assert_reason(&status, &["theirs/0"]).map(|()| status)
     });
-    ensure!(reported.await?["state"] == "needs-bootstrap", "it is refused");
+    ensure!(
+        reported.await?["state"] == "needs-bootstrap",
+        "it is refused"
+    );
     assert_stays_stopped(&world, "needs-bootstrap").await
 }
 
@@ -160,9 +178,15 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
     let largest = largest(&home).await?;
     ensure!(largest == before + 1, "one revision");
     write(&home, "b", 10).await?;
-    let status = world.mirrors[0].wait_for_state("blocked", STALL_TIMEOUT).await?;
+    let status = world.mirrors[0]
+        .wait_for_state("blocked", STALL_TIMEOUT)
+        .await?;
     assert_reason(&status, &["--max-request-bytes=", &largest.to_string()])?;
-    expect::same("the standby's revision", current_revision(&world.standby).await?, before)?;
+    expect::same(
+        "the standby's revision",
+        current_revision(&world.standby).await?,
+        before,
+    )?;
     let needed = status["reason"].as_str().unwrap_or_default();
     let needed = needed
         .split("--max-request-bytes=")
@@ -177,8 +201,13 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
     world.standby.wait_healthy(0).await?;
     let caught_up = write(&home, "c", 10).await?;
     world.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
-    world.mirrors[0].wait_for_state("following", STALL_TIMEOUT).await?;
-    println!("{}", crate::compare::equal(&world, 2, before, caught_up).await?);
+    world.mirrors[0]
+        .wait_for_state("following", STALL_TIMEOUT)
+        .await?;
+    println!(
+        "{}",
+        crate::compare::equal(&world, 2, before, caught_up).await?
+    );
     Ok(())
 }
 

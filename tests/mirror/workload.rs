@@ -2,7 +2,6 @@
 //!
 //! They ignore failures, because the standby is compared with what the home actually stored.
 
-
 use std::{
     sync::{
         Arc,
@@ -17,8 +16,8 @@ use meridian_etcd_api::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use meridian_tests::{
-    request,
     client::Client,
+    request,
     wait::{TIMEOUT, within},
 };
 use tokio::{task::JoinHandle, time::MissedTickBehavior};
@@ -189,7 +188,8 @@ impl Writer {
     fn long(&mut self) -> TxnRequest {
         let turn = self.rng.u8(..3);
         let value = self.value();
-        let puts = (0..TXN_PUTS).map(|n| request::op_put(format!("long/{turn}/{n:03}"), value.clone()));
+        let puts =
+            (0..TXN_PUTS).map(|n| request::op_put(format!("long/{turn}/{n:03}"), value.clone()));
         request::txn(puts.collect())
     }
 
@@ -217,11 +217,7 @@ impl Writer {
     /// Grants a lease and attaches keys. Half of these leases expire within seconds.
     async fn leased(&mut self, client: &Client) -> Result<()> {
         let is_short = self.rng.bool();
-        let ttl = if is_short {
-            self.rng.i64(1..5)
-        } else {
-            3_600
-        };
+        let ttl = if is_short { self.rng.i64(1..5) } else { 3_600 };
         let grant = LeaseGrantRequest { ttl, id: 0 };
         let lease = client.lease_grant(grant).await?.id;
         if !is_short && self.leases.len() < LEASES_MAX {
@@ -237,10 +233,7 @@ impl Writer {
     /// Moves a key to another lease.
     async fn attach(&mut self, client: &Client) -> Result<()> {
         let put = self.put();
-        let lease = self
-            .rng
-            .choice(self.leases.iter().copied())
-            .unwrap_or(0);
+        let lease = self.rng.choice(self.leases.iter().copied()).unwrap_or(0);
         client.put(PutRequest { lease, ..put }).await?;
         Ok(())
     }

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use meridian_tests::{
-    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
     mirror::{Mirror, MirrorPlan},
     release::Release,
-    standby,
+    request, standby,
     wait::{TIMEOUT, eventually, within},
 };
 use tempfile::TempDir;
@@ -49,7 +48,11 @@ impl World {
     }
 
     /// Configures two mirrors without starting them. Exactly one of them uses the peer ports.
-    pub(crate) async fn between(home: Cluster, standby: Cluster, raft_proposals: bool) -> Result<Self> {
+    pub(crate) async fn between(
+        home: Cluster,
+        standby: Cluster,
+        raft_proposals: bool,
+    ) -> Result<Self> {
         let mut dir = tempfile::Builder::new()
             .prefix("meridian-mirror-")
             .tempdir()

@@ -8,21 +8,21 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::LeaseTimeToLiveRequest;
 use meridian_tests::{
-    request,
     campaign::{Campaign, env_number},
     client::Client,
     expect,
     link::Site,
     regions::{Watcher, compare, home_events},
     registers::{self, Histories, Registers},
-    sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan},
+    request,
+    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
     wait::eventually,
 };
 
 use crate::{
-    permit, assert_equal,
+    assert_equal,
     load::{PREFIX, WriteReport, Writer},
-    start_watchers,
+    permit, start_watchers,
 };
 
 const MOVES: u64 = 4;
@@ -77,7 +77,8 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
         .map(|node| Writer::start(&node.region, &node.endpoint()))
         .collect();
     let started = std::time::Instant::now();
-    let moves = env_number("MERIDIAN_MOVES").unwrap_or(if campaign.is_timed() { u64::MAX } else { MOVES });
+    let moves =
+        env_number("MERIDIAN_MOVES").unwrap_or(if campaign.is_timed() { u64::MAX } else { MOVES });
     let mut home = "us";
     for turn in 0..moves {
         if campaign.is_over(started) {
@@ -192,22 +193,26 @@ async fn restart_member(site: &mut Site) -> Result<()> {
 
 /// Waits until one site leads and the others follow. Returns the home.
 async fn wait_settled(world: &Sites) -> Result<&'static str> {
-    eventually(STAGE_TIMEOUT, "one site leads and all others follow", || async {
-        let mut leads = Vec::new();
-        for region in REGIONS {
-            let status = world.site(region).status().await?;
-            match status["stage"].as_str() {
-                Some("leading") if status["record"]["phase"] == "open" => leads.push(region),
-                Some("following") => {
-                    let mirror = &status["mirror"]["state"];
-                    ensure!(mirror == "following", "{region}: {status}");
+    eventually(
+        STAGE_TIMEOUT,
+        "one site leads and all others follow",
+        || async {
+            let mut leads = Vec::new();
+            for region in REGIONS {
+                let status = world.site(region).status().await?;
+                match status["stage"].as_str() {
+                    Some("leading") if status["record"]["phase"] == "open" => leads.push(region),
+                    Some("following") => {
+                        let mirror = &status["mirror"]["state"];
+                        ensure!(mirror == "following", "{region}: {status}");
+                    }
+                    _ => anyhow::bail!("{region}: {status}"),
                 }
-                _ => anyhow::bail!("{region}: {status}"),
             }
-        }
-        ensure!(leads.len() == 1, "{leads:?} lead");
-        anyhow::Ok(leads[0])
-    })
+            ensure!(leads.len() == 1, "{leads:?} lead");
+            anyhow::Ok(leads[0])
+        },
+    )
     .await
 }
 
@@ -256,7 +261,9 @@ async fn check_history(
         );
     }
     for follower in followers {
-        follower.wait_for(last.unwrap_or_default(), STAGE_TIMEOUT).await?;
+        follower
+            .wait_for(last.unwrap_or_default(), STAGE_TIMEOUT)
+            .await?;
         let name = follower.name.clone();
         compare(&name, &follower.stop().await?, &truth)?;
     }

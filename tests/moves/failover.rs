@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::WatchCreateRequest;
 use meridian_tests::{
-    request,
     client::Client,
-    expect,
-    sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan, cluster_revision},
-    wait::{TIMEOUT, retry_unavailable, eventually},
+    expect, request,
+    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan, cluster_revision},
+    wait::{TIMEOUT, eventually, retry_unavailable},
     wan::Gate,
     watching::{self, WatchStream},
 };
@@ -17,8 +16,9 @@ use serde_json::Value;
 use tonic::Code;
 
 use crate::{
-    permit, assert_equal,
+    assert_equal,
     load::{PREFIX, Writer, Written},
+    permit,
 };
 
 /// Writes that the standbys do not get.
@@ -72,13 +72,21 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     let failed_over = eu
         .run_move(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"])
         .await?;
-    println!("{}", failed_over.expect_success().with_context(|| world.log_tails())?);
+    println!(
+        "{}",
+        failed_over
+            .expect_success()
+            .with_context(|| world.log_tails())?
+    );
     let written = world.mark("ap").await?;
     println!(
         "first write at another region {:?} after the command",
         took.elapsed()
     );
-    world.site("eu").wait_for_stage("leading", STAGE_TIMEOUT).await?;
+    world
+        .site("eu")
+        .wait_for_stage("leading", STAGE_TIMEOUT)
+        .await?;
     world.wait_for_revision(&["eu", "ap"], written).await?;
 
     // The former home returns as a standby and lists what was lost.
@@ -86,7 +94,10 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     world.site_mut("us").cluster.restart(0)?;
     world.site_mut("us").cluster.wait_healthy(0).await?;
     world.site_mut("us").machine.launch()?;
-    world.site("us").wait_for_stage("following", STAGE_TIMEOUT).await?;
+    world
+        .site("us")
+        .wait_for_stage("following", STAGE_TIMEOUT)
+        .await?;
     let through_us = world.nodes[0].connect()?;
     let found = retry_unavailable(|| through_us.range(request::get("lost/0"))).await?;
     ensure!(found.kvs.is_empty(), "a lost write is served: {found:?}");
@@ -156,7 +167,8 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
     sites.wait_for_revision(&REGIONS, kept).await?;
     let gateway = sites.nodes[0].connect()?;
     let (mut saw, _) = WatchStream::start(&gateway, watching::of_prefix(&"lost/".into())).await?;
-    let (mut quiet, _) = WatchStream::start(&gateway, watching::of_prefix(&"quiet/".into())).await?;
+    let (mut quiet, _) =
+        WatchStream::start(&gateway, watching::of_prefix(&"quiet/".into())).await?;
     isolate_home(&sites);
     let put = gateway.put(request::put("lost/1", "x")).await?;
     let lost = expect::revision(put.header.as_ref())?;
@@ -168,7 +180,10 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
     let moved = eu
         .run_move(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"])
         .await?;
-    println!("{}", moved.expect_success().with_context(|| sites.log_tails())?);
+    println!(
+        "{}",
+        moved.expect_success().with_context(|| sites.log_tails())?
+    );
     let written = sites.mark("us").await.with_context(|| sites.log_tails())?;
 
     let cancelled = saw.stream.next_within(STAGE_TIMEOUT).await?;
@@ -225,10 +240,16 @@ async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
     for region in taken {
         let failover = ["failover", "--to", region, "--accept-loss", "any"];
         let moved = sites.site(region).run_move(&failover).await?;
-        println!("{}", moved.expect_success().with_context(|| sites.log_tails())?);
+        println!(
+            "{}",
+            moved.expect_success().with_context(|| sites.log_tails())?
+        );
     }
     for region in taken {
-        sites.site(region).wait_for_stage("leading", STAGE_TIMEOUT).await?;
+        sites
+            .site(region)
+            .wait_for_stage("leading", STAGE_TIMEOUT)
+            .await?;
     }
     let [eu, ap] = taken.map(|region| sites.site(region));
     let [at_eu, at_ap] = [
@@ -248,10 +269,7 @@ async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
     ap.wait_for_stage("following", STAGE_TIMEOUT).await?;
     let statuses = [eu.status().await?, ap.status().await?];
     ensure!(statuses[0]["stage"] == "leading", "{statuses:?}");
-    ensure!(
-        statuses[0]["epoch"] == statuses[1]["epoch"],
-        "{statuses:?}"
-    );
+    ensure!(statuses[0]["epoch"] == statuses[1]["epoch"], "{statuses:?}");
     let cancelled = saw.stream.next_within(STAGE_TIMEOUT).await?;
     ensure!(
         cancelled.canceled && cancelled.cancel_reason.contains("was lost"),
@@ -267,7 +285,10 @@ async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
         anyhow::Ok(())
     })
     .await?;
-    let tail = ap.run_move(&["lost-tail", "--json"]).await?.expect_success()?;
+    let tail = ap
+        .run_move(&["lost-tail", "--json"])
+        .await?
+        .expect_success()?;
     ensure!(tail.contains("lost/1"), "{tail}");
     Ok(())
 }
@@ -290,8 +311,7 @@ fn cut_off(sites: &Sites, at: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()>
-{
+async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()> {
     let _permit = permit().await;
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
     let from = sites.mark("us").await?;
@@ -309,7 +329,10 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()>
     sites.site_mut("us").cluster.kill(0);
     let failover = ["failover", "--to", "eu", "--accept-loss", "any"];
     let moved = sites.site("eu").run_move(&failover).await?;
-    println!("{}", moved.expect_success().with_context(|| sites.log_tails())?);
+    println!(
+        "{}",
+        moved.expect_success().with_context(|| sites.log_tails())?
+    );
     for region in REGIONS {
         let written = sites.mark(region).await;
         written.with_context(|| sites.log_tails())?;
@@ -321,7 +344,10 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()>
     sites.site_mut("us").cluster.restart(0)?;
     sites.site_mut("us").cluster.wait_healthy(0).await?;
     sites.site_mut("us").machine.launch()?;
-    sites.site("us").wait_for_stage("following", STAGE_TIMEOUT).await?;
+    sites
+        .site("us")
+        .wait_for_stage("following", STAGE_TIMEOUT)
+        .await?;
     let tail = sites.site("us").run_move(&["lost-tail", "--json"]).await?;
     let mut reported = parse_tail(&tail.expect_success()?)?;
     reported.retain(|(_, key, _)| key.starts_with(PREFIX));
@@ -330,7 +356,10 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()>
     let home = sites.site("eu").cluster.connect(0)?;
     let there = written_there(&home, from, until).await?;
     let of = |write: &Written| (write.revision, write.key.clone(), write.value.clone());
-    let acknowledged = report.iter().flat_map(|report| &report.acknowledged).map(of);
+    let acknowledged = report
+        .iter()
+        .flat_map(|report| &report.acknowledged)
+        .map(of);
     let lost: BTreeSet<_> = acknowledged
         .filter(|write| !there.contains(write))
         .collect();

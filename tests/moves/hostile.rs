@@ -6,17 +6,16 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
 use meridian_tests::{
-    request,
     client::Client,
     gateway::binary,
     pki::NodeCertificate,
-    plain_http,
-    sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan},
+    plain_http, request,
+    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
     wait::eventually,
 };
 use serde_json::{Value, json};
 
-use crate::{permit, assert_equal};
+use crate::{assert_equal, permit};
 
 const TOPOLOGY: &str = "meridian/v1/topology";
 const GUARD: &str = "meridian/v1/mirror/guard";
@@ -107,12 +106,15 @@ async fn switch(world: &Sites, from: &str, to: &str) -> Result<()> {
 
 /// Writes a promotion of `region`'s cluster that could never finish.
 async fn forge_promotion(world: &Sites, home: &Client, region: &str) -> Result<()> {
-    let leased = etcd(world, region)?.range(request::get("old/leased")).await?;
+    let leased = etcd(world, region)?
+        .range(request::get("old/leased"))
+        .await?;
     let cluster_id = leased.header.context("a header")?.cluster_id;
     let intent = json!({"cluster_id": cluster_id, "hold_s": 1, "stage": "granting"});
     let id = format!("{:x}", leased.kvs[0].lease);
     let record = json!({"leases": [{"id": id, "ttl": 5, "here": 3600, "keys": []}]});
-    home.put(request::put(PROMOTION, intent.to_string())).await?;
+    home.put(request::put(PROMOTION, intent.to_string()))
+        .await?;
     home.put(request::put(PROMOTION_RECORD, record.to_string()))
         .await?;
     Ok(())
@@ -214,13 +216,20 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     }
     ap.put(request::put("only-at-ap", "x")).await?;
     world.site_mut("eu").machine.launch()?;
-    world.site("eu").wait_for_stage("following", STAGE_TIMEOUT).await?;
+    world
+        .site("eu")
+        .wait_for_stage("following", STAGE_TIMEOUT)
+        .await?;
     let args = ["failover", "--to", "eu", "--accept-loss", "any"];
     world.site("eu").run_move(&args).await?.expect_success()?;
     world.mark("eu").await?;
     world.site_mut("ap").machine.launch()?;
     eventually(STAGE_TIMEOUT, "the lost write is listed", || async {
-        let listed = world.site("ap").run_move(&["lost-tail"]).await?.expect_success()?;
+        let listed = world
+            .site("ap")
+            .run_move(&["lost-tail"])
+            .await?
+            .expect_success()?;
         ensure!(listed.contains("only-at-ap"), "{listed}");
         anyhow::Ok(())
     })
@@ -252,11 +261,15 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
     world
         .authority
         .issue_node(&NodeCertificate::hub("eu", "hub-0"))?;
-    eventually(STAGE_TIMEOUT, "a standby stores the new signature", || async {
-        let state: Value = serde_json::from_slice(&fs::read(state_file(&world, "us"))?)?;
-        ensure!(state["epoch"] == 2 && state["record"]["signature"]["certificates"] != old);
-        anyhow::Ok(())
-    })
+    eventually(
+        STAGE_TIMEOUT,
+        "a standby stores the new signature",
+        || async {
+            let state: Value = serde_json::from_slice(&fs::read(state_file(&world, "us"))?)?;
+            ensure!(state["epoch"] == 2 && state["record"]["signature"]["certificates"] != old);
+            anyhow::Ok(())
+        },
+    )
     .await?;
     let refused = repair(&world, "eu", "eu").await.unwrap_err().to_string();
     ensure!(refused.contains("Stop the hub"), "{refused}");
@@ -322,7 +335,12 @@ async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_d
         world.site_mut(region).machine.kill();
     }
     fs::write(state_file(&world, "us"), before)?;
-    etcd(&world, "us")?.delete(request::delete(TOPOLOGY)).await?;
+    etcd(&world, "us")?
+        .delete(request::delete(TOPOLOGY))
+        .await?;
     world.site_mut("us").machine.launch()?;
-    world.site("us").wait_for_stage("following", STAGE_TIMEOUT).await
+    world
+        .site("us")
+        .wait_for_stage("following", STAGE_TIMEOUT)
+        .await
 }

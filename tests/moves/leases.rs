@@ -15,11 +15,10 @@ use meridian_etcd_api::{
     v3lockpb::{LockRequest, UnlockRequest},
 };
 use meridian_tests::{
-    request,
     client::Client,
-    stream::GrpcStream,
-    expect,
+    expect, request,
     sites::{STAGE_TIMEOUT, Sites},
+    stream::GrpcStream,
     wait::{TIMEOUT, eventually, within},
 };
 
@@ -171,5 +170,9 @@ fn keep_alive(client: &Client) -> KeepAlive {
 async fn renewed(renewals: &mut KeepAlive, id: i64) -> Result<()> {
     renewals.send(LeaseKeepAliveRequest { id });
     let response = renewals.next_within(STAGE_TIMEOUT).await?;
-    expect::same("the lease and its TTL", (response.id, response.ttl), (id, TTL))
+    expect::same(
+        "the lease and its TTL",
+        (response.id, response.ttl),
+        (id, TTL),
+    )
 }

@@ -10,9 +10,8 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_tests::{
-    request,
     client::Client,
-    expect,
+    expect, request,
     wait::{TIMEOUT, within},
 };
 use tokio::task::JoinHandle;

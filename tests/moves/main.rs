@@ -10,8 +10,8 @@
 mod campaign;
 mod failover;
 mod failures;
-mod leases;
 mod hostile;
+mod leases;
 mod load;
 mod safety;
 mod switchover;
@@ -21,9 +21,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    request,
     client::Client,
     regions::Watcher,
+    request,
     sites::{Access, Sites, SitesPlan},
 };
 
@@ -42,7 +42,9 @@ pub(crate) async fn without_faults(test: impl AsyncFn(&Sites) -> Result<()>) -> 
     run_without_faults(SitesPlan::new(1), test).await
 }
 
-pub(crate) async fn without_faults_with_auth(test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
+pub(crate) async fn without_faults_with_auth(
+    test: impl AsyncFn(&Sites) -> Result<()>,
+) -> Result<()> {
     let plan = SitesPlan {
         access: Access::Users,
         ..SitesPlan::new(1)
@@ -50,7 +52,10 @@ pub(crate) async fn without_faults_with_auth(test: impl AsyncFn(&Sites) -> Resul
     run_without_faults(plan, test).await
 }
 
-async fn run_without_faults(plan: SitesPlan, test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
+async fn run_without_faults(
+    plan: SitesPlan,
+    test: impl AsyncFn(&Sites) -> Result<()>,
+) -> Result<()> {
     let plan = SitesPlan {
         move_lines: "max_pause = \"15s\"\nlease_hold = \"10m\"".to_owned(),
         ..plan

@@ -10,16 +10,15 @@ use meridian_etcd_api::{
     v3lockpb::{LockRequest, UnlockRequest},
 };
 use meridian_tests::{
-    request,
     gateway::binary,
     link::Site,
-    ports,
-    sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan, cluster_revision},
+    ports, request,
+    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan, cluster_revision},
     wait::{TIMEOUT, eventually, within},
     wan::Conditions,
 };
 
-use crate::{permit, load::Writer};
+use crate::{load::Writer, permit};
 
 const DRY_RUN: &str = "switchover --to eu --dry-run";
 
@@ -30,7 +29,9 @@ async fn succeeds(site: &Site, command: &str) -> Result<String> {
 }
 
 async fn fails(site: &Site, command: &str, reason: &str) -> Result<String> {
-    let result = site.run_move(&command.split(' ').collect::<Vec<_>>()).await?;
+    let result = site
+        .run_move(&command.split(' ').collect::<Vec<_>>())
+        .await?;
     ensure!(
         !result.success && result.output.contains(reason),
         "`{command}` should fail with {reason:?}:\n{}",
@@ -71,7 +72,10 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
         .lease_revoke(LeaseRevokeRequest { id: lease })
         .await?;
     gateway.delete(request::delete("old/000")).await?;
-    for op in [request::op_put("k", "v"), request::op_delete(request::delete("k"))] {
+    for op in [
+        request::op_put("k", "v"),
+        request::op_delete(request::delete("k")),
+    ] {
         let ops = vec![
             request::op_range(request::get("k")),
             request::op_txn(request::txn(vec![op])),
@@ -85,9 +89,13 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     gateway.delete(request::delete("absent")).await?;
     direct.delete(request::delete("old/001")).await?;
     gateway
-        .txn(request::txn(vec![request::op_delete(request::delete("absent"))]))
+        .txn(request::txn(vec![request::op_delete(request::delete(
+            "absent",
+        ))]))
         .await?;
-    sites.wait_for_revision(&REGIONS, cluster_revision(&us.cluster).await?).await?;
+    sites
+        .wait_for_revision(&REGIONS, cluster_revision(&us.cluster).await?)
+        .await?;
     fails(us, "switchover --to eu", r#"such as "old/001", "direct"."#).await?;
     succeeds(us, &format!("{DRY_RUN} --allow-direct-writes")).await?;
 
@@ -176,7 +184,12 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
     let fill = async {
         us.wait_for_stage("draining", STAGE_TIMEOUT).await?;
         nospace(us, AlarmAction::Activate).await?;
-        within(STAGE_TIMEOUT, "a delete", gateway.delete(request::delete("old/000"))).await??;
+        within(
+            STAGE_TIMEOUT,
+            "a delete",
+            gateway.delete(request::delete("old/000")),
+        )
+        .await??;
         anyhow::Ok(())
     };
     tokio::try_join!(
@@ -209,7 +222,10 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
         .await?
         .key;
     // A direct write counts only in the epoch in which it was made.
-    us.cluster.connect(0)?.put(request::put("direct", "x")).await?;
+    us.cluster
+        .connect(0)?
+        .put(request::put("direct", "x"))
+        .await?;
     let held = cluster_revision(&us.cluster).await?;
     let switch = async {
         sites.wait_for_revision(&REGIONS, held + 1).await?;

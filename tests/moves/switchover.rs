@@ -2,16 +2,16 @@
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    request,
     campaign::{Campaign, env_number},
     regions::{Watcher, compare, home_events},
-    sites::{STAGE_TIMEOUT, REGIONS, Sites},
+    request,
+    sites::{REGIONS, STAGE_TIMEOUT, Sites},
 };
 
 use crate::{
-    permit, assert_equal,
+    assert_equal,
     load::{PREFIX, WriteReport, Writer},
-    without_faults, start_watchers,
+    permit, start_watchers, without_faults,
 };
 
 const MOVES: usize = 3;
@@ -21,7 +21,10 @@ async fn repeated_switchovers_are_invisible_to_clients() -> Result<()> {
     let _permit = permit().await;
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
-    without_faults(async |world| switch_repeatedly(world, fastrand::Rng::with_seed(campaign.seed)).await).await
+    without_faults(async |world| {
+        switch_repeatedly(world, fastrand::Rng::with_seed(campaign.seed)).await
+    })
+    .await
 }
 
 async fn switch_repeatedly(world: &Sites, mut rng: fastrand::Rng) -> Result<()> {
@@ -37,7 +40,10 @@ async fn switch_repeatedly(world: &Sites, mut rng: fastrand::Rng) -> Result<()> 
     for turn in 0..env_number("MERIDIAN_MOVES").unwrap_or(MOVES) {
         let others: Vec<&str> = REGIONS.into_iter().filter(|r| *r != home).collect();
         let to = others[rng.usize(..others.len())];
-        let moved = world.site(home).run_move(&["switchover", "--to", to]).await?;
+        let moved = world
+            .site(home)
+            .run_move(&["switchover", "--to", to])
+            .await?;
         let output = moved.expect_success().with_context(|| world.log_tails())?;
         println!("{turn}: {home} to {to}\n{output}");
         world.wait_settled(to).await?;
@@ -95,10 +101,7 @@ async fn check_verification(world: &Sites, home: &str) -> Result<()> {
     }
     let refused = home.run_verify().await?;
     ensure!(
-        !refused.success
-            && refused
-                .output
-                .contains("not a standby"),
+        !refused.success && refused.output.contains("not a standby"),
         "the home was verified: {}",
         refused.output
     );

@@ -6,13 +6,13 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::WatchCreateRequest;
 use meridian_tests::{
-    request,
     client::Client,
     expect,
     link::Node,
     regions::{Watcher, compare, home_events},
     release::Release,
-    sites::{Access, STAGE_TIMEOUT, REGIONS, Sites, SitesPlan},
+    request,
+    sites::{Access, REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
     users::{self, PASSWORD},
     wait::within,
     watching::{self, WatchStream},
@@ -24,10 +24,9 @@ use tokio::{
 use tonic::Code;
 
 use crate::{
-    permit,
     failover::check_watch_cancellation,
     load::{PREFIX, Writer},
-    without_faults_with_auth,
+    permit, without_faults_with_auth,
 };
 
 /// Each target has issued no token yet.
@@ -57,8 +56,14 @@ async fn check_watches(sites: &Sites) -> Result<()> {
     let ann = users::login(&gateway, "ann").await?;
     let (mut limited, _) = WatchStream::start(&ann, watching::of_key("a")).await?;
     for (home, to) in MOVES {
-        let moved = sites.site(home).run_move(&["switchover", "--to", to]).await?;
-        println!("{}", moved.expect_success().with_context(|| sites.log_tails())?);
+        let moved = sites
+            .site(home)
+            .run_move(&["switchover", "--to", to])
+            .await?;
+        println!(
+            "{}",
+            moved.expect_success().with_context(|| sites.log_tails())?
+        );
         sites.wait_settled(to).await?;
         for region in REGIONS {
             sites.mark(region).await?;

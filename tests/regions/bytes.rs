@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    request,
     regions::{PREFIX, Regions, RegionsPlan},
+    request,
     wan::Volume,
 };
 
-use crate::{STALL_TIMEOUT, watch_all, verify_watchers};
+use crate::{STALL_TIMEOUT, verify_watchers, watch_all};
 
 const REVISIONS: u64 = 1_000;
 
@@ -58,10 +58,7 @@ async fn one_copy(regions: &Regions) -> Result<()> {
         log.push(net);
     }
     let one = log.get(1).copied().context("ap")?;
-    ensure!(
-        one > REVISIONS * 300,
-        "{one} bytes are too few for the log"
-    );
+    ensure!(one > REVISIONS * 300, "{one} bytes are too few for the log");
     for (region, net) in ["eu", "sa"].iter().zip([log[0], log[2]]) {
         // The heartbeats of ten nodes add a little.
         let share = net as f64 / one as f64;
@@ -83,7 +80,9 @@ async fn measure(regions: &Regions, revisions: u64) -> Result<(Vec<Volume>, Dura
         let value: String = std::iter::repeat_with(fastrand::alphanumeric)
             .take(VALUE_BYTES)
             .collect();
-        let put = home.put(request::put(format!("{PREFIX}{n}"), value)).await?;
+        let put = home
+            .put(request::put(format!("{PREFIX}{n}"), value))
+            .await?;
         last = put.header.context("a header")?.revision;
     }
     for n in 0..regions.nodes.len() {

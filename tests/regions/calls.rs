@@ -10,10 +10,10 @@ use meridian_etcd_api::{
     v3lockpb::LockRequest,
 };
 use meridian_tests::{
-    request,
     client::Client,
     expect,
     regions::{Regions, RegionsPlan},
+    request,
     wait::{TIMEOUT, eventually},
     wan::{Conditions, Gate},
 };
@@ -34,7 +34,9 @@ async fn start() -> Result<(Regions, Client)> {
 const RUNS: usize = 3;
 
 /// Repeats a failed `test` if an overloaded machine made a node drop its hub.
-async fn retry_on_hub_timeout(test: impl AsyncFn(&mut Regions, &Client) -> Result<()>) -> Result<()> {
+async fn retry_on_hub_timeout(
+    test: impl AsyncFn(&mut Regions, &Client) -> Result<()>,
+) -> Result<()> {
     for _ in 1..RUNS {
         let (mut regions, client) = start().await?;
         match test(&mut regions, &client).await {
@@ -65,7 +67,10 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
         // Only responses are dropped, so the write succeeds but its outcome is unknown.
         for node in &regions.nodes {
             let wan = &node.wans[0];
-            wan.set_directions(node.conditions(), node.conditions().with_gate(Gate::Blackhole));
+            wan.set_directions(
+                node.conditions(),
+                node.conditions().with_gate(Gate::Blackhole),
+            );
         }
         let (caller, request) = (client.clone(), request::put(key.clone(), "x"));
         let call = tokio::spawn(async move { caller.put(request).await });
@@ -169,7 +174,8 @@ async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
     let (took, status) = (started.elapsed(), status.context("it was acknowledged")?);
     println!("refused after {took:?}: {status:?}");
     // The client's own timer may fire first.
-    let client_timed_out = status.code() == Code::Cancelled && status.message() == "Timeout expired";
+    let client_timed_out =
+        status.code() == Code::Cancelled && status.message() == "Timeout expired";
     ensure!(
         client_timed_out || status.code() == Code::DeadlineExceeded || is_unknown(&status),
         "{status:?}"

@@ -58,7 +58,8 @@ async fn an_unknown_authority_is_refused() -> Result<()> {
     let stranger = Authority::new(fixture.regions.dir(), "stranger")?;
     let identity = stranger.issue_node(&NodeCertificate::node("eu", "gw-0"))?;
     let node = fixture.add_node(identity)?;
-    fixture.expect_rejection(node, &["meridian://eu/gw-0", "unknown authority"])
+    fixture
+        .expect_rejection(node, &["meridian://eu/gw-0", "unknown authority"])
         .await
 }
 
@@ -71,7 +72,8 @@ async fn an_expired_certificate_is_refused() -> Result<()> {
     };
     let identity = fixture.regions.authority.issue_node(&old)?;
     let node = fixture.add_node(identity)?;
-    fixture.expect_rejection(node, &["meridian://eu/gw-0", "expired", "2020-01-01"])
+    fixture
+        .expect_rejection(node, &["meridian://eu/gw-0", "expired", "2020-01-01"])
         .await
 }
 

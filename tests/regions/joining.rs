@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::CompactionRequest;
 use meridian_tests::{
-    request,
     link::LinkStatus,
     plain_http,
     regions::{PREFIX, Regions, RegionsPlan, compare_replicas},
+    request,
     wait::{TIMEOUT, eventually},
     wan::{Conditions, Gate},
 };
 
-use crate::{STALL_TIMEOUT, watch_all, verify_watchers, write_marker};
+use crate::{STALL_TIMEOUT, verify_watchers, watch_all, write_marker};
 
 /// Values are random and compress by at most a quarter.
 const VALUE_BYTES: usize = 40_000;
@@ -27,7 +27,9 @@ async fn fill(regions: &Regions, prefix: &str, keys: usize) -> Result<i64> {
         let value: String = std::iter::repeat_with(fastrand::alphanumeric)
             .take(VALUE_BYTES)
             .collect();
-        let response = home.put(request::put(format!("{prefix}{n:05}"), value)).await?;
+        let response = home
+            .put(request::put(format!("{prefix}{n:05}"), value))
+            .await?;
         revision = response.header.context("a header")?.revision;
     }
     Ok(revision)
@@ -91,7 +93,9 @@ async fn interrupted_snapshot_resumes() -> Result<()> {
         after >= before,
         "the snapshot restarted: {after} keys after {before}"
     );
-    regions.wait_for_revision(node, revision, STALL_TIMEOUT).await?;
+    regions
+        .wait_for_revision(node, revision, STALL_TIMEOUT)
+        .await?;
     regions.nodes[node].machine.ready().await?;
     let rest = regions.nodes[node].wan_load().0 - carried;
     let all = (KEYS * VALUE_BYTES) as f64;
@@ -182,7 +186,9 @@ async fn a_node_behind_the_window_misses_nothing() -> Result<()> {
     let (delegate, member, head) = fall_behind(&regions).await?;
     regions.nodes[member].gate_wan(Gate::Open);
     regions.rejoin(delegate, member);
-    regions.wait_for_revision(member, head, STALL_TIMEOUT).await?;
+    regions
+        .wait_for_revision(member, head, STALL_TIMEOUT)
+        .await?;
     regions.wait_settled("eu").await?;
     verify_watchers(&regions, followers, from).await?;
     Ok(())
@@ -203,7 +209,9 @@ async fn a_node_behind_all_history_takes_a_snapshot() -> Result<()> {
     regions.hubs[0].machine.launch()?;
     regions.hubs[0].machine.ready().await?;
     regions.nodes[member].gate_wan(Gate::Open);
-    regions.wait_for_revision(member, head, STALL_TIMEOUT).await?;
+    regions
+        .wait_for_revision(member, head, STALL_TIMEOUT)
+        .await?;
     let log = regions.nodes[member].machine.log();
     ensure!(
         log.contains("rebuilding the replica from a snapshot"),
@@ -224,7 +232,9 @@ async fn fall_behind(regions: &Regions) -> Result<(usize, usize, i64)> {
     // 18 MB after compression, more than twice the window.
     fill(regions, &format!("{PREFIX}big/"), 600).await?;
     let head = write_marker(regions).await?;
-    regions.wait_for_revision(delegate, head, STALL_TIMEOUT).await?;
+    regions
+        .wait_for_revision(delegate, head, STALL_TIMEOUT)
+        .await?;
     Ok((delegate, member, head))
 }
 

@@ -4,11 +4,11 @@ use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use meridian_tests::{
-    request,
     link::{Hub, HubPlan, Node, NodePlan},
-    namespaces::{VethPair, InterfaceStats},
+    namespaces::{InterfaceStats, VethPair},
     pki::Authority,
     release::Release,
+    request,
 };
 use tokio::sync::{mpsc, oneshot};
 

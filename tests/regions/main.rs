@@ -14,7 +14,7 @@ mod rights;
 use std::time::Duration;
 
 use anyhow::Result;
-use meridian_tests::regions::{Watcher, PREFIX, Regions, Writers};
+use meridian_tests::regions::{PREFIX, Regions, Watcher, Writers};
 
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -38,7 +38,11 @@ pub(crate) async fn write_marker(regions: &Regions) -> Result<i64> {
 }
 
 /// Checks that every watcher saw each event once and in order, and that every replica matches the home.
-pub(crate) async fn verify_watchers(regions: &Regions, followers: Vec<Watcher>, from: i64) -> Result<usize> {
+pub(crate) async fn verify_watchers(
+    regions: &Regions,
+    followers: Vec<Watcher>,
+    from: i64,
+) -> Result<usize> {
     use meridian_tests::regions::{compare, compare_replicas, home_events};
     let until = write_marker(regions).await?;
     for follower in &followers {

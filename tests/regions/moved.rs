@@ -57,8 +57,7 @@ async fn hub_role(regions: &Regions) -> Result<Option<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn moved_home_keeps_the_first_cluster_id() -> Result<()>
-{
+async fn moved_home_keeps_the_first_cluster_id() -> Result<()> {
     let plan = RegionsPlan::new(&[])?;
     let mut regions = Regions::start_hubs(&plan).await?;
     regions.hubs[0].machine.kill();
@@ -72,11 +71,17 @@ async fn moved_home_keeps_the_first_cluster_id() -> Result<()>
     let client = regions.nodes[node].connect()?;
     let expected = (FIRST_CLUSTER, Some("2".to_owned()));
     // Checked both before and after the replica is loaded.
-    let first = eventually(TIMEOUT, "the home answers", || cluster_and_epoch(&client, false)).await?;
+    let first = eventually(TIMEOUT, "the home answers", || {
+        cluster_and_epoch(&client, false)
+    })
+    .await?;
     assert_eq!(first, expected);
     regions.ready().await?;
     for serializable in [false, true] {
-        let result = eventually(TIMEOUT, "an answer", || cluster_and_epoch(&client, serializable)).await?;
+        let result = eventually(TIMEOUT, "an answer", || {
+            cluster_and_epoch(&client, serializable)
+        })
+        .await?;
         assert_eq!(result, expected);
     }
     put(&client, "key", "value").await?;
@@ -87,8 +92,7 @@ async fn moved_home_keeps_the_first_cluster_id() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hub_serves_until_a_record_names_another_home()
--> Result<()> {
+async fn hub_serves_until_a_record_names_another_home() -> Result<()> {
     let plan = RegionsPlan::new(&[("eu", 1)])?;
     let regions = Regions::start(&plan).await?;
     let client = regions.nodes[0].connect()?;

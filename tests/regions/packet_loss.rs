@@ -8,7 +8,7 @@ use meridian_tests::{
     wan::Conditions,
 };
 
-use crate::{STALL_TIMEOUT, watch_all, verify_watchers, write_marker};
+use crate::{STALL_TIMEOUT, verify_watchers, watch_all, write_marker};
 
 const WRITES_PER_SECOND: u32 = 100;
 

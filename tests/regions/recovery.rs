@@ -10,12 +10,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    regions::{Watcher, Regions, RegionsPlan, Writers},
+    regions::{Regions, RegionsPlan, Watcher, Writers},
     wait::{TIMEOUT, eventually},
     wan::{Conditions, Gate, Network},
 };
 
-use crate::{STALL_TIMEOUT, watch_all, verify_watchers, write_marker};
+use crate::{STALL_TIMEOUT, verify_watchers, watch_all, write_marker};
 
 const RECOVERY_TARGET: Duration = Duration::from_secs(2);
 
@@ -133,7 +133,11 @@ async fn region_recovers_from_delegate_faults() -> Result<()> {
             ("the delegate is killed", kill_delegate, restart_stopped),
             ("the delegate is frozen", freeze_delegate, thaw),
             ("the delegate shuts down", stop_delegate, restart_stopped),
-            ("the delegate's WAN is slow", slow_delegate, restore_bandwidth),
+            (
+                "the delegate's WAN is slow",
+                slow_delegate,
+                restore_bandwidth,
+            ),
             ("the delegate loses the WAN", cut_delegate, heal),
             ("all members lose the delegate", partition_members, heal),
             ("one member loses the delegate", partition_member, rejoin),
@@ -162,7 +166,11 @@ async fn regions_resume_when_the_only_hub_returns() -> Result<()> {
         &[
             ("the hub was restarted", restart_hub, nothing),
             ("the hub was frozen for a second", pause_hub, nothing),
-            ("the hub was frozen for six seconds", pause_hub_long, nothing),
+            (
+                "the hub was frozen for six seconds",
+                pause_hub_long,
+                nothing,
+            ),
             ("the WAN was cut for six seconds", cut_all, nothing),
         ],
     )
@@ -335,18 +343,22 @@ async fn in_use(regions: &Regions) -> Result<usize> {
 /// Waits until every node uses the hub `expected`.
 async fn all_at(regions: &Regions, expected: usize) -> Result<()> {
     let name = &regions.hubs[expected].machine.name;
-    eventually(TIMEOUT, &format!("all nodes are linked to {name}"), || async {
-        for node in &regions.nodes {
-            let link = node.machine.link().await?;
-            ensure!(
-                link.hub()? == name,
-                "{}: {}",
-                node.machine.name,
-                link.hub()?
-            );
-        }
-        anyhow::Ok(())
-    })
+    eventually(
+        TIMEOUT,
+        &format!("all nodes are linked to {name}"),
+        || async {
+            for node in &regions.nodes {
+                let link = node.machine.link().await?;
+                ensure!(
+                    link.hub()? == name,
+                    "{}: {}",
+                    node.machine.name,
+                    link.hub()?
+                );
+            }
+            anyhow::Ok(())
+        },
+    )
     .await
 }
 

@@ -6,12 +6,12 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use meridian_etcd_api::{etcdserverpb as pb, v3electionpb::LeaderRequest};
 use meridian_tests::{
-    request::{self, txn, get, list, op_put, op_range, op_txn, put},
     expect::{refused, revision, same},
     gateway::binary,
     link::NodePlan,
     pki::{Authority, Identity},
     regions::{Regions, RegionsPlan},
+    request::{self, get, list, op_put, op_range, op_txn, put, txn},
     wait::{TIMEOUT, eventually},
     watching::{WatchStream, of_prefix},
 };

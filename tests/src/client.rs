@@ -2,12 +2,21 @@
 //!
 //! It retries a call only after renewing a rejected token.
 
-use std::{fs, path::Path, sync::{Arc, Mutex, PoisonError}, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 use bytes::{Buf, BufMut, Bytes};
 use http::uri::PathAndQuery;
-use meridian_etcd_api::{EtcdError, etcdserverpb::{self as pb, AuthenticateRequest, AuthenticateResponse}, v3electionpb as election, v3lockpb as lock};
+use meridian_etcd_api::{
+    EtcdError,
+    etcdserverpb::{self as pb, AuthenticateRequest, AuthenticateResponse},
+    v3electionpb as election, v3lockpb as lock,
+};
 use meridian_testkit::Identity;
 use prost::Message;
 use tonic::{
@@ -19,7 +28,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{request, stream::GrpcStream, expect};
+use crate::{expect, request, stream::GrpcStream};
 
 /// The password of every user in tests.
 pub const PASSWORD: &str = "long and secret";
@@ -69,7 +78,8 @@ impl Client {
     /// Returns a clone that adds this metadata entry to every call.
     pub fn with(&self, key: &'static str, value: &str) -> Result<Self> {
         let mut other = self.clone();
-        let value = AsciiMetadataValue::try_from(value).context("metadata must be printable ASCII")?;
+        let value =
+            AsciiMetadataValue::try_from(value).context("metadata must be printable ASCII")?;
         other.metadata.insert(key, value);
         Ok(other)
     }
@@ -104,7 +114,11 @@ impl Client {
     }
 
     pub async fn compact_at(&self, revision: i64) -> Result<pb::CompactionResponse, Status> {
-        self.compact(pb::CompactionRequest { revision, physical: false }).await
+        self.compact(pb::CompactionRequest {
+            revision,
+            physical: false,
+        })
+        .await
     }
 
     fn grpc(&self) -> Grpc<Channel> {
@@ -330,7 +344,9 @@ impl Login {
     async fn renew(&self, client: &Client) -> Result<(), Status> {
         let codec = ProstCodec::<AuthenticateRequest, AuthenticateResponse>::default();
         let path = "/etcdserverpb.Auth/Authenticate";
-        let response = client.unary_with_codec(path, self.credentials.clone(), codec).await;
+        let response = client
+            .unary_with_codec(path, self.credentials.clone(), codec)
+            .await;
         let token = response.map(Response::into_inner)?.token;
         let token = AsciiMetadataValue::try_from(token);
         let token = token.map_err(|error| Status::internal(error.to_string()))?;

@@ -1,11 +1,18 @@
 //! An etcd cluster with short timeouts, and clients for its members.
 
-use std::{fmt, ops::{Deref, DerefMut}, time::Duration};
+use std::{
+    fmt,
+    ops::{Deref, DerefMut},
+    time::Duration,
+};
 
 use anyhow::{Result, bail};
 use meridian_etcd_api::etcdserverpb::StatusRequest;
+use meridian_testkit::{
+    Etcd, Release,
+    wait::{TIMEOUT, eventually, within},
+};
 pub use meridian_testkit::{EtcdConfig, EtcdTls};
-use meridian_testkit::{Etcd, Release, wait::{TIMEOUT, eventually, within}};
 
 use crate::client::{Client, as_root};
 
@@ -49,8 +56,14 @@ impl Cluster {
             flags.push("--unsafe-no-fsync".to_owned());
         }
         flags.extend_from_slice(&config.flags);
-        let etcd = Etcd::prepare(&EtcdConfig { flags, ..config.clone() })?;
-        Ok(Self { etcd, as_root: false })
+        let etcd = Etcd::prepare(&EtcdConfig {
+            flags,
+            ..config.clone()
+        })?;
+        Ok(Self {
+            etcd,
+            as_root: false,
+        })
     }
 
     /// Makes [`Self::connect`] return clients that log in as root.
@@ -73,8 +86,11 @@ impl Cluster {
         eventually(TIMEOUT, "the cluster has a leader", || async {
             for n in 0..self.size() {
                 let client = self.connect(n)?;
-                if let Ok(Ok(status)) = within(STATUS_TIMEOUT, "status", client.status(StatusRequest {})).await
-                    && status.header.is_some_and(|header| header.member_id == status.leader)
+                if let Ok(Ok(status)) =
+                    within(STATUS_TIMEOUT, "status", client.status(StatusRequest {})).await
+                    && status
+                        .header
+                        .is_some_and(|header| header.member_id == status.leader)
                 {
                     return Ok(n);
                 }

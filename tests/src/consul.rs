@@ -30,8 +30,13 @@ impl ConsulGateway {
     pub async fn start(plan: &GatewayPlan, lines: &str) -> Result<Self> {
         let [http, dns] = ports::free()?;
         let mut plan = plan.clone();
-        plan.tables += &format!("\n[gateway.consul]\nhttp = \"{http}\"\ndns = \"{dns}\"\n{lines}\n");
-        Ok(Self { gateway: Gateway::start(&plan).await?, consul: Consul { address: http }, dns })
+        plan.tables +=
+            &format!("\n[gateway.consul]\nhttp = \"{http}\"\ndns = \"{dns}\"\n{lines}\n");
+        Ok(Self {
+            gateway: Gateway::start(&plan).await?,
+            consul: Consul { address: http },
+            dns,
+        })
     }
 }
 

@@ -1,6 +1,12 @@
 //! Gateway processes: `meridian run` connected directly to etcd, and `meridian dev`.
 
-use std::{env, fs, net::SocketAddr, path::{Path, PathBuf}, process::Command, time::Duration};
+use std::{
+    env, fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use anyhow::Result;
 use meridian_etcd_api::etcdserverpb::RangeRequest;
@@ -8,7 +14,7 @@ use meridian_testkit::{ports, process::Process};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::{request, client::Client, plain_http};
+use crate::{client::Client, plain_http, request};
 
 /// Returns the path of `meridian`: `MERIDIAN_BIN`, or the binary that was built with this test.
 ///
@@ -20,14 +26,24 @@ pub fn binary() -> PathBuf {
         test.parent().unwrap_or(&test).with_file_name("meridian")
     };
     let path = env::var_os("MERIDIAN_BIN").map_or_else(built, PathBuf::from);
-    assert!(path.is_file(), "{} does not exist. Run `cargo build -p meridian-cli` or set MERIDIAN_BIN.", path.display());
+    assert!(
+        path.is_file(),
+        "{} does not exist. Run `cargo build -p meridian-cli` or set MERIDIAN_BIN.",
+        path.display()
+    );
     path
 }
 
 /// Runs `meridian` and returns its exit code and its combined output. Blocks the thread.
 pub fn run_cli(args: &[&str], env: &[(&str, &str)]) -> Result<(Option<i32>, String)> {
-    let output = Command::new(binary()).args(args).envs(env.iter().copied()).output()?;
-    Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
+    let output = Command::new(binary())
+        .args(args)
+        .envs(env.iter().copied())
+        .output()?;
+    Ok((
+        output.status.code(),
+        String::from_utf8([output.stdout, output.stderr].concat())?,
+    ))
 }
 
 /// Configuration of a [`Gateway`].
@@ -104,13 +120,24 @@ impl Gateway {
         let file = dir.path().join("gateway.toml");
         fs::write(&file, plan.config(client, admin))?;
         let mut command = Command::new(binary());
-        command.args(["run", "--config"]).arg(file).envs(plan.env.clone());
-        Ok(Self { client, admin, process: spawn(&mut command, dir.path())?, command, dir })
+        command
+            .args(["run", "--config"])
+            .arg(file)
+            .envs(plan.env.clone());
+        Ok(Self {
+            client,
+            admin,
+            process: spawn(&mut command, dir.path())?,
+            command,
+            dir,
+        })
     }
 
     /// Waits until `/readyz` succeeds.
     pub async fn ready(&mut self) -> Result<()> {
-        self.process.wait_ready(|| plain_http::check_ready(self.admin)).await
+        self.process
+            .wait_ready(|| plain_http::check_ready(self.admin))
+            .await
     }
 
     pub fn endpoint(&self) -> String {
@@ -168,7 +195,13 @@ impl Dev {
             .arg(format!("--rtt={}ms", round_trip.as_millis()))
             .args([format!("--us-listen={us}"), format!("--eu-listen={eu}")])
             .args(flags);
-        let mut dev = Self { us, eu, process: spawn(&mut command, dir.path())?, command, dir };
+        let mut dev = Self {
+            us,
+            eu,
+            process: spawn(&mut command, dir.path())?,
+            command,
+            dir,
+        };
         dev.ready().await?;
         Ok(dev)
     }
@@ -177,8 +210,13 @@ impl Dev {
     pub async fn ready(&mut self) -> Result<()> {
         for address in [self.us, self.eu] {
             let read = || async move {
-                let request = RangeRequest { serializable: true, ..request::get("health") };
-                Client::connect(&format!("http://{address}"))?.range(request).await?;
+                let request = RangeRequest {
+                    serializable: true,
+                    ..request::get("health")
+                };
+                Client::connect(&format!("http://{address}"))?
+                    .range(request)
+                    .await?;
                 Ok(())
             };
             self.process.wait_ready(read).await?;

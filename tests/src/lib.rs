@@ -6,12 +6,10 @@
 
 pub use meridian_testkit::{ports, process, release};
 
-pub mod request;
 pub mod campaign;
 pub mod client;
 pub mod cluster;
 pub mod consul;
-pub mod stream;
 pub mod expect;
 pub mod gateway;
 pub mod linearize;
@@ -22,8 +20,10 @@ pub mod pki;
 pub mod plain_http;
 pub mod regions;
 pub mod registers;
+pub mod request;
 pub mod sites;
 pub mod standby;
+pub mod stream;
 pub mod target;
 pub mod users;
 pub mod wait;

@@ -65,7 +65,8 @@ pub fn check(history: &[Operation]) -> Verdict {
 fn resolve_unknown(history: &[Operation]) -> (Vec<Operation>, Vec<Operation>) {
     let mut seen_by: HashMap<Value, Timestamp> = HashMap::new();
     for operation in history {
-        let (Some(value), Some(returned)) = (observed_value(operation.action), operation.returned) else {
+        let (Some(value), Some(returned)) = (observed_value(operation.action), operation.returned)
+        else {
             continue;
         };
         let first = seen_by.entry(value).or_insert(returned);
@@ -78,8 +79,10 @@ fn resolve_unknown(history: &[Operation]) -> (Vec<Operation>, Vec<Operation>) {
             (Some(_), _) => settled.push(*operation),
             // If the value was observed before the call, the search reports the violation.
             (None, Some(moment)) => {
-                let (action, returned) =
-                    (as_succeeded(operation.action), Some(operation.called.max(*moment)));
+                let (action, returned) = (
+                    as_succeeded(operation.action),
+                    Some(operation.called.max(*moment)),
+                );
                 settled.push(Operation {
                     action,
                     returned,

@@ -130,7 +130,8 @@ impl Mirror {
             .arg(format!("http://{}", self.machine.admin))
             .args(options)
             .stdin(Stdio::null());
-        let output = tokio::task::spawn_blocking(move || crate::process::stdout_of(&mut command)).await??;
+        let output =
+            tokio::task::spawn_blocking(move || crate::process::stdout_of(&mut command)).await??;
         let report = output.lines().last().context("no output")?;
         serde_json::from_str(report).with_context(|| format!("invalid JSON: {report:?}"))
     }

@@ -140,7 +140,8 @@ impl Namespace {
         let stats: serde_json::Value = serde_json::from_str(&stats).context("JSON of ip")?;
         let number = |direction: &str, what: &str| {
             let pointer = format!("/0/stats64/{direction}/{what}");
-            stats.pointer(&pointer)
+            stats
+                .pointer(&pointer)
                 .and_then(serde_json::Value::as_u64)
                 .with_context(|| format!("{pointer} of {stats}"))
         };

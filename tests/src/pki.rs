@@ -15,7 +15,7 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType, date_time_ymd,
 };
 
-use crate::{request, client::Client};
+use crate::{client::Client, request};
 
 /// The contents of a link certificate.
 #[derive(Clone, Debug)]

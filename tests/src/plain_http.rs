@@ -45,7 +45,12 @@ pub async fn admin_json(admin: SocketAddr, path: &str) -> Result<Value> {
 
 async fn admin_get(admin: SocketAddr, path: &str) -> Result<HttpResponse> {
     let response = within(ADMIN_TIMEOUT, path, get(admin, path)).await??;
-    ensure!(response.status.is_success(), "{path}: {} {:?}", response.status, response.body);
+    ensure!(
+        response.status.is_success(),
+        "{path}: {} {:?}",
+        response.status,
+        response.body
+    );
     Ok(response)
 }
 
@@ -117,8 +122,12 @@ impl JsonLines {
             path,
             Bytes::copy_from_slice(body.as_bytes()),
         )?;
-        let (response, connection) =
-            within(RESPONSE_TIMEOUT, "a response begins", start(address, request)).await??;
+        let (response, connection) = within(
+            RESPONSE_TIMEOUT,
+            "a response begins",
+            start(address, request),
+        )
+        .await??;
         let (parts, body) = response.into_parts();
         Ok(Self {
             status: parts.status,

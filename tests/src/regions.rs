@@ -6,17 +6,20 @@ mod writers;
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
-use meridian_etcd_api::{etcdserverpb::{RangeRequest, RangeResponse}, mvccpb::KeyValue};
+use meridian_etcd_api::{
+    etcdserverpb::{RangeRequest, RangeResponse},
+    mvccpb::KeyValue,
+};
 use tempfile::TempDir;
 
 use crate::{
-    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
     link::{Hub, HubPlan, Node, NodePlan},
     pki::Authority,
     release::Release,
+    request,
     wait::{TIMEOUT, eventually},
     wan::{Conditions, Volume},
 };
@@ -189,11 +192,19 @@ impl Regions {
     pub async fn delegate(&self, region: &str) -> Result<usize> {
         eventually(TIMEOUT, &format!("{region} has a delegate"), || async {
             let reported_delegates = self.reported_delegates(region).await?;
-            let votes = |node: &usize| reported_delegates.iter().filter(|reported_delegates| *reported_delegates == node).count();
+            let votes = |node: &usize| {
+                reported_delegates
+                    .iter()
+                    .filter(|reported_delegates| *reported_delegates == node)
+                    .count()
+            };
             let delegate = reported_delegates.iter().copied().max_by_key(votes);
             let delegate = delegate.context("no node reports a delegate")?;
             let link = self.nodes[delegate].machine.link().await?;
-            ensure!(link.source()? == "hub", "the delegate does not read from a hub: {link}");
+            ensure!(
+                link.source()? == "hub",
+                "the delegate does not read from a hub: {link}"
+            );
             anyhow::Ok(delegate)
         })
         .await
@@ -213,16 +224,20 @@ impl Regions {
 
     /// Waits until `region` receives at most one copy of the log per hub that its nodes are connected to.
     pub async fn wait_one_copy_per_hub(&self, region: &str) -> Result<()> {
-        eventually(SETTLE_TIMEOUT, &format!("{region} receives one copy per hub"), || async {
-            let (mut copies, mut hubs) = (0, BTreeSet::new());
-            for n in self.nodes_in(region) {
-                let link = self.nodes[n].machine.link().await?;
-                hubs.insert(link.hub()?.to_owned());
-                copies += usize::from(link.source()? == "hub");
-            }
-            ensure!(copies <= hubs.len(), "{copies} copies from {hubs:?}");
-            anyhow::Ok(())
-        })
+        eventually(
+            SETTLE_TIMEOUT,
+            &format!("{region} receives one copy per hub"),
+            || async {
+                let (mut copies, mut hubs) = (0, BTreeSet::new());
+                for n in self.nodes_in(region) {
+                    let link = self.nodes[n].machine.link().await?;
+                    hubs.insert(link.hub()?.to_owned());
+                    copies += usize::from(link.source()? == "hub");
+                }
+                ensure!(copies <= hubs.len(), "{copies} copies from {hubs:?}");
+                anyhow::Ok(())
+            },
+        )
         .await
     }
 
@@ -238,11 +253,22 @@ impl Regions {
     pub async fn wait_settled(&self, region: &str) -> Result<usize> {
         eventually(SETTLE_TIMEOUT, &format!("{region} is settled"), || async {
             let reported_delegates = self.reported_delegates(region).await?;
-            let delegate = *reported_delegates.first().context("no node reports a delegate")?;
-            ensure!(reported_delegates.len() == self.nodes_in(region).len(), "some nodes do not respond");
-            ensure!(reported_delegates.iter().all(|n| *n == delegate), "nodes disagree: {reported_delegates:?}");
+            let delegate = *reported_delegates
+                .first()
+                .context("no node reports a delegate")?;
+            ensure!(
+                reported_delegates.len() == self.nodes_in(region).len(),
+                "some nodes do not respond"
+            );
+            ensure!(
+                reported_delegates.iter().all(|n| *n == delegate),
+                "nodes disagree: {reported_delegates:?}"
+            );
             let link = self.nodes[delegate].machine.link().await?;
-            ensure!(link.source()? == "hub", "the delegate does not read from a hub: {link}");
+            ensure!(
+                link.source()? == "hub",
+                "the delegate does not read from a hub: {link}"
+            );
             for n in self.nodes_in(region).into_iter().filter(|n| *n != delegate) {
                 let link = self.nodes[n].machine.link().await?;
                 ensure!(
@@ -257,7 +283,12 @@ impl Regions {
     }
 
     /// Waits until the replica of node `n` has reached `revision`.
-    pub async fn wait_for_revision(&self, n: usize, revision: i64, deadline: Duration) -> Result<()> {
+    pub async fn wait_for_revision(
+        &self,
+        n: usize,
+        revision: i64,
+        deadline: Duration,
+    ) -> Result<()> {
         let node = &self.nodes[n].machine;
         let what = format!("{} reaches revision {revision}", node.name);
         eventually(deadline, &what, || async {
@@ -342,7 +373,9 @@ async fn compare_nodes(
     deadline: Duration,
 ) -> Result<()> {
     for (n, node) in regions.nodes.iter().enumerate() {
-        regions.wait_for_revision(n, revision, deadline.max(TIMEOUT)).await?;
+        regions
+            .wait_for_revision(n, revision, deadline.max(TIMEOUT))
+            .await?;
         let local = RangeRequest {
             serializable: true,
             ..Default::default()
@@ -371,7 +404,11 @@ async fn read_all(client: &Client, request: RangeRequest) -> Result<RangeRespons
 fn same(replica: &[KeyValue], expected: &[KeyValue]) -> Result<()> {
     for (ours, theirs) in replica.iter().zip(expected) {
         if ours != theirs {
-            bail!("the replica has {}, the home has {}", describe(ours), describe(theirs));
+            bail!(
+                "the replica has {}, the home has {}",
+                describe(ours),
+                describe(theirs)
+            );
         }
     }
     expect::same("keys", replica.len(), expected.len())

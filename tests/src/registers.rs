@@ -18,10 +18,10 @@ use meridian_etcd_api::etcdserverpb::{
 use tonic::{Code, Status};
 
 use crate::{
-    request,
     client::Client,
     expect,
     linearize::{Action, Operation, Value, Verdict, check},
+    request,
 };
 
 const OPERATION_INTERVAL: Duration = Duration::from_millis(12);
@@ -101,7 +101,8 @@ pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u
             _ => Action::Write(new),
         };
         let called = registers.tick();
-        let result = tokio::time::timeout(registers.timeout, perform(&connection, register, intent)).await;
+        let result =
+            tokio::time::timeout(registers.timeout, perform(&connection, register, intent)).await;
         let returned = registers.tick();
         match result {
             Ok(Ok(action)) => {
@@ -277,7 +278,10 @@ pub fn check_linearizable(history: &Histories, at_least: usize) -> Result<()> {
         }
     }
     println!("{all} operations, {unknown} of unknown outcome");
-    ensure!(all > at_least, "only {all} operations, so the test is inconclusive");
+    ensure!(
+        all > at_least,
+        "only {all} operations, so the test is inconclusive"
+    );
     Ok(())
 }
 

@@ -61,7 +61,11 @@ pub fn txn(success: Vec<RequestOp>) -> TxnRequest {
     }
 }
 
-pub fn txn_if(compare: Vec<Compare>, success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
+pub fn txn_if(
+    compare: Vec<Compare>,
+    success: Vec<RequestOp>,
+    failure: Vec<RequestOp>,
+) -> TxnRequest {
     TxnRequest {
         compare,
         success,

@@ -3,15 +3,14 @@
 use std::{net::SocketAddr, time::Duration};
 
 use crate::{
-    request,
     campaign::env_number,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
-    link::{NodeProcess, Node, NodePlan, PreparedSite, Site, SitePlan},
+    link::{Node, NodePlan, NodeProcess, PreparedSite, Site, SitePlan},
     pki::Authority,
     release::Release,
-    standby, users,
+    request, standby, users,
     wait::{TIMEOUT, eventually, within},
     wan::Conditions,
 };
@@ -156,7 +155,9 @@ impl Sites {
 
     /// Waits until `home` leads and all other sites follow it.
     pub async fn wait_settled(&self, home: &str) -> Result<()> {
-        self.site(home).wait_for_stage("leading", STAGE_TIMEOUT).await?;
+        self.site(home)
+            .wait_for_stage("leading", STAGE_TIMEOUT)
+            .await?;
         for site in self.sites.iter().filter(|site| site.region != home) {
             site.wait_for_stage("following", STAGE_TIMEOUT).await?;
             let what = format!("the mirror of {} follows", site.region);

@@ -101,13 +101,26 @@ impl Target {
             }
             Kind::Gateway(release) => {
                 let cluster = Cluster::start(&EtcdConfig::new(release, members)).await?;
-                let plan = GatewayPlan { etcd, ..GatewayPlan::new(cluster.endpoints()) };
+                let plan = GatewayPlan {
+                    etcd,
+                    ..GatewayPlan::new(cluster.endpoints())
+                };
                 let gateway = Gateway::start(&plan).await?;
-                (gateway.client, Processes::Gateway(gateway.into(), cluster.into()))
+                (
+                    gateway.client,
+                    Processes::Gateway(gateway.into(), cluster.into()),
+                )
             }
             Kind::Region(release) => {
-                let plan = RegionsPlan::new(&[("eu", 2)])?.with_wan(Conditions::half_of(ROUND_TRIP));
-                let regions = Regions::start(&RegionsPlan { release, members, etcd, ..plan }).await?;
+                let plan =
+                    RegionsPlan::new(&[("eu", 2)])?.with_wan(Conditions::half_of(ROUND_TRIP));
+                let regions = Regions::start(&RegionsPlan {
+                    release,
+                    members,
+                    etcd,
+                    ..plan
+                })
+                .await?;
                 regions.wait_settled("eu").await?;
                 let address = regions.nodes[regions.member("eu").await?].client;
                 (address, Processes::Region(regions.into()))
@@ -119,7 +132,11 @@ impl Target {
                 (address, Processes::Dev(dev.into()))
             }
         };
-        Ok(Self { kind, address, processes })
+        Ok(Self {
+            kind,
+            address,
+            processes,
+        })
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -151,7 +168,9 @@ impl Target {
     pub fn log_tails(&mut self) -> String {
         match &mut self.processes {
             Processes::Etcd(cluster) => cluster.log_tails(),
-            Processes::Gateway(gateway, cluster) => gateway.process().log_tail() + "\n" + &cluster.log_tails(),
+            Processes::Gateway(gateway, cluster) => {
+                gateway.process().log_tail() + "\n" + &cluster.log_tails()
+            }
             Processes::Region(regions) => regions.log_tails(),
             Processes::Dev(dev) => dev.process().log_tail(),
         }

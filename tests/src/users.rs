@@ -8,9 +8,9 @@ use meridian_etcd_api::{authpb::Permission, etcdserverpb as pb};
 use tonic::Response;
 
 use crate::{
-    request,
     client::Client,
     cluster::Cluster,
+    request,
     wait::{TIMEOUT, eventually},
 };
 

@@ -11,7 +11,11 @@ const TIMING_ROUNDS: usize = 5;
 const TEST_ATTEMPTS: usize = 3;
 
 /// Checks that at least one of several rounds takes less than `limit`. A stall slows one round; slow code slows all.
-pub async fn faster_than<F: Future<Output = Result<()>>>(limit: Duration, what: &str, mut round: impl FnMut() -> F) -> Result<()> {
+pub async fn faster_than<F: Future<Output = Result<()>>>(
+    limit: Duration,
+    what: &str,
+    mut round: impl FnMut() -> F,
+) -> Result<()> {
     let mut fastest = Duration::MAX;
     for _ in 0..TIMING_ROUNDS {
         let started = Instant::now();
@@ -21,7 +25,9 @@ pub async fn faster_than<F: Future<Output = Result<()>>>(limit: Duration, what: 
             return Ok(());
         }
     }
-    bail!("{what}: the fastest of {TIMING_ROUNDS} rounds took {fastest:?}, expected less than {limit:?}")
+    bail!(
+        "{what}: the fastest of {TIMING_ROUNDS} rounds took {fastest:?}, expected less than {limit:?}"
+    )
 }
 
 /// Repeats an idempotent call while it fails with UNAVAILABLE, for at most [`TIMEOUT`].
@@ -41,10 +47,15 @@ where
 }
 
 /// Runs `test`, and repeats it a few times while it fails with an error that a stall explains.
-pub async fn retry_if(is_inconclusive: fn(&Error) -> bool, mut test: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+pub async fn retry_if(
+    is_inconclusive: fn(&Error) -> bool,
+    mut test: impl AsyncFnMut() -> Result<()>,
+) -> Result<()> {
     for _ in 1..TEST_ATTEMPTS {
         match test().await {
-            Err(error) if is_inconclusive(&error) => println!("repeating an inconclusive run: {error:#}"),
+            Err(error) if is_inconclusive(&error) => {
+                println!("repeating an inconclusive run: {error:#}")
+            }
             result => return result,
         }
     }

@@ -51,7 +51,10 @@ pub(crate) fn block_on<T>(command: impl AsyncFnOnce(&TaskGroup) -> Result<T>) ->
 }
 
 /// Like [`block_on`], for a command that needs a valid configuration.
-pub(crate) fn with_config(file: &Path, command: impl AsyncFnOnce(&Conf, &TaskGroup) -> Result<Exit>) -> Result<Exit> {
+pub(crate) fn with_config(
+    file: &Path,
+    command: impl AsyncFnOnce(&Conf, &TaskGroup) -> Result<Exit>,
+) -> Result<Exit> {
     match read_config(file) {
         Some(conf) => block_on(async |tasks| command(&conf, tasks).await),
         None => Ok(Exit::InvalidConfig),

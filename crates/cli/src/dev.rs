@@ -4,10 +4,10 @@
 
 mod links;
 mod live;
-mod wan;
 mod region;
 mod standby;
 mod tour;
+mod wan;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -18,7 +18,8 @@ use meridian_home::embedded::restore;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 use crate::{
-    command::{Exit, Signals, block_on}, logging,
+    command::{Exit, Signals, block_on},
+    logging,
     wire::{self, COMPONENT_STOP_TIMEOUT, all_ended},
 };
 use links::Links;
@@ -69,7 +70,8 @@ pub(crate) struct Options {
 
 fn round_trip(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).ok();
-    time.filter(|time| *time <= ROUND_TRIP_MAX).ok_or_else(|| "expected a duration of up to 30s, such as 80ms".to_owned())
+    time.filter(|time| *time <= ROUND_TRIP_MAX)
+        .ok_or_else(|| "expected a duration of up to 30s, such as 80ms".to_owned())
 }
 
 fn progress_interval(text: &str) -> Result<Duration, String> {
@@ -137,7 +139,11 @@ async fn run(options: Options, live: Live) -> Result<Exit> {
     live.close();
     live.print("shutting down; press Ctrl-C again to stop at once");
     let stopping = async {
-        let (us, eu, ap) = tokio::join!(us.stop(DRAIN_TIMEOUT), eu.stop(DRAIN_TIMEOUT), ap.stop(DRAIN_TIMEOUT));
+        let (us, eu, ap) = tokio::join!(
+            us.stop(DRAIN_TIMEOUT),
+            eu.stop(DRAIN_TIMEOUT),
+            ap.stop(DRAIN_TIMEOUT)
+        );
         let (ended, admins): (Vec<bool>, Vec<_>) = [us, eu, ap].into_iter().unzip();
         let groups = [
             ("mirror", mirroring, COMPONENT_STOP_TIMEOUT),
@@ -164,7 +170,12 @@ fn welcome(dir: &std::path::Path, rtt: Duration, regions @ [us, eu, ap]: [&Regio
     for (region, distance) in regions.into_iter().zip(["local", &remote, &remote]) {
         let (name, listen, admin) = (region.name, region.listen, region.admin_address);
         etcd += &format!("  {name:<8}http://{listen:<19}http://{admin:<19}{distance}\n");
-        zookeeper.extend(region.view().zookeeper().map(|address| format!("  {name:<8}{address}\n")));
+        zookeeper.extend(
+            region
+                .view()
+                .zookeeper()
+                .map(|address| format!("  {name:<8}{address}\n")),
+        );
         if let Some((http, Some(dns))) = region.view().consul() {
             consul += &format!("  {name:<8}http://{http:<19}{dns}\n");
         }

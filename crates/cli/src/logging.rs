@@ -8,7 +8,12 @@ use std::{
 use anyhow::{Context, Result};
 use meridian_conf::LogFormat;
 use tracing_subscriber::{
-    EnvFilter, Layer, Registry, filter::{LevelFilter, filter_fn}, fmt, fmt::MakeWriter, layer::SubscriberExt, util::SubscriberInitExt,
+    EnvFilter, Layer, Registry,
+    filter::{LevelFilter, filter_fn},
+    fmt,
+    fmt::MakeWriter,
+    layer::SubscriberExt,
+    util::SubscriberInitExt,
 };
 
 pub(crate) fn install(format: LogFormat, level: &str) -> Result<()> {
@@ -29,7 +34,10 @@ where
     let lines: Box<dyn Layer<Registry> + Send + Sync> = match format {
         LogFormat::Text if filter.max_level_hint() > Some(LevelFilter::INFO) => lines.boxed(),
         // Module and task paths are often longer than the message, and only help with debugging.
-        LogFormat::Text => lines.with_target(false).with_filter(filter_fn(|metadata| metadata.is_event())).boxed(),
+        LogFormat::Text => lines
+            .with_target(false)
+            .with_filter(filter_fn(|metadata| metadata.is_event()))
+            .boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
     tracing_subscriber::registry()

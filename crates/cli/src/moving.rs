@@ -17,7 +17,11 @@ use clap::{Args, Subcommand};
 use meridian_conf::Conf;
 use meridian_runtime::TaskGroup;
 
-use crate::{command::{Exit, block_on, show, with_config}, mirror::bootstrap::{self, Target}, status::fetch::{self, AdminClient}};
+use crate::{
+    command::{Exit, block_on, show, with_config},
+    mirror::bootstrap::{self, Target},
+    status::fetch::{self, AdminClient},
+};
 use protocol::{Failover, Line, Query, Switchover};
 
 #[derive(Args)]
@@ -41,7 +45,7 @@ pub(crate) struct Options {
 #[derive(Subcommand)]
 enum Command {
     /// Move the home to another region, without losing a write or a watch
-#[command(after_help = "\
+    #[command(after_help = "\
 Run this against the hub of the home region. The hub runs its checks, pauses writes, waits for the \
 standby to catch up and hands over. The former home then becomes a standby. If the pause would \
 exceed --max-pause, the switchover is rolled back.
@@ -54,7 +58,7 @@ Examples:
       --admin hub-1.us.example.org:19379 --admin-token-file token")]
     Switchover(Remote<Switchover>),
     /// Make another region the home after the home is lost
-#[command(after_help = "\
+    #[command(after_help = "\
 Run this against the hub of the region that becomes the home. Writes that have not reached this \
 region's standby are lost. The failover is refused if the loss exceeds --accept-loss, or if it is \
 unknown and no loss was accepted. Lost revisions can be counted only for a few seconds after the \
@@ -73,7 +77,7 @@ Examples:
       --admin hub-1.eu.example.org:19379 --admin-token-file token")]
     Failover(Remote<Failover>),
     /// List writes that exist only on the former home after a failover
-#[command(after_help = "\
+    #[command(after_help = "\
 Run this against the hub of the former home. It lists each revision that exists only there: the \
 keys, their old and new values, and whether the new home has written them since.
 
@@ -139,17 +143,28 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
         Command::Failover(remote) => start_move(remote, Query::Failover(remote.args.clone())),
         Command::LostTail(remote) => block_on(async |_| lost_tail(remote).await),
         Command::Survey(options) => block_on(async |tasks| survey::run(options, tasks).await),
-        Command::Rebuild(options) => with_config(&options.bootstrap.config, async |conf, tasks| rebuild(options, conf, tasks).await),
-        Command::Repair(options) => with_config(&options.config, async |conf, tasks| repair::run(options, conf, tasks).await),
-        Command::Drill(options) => with_config(&options.config, async |conf, tasks| drill::run(options, conf, tasks).await),
+        Command::Rebuild(options) => with_config(&options.bootstrap.config, async |conf, tasks| {
+            rebuild(options, conf, tasks).await
+        }),
+        Command::Repair(options) => with_config(&options.config, async |conf, tasks| {
+            repair::run(options, conf, tasks).await
+        }),
+        Command::Drill(options) => with_config(&options.config, async |conf, tasks| {
+            drill::run(options, conf, tasks).await
+        }),
     }
 }
 
 /// Sends `query` to a hub and passes each line to `each`. A failure line is also returned as an error.
-pub(crate) async fn request(admin: &AdminClient, query: &Query, mut each: impl FnMut(&Line) -> Result<()> + Send) -> Result<Exit> {
+pub(crate) async fn request(
+    admin: &AdminClient,
+    query: &Query,
+    mut each: impl FnMut(&Line) -> Result<()> + Send,
+) -> Result<Exit> {
     let mut last = None;
     let mut parse = |text: &str| {
-        let line = serde_json::from_str(text).with_context(|| format!("invalid response {text}"))?;
+        let line =
+            serde_json::from_str(text).with_context(|| format!("invalid response {text}"))?;
         each(last.insert(line))
     };
     fetch::lines(admin, &format!("/move?{query}"), &mut parse).await?;
@@ -226,9 +241,13 @@ async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Ex
     };
     show(&match request(&admin, &Query::LostTail, count).await {
         Ok(_) if revisions == 0 => "nothing would be discarded: the home has every write".into(),
-        Ok(_) => format!("{revisions} revisions would be discarded. Save them with `meridian move lost-tail --export FILE`"),
+        Ok(_) => format!(
+            "{revisions} revisions would be discarded. Save them with `meridian move lost-tail --export FILE`"
+        ),
         Err(error) if revisions == 0 => format!("what would be discarded is not known: {error:#}"),
-        Err(error) => format!("at least {revisions} revisions would be discarded, and the rest is not known: {error:#}"),
+        Err(error) => format!(
+            "at least {revisions} revisions would be discarded, and the rest is not known: {error:#}"
+        ),
     });
     if !options.discard && !options.bootstrap.dry_run {
         show("Nothing was changed. Add --discard to continue.");

@@ -6,9 +6,7 @@
 mod authority;
 mod directory;
 
-use std::{
-    path::{Path, PathBuf, absolute},
-};
+use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
@@ -162,7 +160,11 @@ fn subjects(mut nodes: Vec<NodeName>, mut hubs: Vec<NodeName>) -> Vec<Subject> {
     for (node, privilege) in hubs.chain(nodes) {
         // A name that is listed as both is a hub.
         if subjects.iter().all(|known| known.node != node) {
-            subjects.push(Subject { node, privilege, days: NODE_DAYS });
+            subjects.push(Subject {
+                node,
+                privilege,
+                days: NODE_DAYS,
+            });
         }
     }
     subjects
@@ -195,7 +197,11 @@ fn revoke(Revoke { dir, certificate }: &Revoke) -> Result<String> {
 }
 
 fn describe_files(subject: &Subject, files: &NodeFiles) -> String {
-    let Subject { node, privilege, days } = subject;
+    let Subject {
+        node,
+        privilege,
+        days,
+    } = subject;
     let privilege = match privilege {
         Privilege::Node => "",
         Privilege::Restricted(prefixes) => &format!(", restricted to {}", prefixes.join(" and ")),
@@ -234,7 +240,10 @@ fn config_snippet(subject: &Subject, files: &NodeFiles) -> String {
 /// Shortens paths under the current directory.
 fn display_path(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
-    path.strip_prefix(here).unwrap_or(path).display().to_string()
+    path.strip_prefix(here)
+        .unwrap_or(path)
+        .display()
+        .to_string()
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@ use meridian_conf::Conf;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 use crate::{
-    command::{Exit, Signals, with_config}, logging,
+    command::{Exit, Signals, with_config},
+    logging,
     mirror::dry_run::show_start,
     wire::{self, Ports},
 };

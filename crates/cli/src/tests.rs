@@ -12,7 +12,10 @@ fn assert_current(file: &str, title: &str, body: &str) {
     if std::env::var_os("MERIDIAN_UPDATE_DOCS").is_some() {
         std::fs::write(&path, &page).unwrap();
     }
-    assert!(std::fs::read_to_string(&path).unwrap() == page, "{file} is outdated; run `{UPDATE}`");
+    assert!(
+        std::fs::read_to_string(&path).unwrap() == page,
+        "{file} is outdated; run `{UPDATE}`"
+    );
 }
 
 fn reference(command: &clap::Command) -> String {
@@ -20,12 +23,17 @@ fn reference(command: &clap::Command) -> String {
     let help = command.clone().render_help().to_string();
     let help = Vec::from_iter(help.lines().map(str::trim_end)).join("\n");
     let children = command.get_subcommands().map(reference);
-    format!("\n## {name}\n\n```text\n{help}\n```\n{}", String::from_iter(children))
+    format!(
+        "\n## {name}\n\n```text\n{help}\n```\n{}",
+        String::from_iter(children)
+    )
 }
 
 #[test]
 fn cli_reference_is_current() {
-    let mut root = Arguments::command().term_width(110).disable_help_subcommand(true);
+    let mut root = Arguments::command()
+        .term_width(110)
+        .disable_help_subcommand(true);
     root.build();
     assert_current("cli.md", "Command line reference", &reference(&root));
 }
@@ -40,7 +48,11 @@ A node reads one TOML file. See [conf/examples](../../conf/examples) for complet
 - Relative paths start at the file's directory.
 - A required key is required only if its table is used.
 ";
-    assert_current("configuration.md", "Configuration reference", &(introduction.to_owned() + &meridian_conf::reference()));
+    assert_current(
+        "configuration.md",
+        "Configuration reference",
+        &(introduction.to_owned() + &meridian_conf::reference()),
+    );
 }
 
 /// clap wraps help to the terminal's width. So a paragraph must be one line, and an example must be

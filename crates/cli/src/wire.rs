@@ -25,10 +25,18 @@ use meridian_conf::{ClientTls, Cluster, Conf, Roles, Scheme};
 use meridian_delegate::{Hub, HubConfig, NodeConfig};
 use meridian_engine::EngineConfig;
 use meridian_home::remote::{RemoteConfig, RemoteHome, RemoteTls};
-use meridian_runtime::{TaskGroup, accept, admin::{AdminServer, self}, telemetry::Metrics, tls::{Protocol, TlsError, self}};
+use meridian_runtime::{
+    TaskGroup, accept,
+    admin::{self, AdminServer},
+    telemetry::Metrics,
+    tls::{self, Protocol, TlsError},
+};
 use tokio::net::TcpListener;
 
-use self::config::{api_config, engine_config, key_scope, link_config, node_name, remote_config, remote_tls, to_usize};
+use self::config::{
+    api_config, engine_config, key_scope, link_config, node_name, remote_config, remote_tls,
+    to_usize,
+};
 
 pub(crate) use config::{home_login, trust};
 pub(crate) use consul::{ConsulPlan, ConsulPorts};
@@ -80,7 +88,8 @@ impl Ports {
             .with_tls(consul)
         });
         let consul = consul.transpose();
-        let zookeeper = zookeeper::configured(conf).map(|conf| ZooKeeperPlan::open(conf, "gateway.zookeeper.listen"));
+        let zookeeper = zookeeper::configured(conf)
+            .map(|conf| ZooKeeperPlan::open(conf, "gateway.zookeeper.listen"));
         match (etcd, consul, zookeeper.transpose(), admin) {
             (Ok(etcd), Ok(consul), Ok(zookeeper), Ok(admin)) => Ok(Self {
                 etcd,
@@ -122,7 +131,13 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let home = home.chain(config::consul_login_problem(conf));
     let files = server.into_iter().chain(home).chain(link).chain(standby);
     let mirror = roles.mirror().map(standby::problems).unwrap_or_default();
-    files.chain(mirror).chain(zookeeper::problems(conf, &key_scope(conf).unwrap_or_default())).collect()
+    files
+        .chain(mirror)
+        .chain(zookeeper::problems(
+            conf,
+            &key_scope(conf).unwrap_or_default(),
+        ))
+        .collect()
 }
 
 /// Checks a cluster's TLS files, if it uses `https`.
@@ -148,41 +163,51 @@ pub(crate) struct Node {
 
 /// Connects to the home as configured. Also returns the site, if this node is one.
 async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc<site::Site>>)> {
-        let me = node_name(conf);
+    let me = node_name(conf);
     let remote = |home| {
         let config = remote_config(home).context("use [home]")?;
-        let config = RemoteConfig { forwards_clients: config::forwards_clients(conf), ..config };
+        let config = RemoteConfig {
+            forwards_clients: config::forwards_clients(conf),
+            ..config
+        };
         RemoteHome::connect(config, tasks).context("use [home]")
     };
     let upstream = match &conf.roles {
         Roles::Direct { home, .. } => Upstream::direct(remote(home)?),
-        Roles::Hub { home, hub, link, moving, .. } => {
+        Roles::Hub {
+            home,
+            hub,
+            link,
+            moving,
+            ..
+        } => {
             let (credentials, home) = (config::read_login(home.login.as_ref())?, remote(home)?);
-                let config = HubConfig {
-                    me,
-                    listen: hub.listen,
-                    link: link_config(link),
-                    window_bytes: to_usize(link.window.bytes),
-                };
+            let config = HubConfig {
+                me,
+                listen: hub.listen,
+                link: link_config(link),
+                window_bytes: to_usize(link.window.bytes),
+            };
             if let Some(moving) = moving {
                 let site = site::Site::open(config, home, credentials, moving, tasks).await?;
                 return Ok((site.upstream(), Some(site)));
             }
             let cluster = meridian_home::cluster::Cluster::new(home.clone(), credentials);
             let record = hub_role::read_record(&cluster).await;
-            let hub = Arc::new(Hub::start(config, home.clone(), home, tasks).context("open [hub]")?);
+            let hub =
+                Arc::new(Hub::start(config, home.clone(), home, tasks).context("open [hub]")?);
             hub_role::set_initial_role(&hub, &conf.node.region, cluster, record, tasks);
             Upstream::of_hub(hub)
         }
         Roles::Region { link, uplink, .. } => {
-                let config = NodeConfig {
-                    me,
-                    hubs: uplink.hubs.iter().map(ToString::to_string).collect(),
-                    listen: uplink.listen,
-                    advertise: uplink.advertise.as_ref().map(ToString::to_string),
-                    link: link_config(link),
-                    window_bytes: to_usize(link.window.bytes),
-                };
+            let config = NodeConfig {
+                me,
+                hubs: uplink.hubs.iter().map(ToString::to_string).collect(),
+                listen: uplink.listen,
+                advertise: uplink.advertise.as_ref().map(ToString::to_string),
+                link: link_config(link),
+                window_bytes: to_usize(link.window.bytes),
+            };
             Upstream::of_node(meridian_delegate::Node::start(config, tasks).context("open [link]")?)
         }
     };
@@ -221,15 +246,31 @@ pub(crate) async fn start_node(
     let mirror_tasks = root.child("mirror");
     let mirror = conf.roles.mirror().map(|mirror| {
         let credentials = config::home_login(conf)?;
-        let plan = MirrorPlan::new(mirror, conf.roles.home(), credentials, &upstream, &upstream_tasks)?;
+        let plan = MirrorPlan::new(
+            mirror,
+            conf.roles.home(),
+            credentials,
+            &upstream,
+            &upstream_tasks,
+        )?;
         anyhow::Ok(MirrorView::start(plan, &mirror_tasks))
     });
-    let moving = site.map(|site| site.start_driver(conf, &mirror_tasks)).transpose()?.map(|driver| {
-        MoveView::new(driver, conf.roles.moving().map(drill_record).unwrap_or_default(), &mirror_tasks)
-    });
+    let moving = site
+        .map(|site| site.start_driver(conf, &mirror_tasks))
+        .transpose()?
+        .map(|driver| {
+            MoveView::new(
+                driver,
+                conf.roles.moving().map(drill_record).unwrap_or_default(),
+                &mirror_tasks,
+            )
+        });
     let plan = GatewayPlan {
         engine: EngineConfig {
-            credentials: config::read_login(zookeeper::configured(conf).and_then(|conf| conf.login.as_ref()))?.or(config::consul_login(conf)?),
+            credentials: config::read_login(
+                zookeeper::configured(conf).and_then(|conf| conf.login.as_ref()),
+            )?
+            .or(config::consul_login(conf)?),
             scope: key_scope(conf)?,
             ..engine_config(conf)
         },

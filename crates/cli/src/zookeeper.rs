@@ -75,17 +75,34 @@ pub(crate) struct Import {
 pub(crate) async fn run(command: Command) -> Result<Exit> {
     match command {
         Command::Import(import) => import.run().await?,
-        Command::Digest { file } => show(&format!("super_digest = {:?}", digest_identity(&read_login(&file)?).id)),
+        Command::Digest { file } => show(&format!(
+            "super_digest = {:?}",
+            digest_identity(&read_login(&file)?).id
+        )),
     }
     Ok(Exit::Success)
 }
 
 impl Import {
     async fn run(&self) -> Result<()> {
-        let source = self.connect(&self.from, self.from_ca.as_deref(), self.from_auth_file.as_deref()).await;
-        let source = &mut source.with_context(|| format!("cannot connect to {} (--from)", self.from))?;
-        let target = self.connect(&self.to, self.to_ca.as_deref(), self.to_auth_file.as_deref()).await;
-        let target = &mut target.with_context(|| format!("cannot connect to {} (--to)", self.to))?;
+        let source = self
+            .connect(
+                &self.from,
+                self.from_ca.as_deref(),
+                self.from_auth_file.as_deref(),
+            )
+            .await;
+        let source =
+            &mut source.with_context(|| format!("cannot connect to {} (--from)", self.from))?;
+        let target = self
+            .connect(
+                &self.to,
+                self.to_ca.as_deref(),
+                self.to_auth_file.as_deref(),
+            )
+            .await;
+        let target =
+            &mut target.with_context(|| format!("cannot connect to {} (--to)", self.to))?;
         if !self.check {
             self.check_target(target).await?;
             run_pass(Pass::Inspect, source, target).await?;
@@ -102,34 +119,77 @@ impl Import {
 
     async fn check_target(&self, target: &mut Client) -> Result<()> {
         let root = || "/".to_owned();
-        let requests = [Request::WhoAmI, Request::Sync { path: root() }, Request::GetChildren { path: root(), watch: false }];
+        let requests = [
+            Request::WhoAmI,
+            Request::Sync { path: root() },
+            Request::GetChildren {
+                path: root(),
+                watch: false,
+            },
+        ];
         let responses = target.pipeline(&requests).await?;
         ensure!(
-            responses[0].parse::<Vec<Identity>>()?.iter().any(|identity| identity.scheme == "super"),
+            responses[0]
+                .parse::<Vec<Identity>>()?
+                .iter()
+                .any(|identity| identity.scheme == "super"),
             "not logged in as the superuser of {}. Set gateway.zookeeper.super_digest there, and pass --to-auth-file.",
             self.to
         );
         let is_empty = responses[2].parse::<Vec<String>>()? == ["zookeeper"];
-        ensure!(is_empty || self.overwrite, "{} already has nodes. Pass --overwrite to import anyway.", self.to);
+        ensure!(
+            is_empty || self.overwrite,
+            "{} already has nodes. Pass --overwrite to import anyway.",
+            self.to
+        );
         Ok(())
     }
 
-    async fn connect(&self, address: &str, ca: Option<&Path>, login: Option<&Path>) -> Result<Client> {
+    async fn connect(
+        &self,
+        address: &str,
+        ca: Option<&Path>,
+        login: Option<&Path>,
+    ) -> Result<Client> {
         let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
         socket.set_nodelay(true)?;
         let mut stream: Box<dyn Transport> = Box::new(socket);
         if ca.is_some() {
-            let identity = self.cert.clone().zip(self.key.clone()).map(|(cert, key)| tls::Identity { cert, key });
+            let identity = self
+                .cert
+                .clone()
+                .zip(self.key.clone())
+                .map(|(cert, key)| tls::Identity { cert, key });
             let mut config = Arc::unwrap_or_clone(tls::client_config(ca, identity)?.current());
             config.alpn_protocols.clear();
-            let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-            let handshake = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(host.to_owned().try_into()?, stream);
+            let host = address
+                .rsplit_once(':')
+                .map_or(address, |(host, _)| host)
+                .trim_matches(['[', ']']);
+            let handshake = tokio_rustls::TlsConnector::from(Arc::new(config))
+                .connect(host.to_owned().try_into()?, stream);
             stream = Box::new(timeout(CONNECT_TIMEOUT, handshake).await??);
         }
-        let mut client = Client::connect(stream, ConnectRequest { timeout_ms: 60_000, ..ConnectRequest::default() }, false).await?;
+        let mut client = Client::connect(
+            stream,
+            ConnectRequest {
+                timeout_ms: 60_000,
+                ..ConnectRequest::default()
+            },
+            false,
+        )
+        .await?;
         if let Some(file) = login {
-            let login = Request::Auth { kind: 0, scheme: "digest".to_owned(), credentials: read_login(file)? };
-            ensure!(client.call(login).await?.header.error == 0, "the login in {} was rejected", file.display());
+            let login = Request::Auth {
+                kind: 0,
+                scheme: "digest".to_owned(),
+                credentials: read_login(file)?,
+            };
+            ensure!(
+                client.call(login).await?.header.error == 0,
+                "the login in {} was rejected",
+                file.display()
+            );
         }
         Ok(client)
     }
@@ -138,12 +198,21 @@ impl Import {
 async fn run_pass(pass: Pass, source: &mut Client, target: &mut Client) -> Result<()> {
     let (verb, advice) = match pass {
         Pass::Inspect => ("Checked", "Nothing was written."),
-        Pass::Copy => ("Copied", "Fix them, and run the import again with --overwrite."),
-        Pass::Compare => ("Compared", "The trees differ. Make sure that no application writes to either."),
+        Pass::Copy => (
+            "Copied",
+            "Fix them, and run the import again with --overwrite.",
+        ),
+        Pass::Compare => (
+            "Compared",
+            "The trees differ. Make sure that no application writes to either.",
+        ),
     };
     let summary = |totals: Totals| {
         let size = indicatif::HumanBytes(totals.bytes);
-        format!("{verb} {} nodes ({size}), skipped {} ephemeral", totals.nodes, totals.ephemerals)
+        format!(
+            "{verb} {} nodes ({size}), skipped {} ephemeral",
+            totals.nodes, totals.ephemerals
+        )
     };
     let (mut last_report, mut shown) = (Instant::now(), 0);
     let progress = |totals, problems: &[String]| {
@@ -156,14 +225,25 @@ async fn run_pass(pass: Pass, source: &mut Client, target: &mut Client) -> Resul
             show(&format!("{} ...", summary(totals)));
         }
     };
-    let totals = import::run(pass, source, target, progress).await.context("a connection failed")?;
+    let totals = import::run(pass, source, target, progress)
+        .await
+        .context("a connection failed")?;
     show(&summary(totals));
-    ensure!(totals.problems == 0, "problems found: {}. {advice}", totals.problems);
+    ensure!(
+        totals.problems == 0,
+        "problems found: {}. {advice}",
+        totals.problems
+    );
     Ok(())
 }
 
 fn read_login(file: &Path) -> Result<Bytes> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    ensure!(text.contains(':'), "{} must contain USER:PASSWORD", file.display());
+    let text =
+        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    ensure!(
+        text.contains(':'),
+        "{} must contain USER:PASSWORD",
+        file.display()
+    );
     Ok(text.trim_end_matches(['\r', '\n']).to_owned().into())
 }

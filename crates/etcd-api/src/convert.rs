@@ -203,7 +203,11 @@ fn op_response(op: &pb::RequestOp, result: OpResult) -> Response {
             header: Some(header(revision)),
             prev_kv: previous.as_ref().map(kv),
         }),
-        OpResult::Delete { revision, deleted, previous } => Response::ResponseDeleteRange(pb::DeleteRangeResponse {
+        OpResult::Delete {
+            revision,
+            deleted,
+            previous,
+        } => Response::ResponseDeleteRange(pb::DeleteRangeResponse {
             header: Some(header(revision)),
             deleted,
             prev_kvs: previous.iter().map(kv).collect(),
@@ -245,7 +249,9 @@ pub fn event(event: &Event, prev_kv: bool) -> mvccpb::Event {
 
 impl From<Request> for pb::RequestOp {
     fn from(request: Request) -> Self {
-        Self { request: Some(request) }
+        Self {
+            request: Some(request),
+        }
     }
 }
 

@@ -55,7 +55,8 @@ impl<'a> Fields<'a> {
 
     /// Returns the first varint field with this number.
     pub fn varint(self, number: u32) -> Option<u64> {
-        self.filter(|field| field.0 == number).find_map(|field| field.1.varint())
+        self.filter(|field| field.0 == number)
+            .find_map(|field| field.1.varint())
     }
 
     /// Returns the first length-delimited field with this number.
@@ -65,7 +66,8 @@ impl<'a> Fields<'a> {
 
     /// Returns all length-delimited fields with this number.
     pub fn repeated(self, number: u32) -> impl Iterator<Item = &'a [u8]> {
-        self.filter(move |field| field.0 == number).filter_map(|field| field.1.bytes())
+        self.filter(move |field| field.0 == number)
+            .filter_map(|field| field.1.bytes())
     }
 }
 

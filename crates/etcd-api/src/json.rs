@@ -39,7 +39,10 @@ pub struct JsonError {
 
 impl JsonError {
     fn new(reason: impl ToString) -> Self {
-        Self { field: String::new(), reason: reason.to_string() }
+        Self {
+            field: String::new(),
+            reason: reason.to_string(),
+        }
     }
 
     fn within(mut self, parent: &str) -> Self {

@@ -275,7 +275,9 @@ mod tests {
         let reads = "Range RangeStream Watch LeaseTimeToLive LeaseLeases MemberList Status Hash HashKV \
                      Snapshot AuthStatus UserGet UserList RoleGet RoleList Leader Observe";
         let repeatable = Method::ALL.iter().filter(|method| method.is_repeatable());
-        let names: Vec<_> = repeatable.flat_map(|method| method.path().rsplit('/').next()).collect();
+        let names: Vec<_> = repeatable
+            .flat_map(|method| method.path().rsplit('/').next())
+            .collect();
         assert_eq!(names.join(" "), reads);
     }
 }

@@ -31,13 +31,19 @@ pub trait Home: Send + Sync + 'static {
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError>;
 
     /// Watches `range` starting at revision `from`, with this node's login and with previous values.
-    async fn watch_range(&self, _range: KeyRange, _from: Revision) -> Result<RangeChanges, WatchError> {
+    async fn watch_range(
+        &self,
+        _range: KeyRange,
+        _from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
         Err(CallError::rejected(Status::unimplemented("this home has no history")).into())
     }
 
     /// Returns the users and their read permissions. The login of this node or its hub needs the role `root`.
     async fn auth_policy(&self, _request: PolicyRequest) -> Result<AuthPolicy, CallError> {
-        Err(CallError::rejected(Status::unimplemented("this home has no users")))
+        Err(CallError::rejected(Status::unimplemented(
+            "this home has no users",
+        )))
     }
 
     /// Queries whether authentication is enabled.

@@ -69,24 +69,55 @@ pub struct Replies {
 impl ResponseHeader {
     /// Converts etcd's message. A missing header is all zeros.
     pub fn from_etcd(header: Option<pb::ResponseHeader>) -> Self {
-        let pb::ResponseHeader { cluster_id, member_id, raft_term, revision } = header.unwrap_or_default();
-        Self { cluster_id, member_id, raft_term, revision: Revision::new(revision) }
+        let pb::ResponseHeader {
+            cluster_id,
+            member_id,
+            raft_term,
+            revision,
+        } = header.unwrap_or_default();
+        Self {
+            cluster_id,
+            member_id,
+            raft_term,
+            revision: Revision::new(revision),
+        }
     }
 
     pub(crate) fn to_etcd(self) -> Option<pb::ResponseHeader> {
-        let Self { cluster_id, member_id, raft_term, revision } = self;
-        Some(pb::ResponseHeader { cluster_id, member_id, raft_term, revision: revision.get() })
+        let Self {
+            cluster_id,
+            member_id,
+            raft_term,
+            revision,
+        } = self;
+        Some(pb::ResponseHeader {
+            cluster_id,
+            member_id,
+            raft_term,
+            revision: revision.get(),
+        })
     }
 }
 
 pub(crate) fn decode<R: Message + Default>(message: Bytes) -> Result<R, CallError> {
-    R::decode(message).map_err(|error| CallError::new(Code::Internal, format!("cannot decode etcd's response: {error}"), Outcome::Unknown))
+    R::decode(message).map_err(|error| {
+        CallError::new(
+            Code::Internal,
+            format!("cannot decode etcd's response: {error}"),
+            Outcome::Unknown,
+        )
+    })
 }
 
 impl Replies {
     /// Wraps a stream of messages, without metadata.
-    pub fn new(messages: impl futures_core::Stream<Item = Result<Bytes, CallError>> + Send + 'static) -> Self {
-        Self { metadata: MetadataMap::new(), messages: Box::pin(messages) }
+    pub fn new(
+        messages: impl futures_core::Stream<Item = Result<Bytes, CallError>> + Send + 'static,
+    ) -> Self {
+        Self {
+            metadata: MetadataMap::new(),
+            messages: Box::pin(messages),
+        }
     }
 }
 
@@ -226,6 +257,10 @@ impl From<CallError> for Status {
 
 impl From<CallError> for LogError {
     fn from(error: CallError) -> Self {
-        if error.is_auth_required() { Self::Denied(error.message) } else { Self::Unavailable(error.message) }
+        if error.is_auth_required() {
+            Self::Denied(error.message)
+        } else {
+            Self::Unavailable(error.message)
+        }
     }
 }

@@ -1,6 +1,9 @@
 //! Classifies calls, so that a switchover can pause those that write.
 
-use meridian_etcd_api::{Effect, Latency, Method, Service, etcdserverpb::{RequestOp, TxnRequest, request_op::Request}};
+use meridian_etcd_api::{
+    Effect, Latency, Method, Service,
+    etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
+};
 use prost::Message;
 
 use crate::Call;
@@ -59,7 +62,10 @@ fn reads(txn: &TxnRequest, depth: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use meridian_etcd_api::{etcdserverpb::{PutRequest, RangeRequest}, v3electionpb, v3lockpb};
+    use meridian_etcd_api::{
+        etcdserverpb::{PutRequest, RangeRequest},
+        v3electionpb, v3lockpb,
+    };
 
     use super::*;
 
@@ -106,7 +112,10 @@ mod tests {
         );
         assert_eq!(of(vec![RequestOp::default()], vec![]), CallClass::Writes);
         let bytes = Bytes::from_static(b"\xff");
-        assert_eq!(CallClass::of(&Call::new(Method::KvTxn, bytes)), CallClass::Writes);
+        assert_eq!(
+            CallClass::of(&Call::new(Method::KvTxn, bytes)),
+            CallClass::Writes
+        );
     }
 
     #[test]

@@ -18,7 +18,9 @@ use meridian_etcd_api::Method;
 use prost::Message;
 use tonic::metadata::MetadataMap;
 
-use crate::{Call, CallError, Home, ReadIndex, ResponseHeader, call::decode, transport::peer_port::PeerPort};
+use crate::{
+    Call, CallError, Home, ReadIndex, ResponseHeader, call::decode, transport::peer_port::PeerPort,
+};
 
 pub use auth::*;
 pub use lease::*;
@@ -71,15 +73,20 @@ impl Cluster {
 
     /// Returns the cluster's linearizable revision, and logs in if necessary.
     pub async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.retry_with_login(self.home.read_index(ReadIndex::Anonymous).await).await
+        self.retry_with_login(self.home.read_index(ReadIndex::Anonymous).await)
+            .await
     }
 
     /// Like [`Cluster::read_index`], using [`ReadIndex::Shared`].
     pub async fn shared_read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.retry_with_login(self.home.read_index(ReadIndex::Shared).await).await
+        self.retry_with_login(self.home.read_index(ReadIndex::Shared).await)
+            .await
     }
 
-    async fn retry_with_login(&self, response: Result<ResponseHeader, CallError>) -> Result<ResponseHeader, CallError> {
+    async fn retry_with_login(
+        &self,
+        response: Result<ResponseHeader, CallError>,
+    ) -> Result<ResponseHeader, CallError> {
         match response {
             Err(error) if self.login.is_some() && error.is_auth_required() => {
                 // Any linearizable read will do.
@@ -105,7 +112,9 @@ impl Cluster {
     }
 
     fn refresh_token(&self, error: &CallError) -> bool {
-        self.login.as_ref().is_some_and(|login| login.discard_rejected_token(error))
+        self.login
+            .as_ref()
+            .is_some_and(|login| login.discard_rejected_token(error))
     }
 
     async fn send(&self, method: Method, message: Bytes) -> Result<Bytes, CallError> {
@@ -120,7 +129,9 @@ impl Cluster {
     pub async fn login_metadata(&self) -> Result<MetadataMap, CallError> {
         let mut metadata = MetadataMap::new();
         if let Some(login) = &self.login {
-            login.add_to(&mut metadata, async |call| self.home.unary(call).await).await?;
+            login
+                .add_to(&mut metadata, async |call| self.home.unary(call).await)
+                .await?;
         }
         Ok(metadata)
     }

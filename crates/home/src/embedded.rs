@@ -21,14 +21,23 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use meridian_etcd_api::EtcdError;
-use meridian_keyspace::{KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, WindowLimits, lease::Leases};
+use meridian_keyspace::{
+    KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, WindowLimits, lease::Leases,
+};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 
-use crate::{Call, CallError, EndpointStatus, Home, HomeStatus, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
-use self::{disk::{Disk, Recovered}, node::{Node, QUEUE_BYTES}, state::{CommittedState, PendingState}};
+use self::{
+    disk::{Disk, Recovered},
+    node::{Node, QUEUE_BYTES},
+    state::{CommittedState, PendingState},
+};
+use crate::{
+    Call, CallError, EndpointStatus, Home, HomeStatus, Outcome, RangeChanges, ReadIndex, Replies,
+    Reply, ResponseHeader, StreamCall, WatchError,
+};
 
 pub use disk::{OpenError, restore};
 
@@ -135,31 +144,58 @@ impl Log for EmbeddedHome {
 }
 
 fn start(config: EmbeddedConfig, tasks: &TaskGroup) -> Result<Node, OpenError> {
-    let EmbeddedConfig { dir, name, client_urls } = config;
-    let Recovered { disk, identity, index, leases } = Disk::open(&dir)?;
-    let [pending, keyspace] = load(&disk).map_err(|error| OpenError::Storage(disk::file_in(&dir), error.into()))?;
+    let EmbeddedConfig {
+        dir,
+        name,
+        client_urls,
+    } = config;
+    let Recovered {
+        disk,
+        identity,
+        index,
+        leases,
+    } = Disk::open(&dir)?;
+    let [pending, keyspace] =
+        load(&disk).map_err(|error| OpenError::Storage(disk::file_in(&dir), error.into()))?;
     let leases = recover_leases(&leases, &keyspace);
     let pending = PendingState::new(pending, leases.clone(), disk.compacted);
-    let committed = Arc::new(CommittedState::new(identity, Arc::new(SharedKeyspace::new(keyspace)), leases, index));
+    let committed = Arc::new(CommittedState::new(
+        identity,
+        Arc::new(SharedKeyspace::new(keyspace)),
+        leases,
+        index,
+    ));
     let jobs = writer::start(pending, disk, Arc::clone(&committed), tasks);
     let queue_bytes = Arc::new(Semaphore::new(QUEUE_BYTES));
-    Ok(Node { name, client_urls, committed, tasks: tasks.clone(), jobs, queue_bytes })
+    Ok(Node {
+        name,
+        client_urls,
+        committed,
+        tasks: tasks.clone(),
+        jobs,
+        queue_bytes,
+    })
 }
 
 /// Loads the keyspace twice, for the writer and for readers. The two share their records.
 fn load(disk: &Disk) -> Result<[Keyspace; 2], redb::Error> {
     let mut records = Vec::new();
     disk.base_records(&mut |_, record| records.push(record))?;
-    let restore = |records| Keyspace::restore(WindowLimits::UNLIMITED, Revision::new(disk.base), records);
+    let restore =
+        |records| Keyspace::restore(WindowLimits::UNLIMITED, Revision::new(disk.base), records);
     let mut keyspaces = [records.clone(), records].map(restore);
     let mut gap = None;
     disk.log_commits(&mut |commit| {
-        keyspaces.iter_mut().for_each(|keyspace| gap = gap.or(keyspace.apply(commit.clone()).err()));
+        keyspaces
+            .iter_mut()
+            .for_each(|keyspace| gap = gap.or(keyspace.apply(commit.clone()).err()));
     })?;
     for keyspace in &mut keyspaces {
         keyspace.compact(Revision::new(disk.compacted));
     }
-    gap.map_or(Ok(keyspaces), |gap| Err(redb::Error::Corrupted(gap.to_string())))
+    gap.map_or(Ok(keyspaces), |gap| {
+        Err(redb::Error::Corrupted(gap.to_string()))
+    })
 }
 
 fn recover_leases(granted: &[(i64, i64)], keyspace: &Keyspace) -> Leases {

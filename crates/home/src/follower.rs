@@ -25,13 +25,25 @@ pub enum Anomaly {
 
 impl Follower {
     /// Calls [`Log::follow`] with a timeout.
-    pub async fn open(log: &dyn Log, from: Revision, epoch: Option<Epoch>, limit: Duration) -> Result<Self, LogError> {
+    pub async fn open(
+        log: &dyn Log,
+        from: Revision,
+        epoch: Option<Epoch>,
+        limit: Duration,
+    ) -> Result<Self, LogError> {
         let commits = timeout(limit, log.follow(from, epoch)).await;
-        Ok(Self::new(commits.map_err(|_| LogError::Unavailable("opening the log timed out".into()))??, from))
+        Ok(Self::new(
+            commits.map_err(|_| LogError::Unavailable("opening the log timed out".into()))??,
+            from,
+        ))
     }
 
     fn new(commits: Commits, from: Revision) -> Self {
-        Self { commits, continuity: Continuity::at(from.previous()), on_anomaly: drop }
+        Self {
+            commits,
+            continuity: Continuity::at(from.previous()),
+            on_anomaly: drop,
+        }
     }
 
     /// Sets a callback for metrics.
@@ -77,7 +89,11 @@ impl Watchdog {
     /// The interval starts at `min` and doubles up to `max` with each consecutive stall, because a very large
     /// revision on a slow link looks like a stall too.
     pub const fn new(min: Duration, max: Duration) -> Self {
-        Self { interval: min, min, max }
+        Self {
+            interval: min,
+            min,
+            max,
+        }
     }
 
     /// Like [`Follower::next`], but calls `home_revision` after each idle interval. Fails if the home is ahead
@@ -94,9 +110,13 @@ impl Watchdog {
             }
             if let Some(revision) = missing {
                 self.interval = (self.interval * 2).min(self.max);
-                return Err(LogError::Unavailable(format!("the log stalled before revision {revision}")));
+                return Err(LogError::Unavailable(format!(
+                    "the log stalled before revision {revision}"
+                )));
             }
-            missing = home_revision().await.filter(|home| *home >= follower.continuity.expected());
+            missing = home_revision()
+                .await
+                .filter(|home| *home >= follower.continuity.expected());
         }
     }
 }
@@ -106,12 +126,23 @@ mod tests {
     use super::*;
 
     fn commits(revisions: &[i64]) -> Result<Vec<Commit>, LogError> {
-        Ok(revisions.iter().map(|n| Commit { revision: Revision::new(*n), records: Vec::new() }).collect())
+        Ok(revisions
+            .iter()
+            .map(|n| Commit {
+                revision: Revision::new(*n),
+                records: Vec::new(),
+            })
+            .collect())
     }
 
     #[tokio::test]
     async fn duplicates_are_dropped_and_a_gap_is_an_error() {
-        let batches = [commits(&[4, 5, 6]), commits(&[5, 6]), commits(&[7, 9]), commits(&[8])];
+        let batches = [
+            commits(&[4, 5, 6]),
+            commits(&[5, 6]),
+            commits(&[7, 9]),
+            commits(&[8]),
+        ];
         let mut follower = Follower::new(stream::iter(batches).boxed(), Revision::new(5));
         assert_eq!(follower.next().await, commits(&[5, 6]));
         assert_eq!(follower.next().await, commits(&[7]));
@@ -123,9 +154,19 @@ mod tests {
         let second = Duration::from_secs(1);
         let mut watchdog = Watchdog::new(second, second * 2);
         let mut follower = Follower::new(stream::pending().boxed(), Revision::new(5));
-        for (home, seconds) in [(None, 60), (Some(4), 60), (Some(5), 2), (Some(5), 4), (Some(5), 4)] {
+        for (home, seconds) in [
+            (None, 60),
+            (Some(4), 60),
+            (Some(5), 2),
+            (Some(5), 4),
+            (Some(5), 4),
+        ] {
             let start = tokio::time::Instant::now();
-            let _ = timeout(second * 60, watchdog.next(&mut follower, || async { home.map(Revision::new) })).await;
+            let _ = timeout(
+                second * 60,
+                watchdog.next(&mut follower, || async { home.map(Revision::new) }),
+            )
+            .await;
             assert_eq!(start.elapsed().as_secs(), seconds);
         }
     }

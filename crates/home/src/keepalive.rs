@@ -28,18 +28,42 @@ pub fn request(lease: LeaseId) -> Bytes {
 
 /// Decodes a request.
 pub fn lease_of(message: &[u8]) -> Result<LeaseId, CallError> {
-    let invalid = |error| CallError::new(Code::InvalidArgument, format!("keepalive request: {error}"), Outcome::Rejected);
-    Ok(LeaseId::new(LeaseKeepAliveRequest::decode(message).map_err(invalid)?.id))
+    let invalid = |error| {
+        CallError::new(
+            Code::InvalidArgument,
+            format!("keepalive request: {error}"),
+            Outcome::Rejected,
+        )
+    };
+    Ok(LeaseId::new(
+        LeaseKeepAliveRequest::decode(message).map_err(invalid)?.id,
+    ))
 }
 
 /// Encodes a response.
 pub fn response(&Renewal { lease, ttl, header }: &Renewal) -> Bytes {
-    LeaseKeepAliveResponse { header: header.to_etcd(), id: lease.get(), ttl }.encode_to_vec().into()
+    LeaseKeepAliveResponse {
+        header: header.to_etcd(),
+        id: lease.get(),
+        ttl,
+    }
+    .encode_to_vec()
+    .into()
 }
 
 /// Decodes a response.
 pub fn renewal(message: &[u8]) -> Result<Renewal, CallError> {
-    let invalid = |error| CallError::new(Code::Internal, format!("keepalive response: {error}"), Outcome::Unknown);
+    let invalid = |error| {
+        CallError::new(
+            Code::Internal,
+            format!("keepalive response: {error}"),
+            Outcome::Unknown,
+        )
+    };
     let LeaseKeepAliveResponse { header, id, ttl } = Message::decode(message).map_err(invalid)?;
-    Ok(Renewal { lease: LeaseId::new(id), ttl, header: ResponseHeader::from_etcd(header) })
+    Ok(Renewal {
+        lease: LeaseId::new(id),
+        ttl,
+        header: ResponseHeader::from_etcd(header),
+    })
 }

@@ -17,10 +17,11 @@ pub mod scoped;
 mod transport;
 mod virtual_cluster;
 
-pub use api::{EndpointStatus, Home, HomeStatus, RangeChanges, RangeProgress, ReadIndex, WatchError};
+pub use api::{
+    EndpointStatus, Home, HomeStatus, RangeChanges, RangeProgress, ReadIndex, WatchError,
+};
 pub use call::{Call, CallError, Outcome, Replies, Reply, ResponseHeader, StreamCall};
 pub use call_class::CallClass;
 pub use follower::{Anomaly, Follower, Watchdog};
 pub use meridian_etcd_api::{EtcdError, Method};
 pub use virtual_cluster::{DIRECT_WRITE_WINDOW, DirectWrite, EPOCH, VirtualCluster};
-

@@ -36,14 +36,29 @@ impl PageCursor {
             SpanEnd::Before(end) => Some(end.to_vec()),
             SpanEnd::Unbounded => None,
         };
-        let key = end.as_deref().is_none_or(|end| first < end).then(|| first.to_vec());
+        let key = end
+            .as_deref()
+            .is_none_or(|end| first < end)
+            .then(|| first.to_vec());
         let limit = FIRST_PAGE_KEYS.min(limit_max);
-        Self { key, scan_end: end.clone(), end, depth: 0, widening: 1, limit, limit_max, page_bytes }
+        Self {
+            key,
+            scan_end: end.clone(),
+            end,
+            depth: 0,
+            widening: 1,
+            limit,
+            limit_max,
+            page_bytes,
+        }
     }
 
     /// Returns the range and the limit to request.
     pub(crate) fn next_page(&self) -> Option<(KeyRange, i64)> {
-        Some((KeyRange::from_wire(self.key.as_ref()?, self.end.as_deref().unwrap_or(&[0])), self.limit))
+        Some((
+            KeyRange::from_wire(self.key.as_ref()?, self.end.as_deref().unwrap_or(&[0])),
+            self.limit,
+        ))
     }
 
     /// Moves past a page, given the fields of etcd's response.
@@ -56,7 +71,10 @@ impl PageCursor {
                 self.end_after_prefix(last.key(), common_prefix(first.key(), last.key()) + 1);
             }
         } else {
-            self.key = self.end.take().filter(|end| self.scan_end.as_ref() != Some(end));
+            self.key = self
+                .end
+                .take()
+                .filter(|end| self.scan_end.as_ref() != Some(end));
             let Some(key) = self.key.clone() else { return };
             if keys == 0 || keys < self.limit / 2 {
                 self.depth = self.depth.saturating_sub(self.widening);
@@ -73,7 +91,10 @@ impl PageCursor {
     fn end_after_prefix(&mut self, key: &[u8], depth: usize) {
         let prefix = &key[..depth.min(key.len())];
         self.depth = prefix.len();
-        self.end = prefix_end(prefix).into_iter().chain(self.scan_end.clone()).min();
+        self.end = prefix_end(prefix)
+            .into_iter()
+            .chain(self.scan_end.clone())
+            .min();
     }
 }
 
@@ -83,7 +104,10 @@ fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeSet, ops::Bound::{Included, Unbounded}};
+    use std::{
+        collections::BTreeSet,
+        ops::Bound::{Included, Unbounded},
+    };
 
     use meridian_keyspace::Revision;
 
@@ -101,20 +125,38 @@ mod tests {
 
     /// Simulates etcd, and checks that the scan returns each key of `span` once and in order.
     fn scan(keys: &BTreeSet<Vec<u8>>, limit: usize, span: KeySpan<'_>) -> Cost {
-        let mut cursor = PageCursor { limit: limit as i64, ..PageCursor::new(span, 1 << 20, limit as i64) };
-        let (mut cost, mut returned) = (Cost { pages: 0, counted: 0 }, Vec::new());
+        let mut cursor = PageCursor {
+            limit: limit as i64,
+            ..PageCursor::new(span, 1 << 20, limit as i64)
+        };
+        let (mut cost, mut returned) = (
+            Cost {
+                pages: 0,
+                counted: 0,
+            },
+            Vec::new(),
+        );
         while let Some((range, limit)) = cursor.next_page() {
             assert!(!range.span().is_empty());
             let rest = keys.range::<[u8], _>((Included(range.span().start), Unbounded));
             let matching: Vec<_> = rest.take_while(|key| range.contains(key)).collect();
             cost.pages += 1;
             cost.counted += matching.len();
-            let page: Vec<_> = matching.iter().take(limit as usize).map(|key| Record::tombstone(key, Revision::ZERO)).collect();
+            let page: Vec<_> = matching
+                .iter()
+                .take(limit as usize)
+                .map(|key| Record::tombstone(key, Revision::ZERO))
+                .collect();
             cursor.advance(&page, matching.len() as i64, page.len() < matching.len());
             returned.extend(page);
             assert!(cost.pages < 10 * keys.len() + 100, "the scan does not end");
         }
-        assert!(returned.iter().map(Record::key).eq(keys.iter().filter(|key| span.contains(key))));
+        assert!(
+            returned
+                .iter()
+                .map(Record::key)
+                .eq(keys.iter().filter(|key| span.contains(key)))
+        );
         cost
     }
 
@@ -182,7 +224,11 @@ mod tests {
             ("/b/5", "/d"),
             ("/x", "/y"),
         ] {
-            let cost = scan(&keys, 100, KeySpan::from_wire(first.as_bytes(), scan_end.as_bytes()));
+            let cost = scan(
+                &keys,
+                100,
+                KeySpan::from_wire(first.as_bytes(), scan_end.as_bytes()),
+            );
             assert!(cost.pages <= 300, "{cost:?}");
         }
     }

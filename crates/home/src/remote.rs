@@ -15,19 +15,35 @@ mod tests;
 pub mod version;
 mod watch;
 
-use std::{sync::{Arc, Weak}, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use meridian_keyspace::{Fingerprint, KeyRange, Revision};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 
-use crate::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, cluster::{AuthPolicy, Cluster, Credentials, PolicyCache, PolicyRequest}, transport::{dial::dialers, timeouts}};
-use self::{client::NodeClient, connector::Connector, pool::{Endpoint, Pool}};
+use self::{
+    client::NodeClient,
+    connector::Connector,
+    pool::{Endpoint, Pool},
+};
+use crate::{
+    Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader,
+    StreamCall, WatchError,
+    cluster::{AuthPolicy, Cluster, Credentials, PolicyCache, PolicyRequest},
+    transport::{dial::dialers, timeouts},
+};
 
 pub use version::Version;
 
-pub use crate::transport::{dial::{RemoteConfigError, RemoteTls}, peer_port::{PeerPort, PeerPortError}, url::{EndpointUrl, Scheme, UrlError}};
+pub use crate::transport::{
+    dial::{RemoteConfigError, RemoteTls},
+    peer_port::{PeerPort, PeerPortError},
+    url::{EndpointUrl, Scheme, UrlError},
+};
 
 /// Default number of connections per endpoint. A large response on one leaves the other free.
 pub const CONNECTIONS: usize = 2;
@@ -83,15 +99,25 @@ impl RemoteHome {
         config: RemoteConfig,
         tasks: &TaskGroup,
     ) -> Result<Arc<Self>, RemoteConfigError> {
-        let RemoteConfig { call_timeout, credentials, .. } = config;
+        let RemoteConfig {
+            call_timeout,
+            credentials,
+            ..
+        } = config;
         let dialers = dialers(&config.endpoints, config.tls, config.forwards_clients)?;
         metrics::describe();
-        let endpoints = dialers.into_iter().map(|dialer| Arc::new(Endpoint::new(dialer, config.connections)));
+        let endpoints = dialers
+            .into_iter()
+            .map(|dialer| Arc::new(Endpoint::new(dialer, config.connections)));
         let pool = Arc::new(Pool::new(endpoints.collect()));
         let tasks = tasks.child("home");
         for endpoint in pool.endpoints() {
             for index in 0..endpoint.connections() {
-                let connector = Connector { pool: pool.clone(), endpoint: endpoint.clone(), index };
+                let connector = Connector {
+                    pool: pool.clone(),
+                    endpoint: endpoint.clone(),
+                    index,
+                };
                 tasks.spawn_until_stopped("connection", connector.run());
             }
         }

@@ -5,12 +5,21 @@ use std::{future::ready, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use meridian_etcd_api::{etcdserverpb::{request_op::Request, self as pb, watch_request::RequestUnion}, method::Effect, v3electionpb as election, v3lockpb as lock};
+use meridian_etcd_api::{
+    etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion},
+    method::Effect,
+    v3electionpb as election, v3lockpb as lock,
+};
 use meridian_keyspace::{KeyRange, KeyScope, KeySpan, Revision};
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Call, CallError, EtcdError, Home, HomeStatus, Method, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, call::decode, cluster::{AuthPolicy, PolicyRequest}};
+use crate::{
+    Call, CallError, EtcdError, Home, HomeStatus, Method, RangeChanges, ReadIndex, Replies, Reply,
+    ResponseHeader, StreamCall, WatchError,
+    call::decode,
+    cluster::{AuthPolicy, PolicyRequest},
+};
 
 /// Returns a home that rejects every call outside `scope` with etcd's "permission denied".
 pub fn restrict(home: Arc<dyn Home>, scope: &KeyScope) -> Arc<dyn Home> {
@@ -210,8 +219,8 @@ mod tests {
     use meridian_runtime::TaskGroup;
     use tonic::Code;
 
-    use crate::embedded::{EmbeddedConfig, EmbeddedHome};
     use super::*;
+    use crate::embedded::{EmbeddedConfig, EmbeddedHome};
 
     #[tokio::test]
     async fn no_kind_of_call_reaches_keys_outside_the_scope() {

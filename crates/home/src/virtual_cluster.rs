@@ -7,18 +7,31 @@ mod audit;
 #[cfg(test)]
 mod tests;
 
-use std::{ops::Range, sync::{Arc, atomic::{AtomicU64, Ordering}}};
+use std::{
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
-use meridian_etcd_api::{Method, fields::{Fields, Value}};
+use meridian_etcd_api::{
+    Method,
+    fields::{Fields, Value},
+};
 use meridian_keyspace::{Fingerprint, KeyRange, Revision};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use prost::encoding;
 
-use crate::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, api::{AuthPolicy, PolicyRequest}};
 use self::audit::WriteAudit;
+use crate::{
+    Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader,
+    StreamCall, WatchError,
+    api::{AuthPolicy, PolicyRequest},
+};
 
 pub use audit::{DIRECT_WRITE_WINDOW, DirectWrite};
 
@@ -155,10 +168,9 @@ impl Home for VirtualCluster {
         let messages = replies.messages;
         Ok(Replies {
             metadata: replies.metadata,
-            messages: Box::pin(
-                messages
-                    .map(move |message| message.map(|bytes| rewrite_response(bytes, &id, term_offset, at))),
-            ),
+            messages: Box::pin(messages.map(move |message| {
+                message.map(|bytes| rewrite_response(bytes, &id, term_offset, at))
+            })),
         })
     }
 
@@ -197,7 +209,12 @@ impl Log for VirtualCluster {
 
     async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
         let audit = Arc::clone(&self.audit);
-        Ok(self.log.follow(from, epoch).await?.inspect_ok(move |batch| audit.observe(batch)).boxed())
+        Ok(self
+            .log
+            .follow(from, epoch)
+            .await?
+            .inspect_ok(move |batch| audit.observe(batch))
+            .boxed())
     }
 
     async fn has_lost(&self, write: &Fingerprint) -> Result<bool, LogError> {
@@ -226,7 +243,12 @@ pub(super) fn with_term_offset(message: &Bytes, offset: u64, at: HeaderAt) -> Op
     })
 }
 
-fn patch_response(message: &[u8], at: HeaderAt, number: u32, change: impl FnOnce(u64) -> u64) -> Option<Bytes> {
+fn patch_response(
+    message: &[u8],
+    at: HeaderAt,
+    number: u32,
+    change: impl FnOnce(u64) -> u64,
+) -> Option<Bytes> {
     let (range, inner) = locate(message, 1, Value::bytes)?;
     let inner = match at {
         HeaderAt::Top => patch_header(inner, number, change)?,
@@ -248,7 +270,11 @@ fn patch_header(header: &[u8], number: u32, change: impl FnOnce(u64) -> u64) -> 
 }
 
 /// Returns the position, including the tag, and the value of the first field with this number.
-fn locate<'a, T>(message: &'a [u8], number: u32, read: fn(Value<'a>) -> Option<T>) -> Option<(Range<usize>, T)> {
+fn locate<'a, T>(
+    message: &'a [u8],
+    number: u32,
+    read: fn(Value<'a>) -> Option<T>,
+) -> Option<(Range<usize>, T)> {
     let mut fields = Fields(message);
     loop {
         let start = message.len() - fields.0.len();
@@ -260,5 +286,7 @@ fn locate<'a, T>(message: &'a [u8], number: u32, read: fn(Value<'a>) -> Option<T
 }
 
 fn splice(message: &[u8], range: Range<usize>, field: &[u8]) -> Bytes {
-    [&message[..range.start], field, &message[range.end..]].concat().into()
+    [&message[..range.start], field, &message[range.end..]]
+        .concat()
+        .into()
 }

@@ -61,10 +61,18 @@ fn digest(record: &Record) -> u64 {
         fields.version,
     ];
 
-    fnv1a(numbers.map(i64::to_le_bytes).as_flattened().iter().chain(fields.value))
+    fnv1a(
+        numbers
+            .map(i64::to_le_bytes)
+            .as_flattened()
+            .iter()
+            .chain(fields.value),
+    )
 }
 
 /// Computes the 64-bit FNV-1a hash, which is the same in every process. It is not cryptographic.
 pub fn fnv1a<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
-    bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }

@@ -3,7 +3,11 @@
 //! The caller supplies the time, as a duration since any fixed origin. It also chooses lease ids,
 //! limits TTLs, and deletes the keys of a revoked lease.
 
-use std::{collections::{BTreeMap, BTreeSet, HashMap}, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use crate::LeaseId;
 

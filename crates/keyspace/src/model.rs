@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use crate::{
-    KeyRange, KeySpan, LeaseId, RangeSummary, RangeQuery, Record, Revision, RevisionFilter,
+    KeyRange, KeySpan, LeaseId, RangeQuery, RangeSummary, Record, Revision, RevisionFilter,
     SortOrder, SortTarget,
     record::Fields,
     txn::{

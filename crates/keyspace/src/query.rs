@@ -44,34 +44,47 @@ impl<'a> RangeQuery<'a> {
     /// Returns whether the query neither sorts nor filters, so that a scan can stop at the limit.
     pub fn is_plain_scan(&self) -> bool {
         !self.needs_sorting() && self.filter == RevisionFilter::default()
-        }
+    }
 
-        pub(crate) fn needs_sorting(&self) -> bool {
-            self.sort_target != SortTarget::Key || self.sort_order == SortOrder::Descend
-        }
+    pub(crate) fn needs_sorting(&self) -> bool {
+        self.sort_target != SortTarget::Key || self.sort_order == SortOrder::Descend
+    }
 
-        /// Returns how many records to read. One more than the limit shows whether there are more.
-        pub(crate) fn read_limit(&self) -> usize {
-            let sorts_all = self.needs_sorting() && (self.sort_order != SortOrder::None || self.filter != RevisionFilter::default());
-            if self.count_only { 0 } else if self.limit == 0 || sorts_all { usize::MAX } else { self.limit.saturating_add(1) }
+    /// Returns how many records to read. One more than the limit shows whether there are more.
+    pub(crate) fn read_limit(&self) -> usize {
+        let sorts_all = self.needs_sorting()
+            && (self.sort_order != SortOrder::None || self.filter != RevisionFilter::default());
+        if self.count_only {
+            0
+        } else if self.limit == 0 || sorts_all {
+            usize::MAX
+        } else {
+            self.limit.saturating_add(1)
         }
+    }
 
-        /// Sorts `records`, which must be in key order, and applies the limit.
-        pub(crate) fn sort(&self, mut records: Vec<Record>) -> Vec<Record> {
-            let descend = self.sort_order == SortOrder::Descend;
-            // Reversing before and after a stable sort keeps equal records in key order.
-            if descend { records.reverse(); }
-            match self.sort_target {
-                SortTarget::Key => {}
-                SortTarget::Version => records.sort_by_cached_key(|r| r.fields().version),
-                SortTarget::Create => records.sort_by_cached_key(|r| r.fields().create_revision),
-                SortTarget::Mod => records.sort_by_cached_key(Record::mod_revision),
-                SortTarget::Value => records.sort_by(|a, b| a.fields().value.cmp(b.fields().value)),
-            }
-            if descend && self.sort_target != SortTarget::Key { records.reverse(); }
-            if self.limit > 0 { records.truncate(self.limit); }
-            records
+    /// Sorts `records`, which must be in key order, and applies the limit.
+    pub(crate) fn sort(&self, mut records: Vec<Record>) -> Vec<Record> {
+        let descend = self.sort_order == SortOrder::Descend;
+        // Reversing before and after a stable sort keeps equal records in key order.
+        if descend {
+            records.reverse();
         }
+        match self.sort_target {
+            SortTarget::Key => {}
+            SortTarget::Version => records.sort_by_cached_key(|r| r.fields().version),
+            SortTarget::Create => records.sort_by_cached_key(|r| r.fields().create_revision),
+            SortTarget::Mod => records.sort_by_cached_key(Record::mod_revision),
+            SortTarget::Value => records.sort_by(|a, b| a.fields().value.cmp(b.fields().value)),
+        }
+        if descend && self.sort_target != SortTarget::Key {
+            records.reverse();
+        }
+        if self.limit > 0 {
+            records.truncate(self.limit);
+        }
+        records
+    }
 }
 
 /// The field to sort by.
@@ -106,10 +119,17 @@ pub struct RevisionFilter {
 
 impl RevisionFilter {
     pub(crate) fn matches(&self, record: &Record) -> bool {
-        if *self == Self::default() { return true; }
+        if *self == Self::default() {
+            return true;
+        }
         let fields = record.fields();
         let within = |n, min, max| (min == 0 || n >= min) && (max == 0 || n <= max);
-        within(fields.mod_revision.get(), self.min_mod, self.max_mod) && within(fields.create_revision.get(), self.min_create, self.max_create)
+        within(fields.mod_revision.get(), self.min_mod, self.max_mod)
+            && within(
+                fields.create_revision.get(),
+                self.min_create,
+                self.max_create,
+            )
     }
 }
 
@@ -129,15 +149,9 @@ pub struct RangeSummary {
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ReadError {
     #[error("revision is below the compacted revision {compacted}")]
-    Compacted {
-        compacted: Revision,
-    },
+    Compacted { compacted: Revision },
     #[error("revision is older than the local history, which begins at {floor}")]
-    Evicted {
-        floor: Revision,
-    },
+    Evicted { floor: Revision },
     #[error("revision is in the future: the newest is {current}")]
-    Future {
-        current: Revision,
-    },
+    Future { current: Revision },
 }

@@ -48,7 +48,9 @@ pub struct Fields<'a> {
 pub struct RecordError(&'static str);
 
 impl From<varint::Error> for RecordError {
-    fn from(_: varint::Error) -> Self { Self("malformed number") }
+    fn from(_: varint::Error) -> Self {
+        Self("malformed number")
+    }
 }
 
 impl Record {
@@ -154,7 +156,14 @@ pub struct Commit {
 
 impl From<&Change> for Commit {
     fn from(change: &Change) -> Self {
-        Self { revision: change.revision, records: change.events.iter().map(|event| event.record.clone()).collect() }
+        Self {
+            revision: change.revision,
+            records: change
+                .events
+                .iter()
+                .map(|event| event.record.clone())
+                .collect(),
+        }
     }
 }
 
@@ -282,13 +291,21 @@ mod tests {
 
     #[test]
     fn malformed_input_is_rejected() {
-        let check = |bytes: &[u8], reason| assert_eq!(Record::from_encoded(bytes), Err(RecordError(reason)));
+        let check = |bytes: &[u8], reason| {
+            assert_eq!(Record::from_encoded(bytes), Err(RecordError(reason)))
+        };
         check(b"", "empty key");
         check(b"\x18\x01", "empty key");
         check(b"\x0a\x05abc", "truncated field");
-        check(b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", "truncated field");
+        check(
+            b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
+            "truncated field",
+        );
         check(b"\x0a\x01k\x18\x80", "malformed number");
-        check(b"\x0a\x01k\x18\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f", "malformed number");
+        check(
+            b"\x0a\x01k\x18\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f",
+            "malformed number",
+        );
         check(b"\x0a\x01k\x5b", "unknown wire type");
         check(b"\x0a\x01k\x59\0", "truncated field");
     }

@@ -3,11 +3,20 @@
 //! Long operations work in chunks and release the lock in between. A closure that runs under the
 //! lock must not access the keyspace again: that deadlocks if a writer is waiting.
 
-use std::sync::{Arc, atomic::{AtomicI64, Ordering}};
+use std::sync::{
+    Arc,
+    atomic::{AtomicI64, Ordering},
+};
 
 use parking_lot::{RwLock, RwLockWriteGuard};
 
-use crate::{Change, Commit, KeySpan, Keyspace, RangeQuery, RangeSummary, ReadError, Record, Revision, store::{ApplyError, RewindError, scan::{Budget, RangeScan}}};
+use crate::{
+    Change, Commit, KeySpan, Keyspace, RangeQuery, RangeSummary, ReadError, Record, Revision,
+    store::{
+        ApplyError, RewindError,
+        scan::{Budget, RangeScan},
+    },
+};
 
 /// Keys visited per chunk of a scan: about 50 µs if each is a cache miss.
 const CHUNK_KEYS: usize = if cfg!(test) { 3 } else { 512 };

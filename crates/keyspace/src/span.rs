@@ -107,13 +107,19 @@ enum OwnedEnd {
 
 impl KeyRange {
     /// Returns the range that contains only `key`.
-    pub fn single(key: &[u8]) -> Self { Self::from_wire(key, &[]) }
+    pub fn single(key: &[u8]) -> Self {
+        Self::from_wire(key, &[])
+    }
 
     /// Returns the range of all keys that start with `prefix`.
-    pub fn prefix(prefix: &[u8]) -> Self { Self::from_wire(prefix, prefix_end(prefix).as_deref().unwrap_or(&[0])) }
+    pub fn prefix(prefix: &[u8]) -> Self {
+        Self::from_wire(prefix, prefix_end(prefix).as_deref().unwrap_or(&[0]))
+    }
 
     /// Returns the range of all keys, in a form that etcd accepts.
-    pub fn all() -> Self { Self::from_wire(&[0], &[0]) }
+    pub fn all() -> Self {
+        Self::from_wire(&[0], &[0])
+    }
 
     /// Interprets a request's `key` and `range_end`.
     pub fn from_wire(key: &[u8], range_end: &[u8]) -> Self {
@@ -168,7 +174,10 @@ impl KeyScope {
         let mut prefixes: Vec<_> = prefixes.into_iter().collect();
         prefixes.sort();
         prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
-        let ranges = prefixes.iter().map(|prefix| KeyRange::prefix(prefix)).collect();
+        let ranges = prefixes
+            .iter()
+            .map(|prefix| KeyRange::prefix(prefix))
+            .collect();
         Self { ranges }
     }
 

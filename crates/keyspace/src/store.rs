@@ -14,8 +14,14 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 
-use crate::{Change, Commit, Event, KeySpan, RangeQuery, RangeSummary, ReadError, Record, Revision};
-use self::{history::History, index::Index, scan::{Budget, RangeScan}};
+use self::{
+    history::History,
+    index::Index,
+    scan::{Budget, RangeScan},
+};
+use crate::{
+    Change, Commit, Event, KeySpan, RangeQuery, RangeSummary, ReadError, Record, Revision,
+};
 
 pub use history::WindowLimits;
 
@@ -53,17 +59,11 @@ pub struct ApplyError {
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum RewindError {
     #[error("the current revision is only {current}")]
-    Future {
-        current: Revision,
-    },
+    Future { current: Revision },
     #[error("the history starts at revision {floor}")]
-    Evicted {
-        floor: Revision,
-    },
+    Evicted { floor: Revision },
     #[error("revision {pinned} is being read")]
-    Pinned {
-        pinned: Revision,
-    },
+    Pinned { pinned: Revision },
 }
 
 impl Keyspace {
@@ -309,7 +309,12 @@ impl Keyspace {
     }
 
     /// Continues a scan until the budget is spent. Returns whether the scan is complete.
-    pub(crate) fn advance(&self, scan: &mut RangeScan<'_>, budget: &mut Budget, sink: &mut dyn FnMut(&Record)) -> bool {
+    pub(crate) fn advance(
+        &self,
+        scan: &mut RangeScan<'_>,
+        budget: &mut Budget,
+        sink: &mut dyn FnMut(&Record),
+    ) -> bool {
         scan.advance(&self.index, budget, sink)
     }
 }

@@ -4,8 +4,8 @@ mod tree;
 
 use std::{collections::HashMap, hash::Hash};
 
-use crate::{KeyRange, SpanEnd};
 use self::tree::{Ids, IntervalTree};
+use crate::{KeyRange, SpanEnd};
 
 /// Watchers of single keys in a hash map, and watchers of ranges in an interval tree.
 #[derive(Clone, Debug)]

@@ -9,7 +9,12 @@
 use bytes::Bytes;
 use meridian_keyspace::{Revision, varint};
 
-use crate::{DecodeError::{Malformed, self}, Epoch, frame::{FRAME_BYTES_MAX, Kind, Reader, self}, payload::EVENT_BYTES_MIN};
+use crate::{
+    DecodeError::{self, Malformed},
+    Epoch,
+    frame::{self, FRAME_BYTES_MAX, Kind, Reader},
+    payload::EVENT_BYTES_MIN,
+};
 
 /// Maximum size of an uncompressed payload. A reader needs a snapshot to get past a larger revision.
 pub const RAW_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES_MAX;
@@ -211,7 +216,9 @@ impl BatchHeader {
 fn revision(number: Option<u64>) -> Result<Revision, DecodeError> {
     let number = number.and_then(|number| i64::try_from(number).ok());
     let number = number.filter(|number| (1..i64::MAX).contains(number));
-    Ok(Revision::new(number.ok_or(Malformed("revision out of range"))?))
+    Ok(Revision::new(
+        number.ok_or(Malformed("revision out of range"))?,
+    ))
 }
 
 /// The compression of a batch. The discriminants are part of the wire format.
@@ -227,7 +234,9 @@ pub enum Codec {
 
 impl Codec {
     fn from_wire(number: u8) -> Option<Self> {
-        [Self::None, Self::Zstd, Self::Continuous].into_iter().find(|codec| *codec as u8 == number)
+        [Self::None, Self::Zstd, Self::Continuous]
+            .into_iter()
+            .find(|codec| *codec as u8 == number)
     }
 }
 
@@ -259,11 +268,17 @@ impl GroupId {
 
 #[cfg(test)]
 mod tests {
-    use crate::sample::{commits, encoder, group};
     use super::*;
+    use crate::sample::{commits, encoder, group};
 
     /// The frame of a header that is given as it is, with a payload.
-    fn parsed(flags: u8, numbers: [u64; 4], member: &[u8], raw_len: u64, payload: &[u8]) -> DecodeError {
+    fn parsed(
+        flags: u8,
+        numbers: [u64; 4],
+        member: &[u8],
+        raw_len: u64,
+        payload: &[u8],
+    ) -> DecodeError {
         let mut head = Vec::new();
         for number in numbers {
             varint::put(&mut head, number);
@@ -289,18 +304,8 @@ mod tests {
             (start, [0, 5, 1, 1], 99, "fewer events than revisions"),
             (start, [0, 5, 0, 0], 99, "fewer events than revisions"),
             (start, [0, 5, 0, u64::MAX], 99, "too many events"),
-            (
-                start,
-                [0, 5, 0, 2],
-                12,
-                "count exceeds the payload",
-            ),
-            (
-                start,
-                [0, 5, 0, 1],
-                u64::MAX,
-                "payload too large",
-            ),
+            (start, [0, 5, 0, 2], 12, "count exceeds the payload"),
+            (start, [0, 5, 0, 1], u64::MAX, "payload too large"),
             (
                 FLAG_START,
                 [0, 5, 0, 1],

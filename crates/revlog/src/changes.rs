@@ -7,7 +7,11 @@
 use bytes::Bytes;
 use meridian_keyspace::{Change, Event, Revision, varint};
 
-use crate::{DecodeError::{Malformed, self}, frame::{Kind, Reader, self}, payload::{EVENT_BYTES_MIN, self}};
+use crate::{
+    DecodeError::{self, Malformed},
+    frame::{self, Kind, Reader},
+    payload::{self, EVENT_BYTES_MIN},
+};
 
 /// A revision, a count, and one event with its flag.
 const CHANGE_BYTES_MIN: usize = 3 + EVENT_BYTES_MIN;
@@ -26,7 +30,10 @@ pub fn encode_changes(changes: &[Change], complete_to: Revision) -> Bytes {
         for event in &change.events {
             body.push(event.previous.is_some().into());
             payload::put_record(&mut body, &event.record);
-            event.previous.iter().for_each(|previous| payload::put_record(&mut body, previous));
+            event
+                .previous
+                .iter()
+                .for_each(|previous| payload::put_record(&mut body, previous));
         }
         before = change.revision;
     }
@@ -51,7 +58,10 @@ pub fn decode_changes(frame: &[u8]) -> Result<(Vec<Change>, Revision), DecodeErr
         }
         before = revision;
         let events = payload::parse_events(reader, |reader| parse_event(reader, revision))?;
-        changes.push(Change { revision, events: events.into() });
+        changes.push(Change {
+            revision,
+            events: events.into(),
+        });
     }
     reader.finish()?;
     Ok((changes, complete_to))
@@ -69,7 +79,11 @@ fn parse_event(reader: &mut Reader<'_>, revision: Revision) -> Result<Event, Dec
 }
 
 fn revision_after(reader: &mut Reader<'_>, before: Revision) -> Result<Revision, DecodeError> {
-    before.get().checked_add_unsigned(reader.varint()?).map(Revision::new).ok_or(Malformed("revision out of range"))
+    before
+        .get()
+        .checked_add_unsigned(reader.varint()?)
+        .map(Revision::new)
+        .ok_or(Malformed("revision out of range"))
 }
 
 #[cfg(test)]
@@ -77,8 +91,8 @@ mod tests {
     use meridian_keyspace::Record;
     use proptest::prelude::*;
 
-    use crate::sample::{any_commits, put, rev};
     use super::*;
+    use crate::sample::{any_commits, put, rev};
 
     fn body(numbers: &[u64]) -> Result<(Vec<Change>, Revision), DecodeError> {
         let mut body = Vec::new();

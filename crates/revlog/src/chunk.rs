@@ -7,7 +7,12 @@
 use bytes::Bytes;
 use meridian_keyspace::{Record, varint};
 
-use crate::{DecodeError::{Malformed, self}, frame::{CHUNK_BYTES_MAX, Kind, Reader, self}, payload::{EVENT_BYTES_MIN, self}, zstandard::{Compressor, Decompressor, End}};
+use crate::{
+    DecodeError::{self, Malformed},
+    frame::{self, CHUNK_BYTES_MAX, Kind, Reader},
+    payload::{self, EVENT_BYTES_MIN},
+    zstandard::{Compressor, Decompressor, End},
+};
 
 /// Target size of an uncompressed chunk.
 pub const CHUNK_RAW_BYTES: usize = 256 << 10;
@@ -99,7 +104,11 @@ impl ChunkDecoder {
             return Err(Malformed("count exceeds the payload"));
         }
         self.decompressor.reset();
-        self.decompressor.decompress(body.bytes(body.remaining())?, raw_len as usize, &mut self.raw)?;
+        self.decompressor.decompress(
+            body.bytes(body.remaining())?,
+            raw_len as usize,
+            &mut self.raw,
+        )?;
         let mut reader = Reader::new(&self.raw);
         let mut records = Vec::with_capacity(count as usize);
         for _ in 0..count {
@@ -122,8 +131,12 @@ impl Default for ChunkDecoder {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::{ChunkReader, sample::{any_commits, put, rev}, zstandard};
     use super::*;
+    use crate::{
+        ChunkReader,
+        sample::{any_commits, put, rev},
+        zstandard,
+    };
 
     fn sealed(count: u64, raw_len: u64, compressed: &[u8]) -> Bytes {
         let mut head = Vec::new();

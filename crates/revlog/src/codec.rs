@@ -2,7 +2,12 @@
 
 use meridian_keyspace::{Commit, Revision};
 
-use crate::{Batch, Codec, DecodeError, Epoch, GroupId, batch::{BatchHeader, GroupMembership}, payload, zstandard::{Compressor, Decompressor, End, WINDOW_LOG_MAX}};
+use crate::{
+    Batch, Codec, DecodeError, Epoch, GroupId,
+    batch::{BatchHeader, GroupMembership},
+    payload,
+    zstandard::{Compressor, Decompressor, End, WINDOW_LOG_MAX},
+};
 
 /// Target size of an uncompressed batch. Larger ones gain nothing, because zstd's blocks are 128 KiB.
 pub const BATCH_RAW_BYTES: usize = 1 << 20;
@@ -208,7 +213,14 @@ impl Decoder {
     /// start a group.
     pub fn decode(&mut self, batch: &Batch) -> Result<Vec<Commit>, DecodeError> {
         let tag = batch.membership().tag();
-        if batch.start().is_none() && self.next != Some(NextBatch { epoch: batch.epoch(), tag, first: batch.first() }) {
+        if batch.start().is_none()
+            && self.next
+                != Some(NextBatch {
+                    epoch: batch.epoch(),
+                    tag,
+                    first: batch.first(),
+                })
+        {
             return Err(DecodeError::NotAligned);
         }
         self.next = None;
@@ -225,7 +237,11 @@ impl Decoder {
         self.raw.clear();
         self.raw.shrink_to(SCRATCH_BYTES_MAX);
         if commits.is_ok() && batch.codec() == Codec::Continuous {
-            self.next = Some(NextBatch { epoch: batch.epoch(), tag, first: batch.last().next() });
+            self.next = Some(NextBatch {
+                epoch: batch.epoch(),
+                tag,
+                first: batch.last().next(),
+            });
         }
         commits
     }
@@ -235,8 +251,8 @@ impl Decoder {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::sample::{any_commits, codecs, commit, commits, config, encoder, group};
     use super::*;
+    use crate::sample::{any_commits, codecs, commit, commits, config, encoder, group};
 
     #[test]
     fn a_group_ends_after_its_bytes_or_on_restart() {

@@ -81,7 +81,11 @@ impl EpochStart {
         let mut before = None;
         bases.into_iter().map(move |(epoch, base)| {
             let parent = before.replace(epoch).unwrap_or_else(|| epoch.previous());
-            Self { epoch, base, parent }
+            Self {
+                epoch,
+                base,
+                parent,
+            }
         })
     }
 }
@@ -109,7 +113,8 @@ impl Epochs {
     }
 
     fn find(&self, epoch: Epoch) -> Result<usize, usize> {
-        self.starts.binary_search_by_key(&epoch, |start| start.epoch)
+        self.starts
+            .binary_search_by_key(&epoch, |start| start.epoch)
     }
 
     /// Returns the first revision up to `position` that is not part of the log of epoch `current`, or `None`
@@ -127,7 +132,11 @@ impl Epochs {
             if start.epoch > Epoch::FIRST && start.base <= position.revision {
                 lowest = Some(lowest.map_or(start.base, |lowest| lowest.min(start.base)));
             }
-            let later = if ours > theirs { &mut ours } else { &mut theirs };
+            let later = if ours > theirs {
+                &mut ours
+            } else {
+                &mut theirs
+            };
             // The minimum ends the loop even if a parent is invalid.
             *later = start.parent.min(later.previous());
         }
@@ -172,8 +181,11 @@ mod tests {
             succession,
             [start(0, 1, 10), start(1, 3, 60), start(3, 5, 70)]
         );
-        succession.into_iter().for_each(|begun| epochs.insert(begun));
-        let divergence = |epochs: &Epochs, position, now| epochs.divergence(position, Epoch::new(now));
+        succession
+            .into_iter()
+            .for_each(|begun| epochs.insert(begun));
+        let divergence =
+            |epochs: &Epochs, position, now| epochs.divergence(position, Epoch::new(now));
         assert_eq!(divergence(&epochs, at(1, 59), 5), None);
         assert_eq!(divergence(&epochs, at(1, 65), 5), Some(Revision::new(60)));
         assert_eq!(divergence(&epochs, at(3, 70), 5), Some(Revision::new(70)));
@@ -199,7 +211,11 @@ mod tests {
             (at(0, 49), 1),
             (at(0, 900), 1),
         ] {
-            assert_eq!(epochs.divergence(position, Epoch::new(now)), None, "{position}");
+            assert_eq!(
+                epochs.divergence(position, Epoch::new(now)),
+                None,
+                "{position}"
+            );
         }
     }
 

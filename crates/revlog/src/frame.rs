@@ -112,7 +112,9 @@ pub(crate) struct FrameParts<'a> {
 
 impl<'a> FrameParts<'a> {
     pub(crate) fn without_flags(self) -> Result<Reader<'a>, DecodeError> {
-        (self.flags == 0).then(|| Reader::new(self.body)).ok_or(DecodeError::Malformed("unknown flags"))
+        (self.flags == 0)
+            .then(|| Reader::new(self.body))
+            .ok_or(DecodeError::Malformed("unknown flags"))
     }
 }
 
@@ -123,7 +125,10 @@ pub(crate) fn open(kind: Kind, frame: &[u8]) -> Result<FrameParts<'_>, DecodeErr
     reader.bytes(FIXED_BYTES)?;
     reader.varint()?;
     let body_at = reader.offset();
-    let (body, checksum) = reader.bytes(total - body_at)?.split_last_chunk().ok_or(DecodeError::Truncated)?;
+    let (body, checksum) = reader
+        .bytes(total - body_at)?
+        .split_last_chunk()
+        .ok_or(DecodeError::Truncated)?;
     reader.finish()?;
     if u32::from_le_bytes(*checksum) != crc32c::crc32c(&frame[..total - CHECKSUM_BYTES]) {
         return Err(DecodeError::Malformed("checksum mismatch"));
@@ -156,12 +161,16 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn finish(&self) -> Result<(), DecodeError> {
-        (self.remaining() == 0).then_some(()).ok_or(DecodeError::Malformed("trailing bytes"))
+        (self.remaining() == 0)
+            .then_some(())
+            .ok_or(DecodeError::Malformed("trailing bytes"))
     }
 
     /// Reads the length of a list, and checks that the input can hold that many items.
     pub(crate) fn count(&mut self, item_bytes_min: usize) -> Result<usize, DecodeError> {
-        let count = usize::try_from(self.varint()?).ok().filter(|count| *count <= self.remaining() / item_bytes_min);
+        let count = usize::try_from(self.varint()?)
+            .ok()
+            .filter(|count| *count <= self.remaining() / item_bytes_min);
         count.ok_or(DecodeError::Malformed("count exceeds the payload"))
     }
 
@@ -173,12 +182,20 @@ impl<'a> Reader<'a> {
             varint::Error::Overflow => INVALID_VARINT,
         })?;
         self.offset += varint::len(value);
-        (self.remaining() == rest.len()).then_some(value).ok_or(INVALID_VARINT)
+        (self.remaining() == rest.len())
+            .then_some(value)
+            .ok_or(INVALID_VARINT)
     }
 
     pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
-        let end = self.offset.checked_add(count).ok_or(DecodeError::Truncated)?;
-        let bytes = self.bytes.get(self.offset..end).ok_or(DecodeError::Truncated)?;
+        let end = self
+            .offset
+            .checked_add(count)
+            .ok_or(DecodeError::Truncated)?;
+        let bytes = self
+            .bytes
+            .get(self.offset..end)
+            .ok_or(DecodeError::Truncated)?;
         self.offset = end;
         Ok(bytes)
     }
@@ -271,13 +288,20 @@ mod tests {
             &[0xff; 10],
             &[0xff; 11],
         ] {
-            assert_eq!(Reader::new(bytes).varint(), Err(INVALID_VARINT), "{bytes:?}");
+            assert_eq!(
+                Reader::new(bytes).varint(),
+                Err(INVALID_VARINT),
+                "{bytes:?}"
+            );
         }
         let mut two_to_the_64 = [0x80; 10];
         two_to_the_64[9] = 2;
         assert_eq!(Reader::new(&two_to_the_64).varint(), Err(INVALID_VARINT));
         assert_eq!(Reader::new(&[]).varint(), Err(DecodeError::Truncated));
-        assert_eq!(Reader::new(&[0x80; 9]).varint(), Err(DecodeError::Truncated));
+        assert_eq!(
+            Reader::new(&[0x80; 9]).varint(),
+            Err(DecodeError::Truncated)
+        );
     }
 
     #[test]

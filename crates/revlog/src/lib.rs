@@ -27,4 +27,3 @@ pub use frame::{CHUNK_BYTES_MAX, DecodeError, FRAME_BYTES_MAX};
 pub use log::{Commits, Continuity, Gap, Log, LogError, LogSnapshot, SnapshotPages, Verdict};
 pub use reader::{ChunkReader, FrameReader};
 pub use window::{Cursor, CursorEvicted, PushError, Pushed, SeekError, Window};
-

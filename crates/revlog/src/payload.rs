@@ -3,7 +3,10 @@
 
 use meridian_keyspace::{Commit, Record, Revision, varint};
 
-use crate::{DecodeError::{Malformed, self}, frame::Reader};
+use crate::{
+    DecodeError::{self, Malformed},
+    frame::Reader,
+};
 
 /// A length (1 byte) and a tombstone with a one-byte key (3) at a small revision (2).
 pub(crate) const EVENT_BYTES_MIN: usize = 6;
@@ -34,7 +37,12 @@ pub(crate) fn put_record(out: &mut Vec<u8>, record: &Record) {
 }
 
 /// Parses a payload and checks it against the numbers in its batch's header.
-pub(crate) fn parse(raw: &[u8], first: Revision, last: Revision, events: u32) -> Result<Vec<Commit>, DecodeError> {
+pub(crate) fn parse(
+    raw: &[u8],
+    first: Revision,
+    last: Revision,
+    events: u32,
+) -> Result<Vec<Commit>, DecodeError> {
     let mut reader = Reader::new(raw);
     let mut commits = Vec::with_capacity(((last.get() - first.get() + 1) as usize).min(raw.len()));
     for revision in (first.get()..=last.get()).map(Revision::new) {
@@ -42,7 +50,12 @@ pub(crate) fn parse(raw: &[u8], first: Revision, last: Revision, events: u32) ->
         commits.push(Commit { revision, records });
     }
     reader.finish()?;
-    if commits.iter().map(|commit| commit.records.len()).sum::<usize>() != events as usize {
+    if commits
+        .iter()
+        .map(|commit| commit.records.len())
+        .sum::<usize>()
+        != events as usize
+    {
         return Err(Malformed("event count differs from the header"));
     }
     Ok(commits)
@@ -67,7 +80,12 @@ pub(crate) fn parse_record(reader: &mut Reader<'_>) -> Result<Record, DecodeErro
     Record::from_encoded(reader.string()?).map_err(|_| Malformed("invalid record"))
 }
 
-pub(crate) fn parse_record_at(reader: &mut Reader<'_>, revision: Revision) -> Result<Record, DecodeError> {
+pub(crate) fn parse_record_at(
+    reader: &mut Reader<'_>,
+    revision: Revision,
+) -> Result<Record, DecodeError> {
     let record = parse_record(reader)?;
-    (record.mod_revision() == revision).then_some(record).ok_or(Malformed("record has the wrong revision"))
+    (record.mod_revision() == revision)
+        .then_some(record)
+        .ok_or(Malformed("record has the wrong revision"))
 }

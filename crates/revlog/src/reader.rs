@@ -4,7 +4,10 @@ use std::{collections::VecDeque, mem};
 
 use bytes::{Buf, Bytes};
 
-use crate::{Batch, DecodeError, frame::{Kind, PREALLOCATE_BYTES_MAX, PREFIX_BYTES_MAX, self}};
+use crate::{
+    Batch, DecodeError,
+    frame::{self, Kind, PREALLOCATE_BYTES_MAX, PREFIX_BYTES_MAX},
+};
 
 /// Splits a log stream into batches.
 pub type FrameReader = Splitter<Batch>;
@@ -37,7 +40,13 @@ impl Default for ChunkReader {
 
 impl<T> Splitter<T> {
     fn new(kind: Kind, parse: fn(Bytes) -> Result<T, DecodeError>) -> Self {
-        Self { kind, parse, chunks: VecDeque::new(), partial: Vec::new(), failed: None }
+        Self {
+            kind,
+            parse,
+            chunks: VecDeque::new(),
+            partial: Vec::new(),
+            failed: None,
+        }
     }
 
     /// Adds received bytes.
@@ -53,16 +62,21 @@ impl<T> Splitter<T> {
     }
 
     /// Returns the next frame if it is complete. Errors are permanent.
-    #[allow(clippy::should_implement_trait, reason = "unlike an iterator, it continues after the next push")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "unlike an iterator, it continues after the next push"
+    )]
     pub fn next(&mut self) -> Result<Option<T>, DecodeError> {
         if let Some(failed) = self.failed {
             return Err(failed);
         }
-        self.split().and_then(|frame| frame.map(self.parse).transpose()).inspect_err(|error| {
-            self.failed = Some(*error);
-            self.chunks.clear();
-            self.partial = Vec::new();
-        })
+        self.split()
+            .and_then(|frame| frame.map(self.parse).transpose())
+            .inspect_err(|error| {
+                self.failed = Some(*error);
+                self.chunks.clear();
+                self.partial = Vec::new();
+            })
     }
 
     fn split(&mut self) -> Result<Option<Bytes>, DecodeError> {
@@ -81,8 +95,11 @@ impl<T> Splitter<T> {
             }
             debug_assert!(self.partial.len() <= PREFIX_BYTES_MAX);
         };
-        self.partial
-            .reserve_exact(total.min(PREALLOCATE_BYTES_MAX).saturating_sub(self.partial.len()));
+        self.partial.reserve_exact(
+            total
+                .min(PREALLOCATE_BYTES_MAX)
+                .saturating_sub(self.partial.len()),
+        );
         while self.partial.len() < total {
             if !self.gather(total - self.partial.len()) {
                 return Ok(None);
@@ -128,8 +145,8 @@ mod tests {
     use meridian_keyspace::varint;
     use proptest::prelude::*;
 
-    use crate::sample::{any_commits, codecs, encoder, group};
     use super::*;
+    use crate::sample::{any_commits, codecs, encoder, group};
 
     #[test]
     fn contiguous_frame_is_not_copied() {
@@ -166,10 +183,7 @@ mod tests {
         let mut reader = FrameReader::default();
         reader.push(Bytes::from_static(b"mX\x01\x00\x05"));
         let error = reader.next().unwrap_err();
-        assert_eq!(
-            error,
-            DecodeError::Malformed("wrong magic number")
-        );
+        assert_eq!(error, DecodeError::Malformed("wrong magic number"));
         reader.push(group(1, 1..=1, 1)[0].frame().clone());
         assert_eq!(reader.next(), Err(error));
         assert_eq!(reader.buffered(), 0);

@@ -5,4 +5,3 @@ mod trust;
 
 pub use record::*;
 pub use trust::*;
-

@@ -1,6 +1,9 @@
 //! Reusable zstd contexts with limits on memory.
 
-use zstd::zstd_safe::{CCtx, CParameter, DCtx, DParameter, InBuffer, OutBuffer, ResetDirective, compress_bound, zstd_sys::ZSTD_EndDirective};
+use zstd::zstd_safe::{
+    CCtx, CParameter, DCtx, DParameter, InBuffer, OutBuffer, ResetDirective, compress_bound,
+    zstd_sys::ZSTD_EndDirective,
+};
 
 use crate::DecodeError;
 

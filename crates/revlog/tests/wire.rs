@@ -14,7 +14,6 @@ use meridian_revlog::{
     decode_changes, encode_changes,
 };
 
-
 fn golden(name: &str, current: &[u8]) -> Bytes {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("golden")

@@ -37,12 +37,19 @@ pub struct BindError {
 impl BindError {
     fn new(address: SocketAddr, error: io::Error) -> Self {
         let problem = match error.kind() {
-            ErrorKind::AddrInUse => "address already in use. Stop the process that uses it or choose another port.",
+            ErrorKind::AddrInUse => {
+                "address already in use. Stop the process that uses it or choose another port."
+            }
             ErrorKind::PermissionDenied => "permission denied. Choose a port above 1023.",
-            ErrorKind::AddrNotAvailable => "not an address of this machine. Use a local address or 0.0.0.0.",
+            ErrorKind::AddrNotAvailable => {
+                "not an address of this machine. Use a local address or 0.0.0.0."
+            }
             _ => &format!("cannot listen: {error}"),
         };
-        Self { address, problem: problem.to_owned() }
+        Self {
+            address,
+            problem: problem.to_owned(),
+        }
     }
 }
 
@@ -100,7 +107,12 @@ impl Server {
     pub fn new(name: &str, parent: &TaskGroup) -> Self {
         let tasks = parent.child(name);
         let listeners = tasks.child("tcp");
-        Self { connections: listeners.child("clients"), listeners, tasks, refused: Arc::default() }
+        Self {
+            connections: listeners.child("clients"),
+            listeners,
+            tasks,
+            refused: Arc::default(),
+        }
     }
 
     /// Returns the group for background tasks, which stops after the last connection.
@@ -127,8 +139,13 @@ impl Server {
     ///
     /// The handler also gets some of the connections over the limit, for a short time, to report the error
     /// (see [`Account::is_rejected`]). It is cancelled when the client's certificate is revoked.
-    pub fn listen<H, F>(&self, listener: TcpListener, tls: Option<Arc<ReloadableServer>>, limiter: &Arc<Limiter>, handler: H)
-    where
+    pub fn listen<H, F>(
+        &self,
+        listener: TcpListener,
+        tls: Option<Arc<ReloadableServer>>,
+        limiter: &Arc<Limiter>,
+        handler: H,
+    ) where
         H: Fn(Connection) -> F + Send + Sync + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
@@ -172,7 +189,10 @@ impl Server {
 }
 
 /// Drives a hyper connection until the client closes it or, after `draining`, its last request ends.
-pub async fn serve_http(connection: impl GracefulConnection<Error: Display>, draining: &CancellationToken) {
+pub async fn serve_http(
+    connection: impl GracefulConnection<Error: Display>,
+    draining: &CancellationToken,
+) {
     let mut connection = std::pin::pin!(connection);
     let result = tokio::select! {
         result = connection.as_mut() => result,
@@ -197,7 +217,14 @@ where
     loop {
         match accept().await {
             Ok(accepted) => return accepted,
-            Err(error) if matches!(error.kind(), ConnectionAborted | ConnectionReset | ConnectionRefused) => continue,
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ConnectionAborted | ConnectionReset | ConnectionRefused
+                ) =>
+            {
+                continue;
+            }
             Err(error) => tracing::warn!(%error, "accept failed; retrying"),
         }
         on_error();
@@ -325,7 +352,10 @@ mod tests {
 
         let report = server.drain(Duration::from_millis(10)).await;
         assert_eq!(report.aborted, ["test/echo/tcp/clients/connection"]);
-        assert_eq!((server.open_connections(), read_byte(&mut client).await), (0, None));
+        assert_eq!(
+            (server.open_connections(), read_byte(&mut client).await),
+            (0, None)
+        );
     }
 
     #[tokio::test]
@@ -333,6 +363,10 @@ mod tests {
         let holder = any_port();
         let taken = holder.local_addr().unwrap();
         let refused = bind(taken).unwrap_err();
-        assert!(refused.to_string().starts_with(&format!("{taken}: address already in use. Stop")));
+        assert!(
+            refused
+                .to_string()
+                .starts_with(&format!("{taken}: address already in use. Stop"))
+        );
     }
 }

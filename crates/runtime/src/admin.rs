@@ -211,12 +211,18 @@ async fn run(
             let _ = stream.set_nodelay(true);
             Ok((stream, Some(peer.ip().to_canonical())))
         };
-        connections::listen(accept, &tasks, |stream, peer, streaming| serve_connection(stream, peer, Arc::clone(&state), streaming)).await;
+        connections::listen(accept, &tasks, |stream, peer, streaming| {
+            serve_connection(stream, peer, Arc::clone(&state), streaming)
+        })
+        .await;
     };
     let unix = async {
         let Some(listener) = unix else { return };
         let accept = || async { Ok((listener.accept().await?.0, None)) };
-        connections::listen(accept, &tasks, |stream, peer, streaming| serve_connection(stream, peer, Arc::clone(&state), streaming)).await;
+        connections::listen(accept, &tasks, |stream, peer, streaming| {
+            serve_connection(stream, peer, Arc::clone(&state), streaming)
+        })
+        .await;
     };
     tasks
         .token()
@@ -286,14 +292,22 @@ fn needs_operator(request: &Parts, client: &Client) -> bool {
     !(is_read && (client.is_local || PUBLIC.contains(&request.uri.path())))
 }
 
-async fn respond(request: &Parts, client: &Client, state: &State, streaming: Streaming) -> AdminResponse {
+async fn respond(
+    request: &Parts,
+    client: &Client,
+    state: &State,
+    streaming: Streaming,
+) -> AdminResponse {
     let name = client.common_name.as_ref();
     if needs_operator(request, client)
         && !state
             .access
             .is_operator(&request.headers, name, state.local_token.as_ref())
     {
-        let response = text(StatusCode::UNAUTHORIZED, "this request needs an operator's token or client certificate");
+        let response = text(
+            StatusCode::UNAUTHORIZED,
+            "this request needs an operator's token or client certificate",
+        );
         return with_header(response, header::WWW_AUTHENTICATE, "Bearer");
     }
     if request.method == Method::POST {
@@ -301,8 +315,16 @@ async fn respond(request: &Parts, client: &Client, state: &State, streaming: Str
     }
     let Routes { mirror, moving, .. } = &state.routes;
     let (action, permits, busy) = match (request.uri.path(), mirror, moving) {
-        ("/mirror/verify", Some(mirror), _) => (&mirror.verify, &state.verifications, "a verification is in progress; retry when it has ended"),
-        ("/move", _, Some(moving)) => (&moving.act, &state.moves, "a move is in progress (see /move.json); retry when it has ended"),
+        ("/mirror/verify", Some(mirror), _) => (
+            &mirror.verify,
+            &state.verifications,
+            "a verification is in progress; retry when it has ended",
+        ),
+        ("/move", _, Some(moving)) => (
+            &moving.act,
+            &state.moves,
+            "a move is in progress (see /move.json); retry when it has ended",
+        ),
         _ => return read(request, state).await,
     };
     if request.method != Method::POST {
@@ -314,7 +336,11 @@ async fn respond(request: &Parts, client: &Client, state: &State, streaming: Str
     match action(request.uri.query().unwrap_or_default()) {
         Ok(lines) => {
             let body = LineBody::new(lines, streaming, permit).boxed_unsync();
-            with_header(Response::new(body), header::CONTENT_TYPE, "application/jsonl")
+            with_header(
+                Response::new(body),
+                header::CONTENT_TYPE,
+                "application/jsonl",
+            )
         }
         Err(problem) => text(StatusCode::BAD_REQUEST, &problem),
     }
@@ -339,25 +365,38 @@ async fn read(request: &Parts, state: &State) -> AdminResponse {
         },
         "/mirror.json" => match &routes.mirror {
             Some(mirror) => reply(StatusCode::OK, JSON, (mirror.status)()),
-            None => text(StatusCode::NOT_FOUND, "this node has no mirror: use a node whose configuration has [mirror]"),
+            None => text(
+                StatusCode::NOT_FOUND,
+                "this node has no mirror: use a node whose configuration has [mirror]",
+            ),
         },
         "/move.json" => match &routes.moving {
             Some(moving) => reply(StatusCode::OK, JSON, (moving.status)()),
-            None => text(StatusCode::NOT_FOUND, "this node is not part of a site: use a hub whose configuration has [move]"),
+            None => text(
+                StatusCode::NOT_FOUND,
+                "this node is not part of a site: use a hub whose configuration has [move]",
+            ),
         },
         _ => reply(StatusCode::NOT_FOUND, TEXT, ROUTES.to_owned()),
     }
 }
 
 async fn status_all(state: &State) -> Result<String, String> {
-    let _permit = state.status_all.try_acquire().map_err(|_| "too many status requests in progress; retry")?;
+    let _permit = state
+        .status_all
+        .try_acquire()
+        .map_err(|_| "too many status requests in progress; retry")?;
     let result = tokio::time::timeout(STATUS_ALL_TIMEOUT, (state.routes.status_all)()).await;
     result.map_err(|_| "status request timed out; retry, or use a node in another region")?
 }
 
 fn method_not_allowed(allowed: &'static str) -> AdminResponse {
     let message = format!("only {}", allowed.replace(", ", " and "));
-    with_header(text(StatusCode::METHOD_NOT_ALLOWED, &message), header::ALLOW, allowed)
+    with_header(
+        text(StatusCode::METHOD_NOT_ALLOWED, &message),
+        header::ALLOW,
+        allowed,
+    )
 }
 
 fn text(status: StatusCode, line: &str) -> AdminResponse {
@@ -370,8 +409,14 @@ fn reply(status: StatusCode, content_type: &'static str, body: String) -> AdminR
     with_header(response, header::CONTENT_TYPE, content_type)
 }
 
-fn with_header(mut response: AdminResponse, name: header::HeaderName, value: &'static str) -> AdminResponse {
-    response.headers_mut().insert(name, header::HeaderValue::from_static(value));
+fn with_header(
+    mut response: AdminResponse,
+    name: header::HeaderName,
+    value: &'static str,
+) -> AdminResponse {
+    response
+        .headers_mut()
+        .insert(name, header::HeaderValue::from_static(value));
     response
 }
 

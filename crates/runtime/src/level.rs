@@ -79,7 +79,10 @@ impl Level {
         }
         match self.get() {
             reached if reached >= target => Ok(reached),
-            reached => Err(NotReached { wanted: target, reached }),
+            reached => Err(NotReached {
+                wanted: target,
+                reached,
+            }),
         }
     }
 
@@ -171,9 +174,9 @@ mod tests {
         let mut waits = Vec::new();
         for target in 1..=1000 {
             let level = level.clone();
-            waits.push(tokio::spawn(
-                async move { level.reached(target, deadline()).await },
-            ));
+            waits.push(tokio::spawn(async move {
+                level.reached(target, deadline()).await
+            }));
         }
         while level.waiting.lock().len() < 1000 {
             tokio::task::yield_now().await;
@@ -192,7 +195,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn dropped_wait_is_removed() {
         let level = Level::new(0);
-        let dropped = tokio::time::timeout(Duration::from_millis(1), level.reached(1, deadline())).await;
+        let dropped =
+            tokio::time::timeout(Duration::from_millis(1), level.reached(1, deadline())).await;
         assert!(dropped.is_err());
         assert_eq!(level.waiting.lock().len(), 0);
     }
@@ -203,9 +207,9 @@ mod tests {
         let mut waits = Vec::new();
         for target in 1..=2000 {
             let level = level.clone();
-            waits.push(tokio::spawn(
-                async move { level.reached(target, deadline()).await },
-            ));
+            waits.push(tokio::spawn(async move {
+                level.reached(target, deadline()).await
+            }));
         }
         let raise = level.clone();
         let raised = tokio::task::spawn_blocking(move || (1..=2000).for_each(|to| raise.set(to)));

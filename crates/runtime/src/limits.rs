@@ -24,8 +24,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 pub use rate::RateLimit;
 pub use request::{
-    Chunk, MeteredBody, ResponseBody, ResponseKind, add_json_tree, add_request_bytes, charge_current, meter_upstream,
-    note_upstream_bytes, read_message, reserve_response, run_history_read, serve, wait_for_oversize_slot,
+    Chunk, MeteredBody, ResponseBody, ResponseKind, add_json_tree, add_request_bytes,
+    charge_current, meter_upstream, note_upstream_bytes, read_message, reserve_response,
+    run_history_read, serve, wait_for_oversize_slot,
 };
 
 /// The last eighth of each total is kept for clients that use at most 1/64 of their own limit.
@@ -494,7 +495,8 @@ mod tests {
     #[test]
     fn connections_leave_file_descriptors_for_the_node() {
         let fitted = |files| {
-            let limit = ClientLimits::default().fit_to(files).limits[Resource::Connections as usize];
+            let limit =
+                ClientLimits::default().fit_to(files).limits[Resource::Connections as usize];
             (limit.per_client, limit.total)
         };
         assert_eq!(fitted(1024), (341, 512));

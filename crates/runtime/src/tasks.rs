@@ -99,7 +99,10 @@ enum Kind {
 impl TaskGroup {
     /// Creates the root of a new tree.
     pub fn root(name: impl Into<String>) -> Self {
-        let group = Arc::new(Group { path: name.into(), ..Group::default() });
+        let group = Arc::new(Group {
+            path: name.into(),
+            ..Group::default()
+        });
         Self { group }
     }
 
@@ -121,12 +124,20 @@ impl TaskGroup {
     }
 
     /// Starts a task that may end at any time. A stopped group drops the task without running it.
-    pub fn spawn(&self, name: impl Into<Cow<'static, str>>, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn(
+        &self,
+        name: impl Into<Cow<'static, str>>,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         self.start(&name.into(), Kind::Transient, task);
     }
 
     /// Starts a task that must run until the group's token is cancelled. Ending earlier is a [`Failure`].
-    pub fn spawn_permanent(&self, name: impl Into<Cow<'static, str>>, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn_permanent(
+        &self,
+        name: impl Into<Cow<'static, str>>,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         self.start(&name.into(), Kind::Permanent, task);
     }
 
@@ -146,8 +157,15 @@ impl TaskGroup {
     /// Waits for the first failure in the tree. The caller must then stop the groups. If nobody is waiting,
     /// a failure cancels the whole tree at once. Cancel-safe.
     pub async fn failed(&self) -> Failure {
-        let _ = self.group.tree.failure.subscribe().wait_for(Option::is_some).await;
-        self.failure().expect("the channel stays open until a failure is stored")
+        let _ = self
+            .group
+            .tree
+            .failure
+            .subscribe()
+            .wait_for(Option::is_some)
+            .await;
+        self.failure()
+            .expect("the channel stays open until a failure is stored")
     }
 
     /// Returns the first failure in the tree, if any.
@@ -175,7 +193,11 @@ impl TaskGroup {
 
     fn start(&self, name: &str, kind: Kind, task: impl Future<Output = ()> + Send + 'static) {
         let path = format!("{}/{name}", self.group.path);
-        if self.group.ancestors().any(|group| group.closed.load(Ordering::SeqCst)) {
+        if self
+            .group
+            .ancestors()
+            .any(|group| group.closed.load(Ordering::SeqCst))
+        {
             return tracing::debug!(task = path, "task not started: its group has stopped");
         }
         // Debug level, because a span costs time on every poll and lengthens every log line.
@@ -211,8 +233,18 @@ impl Group {
 
     /// Returns copies, because aborting a task may drop it at once, which takes the lock again.
     fn tasks(&self) -> Vec<Task> {
-        let is_member = |task: &&Task| task.group.ancestors().any(|group| std::ptr::eq(group, self));
-        self.tree.tasks.lock().values().filter(is_member).cloned().collect()
+        let is_member = |task: &&Task| {
+            task.group
+                .ancestors()
+                .any(|group| std::ptr::eq(group, self))
+        };
+        self.tree
+            .tasks
+            .lock()
+            .values()
+            .filter(is_member)
+            .cloned()
+            .collect()
     }
 
     async fn wait_until_empty(&self, timeout: Duration) {
@@ -230,12 +262,19 @@ struct TaskGuard {
 impl TaskGuard {
     fn register(group: &Arc<Group>, path: String) -> Self {
         let id = group.tree.next_id.fetch_add(1, Ordering::Relaxed);
-        let task = Task { path, group: Arc::clone(group), abort: None };
+        let task = Task {
+            path,
+            group: Arc::clone(group),
+            abort: None,
+        };
         group.tree.tasks.lock().insert(id, task);
         for group in group.ancestors() {
             group.task_count.send_modify(|count| *count += 1);
         }
-        Self { id, group: Arc::clone(group) }
+        Self {
+            id,
+            group: Arc::clone(group),
+        }
     }
 
     fn fail(&self, kind: FailureKind) {
@@ -283,7 +322,10 @@ mod tests {
         frontends.spawn("a", until_cancelled(&frontends));
         etcd.spawn_permanent("b", until_cancelled(&etcd));
         root.spawn("c", until_cancelled(&root));
-        assert_eq!((root.task_count(), frontends.task_count(), etcd.task_count()), (3, 2, 1));
+        assert_eq!(
+            (root.task_count(), frontends.task_count(), etcd.task_count()),
+            (3, 2, 1)
+        );
 
         assert!(frontends.stop(TIMEOUT).await.is_clean());
         assert_eq!((root.task_count(), etcd.task_count()), (1, 0));
@@ -299,7 +341,10 @@ mod tests {
         frontends.spawn("stuck", std::future::pending());
         frontends.spawn_permanent("stuck too", std::future::pending());
         let report = root.clone().stop(TIMEOUT).await;
-        assert_eq!(report.aborted, ["node/frontends/stuck", "node/frontends/stuck too"]);
+        assert_eq!(
+            report.aborted,
+            ["node/frontends/stuck", "node/frontends/stuck too"]
+        );
         assert_eq!(report.stuck, Vec::<String>::new());
         assert_eq!((root.task_count(), root.failure()), (0, None));
     }
@@ -310,7 +355,9 @@ mod tests {
         let frontends = root.child("frontends");
         frontends.clone().stop(TIMEOUT).await;
         frontends.spawn("late", std::future::pending());
-        frontends.child("etcd").spawn("later", std::future::pending());
+        frontends
+            .child("etcd")
+            .spawn("later", std::future::pending());
         assert_eq!(root.task_count(), 0);
     }
 

@@ -55,13 +55,32 @@ impl Metrics {
     pub fn render(&self) -> String {
         let mut text = self.handle.render();
         let mut append = |name: &str, kind: &str, help: &str, value: Option<f64>| {
-            text.extend(value.map(|value| format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n\n")));
+            text.extend(value.map(|value| {
+                format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n\n")
+            }));
         };
         let resident = proc_bytes("/proc/self/status", "VmRSS:").map(|bytes| bytes as f64);
-        let open_files = std::fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
-        append("process_resident_memory_bytes", "gauge", "Resident memory.", resident);
-        append("process_cpu_seconds_total", "counter", "User and system CPU time.", cpu_seconds());
-        append("process_open_fds", "gauge", "Open file descriptors.", open_files);
+        let open_files = std::fs::read_dir("/proc/self/fd")
+            .ok()
+            .map(|files| files.count() as f64);
+        append(
+            "process_resident_memory_bytes",
+            "gauge",
+            "Resident memory.",
+            resident,
+        );
+        append(
+            "process_cpu_seconds_total",
+            "counter",
+            "User and system CPU time.",
+            cpu_seconds(),
+        );
+        append(
+            "process_open_fds",
+            "gauge",
+            "Open file descriptors.",
+            open_files,
+        );
         text
     }
 }

@@ -75,20 +75,35 @@ impl Campaign {
         if !matches!(self, Self::Sim { .. }) {
             test::build(workspace)?;
         }
-        let once = |tests, settings: String| process::run(&mut command(workspace, tests, &settings)?);
+        let once =
+            |tests, settings: String| process::run(&mut command(workspace, tests, &settings)?);
         match self {
             Self::Soak(options) => options.repeat(workspace, SOAK, 1, &[""]),
             Self::Faults(options) => {
-                let networks = ["RTT_MS=80 LOSS=0", "RTT_MS=220 LOSS=0", "RTT_MS=80 LOSS=1", "RTT_MS=20 LOSS=0"];
+                let networks = [
+                    "RTT_MS=80 LOSS=0",
+                    "RTT_MS=220 LOSS=0",
+                    "RTT_MS=80 LOSS=1",
+                    "RTT_MS=20 LOSS=0",
+                ];
                 options.repeat(workspace, FAULTS, 10, &networks)
             }
-            Self::MirrorFaults(options) => options.repeat(workspace, MIRROR_FAULTS, 10, &["ETCD=3.", "ETCD=3.4."]),
+            Self::MirrorFaults(options) => {
+                options.repeat(workspace, MIRROR_FAULTS, 10, &["ETCD=3.", "ETCD=3.4."])
+            }
             Self::Moves(options) => {
-                let sites = ["RTT_MS=0 MEMBERS=1", "RTT_MS=40 MEMBERS=3", "RTT_MS=0 MEMBERS=1 USERS=1"];
+                let sites = [
+                    "RTT_MS=0 MEMBERS=1",
+                    "RTT_MS=40 MEMBERS=3",
+                    "RTT_MS=0 MEMBERS=1 USERS=1",
+                ];
                 options.repeat(workspace, MOVES, 10, &sites)
             }
             Self::Sim { seeds, seed } => once(SIM, format!("SEEDS={seeds} SEED={seed}")),
-            Self::Failures { names, jobs } => once(FAILURES, format!("SCENARIOS={} JOBS={jobs}", names.join(","))),
+            Self::Failures { names, jobs } => once(
+                FAILURES,
+                format!("SCENARIOS={} JOBS={jobs}", names.join(",")),
+            ),
             Self::ConsulCut { minutes } => once(CONSUL_CUT, format!("MINUTES={minutes}")),
         }
     }
@@ -96,20 +111,33 @@ impl Campaign {
 
 impl Options {
     /// Runs rounds of at most `round_minutes`, cycling through `variants`, until one fails or time is up.
-    fn repeat(self, workspace: &Workspace, tests: &str, round_minutes: u64, variants: &[&str]) -> Result<()> {
+    fn repeat(
+        self,
+        workspace: &Workspace,
+        tests: &str,
+        round_minutes: u64,
+        variants: &[&str],
+    ) -> Result<()> {
         let end = Instant::now() + Duration::from_mins(self.minutes);
         for (round, variant) in (0..).zip(variants.iter().cycle()) {
-            let minutes_left = end.saturating_duration_since(Instant::now()).as_secs().div_ceil(60);
+            let minutes_left = end
+                .saturating_duration_since(Instant::now())
+                .as_secs()
+                .div_ceil(60);
             if minutes_left == 0 {
                 println!("{round} rounds passed, starting at seed {}", self.seed);
                 break;
             }
-            let (seed, minutes) = (self.seed.wrapping_add(round), minutes_left.min(round_minutes));
+            let (seed, minutes) = (
+                self.seed.wrapping_add(round),
+                minutes_left.min(round_minutes),
+            );
             let settings = format!("SEED={seed} MINUTES={minutes} {variant}");
             println!("{minutes_left} minutes left: {settings}");
             let timeout = Duration::from_mins(minutes + GRACE_MINUTES);
             let mut command = command(workspace, tests, &settings)?;
-            process::run_within(&mut command, timeout, OnTimeout::LeaveRunning).with_context(|| format!("seed {seed} failed"))?;
+            process::run_within(&mut command, timeout, OnTimeout::LeaveRunning)
+                .with_context(|| format!("seed {seed} failed"))?;
         }
         Ok(())
     }
@@ -117,7 +145,14 @@ impl Options {
 
 /// Builds a `cargo test` command. Each `NAME=value` in `settings` becomes the variable `MERIDIAN_NAME`.
 fn command(workspace: &Workspace, tests: &str, settings: &str) -> Result<Command> {
-    let cargo = |flag| workspace.cargo(["test", "--locked"].into_iter().chain(tests.split(' ')).chain(["--", flag]));
+    let cargo = |flag| {
+        workspace.cargo(
+            ["test", "--locked"]
+                .into_iter()
+                .chain(tests.split(' '))
+                .chain(["--", flag]),
+        )
+    };
     // cargo reports success if a renamed test no longer matches the filter.
     let selected = process::output(&mut cargo("--list"))?;
     ensure!(selected.contains(": test"), "no test matches `{tests}`");

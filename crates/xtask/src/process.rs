@@ -31,7 +31,11 @@ pub(crate) enum OnTimeout {
 }
 
 /// Like [`run`], with a timeout.
-pub(crate) fn run_within(command: &mut Command, timeout: Duration, on_timeout: OnTimeout) -> Result<()> {
+pub(crate) fn run_within(
+    command: &mut Command,
+    timeout: Duration,
+    on_timeout: OnTimeout,
+) -> Result<()> {
     let started = Instant::now();
     let mut child = command
         .stdin(Stdio::null())
@@ -74,7 +78,11 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 }
 
 fn check_status(command: &Command, status: ExitStatus) -> Result<()> {
-    ensure!(status.success(), "`{}` failed ({status})", command_line(command));
+    ensure!(
+        status.success(),
+        "`{}` failed ({status})",
+        command_line(command)
+    );
     Ok(())
 }
 
@@ -121,14 +129,20 @@ mod tests {
     #[test]
     fn an_error_includes_the_command_line_and_stderr() {
         let mut command = Command::new("sh");
-        command.env("SEED", "7").args(["-c", "echo $SEED$SEED >&2; exit 3"]);
+        command
+            .env("SEED", "7")
+            .args(["-c", "echo $SEED$SEED >&2; exit 3"]);
         let error = format!("{:#}", output(&mut command).unwrap_err());
         assert!(error.starts_with("77: `SEED=7 sh -c 'echo "), "{error}");
     }
 
     #[test]
     fn a_program_is_killed_after_its_timeout() {
-        let result = run_within(Command::new("sleep").arg("600"), Duration::ZERO, OnTimeout::Kill);
+        let result = run_within(
+            Command::new("sleep").arg("600"),
+            Duration::ZERO,
+            OnTimeout::Kill,
+        );
         assert!(result.unwrap_err().to_string().ends_with("was killed"));
     }
 }

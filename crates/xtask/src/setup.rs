@@ -9,15 +9,28 @@ use std::{fs, path::Path, process::Command, time::Duration};
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
-use crate::{process::{self, OnTimeout}, workspace::Workspace};
+use crate::{
+    process::{self, OnTimeout},
+    workspace::Workspace,
+};
 
 const ETCD_VERSION: &str = "3.6.16";
 
 /// Each program and its Go module under `go.etcd.io/etcd`.
-const ETCD_PROGRAMS: [(&str, &str); 3] = [("etcd", "server"), ("etcdctl", "etcdctl"), ("etcdutl", "etcdutl")];
+const ETCD_PROGRAMS: [(&str, &str); 3] = [
+    ("etcd", "server"),
+    ("etcdctl", "etcdctl"),
+    ("etcdutl", "etcdutl"),
+];
 
 /// etcd3 0.12.0 contains generated code that only protobuf 3 accepts.
-const PYTHON_PACKAGES: [&str; 5] = ["etcd3==0.12.0", "protobuf==3.20.3", "grpcio>=1.60,<2", "tenacity<10", "py-consul==1.8.0"];
+const PYTHON_PACKAGES: [&str; 5] = [
+    "etcd3==0.12.0",
+    "protobuf==3.20.3",
+    "grpcio>=1.60,<2",
+    "tenacity<10",
+    "py-consul==1.8.0",
+];
 
 /// Allows for a slow network, and for a Rust build that runs at the same time.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(20);
@@ -39,19 +52,38 @@ struct Tool {
 const ETCD_RELEASES: [Tool; 2] = [
     Tool {
         name: "etcd (Debian)",
-        is_installed: |_| process::on_path("etcd").and(process::on_path("etcdctl")).is_some(),
+        is_installed: |_| {
+            process::on_path("etcd")
+                .and(process::on_path("etcdctl"))
+                .is_some()
+        },
         install: |_| debian::install(&["etcd-server", "etcd-client"]),
     },
-    Tool { name: "etcd (built with Go)", is_installed: has_built_etcd, install: build_etcd },
+    Tool {
+        name: "etcd (built with Go)",
+        is_installed: has_built_etcd,
+        install: build_etcd,
+    },
 ];
 
 const OPTIONAL_TOOLS: [Tool; 2] = [
     Tool {
         name: "ZooKeeper and kazoo (Debian)",
-        is_installed: |_| ["/usr/share/zookeeper/bin/zkCli.sh", "/usr/lib/python3/dist-packages/kazoo"].iter().all(|path| Path::new(path).exists()),
+        is_installed: |_| {
+            [
+                "/usr/share/zookeeper/bin/zkCli.sh",
+                "/usr/lib/python3/dist-packages/kazoo",
+            ]
+            .iter()
+            .all(|path| Path::new(path).exists())
+        },
         install: |_| debian::install(&["zookeeper", "python3-kazoo"]),
     },
-    Tool { name: "Python clients", is_installed: has_python_clients, install: install_python_clients },
+    Tool {
+        name: "Python clients",
+        is_installed: has_python_clients,
+        install: install_python_clients,
+    },
 ];
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
@@ -63,7 +95,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             tool.provide(&tools);
         }
     }
-    ensure!(has_etcd(), "cannot install etcd. Put etcd and etcdctl on PATH, or install Go, and run `cargo xtask setup` again.");
+    ensure!(
+        has_etcd(),
+        "cannot install etcd. Put etcd and etcdctl on PATH, or install Go, and run `cargo xtask setup` again."
+    );
     if !options.required_only {
         OPTIONAL_TOOLS.iter().for_each(|tool| tool.provide(&tools));
     }
@@ -89,7 +124,9 @@ impl Tool {
 
 fn has_built_etcd(tools: &Path) -> bool {
     let dir = tools.join(format!("etcd-{ETCD_VERSION}"));
-    ETCD_PROGRAMS.iter().all(|(name, _)| dir.join(name).is_file())
+    ETCD_PROGRAMS
+        .iter()
+        .all(|(name, _)| dir.join(name).is_file())
 }
 
 fn build_etcd(tools: &Path) -> Result<()> {
@@ -103,10 +140,20 @@ fn build_etcd(tools: &Path) -> Result<()> {
     };
     let package = |module| format!("go.etcd.io/etcd/{module}/v3");
     execute(go().args(["mod", "init", "meridian.invalid/tools"]))?;
-    execute(go().arg("get").args(ETCD_PROGRAMS.map(|(_, module)| format!("{}@v{ETCD_VERSION}", package(module)))))?;
+    execute(
+        go().arg("get")
+            .args(ETCD_PROGRAMS.map(|(_, module)| format!("{}@v{ETCD_VERSION}", package(module)))),
+    )?;
     create_atomically(tools, &format!("etcd-{ETCD_VERSION}"), |dir| {
         for (name, module) in ETCD_PROGRAMS {
-            let flags = ["build", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false", "-ldflags=-s -w", "-o"];
+            let flags = [
+                "build",
+                "-trimpath",
+                "-buildvcs=false",
+                "-gcflags=all=-dwarf=false",
+                "-ldflags=-s -w",
+                "-o",
+            ];
             execute(go().args(flags).arg(dir.join(name)).arg(package(module)))?;
         }
         Ok(())
@@ -130,7 +177,11 @@ fn install_python_clients(tools: &Path) -> Result<()> {
 }
 
 /// Lets `create` make a directory at a temporary path, then replaces `tools/name` with it.
-fn create_atomically(tools: &Path, name: &str, create: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+fn create_atomically(
+    tools: &Path,
+    name: &str,
+    create: impl FnOnce(&Path) -> Result<()>,
+) -> Result<()> {
     let scratch = TempDir::with_prefix_in(".building-", tools)?;
     let (new, destination) = (scratch.path().join("new"), tools.join(name));
     create(&new)?;

@@ -17,13 +17,29 @@ use anyhow::{Context, Result, anyhow, ensure};
 use cargo_metadata::Message;
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::{deny, process::{self, OnTimeout}, setup, tidy, workspace::Workspace};
+use crate::{
+    deny,
+    process::{self, OnTimeout},
+    setup, tidy,
+    workspace::Workspace,
+};
 
 /// The variable that gives tests the path of `meridian`.
 pub(crate) const BINARY_VARIABLE: &str = "MERIDIAN_BIN";
 
 /// The suites under `tests/` that `--quick` skips. The first ones start the most processes.
-const SLOW_SUITES: [&str; 10] = ["moves", "regions", "faults", "mirror", "histories", "conformance", "consul", "zookeeper", "differential", "clients"];
+const SLOW_SUITES: [&str; 10] = [
+    "moves",
+    "regions",
+    "faults",
+    "mirror",
+    "histories",
+    "conformance",
+    "consul",
+    "zookeeper",
+    "differential",
+    "clients",
+];
 
 /// Building the binaries together with the tests gives both the same features, so nothing is compiled twice.
 const BUILD: [&str; 5] = ["build", "--workspace", "--bins", "--tests", "--locked"];
@@ -43,19 +59,29 @@ pub(crate) struct Options {
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let started = Instant::now();
-    stage("fmt", || process::run(&mut workspace.cargo(["fmt", "--all", "--check"])).context("run `cargo fmt --all`"))?;
+    stage("fmt", || {
+        process::run(&mut workspace.cargo(["fmt", "--all", "--check"]))
+            .context("run `cargo fmt --all`")
+    })?;
     stage("tidy", || tidy::run(workspace))?;
-    let tools = setup::Options { required_only: options.quick };
+    let tools = setup::Options {
+        required_only: options.quick,
+    };
     concurrently(
         || stage("build", || build(workspace)),
         || {
-            stage("deny", || deny::run(workspace, deny::Offline::SkipAdvisories))?;
+            stage("deny", || {
+                deny::run(workspace, deny::Offline::SkipAdvisories)
+            })?;
             stage("setup", || setup::run(workspace, &tools))
         },
     )?;
     let mut binaries = test_binaries(workspace)?;
     binaries.retain(|binary| !options.quick || binary.slow_rank.is_none());
-    concurrently(|| stage("test", || run_tests(workspace, binaries)), || lint(workspace))?;
+    concurrently(
+        || stage("test", || run_tests(workspace, binaries)),
+        || lint(workspace),
+    )?;
     println!("all stages passed in {:.0?}", started.elapsed());
     Ok(())
 }
@@ -75,7 +101,10 @@ fn stage(name: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
 }
 
 /// Runs both to completion and reports the errors of both.
-fn concurrently(first: impl FnOnce() -> Result<()>, second: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+fn concurrently(
+    first: impl FnOnce() -> Result<()>,
+    second: impl FnOnce() -> Result<()> + Send,
+) -> Result<()> {
     thread::scope(|scope| {
         let second = scope.spawn(second);
         match (first(), second.join().expect("stages do not panic")) {
@@ -87,13 +116,22 @@ fn concurrently(first: impl FnOnce() -> Result<()>, second: impl FnOnce() -> Res
 
 fn lint(workspace: &Workspace) -> Result<()> {
     for (name, args) in [
-        ("clippy", "clippy --workspace --all-targets --locked -- -D warnings"),
+        (
+            "clippy",
+            "clippy --workspace --all-targets --locked -- -D warnings",
+        ),
         ("doc", "doc --workspace --no-deps --locked"),
         ("doctest", "test --workspace --doc --locked"),
     ] {
         let mut command = workspace.program("nice");
         command.args(["-n", "19", "cargo"]).args(args.split(' '));
-        stage(name, || run_buffered(name, command.env("RUSTDOCFLAGS", "-D warnings"), Duration::from_hours(1)))?;
+        stage(name, || {
+            run_buffered(
+                name,
+                command.env("RUSTDOCFLAGS", "-D warnings"),
+                Duration::from_hours(1),
+            )
+        })?;
     }
     Ok(())
 }
@@ -109,19 +147,33 @@ struct TestBinary {
 /// Returns the binaries that `cargo test` would run, with the slow suites first.
 fn test_binaries(workspace: &Workspace) -> Result<Vec<TestBinary>> {
     let mut cargo = workspace.cargo(BUILD);
-    let messages = process::output(cargo.args(["--quiet", "--message-format=json"]).stderr(Stdio::inherit()))?;
+    let messages = process::output(
+        cargo
+            .args(["--quiet", "--message-format=json"])
+            .stderr(Stdio::inherit()),
+    )?;
     let mut binaries = Vec::new();
     for message in Message::parse_stream(messages.as_bytes()) {
         if let Message::CompilerArtifact(artifact) = message?
             && artifact.profile.test
             && let Some(path) = artifact.executable
         {
-            let name = artifact.target.src_path.strip_prefix(workspace.root())?.to_string();
+            let name = artifact
+                .target
+                .src_path
+                .strip_prefix(workspace.root())?
+                .to_string();
             binaries.push(TestBinary {
-                slow_rank: SLOW_SUITES.iter().position(|suite| name.starts_with(&format!("tests/{suite}"))),
+                slow_rank: SLOW_SUITES
+                    .iter()
+                    .position(|suite| name.starts_with(&format!("tests/{suite}"))),
                 name,
                 path: path.into(),
-                package_dir: artifact.manifest_path.parent().context("no package directory")?.into(),
+                package_dir: artifact
+                    .manifest_path
+                    .parent()
+                    .context("no package directory")?
+                    .into(),
             });
         }
     }
@@ -152,21 +204,34 @@ fn run_tests(workspace: &Workspace, binaries: Vec<TestBinary>) -> Result<()> {
         ensure!(failures.is_empty(), failures.join("\n"));
         Ok(())
     };
-    concurrently(|| worker(VecDeque::pop_front), || worker(VecDeque::pop_back))
+    concurrently(
+        || worker(VecDeque::pop_front),
+        || worker(VecDeque::pop_back),
+    )
 }
 
 /// Prints the command's output in one piece when it ends, so that concurrent commands do not interleave.
 fn run_buffered(title: &str, command: &mut Command, timeout: Duration) -> Result<()> {
     let log = NamedTempFile::new()?;
-    command.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);
+    command
+        .stdout(log.as_file().try_clone()?)
+        .stderr(log.as_file().try_clone()?);
     let result = process::run_within(command, timeout, OnTimeout::Kill);
-    println!("     Running {title}\n{}", String::from_utf8_lossy(&fs::read(&log)?));
+    println!(
+        "     Running {title}\n{}",
+        String::from_utf8_lossy(&fs::read(&log)?)
+    );
     result
 }
 
 fn scratch_dir() -> Result<TempDir> {
-    let free_bytes = rustix::fs::statvfs(RAM_DISK).map_or(0, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
-    let parent = if free_bytes >= RAM_DISK_BYTES_MIN { RAM_DISK.into() } else { std::env::temp_dir() };
+    let free_bytes = rustix::fs::statvfs(RAM_DISK)
+        .map_or(0, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
+    let parent = if free_bytes >= RAM_DISK_BYTES_MIN {
+        RAM_DISK.into()
+    } else {
+        std::env::temp_dir()
+    };
     TempDir::with_prefix_in("meridian-", parent).context("cannot create a temporary directory")
 }
 
@@ -178,11 +243,21 @@ mod tests {
     fn every_failed_binary_is_reported() {
         let workspace = Workspace::open().unwrap();
         let run = |programs: &[&str]| {
-            let binary = |(n, program): (usize, &&str)| TestBinary { name: format!("suite-{n}"), path: program.into(), package_dir: "/".into(), slow_rank: None };
-            run_tests(&workspace, programs.iter().enumerate().map(binary).collect())
+            let binary = |(n, program): (usize, &&str)| TestBinary {
+                name: format!("suite-{n}"),
+                path: program.into(),
+                package_dir: "/".into(),
+                slow_rank: None,
+            };
+            run_tests(
+                &workspace,
+                programs.iter().enumerate().map(binary).collect(),
+            )
         };
         run(&["true", "true"]).unwrap();
-        let error = run(&["false", "true", "false", "false"]).unwrap_err().to_string();
+        let error = run(&["false", "true", "false", "false"])
+            .unwrap_err()
+            .to_string();
         let reported = [0, 1, 2, 3].map(|n| error.contains(&format!("suite-{n}")));
         assert_eq!(reported, [true, false, true, true]);
     }

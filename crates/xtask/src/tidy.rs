@@ -11,7 +11,16 @@ use crate::{process, workspace::Workspace};
 
 /// Code that must be deterministic, and the identifiers that it must not use.
 const DETERMINISTIC: &[&str] = &["crates/keyspace/", "crates/revlog/", "delegate/src/machine"];
-const NONDETERMINISTIC: &[&str] = &["tokio", "rand", "fastrand", "Instant", "SystemTime", "UdpSocket", "TcpStream", "TcpListener"];
+const NONDETERMINISTIC: &[&str] = &[
+    "tokio",
+    "rand",
+    "fastrand",
+    "Instant",
+    "SystemTime",
+    "UdpSocket",
+    "TcpStream",
+    "TcpListener",
+];
 
 const VAGUE_NAMES: &[&str] = &["util", "common", "helper", "misc", "manager"];
 
@@ -23,11 +32,19 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let sources = read_sources(workspace)?;
     let mut problems = dependencies::check(workspace)?;
     problems.extend(cycles::check(&sources)?);
-    problems.extend(sources.iter().flat_map(|(path, text)| check_source(path, text)));
+    problems.extend(
+        sources
+            .iter()
+            .flat_map(|(path, text)| check_source(path, text)),
+    );
     for problem in &problems {
         println!("{problem}");
     }
-    ensure!(problems.is_empty(), "tidy found {} problems", problems.len());
+    ensure!(
+        problems.is_empty(),
+        "tidy found {} problems",
+        problems.len()
+    );
     println!("tidy: no problems in {} files", sources.len());
     Ok(())
 }
@@ -52,7 +69,8 @@ fn read_sources(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
 
 fn check_source(path: &str, text: &str) -> Vec<String> {
     let mut problems = Vec::new();
-    let mut report = |line: usize, problem: &str| problems.push(format!("{path}:{line}: {problem}"));
+    let mut report =
+        |line: usize, problem: &str| problems.push(format!("{path}:{line}: {problem}"));
     if !text.starts_with("//!") {
         report(1, "start the file with a `//!` description");
     }
@@ -71,7 +89,12 @@ fn check_source(path: &str, text: &str) -> Vec<String> {
         }
         let code = line.split("//").next().unwrap_or_default();
         for word in words(code).filter(|word| deterministic && NONDETERMINISTIC.contains(word)) {
-            report(number, &format!("`{word}` in deterministic code: leave time, randomness and I/O to the caller"));
+            report(
+                number,
+                &format!(
+                    "`{word}` in deterministic code: leave time, randomness and I/O to the caller"
+                ),
+            );
         }
     }
     problems
@@ -96,7 +119,10 @@ mod tests {
             ("crates/revlog/a.rs", "//! A.\nuse tokio::a;", ":2: `tokio`"),
         ] {
             let problems = check_source(path, text);
-            assert!(matches!(&problems[..], [one] if one.contains(expected)), "{problems:?}");
+            assert!(
+                matches!(&problems[..], [one] if one.contains(expected)),
+                "{problems:?}"
+            );
         }
         let valid = "//! No tokio.\nlet operand = 1;";
         assert_eq!(check_source("crates/revlog/utilisation.rs", valid), [""; 0]);

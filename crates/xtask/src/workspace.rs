@@ -78,10 +78,11 @@ impl Workspace {
         let mut command = Command::new(program);
         command.current_dir(&self.root);
         for (name, _) in env::vars_os() {
-            if name
-                .to_str()
-                .is_some_and(|name| CARGO_RUN_VARIABLES.iter().any(|prefix| name.starts_with(prefix)))
-            {
+            if name.to_str().is_some_and(|name| {
+                CARGO_RUN_VARIABLES
+                    .iter()
+                    .any(|prefix| name.starts_with(prefix))
+            }) {
                 command.env_remove(name);
             }
         }

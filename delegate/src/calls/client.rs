@@ -31,9 +31,7 @@ use super::{
 use crate::{
     link::{
         FrameBuffer, Link, RecvStream, SendStream, StreamError, StreamKind,
-        wire::{
-            CallHead, CallResponse, FollowHead, HomeDescription, HomeEndpoint, ResponseBody,
-        },
+        wire::{CallHead, CallResponse, FollowHead, HomeDescription, HomeEndpoint, ResponseBody},
     },
     task,
 };
@@ -86,7 +84,10 @@ impl LinkProvider for CurrentLinks {
     }
 
     fn is_current(&self, link: &Link) -> bool {
-        self.hub.borrow().as_ref().is_some_and(|hub| hub.is_same(link))
+        self.hub
+            .borrow()
+            .as_ref()
+            .is_some_and(|hub| hub.is_same(link))
     }
 
     fn delegate(&self) -> Option<Link> {
@@ -135,10 +136,14 @@ impl LinkHome {
             match self.client.query(StreamKind::Describe, LINK_TIMEOUT).await {
                 Ok(ResponseBody::Description(status)) => *self.status.lock() = status.into(),
                 other => {
-                    let problem = other.err().unwrap_or_else(CallError::connection_lost).message;
+                    let problem = other
+                        .err()
+                        .unwrap_or_else(CallError::connection_lost)
+                        .message;
                     for endpoint in &mut self.status.lock().endpoints {
                         endpoint.healthy = false;
-                        endpoint.last_error = Some(format!("the hub did not report its state: {problem}"));
+                        endpoint.last_error =
+                            Some(format!("the hub did not report its state: {problem}"));
                     }
                 }
             }
@@ -150,7 +155,8 @@ impl LinkHome {
     /// Uses the delegate's read index, or this node's if there is no working link to a delegate.
     async fn region_read_index(&self) -> Result<ResponseHeader, CallError> {
         if let Some(delegate) = self.client.0.delegate() {
-            let request = async { receive(delegate.query(StreamKind::RegionReadIndex).await?).await };
+            let request =
+                async { receive(delegate.query(StreamKind::RegionReadIndex).await?).await };
             match timeout(READ_INDEX_TIMEOUT + REGION_PROBE_INTERVAL, request).await {
                 Ok(Ok(response)) => return header(response?.0),
                 Ok(Err(_)) => {}
@@ -170,10 +176,16 @@ impl Home for LinkHome {
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
         let frames = || {
             let head = CallHead::new(call.method, &call.metadata, call.deadline);
-            FrameBuffer::new().message(&head).frame(call.message.clone())
+            FrameBuffer::new()
+                .message(&head)
+                .frame(call.message.clone())
         };
         let (kind, is_repeatable) = (StreamKind::UnaryCall, call.method.is_repeatable());
-        match self.client.request(kind, call.deadline, is_repeatable, frames).await? {
+        match self
+            .client
+            .request(kind, call.deadline, is_repeatable, frames)
+            .await?
+        {
             (ResponseBody::Success(success), Some(message)) => Ok(Reply {
                 metadata: convert::metadata(success.metadata).unwrap_or_default(),
                 message,
@@ -185,7 +197,8 @@ impl Home for LinkHome {
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
         let (_, send, recv) = self.client.open(StreamKind::StreamingCall, None).await?;
         let head = CallHead::new(call.method, &call.metadata, None);
-        let (success, messages) = duplex::call(send, recv, &head, call.requests, &self.tasks).await?;
+        let (success, messages) =
+            duplex::call(send, recv, &head, call.requests, &self.tasks).await?;
         Ok(Replies {
             metadata: convert::metadata(success.metadata).unwrap_or_default(),
             messages: messages.map(|message| Ok(message?)).boxed(),
@@ -200,7 +213,11 @@ impl Home for LinkHome {
         }
     }
 
-    async fn watch_range(&self, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
         let (_, send, recv) = self.client.open(StreamKind::FollowRange, None).await?;
         let (key, range_end) = range.to_wire();
         let head = FollowHead {
@@ -211,7 +228,10 @@ impl Home for LinkHome {
         let requests = stream::empty().boxed();
         let (_, messages) = duplex::call(send, recv, &head, requests, &self.tasks).await?;
         let decoded = messages.map(|message| match decode_changes(&message?) {
-            Ok((changes, complete_to)) => Ok(RangeProgress { changes, complete_to }),
+            Ok((changes, complete_to)) => Ok(RangeProgress {
+                changes,
+                complete_to,
+            }),
             Err(_) => Err(CallError::connection_lost().into()),
         });
         Ok(decoded.boxed())
@@ -220,13 +240,20 @@ impl Home for LinkHome {
     /// The caller sets the timeout and retries.
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
         let frames = || FrameBuffer::new().message(&request);
-        let (_, payload) = self.client.request(StreamKind::AuthPolicy, None, false, frames).await?;
+        let (_, payload) = self
+            .client
+            .request(StreamKind::AuthPolicy, None, false, frames)
+            .await?;
         let policy = payload.and_then(|payload| AuthPolicy::decode(payload).ok());
         policy.ok_or_else(CallError::connection_lost)
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
-        match self.client.query(StreamKind::AuthEnabled, AUTH_STATUS_TIMEOUT).await? {
+        match self
+            .client
+            .query(StreamKind::AuthEnabled, AUTH_STATUS_TIMEOUT)
+            .await?
+        {
             ResponseBody::AuthStatus(status) => Ok(status.enabled),
             _ => Err(CallError::connection_lost()),
         }
@@ -278,7 +305,9 @@ impl Client {
             };
             let result = match deadline {
                 None => exchange.await,
-                Some(deadline) => timeout_at(deadline.into(), exchange).await.map_err(timed_out)?,
+                Some(deadline) => timeout_at(deadline.into(), exchange)
+                    .await
+                    .map_err(timed_out)?,
             };
             match result {
                 // The hub did not send the call to etcd, and this node has changed hubs since.
@@ -296,7 +325,10 @@ impl Client {
     /// Sends a request that has no body and no side effects.
     async fn query(&self, kind: StreamKind, limit: Duration) -> Result<ResponseBody, CallError> {
         let deadline = Some(Instant::now() + limit);
-        Ok(self.request(kind, deadline, true, FrameBuffer::new).await?.0)
+        Ok(self
+            .request(kind, deadline, true, FrameBuffer::new)
+            .await?
+            .0)
     }
 
     async fn read_index(&self, kind: StreamKind) -> Result<ResponseHeader, CallError> {

@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use meridian_home::{
-    Call, CallError, EndpointStatus, HomeStatus, Method, Outcome, ResponseHeader,
-    WatchError,
+    Call, CallError, EndpointStatus, HomeStatus, Method, Outcome, ResponseHeader, WatchError,
 };
 use meridian_keyspace::Revision;
 use tonic::{Code, metadata::MetadataMap};
@@ -63,7 +62,8 @@ impl CallHead {
             let text = format!("the hub does not support {}; upgrade it", self.method);
             return Err(CallError::new(Code::Unimplemented, text, Outcome::NotSent));
         };
-        let invalid = || CallError::new(Code::InvalidArgument, "invalid metadata", Outcome::NotSent);
+        let invalid =
+            || CallError::new(Code::InvalidArgument, "invalid metadata", Outcome::NotSent);
         let remaining = self.timeout_ms.map(Duration::from_millis);
         Ok(Call {
             method,

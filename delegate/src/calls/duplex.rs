@@ -6,11 +6,9 @@
 //! QUIC's windows are sized for the log, so unread calls could fill the whole link. Each side therefore always
 //! reads its stream, and limits the sender with credit of its own.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicI64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicI64, Ordering},
 };
 
 use bytes::{Buf, Bytes};
@@ -273,7 +271,8 @@ mod tests {
             if sender.may_send() && random.bool() {
                 let len = random.usize(..200_000);
                 sender.on_sent(len);
-                receiver.on_received(len)
+                receiver
+                    .on_received(len)
                     .expect("the sender stays within its credit");
                 in_flight.push_back(len);
             } else if let Some(len) = in_flight.pop_front() {
@@ -283,10 +282,7 @@ mod tests {
             if let Some(credit) = receiver.take_credit() {
                 sender.add_credit(credit);
             }
-            assert!(
-                sender.may_send() || !in_flight.is_empty(),
-                "deadlock"
-            );
+            assert!(sender.may_send() || !in_flight.is_empty(), "deadlock");
         }
         assert!(delivered > 10_000);
     }
@@ -294,7 +290,9 @@ mod tests {
     #[test]
     fn sender_that_exceeds_its_credit_is_detected() {
         let flow = FlowControl::new();
-        let sends = (0..).take_while(|_| flow.on_received(1 << 10).is_ok()).count();
+        let sends = (0..)
+            .take_while(|_| flow.on_received(1 << 10).is_ok())
+            .count();
         assert!(sends <= 1_024);
         let empty = FlowControl::new();
         let sends = (0..).take_while(|_| empty.on_received(0).is_ok()).count();

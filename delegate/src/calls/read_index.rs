@@ -127,7 +127,9 @@ mod tests {
                 revision: Revision::new(SENT.fetch_add(1, Ordering::SeqCst) + 1),
                 ..ResponseHeader::default()
             };
-            sleep(Duration::from_millis(250)).map(move |()| Ok(header)).boxed()
+            sleep(Duration::from_millis(250))
+                .map(move |()| Ok(header))
+                .boxed()
         };
         let batcher = &ReadIndexBatcher::for_region(Box::new(probe), &TaskGroup::root("test"));
         let started = Instant::now();

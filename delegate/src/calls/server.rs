@@ -42,7 +42,10 @@ pub(crate) async fn serve_call(
             let result = async {
                 let reply = home.unary(head.into_call(message)?).await?;
                 let metadata = convert::entries(&reply.metadata);
-                Ok((ResponseBody::Success(Success { metadata }), Some(reply.message)))
+                Ok((
+                    ResponseBody::Success(Success { metadata }),
+                    Some(reply.message),
+                ))
             };
             respond(send, recv, result).await
         }
@@ -55,7 +58,8 @@ pub(crate) async fn serve_call(
             respond(send, recv, result).await
         }
         StreamKind::ReadIndex | StreamKind::RegionReadIndex | StreamKind::OwnReadIndex => {
-            let result = async { Ok((ResponseBody::Header(index.read_index().await?.into()), None)) };
+            let result =
+                async { Ok((ResponseBody::Header(index.read_index().await?.into()), None)) };
             respond(send, recv, result).await
         }
         StreamKind::AuthEnabled => {
@@ -93,7 +97,11 @@ async fn respond(
     Ok(())
 }
 
-async fn serve_watch(home: &dyn Home, send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
+async fn serve_watch(
+    home: &dyn Home,
+    send: SendStream,
+    mut recv: RecvStream,
+) -> Result<(), StreamError> {
     let head: FollowHead = recv.message().await?;
     let slot = recv.quotas().history_watches.reserve_one();
     let open = async |_requests| {
@@ -110,7 +118,11 @@ async fn serve_watch(home: &dyn Home, send: SendStream, mut recv: RecvStream) ->
     Ok(())
 }
 
-async fn serve_stream(home: &dyn Home, send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
+async fn serve_stream(
+    home: &dyn Home,
+    send: SendStream,
+    mut recv: RecvStream,
+) -> Result<(), StreamError> {
     let head: CallHead = recv.message().await?;
     let quotas = &recv.quotas();
     let (start, started) = oneshot::channel::<Responses>();

@@ -147,7 +147,10 @@ async fn members_share_the_probes_of_their_delegate() {
 async fn auth_status_and_description_are_forwarded() {
     let fixture = Fixture::new().await;
     assert!(fixture.home.auth_enabled().await.unwrap());
-    eventually("the status arrives", || fixture.home.describe().version.as_deref() == Some("3.9.9")).await;
+    eventually("the status arrives", || {
+        fixture.home.describe().version.as_deref() == Some("3.9.9")
+    })
+    .await;
     let description = fixture.home.describe();
     assert_eq!(description.kind, "etcd");
     assert_eq!(description.endpoints[0].url, "http://scripted");
@@ -157,7 +160,11 @@ async fn auth_status_and_description_are_forwarded() {
 async fn auth_required_error_is_forwarded() {
     let fixture = Fixture::new().await;
     fixture.scripted.deny_probes();
-    let error: CallError = fixture.home.read_index(ReadIndex::Anonymous).await.unwrap_err();
+    let error: CallError = fixture
+        .home
+        .read_index(ReadIndex::Anonymous)
+        .await
+        .unwrap_err();
     assert!(error.is_auth_required(), "{error}");
 }
 
@@ -170,7 +177,10 @@ async fn interrupted_write_has_unknown_outcome_and_is_not_retried() {
     let fixture = Fixture::new().await;
     let home = fixture.home.clone();
     let call = tokio::spawn(async move { home.unary(put()).await });
-    eventually("the call reaches the home", || fixture.scripted.count(Method::KvPut) == 1).await;
+    eventually("the call reaches the home", || {
+        fixture.scripted.count(Method::KvPut) == 1
+    })
+    .await;
     // Another link is available, so a retry would be possible.
     let next = fixture.reconnect().await;
     fixture.links.hub.send_replace(Some(next));
@@ -198,7 +208,10 @@ async fn interrupted_read_is_retried() {
     let home = fixture.home.clone();
     let read = Call::new(Method::KvRange, Bytes::from_static(b"a read"));
     let call = tokio::spawn(async move { home.unary(read).await });
-    eventually("the call reaches the home", || fixture.scripted.count(Method::KvRange) == 1).await;
+    eventually("the call reaches the home", || {
+        fixture.scripted.count(Method::KvRange) == 1
+    })
+    .await;
     let next = fixture.reconnect().await;
     fixture.links.hub.send_replace(Some(next));
     fixture.pair.accepted.close("cut");
@@ -222,7 +235,10 @@ async fn call_waits_for_a_link_and_fails_as_not_sent() {
     let home = fixture.home.clone();
     let read = Call::new(Method::KvRange, Bytes::new());
     let waiting = tokio::spawn(async move { home.unary(read).await });
-    fixture.links.hub.send_replace(Some(fixture.reconnect().await));
+    fixture
+        .links
+        .hub
+        .send_replace(Some(fixture.reconnect().await));
     timeout(TIMEOUT, waiting).await.unwrap().unwrap().unwrap();
     assert_eq!(fixture.scripted.count(Method::KvPut), 0);
 }
@@ -258,7 +274,10 @@ async fn dropped_call_is_cancelled_at_the_home() {
     let fixture = Fixture::new().await;
     let home = fixture.home.clone();
     let call = tokio::spawn(async move { home.unary(put()).await });
-    eventually("the call reaches the home", || fixture.scripted.count(Method::KvPut) == 1).await;
+    eventually("the call reaches the home", || {
+        fixture.scripted.count(Method::KvPut) == 1
+    })
+    .await;
     call.abort();
     eventually("the call is cancelled", || fixture.scripted.dropped() == 1).await;
 }
@@ -325,7 +344,11 @@ async fn mutated_calls_do_not_affect_other_calls() {
         streams.push(Bytes::copy_from_slice(bytes))
     });
     for (number, bytes) in streams.into_iter().enumerate() {
-        let kind = [StreamKind::UnaryCall, StreamKind::StreamingCall, StreamKind::FollowRange][number % 3];
+        let kind = [
+            StreamKind::UnaryCall,
+            StreamKind::StreamingCall,
+            StreamKind::FollowRange,
+        ][number % 3];
         let (mut send, recv) = fixture.raw(kind).await;
         let _ = send.chunks(&mut [bytes]).await;
         send.finish();
@@ -343,13 +366,22 @@ async fn range_changes_are_forwarded() {
     let dir = TempDir::new().unwrap();
     let embedded = embedded_home(&dir, &TaskGroup::root("home"));
     let (_pair, _, home, _) = connect(embedded, WINDOW_BYTES).await;
-    let from = home.read_index(ReadIndex::Anonymous).await.unwrap().revision.next();
+    let from = home
+        .read_index(ReadIndex::Anonymous)
+        .await
+        .unwrap()
+        .revision
+        .next();
     put_key(&*home, "a", "1").await;
     put_key(&*home, "x", "outside the range").await;
     let range = KeyRange::from_wire(b"a", b"b");
     let mut changes = home.watch_range(range, from).await.unwrap();
     put_key(&*home, "a", "2").await;
-    let until = home.read_index(ReadIndex::Anonymous).await.unwrap().revision;
+    let until = home
+        .read_index(ReadIndex::Anonymous)
+        .await
+        .unwrap()
+        .revision;
     let mut events = Vec::new();
     let mut complete_to = Revision::ZERO;
     while complete_to < until {

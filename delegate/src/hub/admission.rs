@@ -22,12 +22,7 @@ use tokio::{
     time::{sleep, timeout, timeout_at},
 };
 
-use crate::{
-    calls::client::wait_before_sending,
-    metrics,
-    serve::Gate,
-    task,
-};
+use crate::{calls::client::wait_before_sending, metrics, serve::Gate, task};
 
 /// Ten seconds at 1,000 writes per second.
 const WAITING_MAX: usize = 10_000;
@@ -180,7 +175,9 @@ impl Admission {
         self.change(|state| {
             state.mode = match role {
                 Role::Leading(_) => Mode::Leading,
-                Role::Paused(record) if matches!(record.phase, Phase::Handed { .. }) => Mode::HandedOver,
+                Role::Paused(record) if matches!(record.phase, Phase::Handed { .. }) => {
+                    Mode::HandedOver
+                }
                 Role::Paused(_) => Mode::Paused,
                 Role::Standby(_) => Mode::Standby,
                 Role::Unknown => Mode::Unknown,
@@ -346,7 +343,10 @@ impl Admission {
                 class,
             })),
             Decision::Forward => {
-                let uplink = self.uplink.get().filter(|uplink| *uplink.is_connected.borrow())?;
+                let uplink = self
+                    .uplink
+                    .get()
+                    .filter(|uplink| *uplink.is_connected.borrow())?;
                 metrics::count(metrics::CALLS_FORWARDED);
                 Some(Route::Forward(uplink.home.clone()))
             }
@@ -405,7 +405,8 @@ impl WritePause {
         if timeout_at(deadline.into(), draining).await.is_err() {
             return false;
         }
-        self.admission.change(|state| state.is_drained = state.writes == 0);
+        self.admission
+            .change(|state| state.is_drained = state.writes == 0);
         changes.borrow().is_drained
     }
 
@@ -432,7 +433,10 @@ impl Drop for WritePause {
 impl Permit {
     /// Waits until the local cluster's response must no longer be returned.
     pub(super) async fn revoked(&mut self) {
-        let _ = self.changes.wait_for(|state| state.revokes(self.class)).await;
+        let _ = self
+            .changes
+            .wait_for(|state| state.revokes(self.class))
+            .await;
     }
 
     pub(super) fn is_revoked(&self) -> bool {
@@ -465,7 +469,10 @@ impl<'s> WaitGuard<'s> {
         gauge!(metrics::CALLS_WAITING).set(calls as f64);
         let guard = Self { admission, bytes };
         if calls > WAITING_MAX || total_bytes > WAITING_BYTES_MAX {
-            return Err(CallError::etcd(EtcdError::TOO_MANY_REQUESTS, Outcome::NotSent));
+            return Err(CallError::etcd(
+                EtcdError::TOO_MANY_REQUESTS,
+                Outcome::NotSent,
+            ));
         }
         Ok(guard)
     }

@@ -103,7 +103,10 @@ impl KeepAliveProxy {
             requests: ReceiverStream::new(requests).boxed(),
         });
         // etcd may send its headers only with the first response, so requests must flow while the stream opens.
-        let mut replies = opening.map_ok(|replies| replies.messages).try_flatten_stream().boxed();
+        let mut replies = opening
+            .map_ok(|replies| replies.messages)
+            .try_flatten_stream()
+            .boxed();
         let (mut sender, mut moved) = (Some(sender), moved);
         loop {
             tokio::select! {

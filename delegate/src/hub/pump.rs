@@ -53,7 +53,9 @@ enum Interruption {
 impl From<LogError> for Interruption {
     fn from(error: LogError) -> Self {
         match error {
-            LogError::Compacted { .. } | LogError::Diverged { .. } => Self::Reset(error.to_string()),
+            LogError::Compacted { .. } | LogError::Diverged { .. } => {
+                Self::Reset(error.to_string())
+            }
             LogError::Denied(_) | LogError::Unavailable(_) => Self::Resume(error.to_string()),
         }
     }
@@ -141,7 +143,8 @@ impl<H: Home + Log> Pump<H> {
         let header = read_index(&*self.home).await?;
         let (revision, unmoved) = (header.revision, (ClusterId(header.cluster_id), Epoch::ZERO));
         let (cluster_id, epoch) = self.relay.leading().unwrap_or(unmoved);
-        self.relay.position(cluster_id, Position { epoch, revision });
+        self.relay
+            .position(cluster_id, Position { epoch, revision });
         tracing::info!(%revision, cluster = format!("{:x}", cluster_id.0), "log started");
         Ok(revision.next())
     }
@@ -213,7 +216,10 @@ mod tests {
             let (home, server) = (FakeCluster::new(7, 10), LogServer::new(64 << 20, None));
             home.faults(faults);
             let (replaced, tasks) = (Arc::new(Notify::new()), TaskGroup::root("test"));
-            tasks.spawn_permanent("pump", Pump::new(home.clone(), &server).run(replaced.clone()));
+            tasks.spawn_permanent(
+                "pump",
+                Pump::new(home.clone(), &server).run(replaced.clone()),
+            );
             let relay = server.relay;
             Self {
                 home,
@@ -253,7 +259,10 @@ mod tests {
         fixture.home.write(500);
         fixture.assert_complete_to(511).await;
         assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 1);
-        let cached = fixture.relay.cached(fixture.relay.generation(), rev(12)).unwrap();
+        let cached = fixture
+            .relay
+            .cached(fixture.relay.generation(), rev(12))
+            .unwrap();
         assert_eq!(cached[0].revision, rev(12));
         assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
     }
@@ -281,7 +290,11 @@ mod tests {
 
     #[tokio::test]
     async fn pump_resumes_after_errors() {
-        let fixture = Fixture::new([Fault::FailsAfter(12), Fault::EndsAfter(14), Fault::EndsAfter(16)]);
+        let fixture = Fixture::new([
+            Fault::FailsAfter(12),
+            Fault::EndsAfter(14),
+            Fault::EndsAfter(16),
+        ]);
         fixture.reaches(10).await;
         for _ in 0..10 {
             fixture.home.write(1);
@@ -345,7 +358,9 @@ mod tests {
         fixture.home.write(1);
         fixture.assert_complete_to(11).await;
         let gigantic = noise(1, READABLE_BYTES_MAX as usize);
-        fixture.home.append(|revision| commit_of(revision, &gigantic));
+        fixture
+            .home
+            .append(|revision| commit_of(revision, &gigantic));
         fixture.home.write(1);
         fixture.reaches(13).await;
         let before = fixture.relay.seek(rev(12), None).err();

@@ -54,7 +54,9 @@ struct MirrorReport {
 impl Registry {
     pub(super) fn new() -> Self {
         // Terms start at the Unix time in milliseconds, so they keep increasing across restarts.
-        let first_term = std::time::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_millis());
+        let first_term = std::time::UNIX_EPOCH
+            .elapsed()
+            .map_or(1, |time| time.as_millis());
         Self {
             assigner: Assigner::new(Term::new(first_term as u64)),
             started: Instant::now(),
@@ -65,7 +67,12 @@ impl Registry {
     }
 
     /// Adds a session and returns its assignments. The channel closes when a newer session replaces this one.
-    pub(super) fn join(&mut self, link: &Link, id: LinkId, hello: Hello) -> watch::Receiver<Option<Assignment>> {
+    pub(super) fn join(
+        &mut self,
+        link: &Link,
+        id: LinkId,
+        hello: Hello,
+    ) -> watch::Receiver<Option<Assignment>> {
         let node = link.peer().clone();
         let (assignment, receiver) = watch::channel(None);
         let position = Revision::new(hello.at.unwrap_or_default().revision);
@@ -92,7 +99,11 @@ impl Registry {
 
     /// Removes a node, unless it has joined again on a newer link.
     pub(super) fn leave(&mut self, node: NodeName, link: LinkId) {
-        if self.members.get(&node).is_some_and(|member| member.id == link) {
+        if self
+            .members
+            .get(&node)
+            .is_some_and(|member| member.id == link)
+        {
             tracing::info!(%node, "node left");
             self.members.remove(&node);
             self.publish_site_mirrors();
@@ -125,7 +136,9 @@ impl Registry {
 
     pub(super) fn tick(&mut self, head: Revision) {
         for member in self.members.values_mut() {
-            member.mirror.take_if(|report| report.received.elapsed() > POSITION_TIMEOUT);
+            member
+                .mirror
+                .take_if(|report| report.received.elapsed() > POSITION_TIMEOUT);
         }
         self.publish_site_mirrors();
         self.handle(Event::Head { revision: head });
@@ -133,10 +146,16 @@ impl Registry {
     }
 
     pub(super) fn links(&self) -> Vec<Link> {
-        self.members.values().map(|member| member.link.clone()).collect()
+        self.members
+            .values()
+            .map(|member| member.link.clone())
+            .collect()
     }
 
-    pub(super) fn site_mirror_position(&mut self, region: &str) -> watch::Receiver<Option<Revision>> {
+    pub(super) fn site_mirror_position(
+        &mut self,
+        region: &str,
+    ) -> watch::Receiver<Option<Revision>> {
         self.site_mirrors.entry(region.to_owned()).or_default();
         self.publish_site_mirrors();
         self.site_mirrors[region].subscribe()

@@ -62,7 +62,8 @@ impl RoutedHome {
         loop {
             match self.admit(CallClass::Reads).await? {
                 Route::Local(permit) => {
-                    if let Some(response) = unless_revoked(permit, request(self.home.clone())).await {
+                    if let Some(response) = unless_revoked(permit, request(self.home.clone())).await
+                    {
                         return response;
                     }
                 }
@@ -86,9 +87,15 @@ impl Home for RoutedHome {
         // etcd ignores an old token on a login request.
         let mut is_checked = call.method == Method::AuthAuthenticate;
         loop {
-            match self.admission.admit(class, call.message.len(), call.deadline).await? {
+            match self
+                .admission
+                .admit(class, call.message.len(), call.deadline)
+                .await?
+            {
                 // Tokens are checked without a permit, so that a switchover does not wait for the check.
-                Route::Local(permit) if !is_checked && self.tokens.may_be_from_former_home(&call.metadata) => {
+                Route::Local(permit)
+                    if !is_checked && self.tokens.may_be_from_former_home(&call.metadata) =>
+                {
                     drop(permit);
                     self.tokens.check(&*self.home, &call.metadata).await?;
                     is_checked = true;
@@ -102,17 +109,24 @@ impl Home for RoutedHome {
                     self.tokens.wait_for(&*self.home, &call).await?;
                     is_checked = true;
                 }
-                Route::Local(permit) => match (unless_revoked(permit, self.home.unary(call.clone())).await, class) {
+                Route::Local(permit) => match (
+                    unless_revoked(permit, self.home.unary(call.clone())).await,
+                    class,
+                ) {
                     (Some(response), _) => return response,
                     (None, CallClass::Reads | CallClass::Leases | CallClass::Waits) => {}
-                    (None, CallClass::Writes | CallClass::Maintenance) => return Err(CallError::connection_lost()),
+                    (None, CallClass::Writes | CallClass::Maintenance) => {
+                        return Err(CallError::connection_lost());
+                    }
                 },
                 Route::Forward(home) => match home.unary(call.clone()).await {
                     // This hub may have been promoted meanwhile.
                     Err(error)
                         if error.outcome == Outcome::NotSent
                             && !self.admission.forwards()
-                            && call.deadline.is_none_or(|deadline| deadline > Instant::now()) => {}
+                            && call
+                                .deadline
+                                .is_none_or(|deadline| deadline > Instant::now()) => {}
                     response => return response,
                 },
             }
@@ -122,7 +136,13 @@ impl Home for RoutedHome {
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
         if call.method == Method::LeaseKeepAlive {
             let (home, admission) = (self.home.clone(), self.admission.clone());
-            return Ok(KeepAliveProxy::start(home, admission, self.tokens.clone(), call, &self.tasks));
+            return Ok(KeepAliveProxy::start(
+                home,
+                admission,
+                self.tokens.clone(),
+                call,
+                &self.tasks,
+            ));
         }
         match self.admit(CallClass::of_method(call.method)).await? {
             Route::Local(permit) => {
@@ -140,18 +160,28 @@ impl Home for RoutedHome {
             ReadIndex::Shared => ReadIndex::Anonymous,
             kind => kind,
         };
-        self.query(|home| async move { home.read_index(kind).await }).await
+        self.query(|home| async move { home.read_index(kind).await })
+            .await
     }
 
-    async fn watch_range(&self, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
         match self.admit(CallClass::Reads).await? {
-            Route::Local(permit) => Ok(until_revoked(permit, self.home.watch_range(range, from).await?)),
+            Route::Local(permit) => Ok(until_revoked(
+                permit,
+                self.home.watch_range(range, from).await?,
+            )),
             Route::Forward(home) => home.watch_range(range, from).await,
         }
     }
 
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
-        let policy = self.query(|home| async move { home.auth_policy(request).await }).await?;
+        let policy = self
+            .query(|home| async move { home.auth_policy(request).await })
+            .await?;
         // `move.lockout` revokes permissions during the pause. That must not cancel any watch.
         match self.admission.pauses_reads() {
             true => Err(home_moving()),
@@ -160,7 +190,8 @@ impl Home for RoutedHome {
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
-        self.query(|home| async move { home.auth_enabled().await }).await
+        self.query(|home| async move { home.auth_enabled().await })
+            .await
     }
 }
 

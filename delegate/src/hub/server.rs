@@ -90,7 +90,12 @@ impl HubServer {
         self.directory.remove(link.peer(), id);
     }
 
-    async fn serve_stream(self: Arc<Self>, link: Link, id: LinkId, accepted: Accepted) -> Result<(), StreamError> {
+    async fn serve_stream(
+        self: Arc<Self>,
+        link: Link,
+        id: LinkId,
+        accepted: Accepted,
+    ) -> Result<(), StreamError> {
         let (kind, mut send, recv) = accepted;
         match kind {
             StreamKind::Control => {
@@ -118,7 +123,11 @@ impl HubServer {
         }
     }
 
-    async fn serve_control(&self, mut control: ControlStream<'_>, id: LinkId) -> Result<(), StreamError> {
+    async fn serve_control(
+        &self,
+        mut control: ControlStream<'_>,
+        id: LinkId,
+    ) -> Result<(), StreamError> {
         let link = control.link;
         let (node, address) = (link.peer(), link.remote_address());
         let ControlBody::Hello(hello) = control.recv(REQUEST_TIMEOUT).await? else {
@@ -179,7 +188,8 @@ impl HubServer {
     ) -> Result<(), StreamError> {
         let node = control.link.peer();
         // The state that was last sent to the node.
-        let (mut leads, mut forwards, mut term, mut listed) = (true, false, Term::default(), Vec::new());
+        let (mut leads, mut forwards, mut term, mut listed) =
+            (true, false, Term::default(), Vec::new());
         let mut directory = self.directory.subscribe();
         loop {
             tokio::select! {
@@ -221,7 +231,10 @@ impl HubServer {
             }
         }
         // The node sends no more calls here, and keeps the link for the open ones.
-        control.send.finish_with(&Control::from(self.moved())).await?;
+        control
+            .send
+            .finish_with(&Control::from(self.moved()))
+            .await?;
         // Dropping the receiving half now could end the node's session before it reads the notice.
         let _ = control.recv(LINGER_TIMEOUT).await;
         Ok(())
@@ -232,7 +245,9 @@ impl HubServer {
             ControlBody::Advertise(gateway) => self.directory.insert(node, Some(id), &gateway.urls),
             ControlBody::Complaint(Complaint { term, .. }) => {
                 tracing::info!(%node, term, "member reported a failing delegate");
-                self.registry.lock().complaint(node.clone(), Term::new(term));
+                self.registry
+                    .lock()
+                    .complaint(node.clone(), Term::new(term));
             }
             _ => {}
         }

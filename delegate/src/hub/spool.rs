@@ -13,7 +13,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_home::{Call, CallError, Home, Method, Outcome, cluster::{Cluster, SnapshotDownload}};
+use meridian_home::{
+    Call, CallError, Home, Method, Outcome,
+    cluster::{Cluster, SnapshotDownload},
+};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
@@ -74,11 +77,18 @@ impl Spool {
     }
 
     /// Serves one download, if this hub `leads`.
-    pub(super) async fn serve(&self, mut send: SendStream, mut recv: RecvStream, leads: bool) -> Result<(), StreamError> {
+    pub(super) async fn serve(
+        &self,
+        mut send: SendStream,
+        mut recv: RecvStream,
+        leads: bool,
+    ) -> Result<(), StreamError> {
         let request: SpoolRequest = recv.message_within(REQUEST_TIMEOUT).await?;
         let file = match leads {
             true => self.open(request.id, request.metadata).await,
-            false => Err(rejection("this hub does not lead. Use the hub of the home region.")),
+            false => Err(rejection(
+                "this hub does not lead. Use the hub of the home region.",
+            )),
         };
         let file = match file {
             Ok(file) => file,
@@ -102,8 +112,13 @@ impl Spool {
     }
 
     /// Returns the file `id`, one that is still in use, or a new one.
-    async fn open(&self, id: u64, credentials: Vec<MetadataEntry>) -> Result<Arc<SpoolFile>, SpoolRejection> {
-        let credentials = convert::metadata(credentials).ok_or_else(|| rejection("malformed credentials"))?;
+    async fn open(
+        &self,
+        id: u64,
+        credentials: Vec<MetadataEntry>,
+    ) -> Result<Arc<SpoolFile>, SpoolRejection> {
+        let credentials =
+            convert::metadata(credentials).ok_or_else(|| rejection("malformed credentials"))?;
         self.authorize(&credentials).await?;
         // Locked while the snapshot starts, so that concurrent requests share it.
         let mut current = self.current.lock().await;
@@ -218,7 +233,9 @@ async fn write_file(
         }
         let end = offset + buffer.len() as u64;
         if end > size || (ended && end < size) {
-            return Err(io::Error::other("the snapshot does not have the announced size"));
+            return Err(io::Error::other(
+                "the snapshot does not have the announced size",
+            ));
         }
         if ended || buffer.len() >= BLOCK_BYTES {
             let (file, block) = (file.clone(), std::mem::take(&mut buffer));

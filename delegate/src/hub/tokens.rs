@@ -50,7 +50,8 @@ impl TokenChecker {
 
     pub(super) fn may_be_from_former_home(&self, metadata: &MetadataMap) -> bool {
         // Epoch 1 belongs to the first home.
-        index_of(metadata).is_some_and(|index| self.admission.epoch() > Epoch::new(1) && !self.is_applied(index))
+        index_of(metadata)
+            .is_some_and(|index| self.admission.epoch() > Epoch::new(1) && !self.is_applied(index))
     }
 
     /// Whether the token could block a write at the first home. A client can invent such a token.
@@ -69,7 +70,9 @@ impl TokenChecker {
         };
         let invalid = EtcdError::INVALID_AUTH_TOKEN.message();
         match home.unary(read).await {
-            Ok(_) => self.record_applied(Epoch::new(1), index_of(&write.metadata).unwrap_or_default()),
+            Ok(_) => {
+                self.record_applied(Epoch::new(1), index_of(&write.metadata).unwrap_or_default())
+            }
             Err(error) if !error.is_final() || error.message == invalid => return Err(error),
             Err(_) => {}
         }
@@ -129,7 +132,10 @@ async fn probe(home: &dyn Home, token: Option<AsciiMetadataValue>) -> ProbeResul
 }
 
 fn token_of(metadata: &MetadataMap) -> Option<AsciiMetadataValue> {
-    TOKEN_KEYS.iter().find_map(|name| metadata.get(*name)).cloned()
+    TOKEN_KEYS
+        .iter()
+        .find_map(|name| metadata.get(*name))
+        .cloned()
 }
 
 /// Returns the raft index of a simple token, or `None` for other kinds.

@@ -213,7 +213,11 @@ async fn read_kind(
     match StreamKind::try_from(i32::from(byte)).ok() {
         Some(kind) => {
             let send = SendStream::accepted(send, kind, &quotas);
-            Some((kind, send, RecvStream::accepted(recv, kind, chunk, &quotas).ok()?))
+            Some((
+                kind,
+                send,
+                RecvStream::accepted(recv, kind, chunk, &quotas).ok()?,
+            ))
         }
         None => {
             tracing::debug!(byte, "stream rejected: unknown kind");

@@ -53,7 +53,9 @@ pub enum OpenError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The socket cannot be bound.
-    #[error("cannot listen on UDP {address}: {source}. Stop the process that uses it or choose another address.")]
+    #[error(
+        "cannot listen on UDP {address}: {source}. Stop the process that uses it or choose another address."
+    )]
     Bind {
         /// The requested address.
         address: SocketAddr,

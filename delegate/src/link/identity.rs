@@ -89,7 +89,8 @@ pub(super) enum IdentityError {
 }
 
 pub(super) fn node_name(certificate: &CertificateDer<'_>) -> Result<NodeName, IdentityError> {
-    let certificate = EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
+    let certificate =
+        EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
     let mut names = certificate.valid_uri_names().filter_map(parse);
     match (names.next(), names.next()) {
         (Some(name), None) => Ok(name),

@@ -104,8 +104,7 @@ impl OpenLink {
             return false;
         };
         let previous = std::mem::replace(&mut self.checked_with, Arc::downgrade(tls));
-        if !previous.ptr_eq(&self.checked_with)
-            && tls.verifier.is_revoked(&self.chain, self.opened)
+        if !previous.ptr_eq(&self.checked_with) && tls.verifier.is_revoked(&self.chain, self.opened)
         {
             metrics::link_rejected("certificate");
             tracing::warn!(node = %link.peer(), address = %link.remote_address(), "link closed: certificate revoked");

@@ -1,10 +1,8 @@
 //! Limits what one peer can occupy on this node, summed over all links with its certificate name.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
 };
 
 use crate::metrics;

@@ -115,7 +115,9 @@ impl Keyring for LinkKeyring {
         let hub = HUB_NAME.try_into().expect("the hub name is a DNS name");
         if let Err(error) = verifier.verify_server_cert(certificate, issuers, &hub, &[], time) {
             let reason = explain(&error);
-            return Err(format!("the certificate of {signer} is not accepted: {reason}"));
+            return Err(format!(
+                "the certificate of {signer} is not accepted: {reason}"
+            ));
         }
 
         let certificate = EndEntityCert::try_from(certificate).map_err(|_| MALFORMED)?;
@@ -241,7 +243,8 @@ mod tests {
     #[test]
     fn a_record_is_valid_for_one_write_of_the_key() {
         let authority = Authority::new();
-        let [us, eu] = ["us", "eu"].map(|region| authority.issue(&node(region, "hub"), CertKind::Hub));
+        let [us, eu] =
+            ["us", "eu"].map(|region| authority.issue(&node(region, "hub"), CertKind::Hub));
         let (trust, record) = (eu.trust().unwrap(), sign(&us, first()));
         let recreated = KeyVersion::created_at(Revision::new(9)).next();
         for key in [WRITE.next(), recreated] {

@@ -119,7 +119,9 @@ impl From<ConnectionError> for CloseReason {
         match &error {
             LocallyClosed => Self::Local,
             ApplicationClosed(close) => Self::Remote(String::from_utf8_lossy(&close.reason).into()),
-            ConnectionClosed(close) if is_tls(close.error_code.into()) => Self::Tls(error.to_string()),
+            ConnectionClosed(close) if is_tls(close.error_code.into()) => {
+                Self::Tls(error.to_string())
+            }
             TransportError(cause) if is_tls(cause.code.into()) => Self::Tls(error.to_string()),
             ConnectionClosed(close) => Self::Remote(close.to_string()),
             _ => Self::Lost(error.to_string()),

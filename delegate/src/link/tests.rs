@@ -7,8 +7,8 @@ use rcgen::SanType;
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
-    *,
     wire::{Control, ControlBody, Heartbeat, LogPosition},
+    *,
 };
 use crate::testing::{
     Authority, CertKind, LinkPair, LogCapture, TIMEOUT, TestEndpoint, eventually, node, noise,
@@ -28,7 +28,9 @@ async fn endpoint_requires_a_certificate_with_its_own_name() {
     let config = authority.issue(&node("eu", "gw-1"), CertKind::Member);
     for claimed in [node("us", "gw-1"), node("eu", "gw-2")] {
         let tasks = meridian_runtime::TaskGroup::root("test");
-        let error = Endpoint::open(None, &config, &claimed, &tasks).err().unwrap();
+        let error = Endpoint::open(None, &config, &claimed, &tasks)
+            .err()
+            .unwrap();
         let text = error.to_string();
         assert!(text.contains("is the certificate of eu/gw-1"), "{text}");
         assert!(text.contains(&claimed.to_string()), "{text}");
@@ -59,7 +61,12 @@ async fn link_beyond_the_limit_is_closed() {
     let slots = LinkSlots(Arc::new(Semaphore::new(1)));
     let serve = |link: Link| async move { drop(link.closed().await) };
     slots.spawn(&pair.hub.tasks, pair.accepted.clone(), serve);
-    let second = pair.node.endpoint.connect_hub(&pair.hub.address).await.unwrap();
+    let second = pair
+        .node
+        .endpoint
+        .connect_hub(&pair.hub.address)
+        .await
+        .unwrap();
     slots.spawn(&pair.hub.tasks, pair.hub.accept().await, serve);
     let reason = timeout(TIMEOUT, second.closed()).await.unwrap().to_string();
     assert!(reason.contains("use another hub"), "{reason}");
@@ -77,7 +84,10 @@ async fn rejection_log(listening: &LinkConfig, dialling: &LinkConfig) -> String 
         Err(error) => error,
         Ok(link) => timeout(TIMEOUT, link.closed()).await.unwrap().into(),
     };
-    assert!(matches!(error, LinkError::Handshake(CloseReason::Tls(_))), "{error}");
+    assert!(
+        matches!(error, LinkError::Handshake(CloseReason::Tls(_))),
+        "{error}"
+    );
     logged.text()
 }
 
@@ -301,7 +311,10 @@ async fn a_stopping_node_closes_its_links() {
     let report = pair.hub.tasks.stop(TIMEOUT).await;
     assert!(report.is_clean(), "{report:?}");
     let closed = timeout(TIMEOUT, pair.link.closed()).await.unwrap();
-    assert_eq!(closed, CloseReason::Remote("the node is stopping".to_owned()));
+    assert_eq!(
+        closed,
+        CloseReason::Remote("the node is stopping".to_owned())
+    );
     assert!(pair.hub.endpoint.accept().await.is_none());
 }
 
@@ -374,7 +387,8 @@ async fn one_certificate_cannot_take_all_links_subscriptions_or_snapshots() {
             reply = timeout(TIMEOUT, recv.chunk()) => assert!(reply.unwrap().is_err()),
         }
     }
-    let connect = async |port: &TestEndpoint| port.endpoint.connect_hub(&pair.hub.address).await.unwrap();
+    let connect =
+        async |port: &TestEndpoint| port.endpoint.connect_hub(&pair.hub.address).await.unwrap();
     let mut links = Vec::new();
     for _ in 1..quota::LINKS_MAX {
         links.push((connect(&pair.node).await, pair.hub.accept().await));

@@ -79,8 +79,8 @@ fn read(
     let identity = check_name(cert, &chain, me)?;
     let private = pem::private_key(key)?;
     let crls = crl.as_deref().map(pem::revocation_lists).transpose()?;
-    let (server_verifier, client_verifier) =
-        verifiers(authorities(ca)?, crls.unwrap_or_default()).map_err(|error| {
+    let (server_verifier, client_verifier) = verifiers(authorities(ca)?, crls.unwrap_or_default())
+        .map_err(|error| {
             TlsError::new(
                 crl.as_ref().unwrap_or(ca),
                 error,

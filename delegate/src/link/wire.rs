@@ -3,7 +3,10 @@
 //! Different releases must interoperate: never reuse a field number, and give absent fields a safe meaning. A
 //! cluster id or term of zero means "none". A `body` is `None` if it comes from a later release.
 
-#![allow(missing_docs, reason = "fields are documented only where the name is not enough")]
+#![allow(
+    missing_docs,
+    reason = "fields are documented only where the name is not enough"
+)]
 
 use bytes::Bytes;
 use meridian_keyspace::{Fingerprint, Revision};

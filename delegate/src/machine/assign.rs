@@ -50,13 +50,26 @@ pub(crate) enum Event {
     },
     /// A node with a hub certificate has joined. It does not accept the log from a gateway, so it
     /// becomes the delegate; otherwise the log would cross the WAN twice.
-    Preferred { node: NodeName },
-    Left { node: NodeName, link: LinkId },
-    Heartbeat { node: NodeName, position: Revision },
+    Preferred {
+        node: NodeName,
+    },
+    Left {
+        node: NodeName,
+        link: LinkId,
+    },
+    Heartbeat {
+        node: NodeName,
+        position: Revision,
+    },
     /// A member does not receive the log from the delegate of `term`.
-    Complained { node: NodeName, term: Term },
+    Complained {
+        node: NodeName,
+        term: Term,
+    },
     /// The hub's own log has advanced.
-    Head { revision: Revision },
+    Head {
+        revision: Revision,
+    },
     Tick,
 }
 
@@ -85,12 +98,22 @@ impl Assigner {
     pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Announcements {
         if let Some(paused) = self.pauses.observe(now) {
             self.head.discount_pause();
-            for node in self.regions.values_mut().flat_map(|region| region.nodes.values_mut()) {
+            for node in self
+                .regions
+                .values_mut()
+                .flat_map(|region| region.nodes.values_mut())
+            {
                 node.last_contact = (node.last_contact + paused).min(now);
             }
         }
         match event {
-            Event::Joined { node, link, relay, position, follows } => {
+            Event::Joined {
+                node,
+                link,
+                relay,
+                position,
+                follows,
+            } => {
                 let joined = Node {
                     link,
                     relay,
@@ -100,7 +123,9 @@ impl Assigner {
                     complained_twice: false,
                 };
                 self.regions.entry(node.region.clone()).or_default();
-                let changes = self.update(now, &node, |region| region.join(now, &node, joined, follows));
+                let changes = self.update(now, &node, |region| {
+                    region.join(now, &node, joined, follows)
+                });
                 match self.assignment(&node.region) {
                     Some(current) if changes.is_empty() => vec![(node, current.clone())],
                     _ => changes,
@@ -111,7 +136,9 @@ impl Assigner {
                     region.slot = Slot::Taken(node.clone());
                 }
             }),
-            Event::Left { node, link } => self.update(now, &node, |region| region.leave(now, &node, link)),
+            Event::Left { node, link } => {
+                self.update(now, &node, |region| region.leave(now, &node, link))
+            }
             Event::Heartbeat { node, position } => self.update(now, &node, |region| {
                 if let Some(node) = region.nodes.get_mut(&node) {
                     node.last_contact = now;
@@ -148,7 +175,12 @@ impl Assigner {
         })
     }
 
-    fn update(&mut self, now: Duration, node: &NodeName, change: impl FnOnce(&mut Region)) -> Announcements {
+    fn update(
+        &mut self,
+        now: Duration,
+        node: &NodeName,
+        change: impl FnOnce(&mut Region),
+    ) -> Announcements {
         let Some(region) = self.regions.get_mut(&node.region) else {
             return Vec::new();
         };
@@ -172,7 +204,10 @@ enum Slot {
     #[default]
     Vacant,
     /// Kept for the region's previous delegate, which has not joined this hub yet.
-    Reserved { node: NodeName, until: Duration },
+    Reserved {
+        node: NodeName,
+        until: Duration,
+    },
     Taken(NodeName),
 }
 
@@ -213,8 +248,14 @@ impl Region {
     }
 
     /// Chooses or replaces the delegate if necessary. `old_head` is the hub's revision [`LAG_TIMEOUT`] ago.
-    fn reconcile(&mut self, now: Duration, old_head: Option<Revision>, term: &mut Term) -> Announcements {
-        self.penalties.retain(|_, penalty| now < penalty.until + PENALTY_MAX);
+    fn reconcile(
+        &mut self,
+        now: Duration,
+        old_head: Option<Revision>,
+        term: &mut Term,
+    ) -> Announcements {
+        self.penalties
+            .retain(|_, penalty| now < penalty.until + PENALTY_MAX);
         let next = match &self.slot {
             Slot::Reserved { node, .. } if self.can_serve(node) => Some(node.clone()),
             Slot::Reserved { until, .. } if now < *until => None,
@@ -228,14 +269,21 @@ impl Region {
         self.announce(term)
     }
 
-    fn successor(&self, now: Duration, old_head: Option<Revision>, delegate: &NodeName) -> Option<NodeName> {
+    fn successor(
+        &self,
+        now: Duration,
+        old_head: Option<Revision>,
+        delegate: &NodeName,
+    ) -> Option<NodeName> {
         let current = self.nodes.get(delegate)?;
         if !current.is_alive(now) {
             return self.best(now, |_, _| true);
         }
         let is_eligible = |name: &NodeName| name != delegate && !self.is_penalised(now, name);
         let is_ahead = |name: &NodeName, node: &Node| {
-            is_eligible(name) && node.position > current.position && node.last_contact <= current.last_contact
+            is_eligible(name)
+                && node.position > current.position
+                && node.last_contact <= current.last_contact
         };
         let lags = old_head.is_some_and(|head| current.position < head);
         if lags && let Some(ahead) = self.best(now, is_ahead) {
@@ -276,7 +324,9 @@ impl Region {
     }
 
     fn can_serve(&self, name: &NodeName) -> bool {
-        self.nodes.get(name).is_some_and(|node| node.relay.is_some())
+        self.nodes
+            .get(name)
+            .is_some_and(|node| node.relay.is_some())
     }
 
     fn has_candidates(&self) -> bool {
@@ -284,7 +334,9 @@ impl Region {
     }
 
     fn is_penalised(&self, now: Duration, name: &NodeName) -> bool {
-        self.penalties.get(name).is_some_and(|penalty| now < penalty.until)
+        self.penalties
+            .get(name)
+            .is_some_and(|penalty| now < penalty.until)
     }
 
     /// Removes and penalises the delegate.
@@ -304,7 +356,10 @@ impl Region {
         if is_undecided || last == Some(&delegate) || self.nodes.is_empty() {
             return Vec::new();
         }
-        let assignment = self.assignment.insert(Assignment { term: *term, delegate });
+        let assignment = self.assignment.insert(Assignment {
+            term: *term,
+            delegate,
+        });
         *term = term.next();
         let mut announcements = Vec::new();
         for (name, node) in &mut self.nodes {
@@ -331,14 +386,18 @@ impl Node {
     }
 
     fn complain(&mut self, now: Duration) {
-        if self.complained_at.is_none_or(|at| now >= at + COMPLAINT_INTERVAL) {
+        if self
+            .complained_at
+            .is_none_or(|at| now >= at + COMPLAINT_INTERVAL)
+        {
             self.complained_twice = self.complains(now);
             self.complained_at = Some(now);
         }
     }
 
     fn complains(&self, now: Duration) -> bool {
-        self.complained_at.is_some_and(|at| now < at + COMPLAINT_TTL)
+        self.complained_at
+            .is_some_and(|at| now < at + COMPLAINT_TTL)
     }
 }
 

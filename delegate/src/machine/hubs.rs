@@ -95,7 +95,12 @@ enum State {
 impl HubChooser {
     pub(crate) fn new(hubs: usize) -> Self {
         let mut chooser = Self {
-            dials: vec![Dial::Idle { until: Duration::ZERO }; hubs],
+            dials: vec![
+                Dial::Idle {
+                    until: Duration::ZERO
+                };
+                hubs
+            ],
             backoffs: BTreeMap::new(),
             order: (0..hubs).map(HubIndex).collect(),
             leaders: 0,
@@ -244,7 +249,10 @@ impl HubChooser {
     }
 
     fn dial_leaders_now(&mut self, now: Duration) {
-        if let State::Using { hub, failback_at, .. } = &mut self.state {
+        if let State::Using {
+            hub, failback_at, ..
+        } = &mut self.state
+        {
             *failback_at = now;
             let hub = *hub;
             self.stagger_dials(now, Some(hub));
@@ -285,7 +293,9 @@ impl HubChooser {
             | State::Using {
                 has_moved: true, ..
             } => self.order.len(),
-            State::Using { hub, failback_at, .. } if now >= failback_at => self.start_failback(now, hub),
+            State::Using {
+                hub, failback_at, ..
+            } if now >= failback_at => self.start_failback(now, hub),
             State::Using { .. } => 0,
         };
         let in_use = self.in_use();

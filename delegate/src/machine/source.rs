@@ -90,7 +90,9 @@ pub(crate) enum Event {
     /// A subscription was accepted and has replaced the current stream.
     StreamUp(Source),
     StreamDown(Source),
-    HubHeartbeat { head: Revision },
+    HubHeartbeat {
+        head: Revision,
+    },
     DelegateHeartbeat {
         delegate: NodeName,
         position: Revision,
@@ -100,7 +102,9 @@ pub(crate) enum Event {
     /// Bytes of the log or of a snapshot have arrived.
     Received,
     /// The local log has advanced.
-    Advanced { revision: Revision },
+    Advanced {
+        revision: Revision,
+    },
     Tick,
 }
 
@@ -168,9 +172,14 @@ enum LinkState {
     #[default]
     Connecting,
     Up,
-    Broken { until: Duration },
+    Broken {
+        until: Duration,
+    },
     /// The node reads from the hub instead. A working link stays open.
-    Bypassed { until: Duration, is_up: bool },
+    Bypassed {
+        until: Duration,
+        is_up: bool,
+    },
 }
 
 /// The current log stream and the attempt to replace it.
@@ -236,9 +245,11 @@ impl SourceChooser {
                 self.note_contact(now, &Source::Hub);
                 self.head.record(now, head);
             }
-            Event::DelegateHeartbeat { delegate, position, received } => {
-                self.delegate_heartbeat(now, &Source::Delegate(delegate), position, received)
-            }
+            Event::DelegateHeartbeat {
+                delegate,
+                position,
+                received,
+            } => self.delegate_heartbeat(now, &Source::Delegate(delegate), position, received),
             Event::Received => self.note_progress(now),
             Event::Advanced { revision } => {
                 self.note_progress(now);
@@ -394,7 +405,8 @@ impl SourceChooser {
     }
 
     fn stream_down(&mut self, now: Duration, source: &Source) {
-        let was_stable = self.stream.source == *source && now >= self.stream.opened_at + STABLE_UPTIME;
+        let was_stable =
+            self.stream.source == *source && now >= self.stream.opened_at + STABLE_UPTIME;
         self.stream.end(now, source);
         if !was_stable && let Some(hub) = self.hub_at(source) {
             hub.failures += 1;
@@ -407,7 +419,13 @@ impl SourceChooser {
         }
     }
 
-    fn delegate_heartbeat(&mut self, now: Duration, source: &Source, position: Revision, received: u64) {
+    fn delegate_heartbeat(
+        &mut self,
+        now: Duration,
+        source: &Source,
+        position: Revision,
+        received: u64,
+    ) {
         self.note_contact(now, source);
         let is_level = position == self.position;
         let Some(delegate) = self.delegate_at(source) else {
@@ -473,7 +491,9 @@ impl SourceChooser {
             self.stream.pending = None;
         }
         if now >= hub.last_contact + HUB_TIMEOUT
-            || hub.rejecting_since.is_some_and(|since| now >= since + HUB_BEHIND_TIMEOUT)
+            || hub
+                .rejecting_since
+                .is_some_and(|since| now >= since + HUB_BEHIND_TIMEOUT)
             || hub.failures >= HUB_FAILURES_MAX
         {
             self.commands.push(Command::DropHub);
@@ -565,7 +585,11 @@ impl SourceChooser {
     fn reconcile(&mut self, now: Duration) {
         if let Some(source) = self.desired_source(now)
             && source != self.stream.source
-            && self.stream.pending.as_ref().is_none_or(|(pending, _)| *pending != source)
+            && self
+                .stream
+                .pending
+                .as_ref()
+                .is_none_or(|(pending, _)| *pending != source)
         {
             if let Some(hub) = self.hub_at(&source) {
                 hub.retry_at = now + RETRY_DELAY;

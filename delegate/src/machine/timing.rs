@@ -45,7 +45,11 @@ impl HeadHistory {
     /// Returns the head as of `delay` ago, if it is known.
     pub(super) fn delayed(&self, now: Duration) -> Option<Revision> {
         let is_old = |sample: &&(Duration, Revision)| self.is_old_enough(sample.0, now);
-        self.samples.iter().rev().find(is_old).map(|(_, head)| *head)
+        self.samples
+            .iter()
+            .rev()
+            .find(is_old)
+            .map(|(_, head)| *head)
     }
 
     pub(super) fn reset(&mut self) {

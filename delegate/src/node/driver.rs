@@ -83,7 +83,9 @@ enum SessionPhase {
     Leading,
     /// The topology record names another home, but the hub has not announced a move.
     Outdated,
-    Moved { forwards: bool },
+    Moved {
+        forwards: bool,
+    },
 }
 
 struct Subscription {
@@ -125,9 +127,15 @@ impl Driver {
                 Ok(()) = topology.changed() => self.on_topology(),
                 _ = ticks.tick() => self.on_tick(),
             }
-            let gate = self.source_chooser.serving().map_or(Gate::Closed, Gate::Term);
+            let gate = self
+                .source_chooser
+                .serving()
+                .map_or(Gate::Closed, Gate::Term);
             task::publish(&self.node.local.server.gate, gate);
-            task::publish(&self.node.assignment, self.source_chooser.assignment().cloned());
+            task::publish(
+                &self.node.assignment,
+                self.source_chooser.assignment().cloned(),
+            );
             let source = self.stream.as_ref().map(|stream| stream.source.clone());
             self.node.view.lock().source = source.unwrap_or_default();
         }
@@ -180,8 +188,12 @@ impl Driver {
 
     /// Stops reading the log from a hub that no longer leads, and decides whether calls may still go there.
     fn check_current_hub(&mut self) {
-        let Some(index) = self.current_hub else { return };
-        let Some(session) = self.sessions.get_mut(&index) else { return };
+        let Some(index) = self.current_hub else {
+            return;
+        };
+        let Some(session) = self.sessions.get_mut(&index) else {
+            return;
+        };
         if session.phase == SessionPhase::Leading {
             match (&*self.node.local.topology.borrow(), &session.link) {
                 (Some(record), Some(link)) if record.home != link.peer().region => {}
@@ -194,7 +206,8 @@ impl Driver {
         let is_usable = session.phase == SessionPhase::Moved { forwards: true }
             && session.epoch >= self.node.local.newest_epoch()
             && self.node.components.hub.get().is_none();
-        self.node.set_hub_link(session.link.clone().filter(|_| is_usable));
+        self.node
+            .set_hub_link(session.link.clone().filter(|_| is_usable));
         self.end_hub_streams();
         self.step_hubs(hubs::Event::Moved(index));
     }
@@ -323,7 +336,9 @@ impl Driver {
                 source::Command::DropDelegate => self.drop_delegate(),
                 source::Command::Subscribe(source) => self.attempt = self.subscribe(source),
                 source::Command::Complain { term } => {
-                    if let Some(session) = self.current_hub.and_then(|index| self.sessions.get(&index)) {
+                    if let Some(session) =
+                        self.current_hub.and_then(|index| self.sessions.get(&index))
+                    {
                         tracing::info!(%term, "reporting a failing delegate to the hub");
                         session.complaints.send_replace(term);
                     }
@@ -403,7 +418,8 @@ impl Driver {
     }
 
     fn end_parked_sessions(&mut self) {
-        self.sessions.retain(|_, session| session.phase != SessionPhase::Parked);
+        self.sessions
+            .retain(|_, session| session.phase != SessionPhase::Parked);
     }
 
     fn end_hub_streams(&mut self) {
@@ -420,7 +436,8 @@ impl Driver {
         let delegate = name.clone();
         let task = self.spawn("delegate session", |node, id| async move {
             let Err(error) = session::with_delegate(&node, id, &delegate, &address).await;
-            node.report(Report::Delegate(id, DelegateEvent::Down(error))).await;
+            node.report(Report::Delegate(id, DelegateEvent::Down(error)))
+                .await;
         });
         if let Some(former) = self.delegate.replace((name, task)) {
             let linger = sleep(LINGER_DELAY).map(|()| drop(former));
@@ -443,17 +460,26 @@ impl Driver {
         let mut request = Subscribe::default();
         let link = if let Source::Delegate(name) = &source {
             request.term = assignment?.term.get();
-            self.node.links.delegate().filter(|link| link.peer() == name)?
+            self.node
+                .links
+                .delegate()
+                .filter(|link| link.peer() == name)?
         } else {
             let delegate = assignment.and_then(Assignment::delegate_name);
             request.bypass = delegate.is_some_and(|delegate| *delegate != self.node.local.me);
             self.node.hub_link()?
         };
-        let task = self.spawn("log stream", |node, id| subscription::run(node, id, link.clone(), request));
+        let task = self.spawn("log stream", |node, id| {
+            subscription::run(node, id, link.clone(), request)
+        });
         Some(Subscription { task, source, link })
     }
 
-    fn spawn<F>(&mut self, name: &'static str, start: impl FnOnce(Arc<NodeState>, TaskId) -> F) -> Task
+    fn spawn<F>(
+        &mut self,
+        name: &'static str,
+        start: impl FnOnce(Arc<NodeState>, TaskId) -> F,
+    ) -> Task
     where
         F: Future<Output = ()> + Send + 'static,
     {

@@ -55,7 +55,10 @@ impl RttMonitor {
             running.entry(target).or_insert_with_key(|target| {
                 let sample = Sample::default();
                 let pinging = ping(self.local.clone(), target.clone(), sample.clone());
-                (sample, task::spawn_guarded(&self.local.tasks, "rtt", pinging))
+                (
+                    sample,
+                    task::spawn_guarded(&self.local.tasks, "rtt", pinging),
+                )
             });
         }
     }

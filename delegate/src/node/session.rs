@@ -78,7 +78,9 @@ pub(super) async fn with_hub(
         link.close("a newer epoch exists");
         return Err(SessionError::NotHome);
     }
-    node.local.relay().set_cluster_id_if_empty(ClusterId(welcome.cluster_id));
+    node.local
+        .relay()
+        .set_cluster_id_if_empty(ClusterId(welcome.cluster_id));
     let _serving = serve_in_background(node, &link);
     report(HubEvent::Up(link.clone(), epoch)).await;
     Ok(run_hub_session(node, id, control, complaints).await?)
@@ -147,7 +149,8 @@ impl Drop for ConnectedHub<'_> {
 
 /// Whether this process's own hub is the home, and is not handing it over.
 fn is_home(node: &NodeState) -> bool {
-    let is_own = |record: &Topology| node.is_hub_of(&record.home) && node.is_hub_of(next_home(record));
+    let is_own =
+        |record: &Topology| node.is_hub_of(&record.home) && node.is_hub_of(next_home(record));
     node.local.topology.borrow().as_ref().is_some_and(is_own)
 }
 
@@ -167,7 +170,8 @@ pub(super) async fn with_delegate(
     let welcome = hello(node, &mut control, WELCOME_TIMEOUT).await?;
     welcome.ok_or(SessionError::NotHome)?;
     let _serving = serve_in_background(node, &link);
-    node.report(Report::Delegate(id, DelegateEvent::Up(link.clone()))).await;
+    node.report(Report::Delegate(id, DelegateEvent::Up(link.clone())))
+        .await;
     Ok(run_peer_session(node, control, Some(id)).await?)
 }
 
@@ -206,7 +210,10 @@ async fn run_peer_session(
     }
 }
 
-async fn open_control<'a>(node: &'a NodeState, link: &'a Link) -> Result<ControlStream<'a>, StreamError> {
+async fn open_control<'a>(
+    node: &'a NodeState,
+    link: &'a Link,
+) -> Result<ControlStream<'a>, StreamError> {
     let opening = async { Ok(link.open(StreamKind::Control).await?) };
     let (send, recv) = StreamError::within(WELCOME_TIMEOUT, opening).await?;
     Ok(ControlStream::new(&node.local, link, send, recv))
@@ -233,16 +240,21 @@ async fn hello(
     StreamError::within(limit, control.send(ControlBody::Hello(hello))).await?;
     let (topology, is_confirmed, welcome) = match control.recv(limit).await? {
         // A hub in epoch zero has no record of its own.
-        ControlBody::Welcome(welcome) => (welcome.topology.clone(), welcome.epoch > 0, Some(welcome)),
+        ControlBody::Welcome(welcome) => {
+            (welcome.topology.clone(), welcome.epoch > 0, Some(welcome))
+        }
         ControlBody::Moved(moved) => (moved.topology, moved.is_confirmed, None),
         _ => return Err(StreamError::Ended.into()),
     };
     if control.receive_topology(&topology).is_some() && is_confirmed {
         let region = control.link.peer().region.clone();
-        node.confirmed_regions.send_if_modified(|regions| regions.insert(region));
+        node.confirmed_regions
+            .send_if_modified(|regions| regions.insert(region));
     }
     match welcome {
-        Some(welcome) if welcome.protocol != PROTOCOL => Err(SessionError::Protocol(welcome.protocol)),
+        Some(welcome) if welcome.protocol != PROTOCOL => {
+            Err(SessionError::Protocol(welcome.protocol))
+        }
         welcome => Ok(welcome),
     }
 }
@@ -268,7 +280,11 @@ async fn reject_streams(link: Link) {
 
 /// Serves the peer's requests on an outgoing link until the guard is dropped.
 fn serve_in_background(node: &Arc<NodeState>, link: &Link) -> DropGuard {
-    task::spawn_guarded(&node.local.tasks, "link", serve_link(node.clone(), link.clone()))
+    task::spawn_guarded(
+        &node.local.tasks,
+        "link",
+        serve_link(node.clone(), link.clone()),
+    )
 }
 
 async fn serve_link(node: Arc<NodeState>, link: Link) {
@@ -276,7 +292,11 @@ async fn serve_link(node: Arc<NodeState>, link: Link) {
     node.local.serve_link(&link, handler).await;
 }
 
-async fn serve_stream(node: Arc<NodeState>, link: Link, accepted: Accepted) -> Result<(), StreamError> {
+async fn serve_stream(
+    node: Arc<NodeState>,
+    link: Link,
+    accepted: Accepted,
+) -> Result<(), StreamError> {
     match accepted {
         (StreamKind::Control, send, recv) => {
             let mut control = ControlStream::new(&node.local, &link, send, recv);
@@ -287,7 +307,9 @@ async fn serve_stream(node: Arc<NodeState>, link: Link, accepted: Accepted) -> R
             }
             Ok(())
         }
-        (StreamKind::RegionReadIndex, ..) => serve_call(accepted, &*node.home, &node.home.region_index).await,
+        (StreamKind::RegionReadIndex, ..) => {
+            serve_call(accepted, &*node.home, &node.home.region_index).await
+        }
         // Only hubs serve other calls. Dropping the stream rejects it.
         _ => Ok(()),
     }

@@ -84,14 +84,21 @@ impl Transfer {
             resume,
             term: 0,
         };
-        let opened = link.request(StreamKind::Snapshot, &request, CHUNK_TIMEOUT).await;
+        let opened = link
+            .request(StreamKind::Snapshot, &request, CHUNK_TIMEOUT)
+            .await;
         let (reply, recv) = opened.map_err(unavailable)?;
         let head = SnapshotReply::into_result(reply)?;
         let (peer, epoch, current) = (link.peer(), head.epoch, relay.epoch().get());
         if epoch < current {
-            return Err(unavailable(format!("{peer} sent a snapshot of epoch {epoch}, but the current epoch is {current}")));
+            return Err(unavailable(format!(
+                "{peer} sent a snapshot of epoch {epoch}, but the current epoch is {current}"
+            )));
         }
-        if request.resume.is_some_and(|resume| resume.revision != head.revision) {
+        if request
+            .resume
+            .is_some_and(|resume| resume.revision != head.revision)
+        {
             return Err(unavailable(format!("{peer} resumed another snapshot")));
         }
         Ok(Self {
@@ -137,7 +144,9 @@ impl Download {
         for _ in 0..RESUME_ATTEMPTS_MAX {
             backoff.pause().await;
             match self.resume().await {
-                Err(LogError::Compacted { .. }) => return Err(unavailable("the snapshot's revision was compacted")),
+                Err(LogError::Compacted { .. }) => {
+                    return Err(unavailable("the snapshot's revision was compacted"));
+                }
                 Err(error) => tracing::debug!(%error, "cannot resume the snapshot"),
                 page => return page,
             }
@@ -170,7 +179,9 @@ impl Download {
         let link = self.node.source_link().await?;
         let opened = Transfer::open(&self.node, &link, resume.clone()).await;
         self.transfer = match (opened, self.node.fallback_hub(&link)) {
-            (Err(LogError::Compacted { .. }), Some(hub)) => Transfer::open(&self.node, &hub, resume).await?,
+            (Err(LogError::Compacted { .. }), Some(hub)) => {
+                Transfer::open(&self.node, &hub, resume).await?
+            }
             (opened, _) => opened?,
         };
         self.progress.resumed += 1;
@@ -195,11 +206,22 @@ mod tests {
     };
 
     /// Fetches an empty snapshot at revision 20 of `epoch`. Returns the result and the relay's new position.
-    async fn fetch_at(epoch: u64, start: Option<Position>) -> (Result<Revision, LogError>, Option<Position>) {
+    async fn fetch_at(
+        epoch: u64,
+        start: Option<Position>,
+    ) -> (Result<Revision, LogError>, Option<Position>) {
         let (pair, me) = (LinkPair::new().await, node("eu", "gw-2"));
-        let (config, tasks) = (pair.authority.issue(&me, CertKind::Member), &pair.node.tasks);
+        let (config, tasks) = (
+            pair.authority.issue(&me, CertKind::Member),
+            &pair.node.tasks,
+        );
         let endpoint = Endpoint::open(None, &config, &me, tasks).unwrap();
-        let local = LocalNode::start(endpoint, LogServer::new(1 << 20, None), config.trust().unwrap(), tasks);
+        let local = LocalNode::start(
+            endpoint,
+            LogServer::new(1 << 20, None),
+            config.trust().unwrap(),
+            tasks,
+        );
         if let Some(start) = start {
             local.relay().position(ClusterId(1), start);
         }
@@ -207,20 +229,43 @@ mod tests {
         state.source.send_replace(Some(pair.link.clone()));
         let serving = async {
             let (_, mut send, _recv) = pair.accepted.accept().await.unwrap();
-            let head = SnapshotHead { cluster_id: 1, epoch, revision: 20, keys_total: 0 };
-            send.finish_with(&SnapshotReply::new(Ok(head))).await.unwrap();
+            let head = SnapshotHead {
+                cluster_id: 1,
+                epoch,
+                revision: 20,
+                keys_total: 0,
+            };
+            send.finish_with(&SnapshotReply::new(Ok(head)))
+                .await
+                .unwrap();
         };
         let (snapshot, ()) = tokio::join!(fetch(state), serving);
-        (snapshot.map(|snapshot| snapshot.revision), local.relay().at())
+        (
+            snapshot.map(|snapshot| snapshot.revision),
+            local.relay().at(),
+        )
     }
 
     #[tokio::test]
     async fn only_snapshots_from_the_current_epoch_are_accepted() {
-        let in_epoch_2 = |revision| Some(Position { epoch: Epoch::new(2), revision: rev(revision) });
+        let in_epoch_2 = |revision| {
+            Some(Position {
+                epoch: Epoch::new(2),
+                revision: rev(revision),
+            })
+        };
         let (result, position) = fetch_at(1, in_epoch_2(15)).await;
-        assert!(result.unwrap_err().to_string().contains("the current epoch is 2"));
+        assert!(
+            result
+                .unwrap_err()
+                .to_string()
+                .contains("the current epoch is 2")
+        );
         assert_eq!(position, in_epoch_2(15));
-        assert_eq!(fetch_at(2, in_epoch_2(15)).await, (Ok(rev(20)), in_epoch_2(15)));
+        assert_eq!(
+            fetch_at(2, in_epoch_2(15)).await,
+            (Ok(rev(20)), in_epoch_2(15))
+        );
         assert_eq!(fetch_at(2, None).await, (Ok(rev(20)), in_epoch_2(20)));
     }
 }

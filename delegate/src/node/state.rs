@@ -94,11 +94,15 @@ pub(super) enum HubEvent {
     /// The hub has accepted this node, in this epoch.
     Up(Link, Epoch),
     Assigned(Assignment),
-    Heartbeat { head: Revision },
+    Heartbeat {
+        head: Revision,
+    },
     /// The hub has a record with this epoch.
     Epoch(Epoch),
     /// The hub has stopped leading.
-    Moved { forwards: bool },
+    Moved {
+        forwards: bool,
+    },
     /// The session is of no use now, and ends when dialling again makes sense: it polls a standby, or
     /// its hub is already connected under another address.
     Parked,
@@ -147,7 +151,10 @@ impl SessionError {
 }
 
 impl NodeState {
-    pub(super) fn new(local: Arc<LocalNode>, address: String) -> (Arc<Self>, mpsc::Receiver<Report>) {
+    pub(super) fn new(
+        local: Arc<LocalNode>,
+        address: String,
+    ) -> (Arc<Self>, mpsc::Receiver<Report>) {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let links = Arc::<CurrentLinks>::default();
         let state = Self {
@@ -184,7 +191,10 @@ impl NodeState {
 
     /// Whether this process also runs a hub of `region`.
     pub(super) fn is_hub_of(&self, region: &str) -> bool {
-        self.components.hub.get().is_some_and(|hub| hub.region == region)
+        self.components
+            .hub
+            .get()
+            .is_some_and(|hub| hub.region == region)
     }
 
     pub(super) fn hub_link(&self) -> Option<Link> {

@@ -88,19 +88,29 @@ async fn subscribe(
         cluster_id: relay.cluster_id().0,
         epoch: relay.epoch().get(),
         from: from.get(),
-        have: tail.map(|(group, batches)| GroupProgress { group: group.get(), batches }),
+        have: tail.map(|(group, batches)| GroupProgress {
+            group: group.get(),
+            batches,
+        }),
         ..request
     };
-    let (reply, recv) = link.request(StreamKind::Log, &request, REPLY_TIMEOUT).await?;
+    let (reply, recv) = link
+        .request(StreamKind::Log, &request, REPLY_TIMEOUT)
+        .await?;
     Ok((LogReply::into_result(reply), recv))
 }
 
 /// Stores batches without decoding them.
-async fn fill_relay(local: &LocalNode, mut recv: RecvStream) -> Result<Infallible, Box<dyn std::error::Error>> {
+async fn fill_relay(
+    local: &LocalNode,
+    mut recv: RecvStream,
+) -> Result<Infallible, Box<dyn std::error::Error>> {
     let mut frames = FrameReader::default();
     loop {
         let chunk = recv.chunk().await?.ok_or("the source ended the stream")?;
-        local.received.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        local
+            .received
+            .fetch_add(chunk.len() as u64, Ordering::Relaxed);
         frames.push(chunk);
         while let Some(batch) = frames.next()? {
             let (bytes, last) = (batch.frame().len() as u64, batch.last());
@@ -117,7 +127,9 @@ fn enter_epoch(node: &NodeState, epoch: Epoch) {
     let LogServer { relay, replica, .. } = &node.local.server;
     let Some(at) = relay.at() else { return };
     match relay.begin_epoch(epoch) {
-        Ok(()) if at.epoch < epoch => tracing::info!(%epoch, revision = %at.revision, "log entered a new epoch"),
+        Ok(()) if at.epoch < epoch => {
+            tracing::info!(%epoch, revision = %at.revision, "log entered a new epoch")
+        }
         Ok(()) => {}
         Err(Revision::ZERO) => node.discard_log(),
         Err(base) => {
@@ -133,8 +145,16 @@ fn enter_epoch(node: &NodeState, epoch: Epoch) {
 pub(super) struct NodeOrigin(pub(super) Arc<NodeState>);
 
 impl NodeOrigin {
-    async fn history_from(&self, link: &Link, from: Revision, bypass: bool) -> Result<Commits, LogError> {
-        let request = Subscribe { bypass, ..Subscribe::default() };
+    async fn history_from(
+        &self,
+        link: &Link,
+        from: Revision,
+        bypass: bool,
+    ) -> Result<Commits, LogError> {
+        let request = Subscribe {
+            bypass,
+            ..Subscribe::default()
+        };
         let opened = subscribe(link, self.0.local.relay(), from, request).await;
         let (reply, recv) = opened.map_err(unavailable)?;
         reply?;
@@ -159,7 +179,10 @@ impl NodeOrigin {
 impl LogOrigin for NodeOrigin {
     async fn history(&self, from: Revision) -> Result<Commits, LogError> {
         let link = self.0.source_link().await?;
-        match (self.history_from(&link, from, false).await, self.0.fallback_hub(&link)) {
+        match (
+            self.history_from(&link, from, false).await,
+            self.0.fallback_hub(&link),
+        ) {
             (Err(_), Some(hub)) => self.history_from(&hub, from, true).await,
             (result, _) => result,
         }

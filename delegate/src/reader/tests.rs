@@ -86,7 +86,9 @@ async fn take(reader: &mut Commits, to: i64) -> Vec<i64> {
 }
 
 async fn next_error(reader: &mut Commits) -> LogError {
-    let next = timeout(TIMEOUT, reader.next()).await.expect("the stream ends");
+    let next = timeout(TIMEOUT, reader.next())
+        .await
+        .expect("the stream ends");
     next.unwrap().unwrap_err()
 }
 

@@ -87,7 +87,10 @@ impl<'s> History<'s> {
             // Not `Compacted`, because etcd may still have the revision.
             (None, None) => return Err(unavailable("only a hub can serve this revision")),
         };
-        commits.next().await.ok_or_else(|| unavailable("the home's log ended"))?
+        commits
+            .next()
+            .await
+            .ok_or_else(|| unavailable("the home's log ended"))?
     }
 
     /// An oversized revision is reported as compacted, after all earlier ones have been returned.

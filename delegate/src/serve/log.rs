@@ -57,7 +57,9 @@ pub(crate) async fn serve_log(
         // The redactor has to decode from the start of a compression group.
         request.have = None;
         // The reply would confirm a guess about a key that the subscriber may not read.
-        request.last_write.take_if(|write| !scope.contains(&write.key));
+        request
+            .last_write
+            .take_if(|write| !scope.contains(&write.key));
     }
     let admitted = tokio::select! {
         admitted = admit(server, &request) => admitted,
@@ -99,7 +101,11 @@ fn group_of(request: &Subscribe) -> Option<(GroupId, u32)> {
 
 /// Checks that this log continues the subscriber's. Returns the generation for which that holds.
 async fn admit(server: &LogServer, request: &Subscribe) -> Result<Generation, Rejection> {
-    let (relay, from, have) = (&server.relay, Revision::new(request.from), group_of(request));
+    let (relay, from, have) = (
+        &server.relay,
+        Revision::new(request.from),
+        group_of(request),
+    );
     if !server.gate.borrow().admits(request.term) {
         return Err(RejectReason::NotServing.into());
     }
@@ -116,7 +122,10 @@ async fn admit(server: &LogServer, request: &Subscribe) -> Result<Generation, Re
     // A subscriber with a newer epoch must keep its log.
     let at = relay.at().filter(|at| at.epoch >= epoch);
     let current = at.ok_or(RejectReason::Behind)?.epoch;
-    if relay.divergence(Position { epoch, revision }, current).is_some() {
+    if relay
+        .divergence(Position { epoch, revision }, current)
+        .is_some()
+    {
         return Err(Rejection {
             epoch: current.get(),
             ..RejectReason::OtherEpoch.into()
@@ -148,7 +157,11 @@ async fn admit(server: &LogServer, request: &Subscribe) -> Result<Generation, Re
 }
 
 /// Rejects a subscriber whose latest write is not in this log, as after a restore of the home.
-async fn check_history(server: &LogServer, epoch: Epoch, write: &Fingerprint) -> Result<(), RejectReason> {
+async fn check_history(
+    server: &LogServer,
+    epoch: Epoch,
+    write: &Fingerprint,
+) -> Result<(), RejectReason> {
     let replica = server.replica.of_epoch(epoch);
     let local = replica.and_then(|replica| replica.read(|keyspace| write.is_in(keyspace)));
     match (local, &server.home) {
@@ -181,13 +194,24 @@ struct Subscriber<'s> {
 }
 
 impl<'s> Subscriber<'s> {
-    fn new(server: &'s LogServer, request: &Subscribe, generation: Generation, distance: &'static str) -> Self {
+    fn new(
+        server: &'s LogServer,
+        request: &Subscribe,
+        generation: Generation,
+        distance: &'static str,
+    ) -> Self {
         let (next, bypass) = (Revision::new(request.from), request.bypass);
         let kind = if bypass { "bypass" } else { "usual" };
-        counter!(metrics::SUBSCRIPTIONS_OPENED, "distance" => distance, "kind" => kind).increment(1);
+        counter!(metrics::SUBSCRIPTIONS_OPENED, "distance" => distance, "kind" => kind)
+            .increment(1);
         server.subscribers.fetch_add(1, Ordering::Relaxed);
         server.bypassing.fetch_add(bypass.into(), Ordering::Relaxed);
-        Self { server, generation, next, bypass }
+        Self {
+            server,
+            generation,
+            next,
+            bypass,
+        }
     }
 
     async fn deliver(
@@ -199,21 +223,25 @@ impl<'s> Subscriber<'s> {
         let relay = &self.server.relay;
         let mut changes = relay.changes();
         let mut tier = self.choose_tier(have)?;
-        let mut redactor = scope.is_restricted().then(|| Redactor::new(scope.clone(), self.next, relay.epoch()));
+        let mut redactor = scope
+            .is_restricted()
+            .then(|| Redactor::new(scope.clone(), self.next, relay.epoch()));
         let mut batches = Vec::new();
         loop {
             changes.mark_unchanged();
             batches.clear();
             match &mut tier {
                 Tier::History(history) => batches = history.next().await?,
-                Tier::Window(cursor) | Tier::Join(cursor) => match relay.read(cursor, STEP_BYTES, &mut batches) {
-                    Ok(()) => {}
-                    Err(CursorError::Reset) => return Err(SubscriptionError::Reset),
-                    Err(CursorError::Evicted) => {
-                        tier = self.choose_tier(None)?;
-                        continue;
+                Tier::Window(cursor) | Tier::Join(cursor) => {
+                    match relay.read(cursor, STEP_BYTES, &mut batches) {
+                        Ok(()) => {}
+                        Err(CursorError::Reset) => return Err(SubscriptionError::Reset),
+                        Err(CursorError::Evicted) => {
+                            tier = self.choose_tier(None)?;
+                            continue;
+                        }
                     }
-                },
+                }
             }
             if relay.generation() != self.generation {
                 return Err(SubscriptionError::Reset);
@@ -235,7 +263,9 @@ impl<'s> Subscriber<'s> {
                 self.next = self.next.max(last.last().next());
             }
             if let Some(redactor) = &mut redactor {
-                let redacted = batches.iter().filter_map(|batch| redactor.redact(batch).transpose());
+                let redacted = batches
+                    .iter()
+                    .filter_map(|batch| redactor.redact(batch).transpose());
                 batches = redacted.collect::<Result<_, _>>()?;
             }
             let mut chunks: Vec<_> = batches.iter().map(|batch| batch.frame().clone()).collect();
@@ -276,7 +306,9 @@ impl<'s> Subscriber<'s> {
     fn seek(&self, have: Option<(GroupId, u32)>) -> Result<Tier<'s>, SubscriptionError> {
         match self.server.relay.seek(self.next, have) {
             Ok(cursor) => Ok(Tier::Window(cursor)),
-            Err(SeekError::Before { .. }) => Ok(Tier::History(History::new(self.server, self.next))),
+            Err(SeekError::Before { .. }) => {
+                Ok(Tier::History(History::new(self.server, self.next)))
+            }
             Err(SeekError::Unpositioned | SeekError::Ahead { .. }) => Err(SubscriptionError::Reset),
         }
     }

@@ -11,12 +11,13 @@ use meridian_keyspace::{
     KeyScope, KeySpan, RangeQuery, ReadError, Revision, SharedKeyspace, SpanEnd,
     shared::{Scan, Step},
 };
-use meridian_revlog::{CHUNK_RAW_BYTES, ChunkEncoder, chunk_records, topology::KEY as TOPOLOGY_KEY};
+use meridian_revlog::{
+    CHUNK_RAW_BYTES, ChunkEncoder, chunk_records, topology::KEY as TOPOLOGY_KEY,
+};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    CATCH_UP_TIMEOUT, LogServer, REPLICA_POLL_INTERVAL, REQUEST_TIMEOUT,
-    redact::is_visible,
+    CATCH_UP_TIMEOUT, LogServer, REPLICA_POLL_INTERVAL, REQUEST_TIMEOUT, redact::is_visible,
 };
 use crate::{
     link::{
@@ -52,7 +53,11 @@ pub(crate) async fn serve_snapshot(
     };
     let (head, mut scan) = match started {
         Ok(started) => started,
-        Err(reason) => return send.finish_with(&SnapshotReply::new(Err(reason.into()))).await,
+        Err(reason) => {
+            return send
+                .finish_with(&SnapshotReply::new(Err(reason.into())))
+                .await;
+        }
     };
     metrics::count(metrics::SNAPSHOTS_OPENED);
     let _closed = CountOnDrop(metrics::SNAPSHOTS_CLOSED);
@@ -95,7 +100,10 @@ async fn start_scan<'k>(
         return Err(RejectReason::OtherCluster);
     }
     let replica = server.replica.replica().ok_or(RejectReason::Behind)?;
-    let revision = request.resume.as_ref().map(|resume| Revision::new(resume.revision));
+    let revision = request
+        .resume
+        .as_ref()
+        .map(|resume| Revision::new(resume.revision));
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     while revision > Some(replica.revision()) && Instant::now() < deadline {
         sleep(REPLICA_POLL_INTERVAL).await;
@@ -122,7 +130,11 @@ async fn start_scan<'k>(
     }
 }
 
-async fn count_keys(replica: &Arc<SharedKeyspace>, revision: Revision, scope: &KeyScope) -> Result<u64, ReadError> {
+async fn count_keys(
+    replica: &Arc<SharedKeyspace>,
+    revision: Revision,
+    scope: &KeyScope,
+) -> Result<u64, ReadError> {
     let mut spans = match scope.is_restricted() {
         true => scope.spans().collect(),
         false => vec![KeySpan::ALL],

@@ -6,10 +6,10 @@ use meridian_keyspace::{SharedKeyspace, WindowLimits};
 use meridian_revlog::{ChunkDecoder, ChunkReader, Decoder, Epoch, FrameReader, Position};
 
 use super::{
-    *,
     history::{History, ROUNDS_MAX},
     log::serve_log,
     snapshot::serve_snapshot,
+    *,
 };
 use crate::{
     link::{
@@ -23,8 +23,7 @@ use crate::{
     testing::{
         LinkPair, TIMEOUT,
         log::{
-            FakeCluster, Fault, FixedReplica, at, batches, commit, commit_of, encoder, replica,
-            rev,
+            FakeCluster, Fault, FixedReplica, at, batches, commit, commit_of, encoder, replica, rev,
         },
         noise,
     },
@@ -93,7 +92,12 @@ impl Fixture {
         *self.source.0.lock() = Some(Arc::clone(replica));
     }
 
-    async fn subscribe(&self, from: i64, cluster_id: u64, term: u64) -> Result<Subscriber, Rejection> {
+    async fn subscribe(
+        &self,
+        from: i64,
+        cluster_id: u64,
+        term: u64,
+    ) -> Result<Subscriber, Rejection> {
         let subscribe = Subscribe {
             cluster_id,
             from,
@@ -129,10 +133,16 @@ impl Fixture {
 
     async fn refused(&self, from: i64, cluster_id: u64, term: u64) -> RejectReason {
         let subscriber = self.subscribe(from, cluster_id, term).await;
-        subscriber.err().expect("the subscription is rejected").reason()
+        subscriber
+            .err()
+            .expect("the subscription is rejected")
+            .reason()
     }
 
-    async fn request_snapshot(&self, resume: Option<i64>) -> (Result<SnapshotHead, Rejection>, SendStream, RecvStream) {
+    async fn request_snapshot(
+        &self,
+        resume: Option<i64>,
+    ) -> (Result<SnapshotHead, Rejection>, SendStream, RecvStream) {
         let (mut send, mut recv) = self.pair.link.open(StreamKind::Snapshot).await.unwrap();
         let resume = resume.map(|revision| Resume {
             revision,
@@ -246,7 +256,10 @@ async fn history_is_read_from_the_home_until_the_window_is_reached() {
     subscriber.reads_to(41).await;
     home.compact(25);
     let refused = fixture.subscribe(15, 7, 0).await.err().unwrap();
-    assert_eq!((refused.reason(), refused.compacted), (RejectReason::Compacted, 30));
+    assert_eq!(
+        (refused.reason(), refused.compacted),
+        (RejectReason::Compacted, 30)
+    );
 }
 
 #[tokio::test]
@@ -291,7 +304,10 @@ async fn oversized_revision_is_reported_as_compacted() {
     subscriber.reads_to(12).await;
     subscriber.ends().await;
     let refused = fixture.subscribe(13, 7, 0).await.err().unwrap();
-    assert_eq!((refused.reason(), refused.compacted), (RejectReason::Compacted, 14));
+    assert_eq!(
+        (refused.reason(), refused.compacted),
+        (RejectReason::Compacted, 14)
+    );
 }
 
 #[tokio::test]
@@ -302,7 +318,10 @@ async fn rejections_state_the_reason() {
     assert_eq!(fixture.refused(22, 1, 0).await, RejectReason::Behind);
     assert_eq!(fixture.refused(11, 2, 0).await, RejectReason::OtherCluster);
     for nonsense in [0, -1, i64::MIN] {
-        assert_eq!(fixture.refused(nonsense, 1, 0).await, RejectReason::Compacted);
+        assert_eq!(
+            fixture.refused(nonsense, 1, 0).await,
+            RejectReason::Compacted
+        );
     }
     assert_eq!(fixture.refused(i64::MAX, 1, 0).await, RejectReason::Behind);
 }
@@ -405,7 +424,10 @@ async fn snapshot_is_rejected_when_the_cluster_changes() {
         tokio::time::sleep(Duration::from_millis(50)).await;
         fixture.fill(2, 31..=40);
     });
-    assert_eq!(head.err().map(|refused| refused.reason()), Some(RejectReason::Behind));
+    assert_eq!(
+        head.err().map(|refused| refused.reason()),
+        Some(RejectReason::Behind)
+    );
     fixture.server.replica.invalidate(None);
     let (head, ..) = fixture.request_snapshot(None).await;
     assert_eq!(head.err().unwrap().reason(), RejectReason::Behind);
@@ -416,16 +438,33 @@ async fn resumed_snapshot_has_the_remaining_keys_of_its_revision() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 11..=30);
     fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=30));
-    let resume = Some(Resume { revision: 20, after_key: "key/000017".into(), keys_done: 7 });
-    let request = SnapshotRequest { resume, ..SnapshotRequest::default() };
-    let (reply, mut recv) = fixture.pair.link.request(StreamKind::Snapshot, &request, TIMEOUT).await.unwrap();
+    let resume = Some(Resume {
+        revision: 20,
+        after_key: "key/000017".into(),
+        keys_done: 7,
+    });
+    let request = SnapshotRequest {
+        resume,
+        ..SnapshotRequest::default()
+    };
+    let (reply, mut recv) = fixture
+        .pair
+        .link
+        .request(StreamKind::Snapshot, &request, TIMEOUT)
+        .await
+        .unwrap();
     assert_eq!(SnapshotReply::into_result(reply).unwrap().keys_total, 10);
     let mut frames = ChunkReader::default();
     while let Some(chunk) = recv.chunk().await.unwrap() {
         frames.push(chunk);
     }
-    let records = ChunkDecoder::new().decode(&frames.next().unwrap().unwrap()).unwrap();
-    let revisions: Vec<_> = records.iter().map(|record| record.mod_revision().get()).collect();
+    let records = ChunkDecoder::new()
+        .decode(&frames.next().unwrap().unwrap())
+        .unwrap();
+    let revisions: Vec<_> = records
+        .iter()
+        .map(|record| record.mod_revision().get())
+        .collect();
     assert_eq!(revisions, [18, 19, 20]);
 }
 

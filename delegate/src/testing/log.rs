@@ -14,8 +14,7 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{Call, CallError, Home, ReadIndex, Replies, Reply, ResponseHeader, StreamCall};
 use meridian_keyspace::{
-    Commit, Keyspace, Record, Revision, SharedKeyspace, WindowLimits,
-    record::Fields,
+    Commit, Keyspace, Record, Revision, SharedKeyspace, WindowLimits, record::Fields,
 };
 use meridian_revlog::{
     Batch, Commits, Encoder, EncoderConfig, Epoch, GroupId, Log, LogError, LogSnapshot, Position,
@@ -178,7 +177,12 @@ impl FakeCluster {
     }
 
     pub(crate) fn replace(&self, id: u64, head: i64) {
-        self.state.send_replace(ClusterState { id, commits: BTreeMap::new(), head, compacted: head });
+        self.state.send_replace(ClusterState {
+            id,
+            commits: BTreeMap::new(),
+            head,
+            compacted: head,
+        });
     }
 
     pub(crate) fn faults(&self, faults: impl IntoIterator<Item = Fault>) {
@@ -224,19 +228,32 @@ impl FakeCluster {
     /// The key that each revision wrote.
     pub(crate) fn keys(&self) -> BTreeMap<i64, Vec<u8>> {
         let state = self.state.borrow();
-        state.commits.iter().map(|(n, commit)| (*n, commit.records[0].key().to_vec())).collect()
+        state
+            .commits
+            .iter()
+            .map(|(n, commit)| (*n, commit.records[0].key().to_vec()))
+            .collect()
     }
 }
 
 #[async_trait]
 impl Home for FakeCluster {
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        assert!(!self.is_standby.load(Ordering::SeqCst), "a write reached a standby");
+        assert!(
+            !self.is_standby.load(Ordering::SeqCst),
+            "a write reached a standby"
+        );
         let revision = self.put(&call.message);
         // Simulated latency, so that writes are in flight when a switchover starts.
         sleep(Duration::from_millis(2)).await;
-        let header = PutHeader { cluster_id: self.state.borrow().id, revision };
-        Ok(Reply { metadata: MetadataMap::new(), message: PutResponse { header }.encode_to_vec().into() })
+        let header = PutHeader {
+            cluster_id: self.state.borrow().id,
+            revision,
+        };
+        Ok(Reply {
+            metadata: MetadataMap::new(),
+            message: PutResponse { header }.encode_to_vec().into(),
+        })
     }
 
     async fn stream(&self, _: StreamCall) -> Result<Replies, CallError> {
@@ -245,7 +262,12 @@ impl Home for FakeCluster {
 
     async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         let state = self.state.borrow();
-        Ok(ResponseHeader { cluster_id: state.id, member_id: 1, raft_term: 1, revision: rev(state.head) })
+        Ok(ResponseHeader {
+            cluster_id: state.id,
+            member_id: 1,
+            raft_term: 1,
+            revision: rev(state.head),
+        })
     }
 }
 
@@ -254,7 +276,9 @@ impl Log for FakeCluster {
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         let state = self.state.borrow();
         let records = state.commits.values().map(|commit| &commit.records[0]);
-        let by_key: BTreeMap<_, _> = records.map(|record| (record.key(), record.clone())).collect();
+        let by_key: BTreeMap<_, _> = records
+            .map(|record| (record.key(), record.clone()))
+            .collect();
         Ok(LogSnapshot {
             revision: rev(state.head),
             keys_total: by_key.len() as u64,
@@ -275,14 +299,25 @@ impl Log for FakeCluster {
         let start = (self.state.subscribe(), from.get());
         let commits = stream::try_unfold(start, move |(mut changes, next)| async move {
             let last = match fault {
-                Some(Fault::FailsAfter(last)) if next > last => return Err(unavailable("connection lost")),
+                Some(Fault::FailsAfter(last)) if next > last => {
+                    return Err(unavailable("connection lost"));
+                }
                 Some(Fault::EndsAfter(last)) if next > last => return Ok(None),
                 Some(Fault::FailsAfter(last) | Fault::EndsAfter(last)) => last,
                 _ => i64::MAX,
             };
-            let state = changes.wait_for(|state| state.head >= next).await.map_err(unavailable)?;
-            let (first, last) = (next - i64::from(fault == Some(Fault::Duplicates)), last.min(state.head));
-            let commits = state.commits.range(first..=last).filter(|(n, _)| fault != Some(Fault::Gap(**n)));
+            let state = changes
+                .wait_for(|state| state.head >= next)
+                .await
+                .map_err(unavailable)?;
+            let (first, last) = (
+                next - i64::from(fault == Some(Fault::Duplicates)),
+                last.min(state.head),
+            );
+            let commits = state
+                .commits
+                .range(first..=last)
+                .filter(|(n, _)| fault != Some(Fault::Gap(**n)));
             let commits = commits.map(|(_, commit)| commit.clone()).collect();
             drop(state);
             Ok(Some((commits, (changes, last + 1))))

@@ -83,7 +83,9 @@ impl State {
         if self.cut.load(Ordering::SeqCst) {
             return false;
         }
-        let response_bytes = self.response_bytes.fetch_add(bytes as u64, Ordering::SeqCst);
+        let response_bytes = self
+            .response_bytes
+            .fetch_add(bytes as u64, Ordering::SeqCst);
         if response_bytes > self.cut_after.load(Ordering::SeqCst) {
             self.cut.store(true, Ordering::SeqCst);
         }
@@ -100,7 +102,8 @@ impl Drop for AbortOnDrop {
 }
 
 async fn run(socket: Arc<UdpSocket>, state: Arc<State>) {
-    let mut upstreams: HashMap<(SocketAddr, SocketAddr), (Arc<UdpSocket>, AbortOnDrop)> = HashMap::new();
+    let mut upstreams: HashMap<(SocketAddr, SocketAddr), (Arc<UdpSocket>, AbortOnDrop)> =
+        HashMap::new();
     let mut buffer = vec![0; 1 << 16];
     loop {
         let Ok((len, client)) = socket.recv_from(&mut buffer).await else {
@@ -128,7 +131,12 @@ async fn run(socket: Arc<UdpSocket>, state: Arc<State>) {
     }
 }
 
-async fn forward_responses(upstream: Arc<UdpSocket>, socket: Arc<UdpSocket>, client: SocketAddr, state: Arc<State>) {
+async fn forward_responses(
+    upstream: Arc<UdpSocket>,
+    socket: Arc<UdpSocket>,
+    client: SocketAddr,
+    state: Arc<State>,
+) {
     let mut buffer = vec![0; 1 << 16];
     loop {
         match upstream.recv(&mut buffer).await {

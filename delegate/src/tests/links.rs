@@ -181,7 +181,11 @@ async fn interrupted_snapshot_resumes() {
     world.assert_converges(&node.replica).await;
     assert_eq!((node.replica.snapshots(), node.replica.rebuilt()), (1, 0));
     // The first half was not sent again.
-    assert!(proxy.response_bytes() < 16 << 20, "{}", proxy.response_bytes());
+    assert!(
+        proxy.response_bytes() < 16 << 20,
+        "{}",
+        proxy.response_bytes()
+    );
     world.stop().await;
 }
 
@@ -249,10 +253,11 @@ async fn members_refuse_a_node_of_another_region() {
         .unwrap();
     // The link is allowed for RTT measurements, but any request closes it.
     let _recv = link.query(StreamKind::Log).await.unwrap();
-    let reason = tokio::time::timeout(TIMEOUT, link.closed())
-        .await
-        .unwrap();
-    assert!(reason.to_string().contains("serves its own region"), "{reason}");
+    let reason = tokio::time::timeout(TIMEOUT, link.closed()).await.unwrap();
+    assert!(
+        reason.to_string().contains("serves its own region"),
+        "{reason}"
+    );
     tasks.stop(TIMEOUT).await;
     world.stop().await;
 }
@@ -413,7 +418,10 @@ async fn node_with_a_rejected_certificate_backs_off() {
     let started = std::time::Instant::now();
     let _node = crate::Node::start(config, &TaskGroup::root("expired")).unwrap();
     for attempt in ["the first rejection", "the second rejection"] {
-        eventually(attempt, || warnings.text().contains("hub connection rejected")).await;
+        eventually(attempt, || {
+            warnings.text().contains("hub connection rejected")
+        })
+        .await;
     }
     assert!(started.elapsed().as_secs() >= 1);
     world.stop().await;

@@ -106,7 +106,13 @@ impl Sites {
         }
     }
 
-    fn start_node(&self, me: &NodeName, kind: CertKind, hubs: &[String], tasks: &TaskGroup) -> Node {
+    fn start_node(
+        &self,
+        me: &NodeName,
+        kind: CertKind,
+        hubs: &[String],
+        tasks: &TaskGroup,
+    ) -> Node {
         let config = NodeConfig {
             hubs: hubs.to_vec(),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
@@ -160,12 +166,7 @@ impl Site {
 }
 
 /// Returns the signed record of the epoch after `former`, which starts at revision `base`.
-fn record(
-    sites: &[&Site],
-    home: &Site,
-    former: Option<&Topology>,
-    base: i64,
-) -> Topology {
+fn record(sites: &[&Site], home: &Site, former: Option<&Topology>, base: i64) -> Topology {
     let mut succession = former.map_or_else(Vec::new, |former| former.succession.clone());
     let epoch = former.map_or(1, |former| former.epoch + 1);
     succession.push(Succession {
@@ -352,7 +353,12 @@ async fn hub_does_not_forward_to_a_forwarding_hub() {
         .await
         .unwrap();
     switch_over(&[&us, &ap], &us, &ap, &first).await;
-    let put = put(&*ap.node.home(), "not forwarded", Duration::from_millis(200)).await;
+    let put = put(
+        &*ap.node.home(),
+        "not forwarded",
+        Duration::from_millis(200),
+    )
+    .await;
     assert_eq!(put.unwrap_err().outcome, Outcome::NotSent);
     // Other callers may still use the old hub.
     let timeout = Duration::from_secs(2);
@@ -383,7 +389,12 @@ async fn responses_carry_the_first_cluster_id_and_the_current_epoch() {
             .unwrap()
             .to_owned()
     };
-    let header = us.hub.home().read_index(ReadIndex::Anonymous).await.unwrap();
+    let header = us
+        .hub
+        .home()
+        .read_index(ReadIndex::Anonymous)
+        .await
+        .unwrap();
     for home in [us.hub.home(), remote.node.home(), ap.hub.home()] {
         assert_eq!(response_epoch(Arc::clone(&home)).await, "1");
         let actual = home.read_index(ReadIndex::Anonymous).await.unwrap();
@@ -501,7 +512,8 @@ async fn standby_hub_rejects_nodes() {
     us.stop().await;
     let me = node("eu", "gw-1");
     let tasks = TaskGroup::root("raw");
-    let endpoint = Endpoint::open(None, &sites.pki.issue(&me, CertKind::Member), &me, &tasks).unwrap();
+    let endpoint =
+        Endpoint::open(None, &sites.pki.issue(&me, CertKind::Member), &me, &tasks).unwrap();
     let link = endpoint.connect_hub(&ap.address()).await.unwrap();
     let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
     let subscribe = wire::Subscribe {
@@ -511,13 +523,19 @@ async fn standby_hub_rejects_nodes() {
     };
     send.message(&subscribe).await.unwrap();
     let reply: wire::LogReply = recv.message_within(TIMEOUT).await.unwrap();
-    assert_eq!(reply.into_result().unwrap_err().reason(), wire::RejectReason::NotServing);
+    assert_eq!(
+        reply.into_result().unwrap_err().reason(),
+        wire::RejectReason::NotServing
+    );
     let (mut send, mut recv) = link.open(StreamKind::Snapshot).await.unwrap();
     send.message(&wire::SnapshotRequest::default())
         .await
         .unwrap();
     let reply: wire::SnapshotReply = recv.message_within(TIMEOUT).await.unwrap();
-    assert_eq!(reply.into_result().unwrap_err().reason(), wire::RejectReason::NotServing);
+    assert_eq!(
+        reply.into_result().unwrap_err().reason(),
+        wire::RejectReason::NotServing
+    );
     assert_eq!(
         hello(&link, &me, Default::default()).await,
         HelloReply::Moved(first.to_bytes())
@@ -532,11 +550,7 @@ enum HelloReply {
     Moved(Vec<u8>),
 }
 
-async fn hello(
-    link: &crate::Link,
-    me: &crate::NodeName,
-    topology: bytes::Bytes,
-) -> HelloReply {
+async fn hello(link: &crate::Link, me: &crate::NodeName, topology: bytes::Bytes) -> HelloReply {
     let (mut send, mut recv) = link.open(StreamKind::Control).await.unwrap();
     let hello = wire::Hello {
         protocol: wire::PROTOCOL,
@@ -564,7 +578,8 @@ async fn hub_stops_serving_when_it_sees_a_newer_epoch() {
     let second = record(&[&us, &ap], &ap, Some(&first), us.cluster.head() + 1);
     let me = node("eu", "gw-2");
     let tasks = TaskGroup::root("raw");
-    let endpoint = Endpoint::open(None, &sites.pki.issue(&me, CertKind::Member), &me, &tasks).unwrap();
+    let endpoint =
+        Endpoint::open(None, &sites.pki.issue(&me, CertKind::Member), &me, &tasks).unwrap();
     let link = endpoint.connect_hub(&us.address()).await.unwrap();
     let reply = hello(&link, &me, second.to_bytes().into()).await;
     assert_eq!(reply, HelloReply::Moved(second.to_bytes()));
@@ -654,7 +669,8 @@ async fn a_gateway_certificate_cannot_stop_a_hub_or_report_a_sites_mirror() {
     let forged = record(&[&us, &ap], &ap, Some(&first), FIRST + 1).unsigned();
     let topology = bytes::Bytes::from(forged.to_bytes());
     let (me, tasks) = (node("ap", "stolen"), TaskGroup::root("raw"));
-    let endpoint = Endpoint::open(None, &sites.pki.issue(&me, CertKind::Member), &me, &tasks).unwrap();
+    let endpoint =
+        Endpoint::open(None, &sites.pki.issue(&me, CertKind::Member), &me, &tasks).unwrap();
     let link = endpoint.connect_hub(&us.address()).await.unwrap();
     let (mut send, _recv) = link.open(StreamKind::Control).await.unwrap();
     let hello = wire::Hello {
@@ -674,7 +690,10 @@ async fn a_gateway_certificate_cannot_stop_a_hub_or_report_a_sites_mirror() {
         .await
         .unwrap();
     assert!(reply.message::<wire::Control>().await.is_err());
-    for body in [ControlBody::Hello(hello), ControlBody::TopologyUpdate(wire::TopologyUpdate { topology })] {
+    for body in [
+        ControlBody::Hello(hello),
+        ControlBody::TopologyUpdate(wire::TopologyUpdate { topology }),
+    ] {
         send.message(&wire::Control::from(body)).await.unwrap();
     }
     let beat = wire::Heartbeat {

@@ -10,8 +10,7 @@ use std::{
 
 use futures_util::StreamExt;
 use meridian_keyspace::{
-    KeySpan, Keyspace, RangeQuery, Record, Revision, SharedKeyspace, WindowLimits,
-    shared::Step,
+    KeySpan, Keyspace, RangeQuery, Record, Revision, SharedKeyspace, WindowLimits, shared::Step,
 };
 use meridian_revlog::{Continuity, Epoch, Log, LogError, Verdict};
 use meridian_runtime::{Backoff, TaskGroup};

@@ -98,7 +98,10 @@ fn the_same_seed_gives_the_same_trace() {
 fn simulation_detects_a_dropped_batch() {
     for seed in 1..8 {
         let outcome = scenario::run_faults(seed, |layout| layout.bug = Bug::DropBatch(40));
-        let is_found = outcome.violations.iter().any(|violation| violation.contains(node::INVALID_BATCH));
+        let is_found = outcome
+            .violations
+            .iter()
+            .any(|violation| violation.contains(node::INVALID_BATCH));
         assert!(is_found, "seed {seed}: {:?}", outcome.violations);
     }
 }

@@ -142,7 +142,8 @@ impl World {
 
     /// Writes `count` keys with incompressible values of 64 KiB.
     pub(crate) async fn write_large(&self, count: u32) {
-        let puts = stream::iter(0..count).map(|n| self.put(format!("large/{n}"), noise(n.into(), 64 << 10)));
+        let puts = stream::iter(0..count)
+            .map(|n| self.put(format!("large/{n}"), noise(n.into(), 64 << 10)));
         puts.buffer_unordered(8).for_each(|()| async {}).await;
     }
 
@@ -159,7 +160,11 @@ impl World {
     }
 
     pub(crate) async fn revision(&self) -> Revision {
-        self.home.read_index(ReadIndex::Anonymous).await.unwrap().revision
+        self.home
+            .read_index(ReadIndex::Anonymous)
+            .await
+            .unwrap()
+            .revision
     }
 
     /// Waits for the replica to catch up, and compares it with the home.

@@ -13,7 +13,11 @@ mod response;
 mod session;
 mod txn;
 
-use std::{net::IpAddr, sync::Arc, time::{Duration, Instant}};
+use std::{
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bytes::Bytes;
@@ -30,7 +34,13 @@ use meridian_runtime::{
 };
 use tokio::net::TcpListener;
 
-use crate::{checks::Checks, error::{ApiError, Result, api_error, ensure}, filter, metrics, model::Status, store::Store};
+use crate::{
+    checks::Checks,
+    error::{ApiError, Result, api_error, ensure},
+    filter, metrics,
+    model::Status,
+    store::Store,
+};
 use catalog::{Endpoints, Shape};
 use request::Request;
 use response::Response;
@@ -145,11 +155,17 @@ impl Route {
         let Some(path) = path.strip_prefix("/v1/") else {
             return (path == "/").then_some((&ROOT[0], ""));
         };
-        ROUTES.iter().find_map(|route| match route.pattern.split_once('*') {
-            None => matches!(path.strip_prefix(route.pattern)?, "" | "/").then_some((route, "")),
-            Some((prefix, "")) if prefix.strip_suffix('/') == Some(path) => Some((route, "")),
-            Some((prefix, suffix)) => Some((route, path.strip_prefix(prefix)?.strip_suffix(suffix)?)),
-        })
+        ROUTES
+            .iter()
+            .find_map(|route| match route.pattern.split_once('*') {
+                None => {
+                    matches!(path.strip_prefix(route.pattern)?, "" | "/").then_some((route, ""))
+                }
+                Some((prefix, "")) if prefix.strip_suffix('/') == Some(path) => Some((route, "")),
+                Some((prefix, suffix)) => {
+                    Some((route, path.strip_prefix(prefix)?.strip_suffix(suffix)?))
+                }
+            })
     }
 
     fn family(&self) -> &'static str {
@@ -157,8 +173,13 @@ impl Route {
     }
 
     async fn call(&self, request: &Request) -> Result<Response> {
-        let method = if request.method == Method::HEAD { "GET" } else { request.method.as_str() };
-        let Some((_, handler)) = self.handlers.iter().find(|(allowed, _)| *allowed == method) else {
+        let method = if request.method == Method::HEAD {
+            "GET"
+        } else {
+            request.method.as_str()
+        };
+        let Some((_, handler)) = self.handlers.iter().find(|(allowed, _)| *allowed == method)
+        else {
             let response = match request.method {
                 Method::OPTIONS => Response::default(),
                 _ => api_error!(METHOD_NOT_ALLOWED, "method {} not allowed", request.method).into(),
@@ -175,7 +196,10 @@ impl Route {
         } else if self.family() == "agent" && method == "PUT" {
             // The catalog decides which node the client belongs to.
             request.store.admit(Level::Serializable).await?;
-        } else if matches!(self.family(), "kv" | "query" | "session" | "status" | "operator") {
+        } else if matches!(
+            self.family(),
+            "kv" | "query" | "session" | "status" | "operator"
+        ) {
             // An unknown datacenter is an error even for data that all regions share.
             request.region()?;
         }
@@ -184,7 +208,13 @@ impl Route {
 }
 
 /// Serves the API on `listener` until the server drains.
-pub(crate) fn listen(server: &Server, listener: TcpListener, limiter: &Arc<Limiter>, store: Arc<Store>, checks: Arc<Checks>) {
+pub(crate) fn listen(
+    server: &Server,
+    listener: TcpListener,
+    limiter: &Arc<Limiter>,
+    store: Arc<Store>,
+    checks: Arc<Checks>,
+) {
     // Accepted sockets inherit this option, which saves a timer for each write.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(&listener).set_tcp_user_timeout(Some(SEND_TIMEOUT));
@@ -197,32 +227,55 @@ pub(crate) fn listen(server: &Server, listener: TcpListener, limiter: &Arc<Limit
         // Queue response buffers with their charges instead of copying them.
         .writev(true)
         .half_close(false);
-    server.listen(listener, store.config.tls.clone(), limiter, move |connection| {
-        let (store, checks, peer) = (Arc::clone(&store), Arc::clone(&checks), connection.peer.ip());
-        let service = service_fn(move |request| {
-            let (store, checks) = (Arc::clone(&store), Arc::clone(&checks));
-            limits::serve(&connection.account, request, rejection, move |request| respond(store, checks, peer, request))
-        });
-        let serving = http.serve_connection(TokioIo::new(connection.stream), service);
-        async move { accept::serve_http(serving, &connection.draining).await }
-    });
+    server.listen(
+        listener,
+        store.config.tls.clone(),
+        limiter,
+        move |connection| {
+            let (store, checks, peer) = (
+                Arc::clone(&store),
+                Arc::clone(&checks),
+                connection.peer.ip(),
+            );
+            let service = service_fn(move |request| {
+                let (store, checks) = (Arc::clone(&store), Arc::clone(&checks));
+                limits::serve(&connection.account, request, rejection, move |request| {
+                    respond(store, checks, peer, request)
+                })
+            });
+            let serving = http.serve_connection(TokioIo::new(connection.stream), service);
+            async move { accept::serve_http(serving, &connection.draining).await }
+        },
+    );
 }
 
 fn rejection(_: &http::Request<Incoming>, exceeded: LimitExceeded) -> http::Response<Full<Bytes>> {
-    Response::from(ApiError::from(exceeded)).with_header("connection", "close").into_http()
+    Response::from(ApiError::from(exceeded))
+        .with_header("connection", "close")
+        .into_http()
 }
 
-async fn respond(store: Arc<Store>, checks: Arc<Checks>, peer: IpAddr, request: http::Request<Incoming>) -> http::Response<Full<Bytes>> {
+async fn respond(
+    store: Arc<Store>,
+    checks: Arc<Checks>,
+    peer: IpAddr,
+    request: http::Request<Incoming>,
+) -> http::Response<Full<Bytes>> {
     let (parts, body) = request.into_parts();
     let cors = match store.config.browsers.check(&parts) {
         Verdict::Allow(cors) => cors,
         Verdict::Respond(response) => return response.map(Full::new),
     };
     let gzip = parts.method != Method::HEAD && response::accepts_gzip(&parts.headers);
-    let acl_policy = if store.config.tokens.is_empty() { "allow" } else { "deny" };
+    let acl_policy = if store.config.tokens.is_empty() {
+        "allow"
+    } else {
+        "deny"
+    };
     let result = async {
         let body = tokio::time::timeout(RECEIVE_TIMEOUT, read_body(body)).await;
-        let body = body.map_err(|_| api_error!(BAD_REQUEST, "timed out reading the request body"))??;
+        let body =
+            body.map_err(|_| api_error!(BAD_REQUEST, "timed out reading the request body"))??;
         handle(Request::new(store, checks, parts, body, peer)?).await
     };
     let mut response = result.await.unwrap_or_else(Response::from);
@@ -230,7 +283,11 @@ async fn respond(store: Arc<Store>, checks: Arc<Checks>, peer: IpAddr, request: 
         response = response.compressed().await;
     }
     let response = response.with_header("vary", "Accept-Encoding");
-    cors.apply(response.with_header("x-consul-default-acl-policy", acl_policy).into_http())
+    cors.apply(
+        response
+            .with_header("x-consul-default-acl-policy", acl_policy)
+            .into_http(),
+    )
 }
 
 async fn read_body(mut body: Incoming) -> Result<Vec<u8>> {
@@ -240,7 +297,11 @@ async fn read_body(mut body: Incoming) -> Result<Vec<u8>> {
         let frame = frame.map_err(|_| api_error!(BAD_REQUEST, "the request body is incomplete"))?;
         let chunk = frame.into_data().unwrap_or_default();
         let fits = bytes.len() + chunk.len() <= BODY_BYTES_MAX;
-        ensure!(fits, PAYLOAD_TOO_LARGE, "Request body too large, max size: {BODY_BYTES_MAX} bytes.");
+        ensure!(
+            fits,
+            PAYLOAD_TOO_LARGE,
+            "Request body too large, max size: {BODY_BYTES_MAX} bytes."
+        );
         limits::add_request_bytes(chunk.len())?;
         bytes.extend_from_slice(&chunk);
     }
@@ -250,8 +311,13 @@ async fn read_body(mut body: Incoming) -> Result<Vec<u8>> {
 /// Charges a request to its client, runs its handler and records the metrics.
 async fn handle(mut request: Request) -> Result<Response> {
     let _ = request.store.has_clients.set(());
-    let blocks = request.non_empty("hash").is_some() || request.non_empty("index").is_some_and(|index| index != "0");
-    let _watch = if blocks { limits::charge_current(Resource::Watches)? } else { None };
+    let blocks = request.non_empty("hash").is_some()
+        || request.non_empty("index").is_some_and(|index| index != "0");
+    let _watch = if blocks {
+        limits::charge_current(Resource::Watches)?
+    } else {
+        None
+    };
     if !request.path.starts_with("/v1/kv/") {
         limits::add_json_tree(&request.body)?;
     }
@@ -262,7 +328,10 @@ async fn handle(mut request: Request) -> Result<Response> {
     let (family, response) = match Route::find(&request.path) {
         Some((route, name)) => {
             request.name = name.to_owned();
-            (route.family(), route.call(&request).await.unwrap_or_else(Response::from))
+            (
+                route.family(),
+                route.call(&request).await.unwrap_or_else(Response::from),
+            )
         }
         None => ("none", Response::not_found()),
     };
@@ -273,32 +342,48 @@ async fn handle(mut request: Request) -> Result<Response> {
     };
     metrics::REQUESTS.increment_for(&[("family", family), ("status", class)]);
     if !blocks {
-        ::metrics::histogram!(metrics::REQUEST_SECONDS, "family" => family).record(started.elapsed());
+        ::metrics::histogram!(metrics::REQUEST_SECONDS, "family" => family)
+            .record(started.elapsed());
     }
     // A 429 would make the client of a write believe that nothing happened.
     if request.method.is_safe() {
         limits::reserve_response(response.0.body().len(), ResponseKind::Complete)?;
     }
-    Ok(if request.has("pretty") { response.pretty() } else { response })
+    Ok(if request.has("pretty") {
+        response.pretty()
+    } else {
+        response
+    })
 }
 
 fn authorize(request: &Request) -> Result<()> {
     let tokens = &request.store.config.tokens;
     if !tokens.is_empty() {
         let bearer = || request.header("authorization")?.strip_prefix("Bearer ");
-        let sent = request.non_empty("token").or(request.header("x-consul-token")).or_else(bearer);
+        let sent = request
+            .non_empty("token")
+            .or(request.header("x-consul-token"))
+            .or_else(bearer);
         let sent = sent.ok_or_else(|| api_error!(FORBIDDEN, "Permission denied"))?;
-        let matches = |token: &String| verify_slices_are_equal(token.as_bytes(), sent.as_bytes()).is_ok();
+        let matches =
+            |token: &String| verify_slices_are_equal(token.as_bytes(), sent.as_bytes()).is_ok();
         ensure!(tokens.iter().any(matches), FORBIDDEN, "ACL not found");
     }
     Ok(())
 }
 
 async fn acl(request: &Request) -> Result<Response> {
-    ensure!(!request.store.config.tokens.is_empty(), UNAUTHORIZED, "ACL support disabled");
+    ensure!(
+        !request.store.config.tokens.is_empty(),
+        UNAUTHORIZED,
+        "ACL support disabled"
+    );
     Ok(Response::not_found())
 }
 
 async fn welcome(_: &Request) -> Result<Response> {
-    Ok(Response::text(StatusCode::OK, "Meridian serves Consul's HTTP API under /v1/.\n"))
+    Ok(Response::text(
+        StatusCode::OK,
+        "Meridian serves Consul's HTTP API under /v1/.\n",
+    ))
 }

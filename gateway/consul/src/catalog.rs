@@ -29,7 +29,11 @@ pub struct Catalog {
 impl Catalog {
     /// Creates an empty catalog whose KV entries are stored under `kv_prefix`.
     pub fn new(kv_prefix: &[u8]) -> Arc<Self> {
-        Arc::new(Self { index: RwLock::default(), waiters: change::Waiters::default(), kv_prefix: kv_prefix.to_vec() })
+        Arc::new(Self {
+            index: RwLock::default(),
+            waiters: change::Waiters::default(),
+            kv_prefix: kv_prefix.to_vec(),
+        })
     }
 
     /// Runs `read` under the lock, which blocks the replica. Clone the `Arc`s and serialize them afterwards.
@@ -55,17 +59,29 @@ impl Catalog {
 impl Derived for Catalog {
     fn rebuild(&self, keyspace: &Arc<SharedKeyspace>) {
         let mut index = Index::default();
-        let mut load = |prefix: &[u8]| keys::scan(keyspace, prefix, |record| index.apply(record, &self.kv_prefix));
+        let mut load = |prefix: &[u8]| {
+            keys::scan(keyspace, prefix, |record| {
+                index.apply(record, &self.kv_prefix)
+            })
+        };
         let revision = load(keys::PREFIX.as_bytes()).max(load(&self.kv_prefix));
         self.index.write().replace_with(index, revision);
         self.waiters.wake_all();
     }
 
     fn apply(&self, change: &Arc<Change>) {
-        let is_consul = |key: &[u8]| key.starts_with(keys::PREFIX.as_bytes()) || key.starts_with(&self.kv_prefix);
-        let mut events = change.events.iter().filter(|event| is_consul(event.record.key())).peekable();
+        let is_consul = |key: &[u8]| {
+            key.starts_with(keys::PREFIX.as_bytes()) || key.starts_with(&self.kv_prefix)
+        };
+        let mut events = change
+            .events
+            .iter()
+            .filter(|event| is_consul(event.record.key()))
+            .peekable();
         if events.peek().is_some() {
-            self.update(|index| events.for_each(|event| index.apply(&event.record, &self.kv_prefix)));
+            self.update(|index| {
+                events.for_each(|event| index.apply(&event.record, &self.kv_prefix))
+            });
         }
     }
 }

@@ -15,7 +15,10 @@ mod schedule;
 mod state;
 mod writer;
 
-use std::{sync::Arc, time::{Duration, Instant}};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use meridian_runtime::TaskGroup;
 
@@ -29,8 +32,8 @@ use crate::{
 };
 use limits::Slot;
 use probe::ProbeResult;
-use schedule::{CheckKey, Source};
 pub(crate) use schedule::Checks;
+use schedule::{CheckKey, Source};
 use state::Action;
 pub(crate) use writer::write_results;
 
@@ -54,7 +57,12 @@ pub(crate) async fn run(checks: Arc<Checks>, tasks: TaskGroup) {
         let mut refreshed = refresh_policy().await;
         let refresh = async {
             loop {
-                tokio::time::sleep(if refreshed { REFRESH_INTERVAL } else { REFRESH_BACKOFF }).await;
+                tokio::time::sleep(if refreshed {
+                    REFRESH_INTERVAL
+                } else {
+                    REFRESH_BACKOFF
+                })
+                .await;
                 refreshed = refresh_policy().await;
             }
         };
@@ -68,7 +76,9 @@ pub(crate) async fn run(checks: Arc<Checks>, tasks: TaskGroup) {
 
 async fn run_due_checks(checks: &Arc<Checks>, tasks: &TaskGroup) {
     let store = &checks.store;
-    let waiter = store.catalog.waiter([Topic::Checks(Lowercase::new(&store.region))]);
+    let waiter = store
+        .catalog
+        .waiter([Topic::Checks(Lowercase::new(&store.region))]);
     let mut synced: Option<Instant> = None;
     let mut changed = true;
     loop {
@@ -99,7 +109,10 @@ fn perform(checks: &Arc<Checks>, tasks: &TaskGroup, key: CheckKey, action: Actio
         Action::Expire if checks.with_run(&key, |run| run.expired) != Some(true) => {}
         Action::Expire => checks.report(&key, Status::Critical, TTL_EXPIRED, Source::Gateway),
         Action::TakeOver(runner) => checks.take_over(key, runner),
-        Action::Deregister(service) => tasks.spawn("deregister", deregister(Arc::clone(&checks.store), key.0, service)),
+        Action::Deregister(service) => tasks.spawn(
+            "deregister",
+            deregister(Arc::clone(&checks.store), key.0, service),
+        ),
         Action::Alias(record) => {
             let (status, output) = checks.store.local(|region| evaluate_alias(region, &record));
             checks.finished(&key, None);
@@ -122,7 +135,9 @@ fn perform(checks: &Arc<Checks>, tasks: &TaskGroup, key: CheckKey, action: Actio
                     checks.with_run(&key, |run| run.skip(Instant::now()));
                     return;
                 };
-                let kind = ["http", "tcp", "udp", "grpc", "h2ping"].into_iter().find(|kind| *kind == record.kind);
+                let kind = ["http", "tcp", "udp", "grpc", "h2ping"]
+                    .into_iter()
+                    .find(|kind| *kind == record.kind);
                 metrics::CHECK_RUNS.increment_for(&[("type", kind.unwrap_or("other"))]);
                 if let Some(status) = checks.finished(&key, Some(result.status)) {
                     checks.report(&key, status, &result.output, Source::Gateway);
@@ -133,7 +148,12 @@ fn perform(checks: &Arc<Checks>, tasks: &TaskGroup, key: CheckKey, action: Actio
 }
 
 /// Runs a check once. Returns `None` if this gateway cannot determine its status.
-async fn probe_once(checks: &Checks, key: &CheckKey, record: &CheckRecord, slot: &Arc<Slot>) -> Option<ProbeResult> {
+async fn probe_once(
+    checks: &Checks,
+    key: &CheckKey,
+    record: &CheckRecord,
+    slot: &Arc<Slot>,
+) -> Option<ProbeResult> {
     let is_local = record.node.eq_ignore_ascii_case(&checks.store.config.agent);
     let access = checks.policy.access(record.machine, is_local).holding(slot);
     if record.check_id == SERF_HEALTH {
@@ -163,7 +183,7 @@ fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<Pr
             alive |= is_evidence && record.status != Status::Critical;
             expired |= record.output == TTL_EXPIRED;
         }
-        });
+    });
     if alive {
         return Some(ProbeResult::new(Status::Passing, ALIVE));
     }
@@ -177,15 +197,27 @@ fn evaluate_alias(region: &RegionIndex, alias: &CheckRecord) -> (Status, String)
     if entry.node.is_none() || (!service.is_empty() && entry.service(service).is_none()) {
         return (Status::Critical, "No such node or service.".to_owned());
     }
-    let checks = entry.checks().filter(|check| check.record.check_id != alias.check_id && check.applies_to(service));
-    match checks.map(|check| &check.record).max_by_key(|record| record.status) {
-        Some(worst) if worst.status != Status::Passing => (worst.status, format!("Aliased check {:?} failing: {}", worst.name, worst.output)),
+    let checks = entry
+        .checks()
+        .filter(|check| check.record.check_id != alias.check_id && check.applies_to(service));
+    match checks
+        .map(|check| &check.record)
+        .max_by_key(|record| record.status)
+    {
+        Some(worst) if worst.status != Status::Passing => (
+            worst.status,
+            format!("Aliased check {:?} failing: {}", worst.name, worst.output),
+        ),
         _ => (Status::Passing, "All checks passing.".to_owned()),
     }
 }
 
 async fn deregister(store: Arc<Store>, node: String, service: String) {
-    let deletion = store.write(|draft| Ok(store.node(&node).delete_agent_service(draft, &store.catalog, &service)));
+    let deletion = store.write(|draft| {
+        Ok(store
+            .node(&node)
+            .delete_agent_service(draft, &store.catalog, &service))
+    });
     if let Err(error) = deletion.await {
         return tracing::debug!(node, service, %error, "deregistration of a critical service failed");
     }

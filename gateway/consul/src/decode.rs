@@ -55,7 +55,10 @@ pub(crate) enum Mode {
 
 /// Decodes the first JSON value in `bytes` and ignores what follows it.
 pub(crate) fn from_slice<T: DeserializeOwned>(bytes: &[u8], mode: Mode) -> Result<T> {
-    match serde_json::Deserializer::from_slice(bytes).into_iter().next() {
+    match serde_json::Deserializer::from_slice(bytes)
+        .into_iter()
+        .next()
+    {
         Some(Ok(value)) => from_value(value, mode),
         Some(Err(error)) if error.is_eof() => Err(Error::custom("unexpected EOF")),
         Some(Err(error)) => Err(Error::custom(format!("invalid JSON: {error}"))),
@@ -80,7 +83,9 @@ impl Decoder {
     fn take(&mut self, zero: Value, go_type: &str) -> Result<Value> {
         let found = match self.value.take() {
             Value::Null => return Ok(zero),
-            Value::Number(number) if number.is_f64() && zero.is_u64() => &format!("number {number}"),
+            Value::Number(number) if number.is_f64() && zero.is_u64() => {
+                &format!("number {number}")
+            }
             value if discriminant(&value) == discriminant(&zero) => return Ok(value),
             Value::Bool(_) => "bool",
             Value::Number(_) => "number",
@@ -89,12 +94,17 @@ impl Decoder {
             Value::Object(_) => "object",
         };
         let path = &self.path;
-        Err(Error::custom(format!("json: cannot unmarshal {found} into Go struct field {path} of type {go_type}")))
+        Err(Error::custom(format!(
+            "json: cannot unmarshal {found} into Go struct field {path} of type {go_type}"
+        )))
     }
 
     fn take_object(&mut self, go_type: &str) -> Result<Map<String, Value>> {
         let mut value = self.take(json!({}), go_type)?;
-        Ok(value.as_object_mut().map(std::mem::take).unwrap_or_default())
+        Ok(value
+            .as_object_mut()
+            .map(std::mem::take)
+            .unwrap_or_default())
     }
 
     fn nested(&self, value: Value, path: &str) -> Self {
@@ -109,7 +119,10 @@ impl Decoder {
             Mode::SnakeCase => &key.replace('_', ""),
             Mode::Strict | Mode::Lenient => key,
         };
-        fields.iter().copied().find(|field| *field != EMBEDDED && field.eq_ignore_ascii_case(key))
+        fields
+            .iter()
+            .copied()
+            .find(|field| *field != EMBEDDED && field.eq_ignore_ascii_case(key))
     }
 }
 
@@ -160,33 +173,49 @@ impl<'de> Deserializer<'de> for Decoder {
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         let mut array = self.take(json!([]), "[]string")?;
         let items = array.as_array_mut().into_iter().flatten();
-        visitor.visit_seq(SeqDeserializer::new(items.map(|item| self.nested(item.take(), &self.path))))
+        visitor.visit_seq(SeqDeserializer::new(
+            items.map(|item| self.nested(item.take(), &self.path)),
+        ))
     }
 
     fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         let object = self.take_object("map[string]string")?;
-        visitor.visit_map(MapDeserializer::new(object.into_iter().map(|(key, value)| {
-            let value = self.nested(value, &format!("{}.{key}", self.path));
-            (key, value)
-        })))
+        visitor.visit_map(MapDeserializer::new(object.into_iter().map(
+            |(key, value)| {
+                let value = self.nested(value, &format!("{}.{key}", self.path));
+                (key, value)
+            },
+        )))
     }
 
-    fn deserialize_struct<V: Visitor<'de>>(mut self, name: &'static str, fields: &'static [&'static str], visitor: V) -> Result<V::Value> {
+    fn deserialize_struct<V: Visitor<'de>>(
+        mut self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
         let mut known = json!({});
         for (key, value) in self.take_object(name)? {
             match self.find_field(fields, &key) {
                 Some(_) if value.is_null() => {}
                 Some(field) => known[field] = value,
                 None if fields.contains(&EMBEDDED) => known[EMBEDDED][key] = value,
-                None if self.mode == Mode::Lenient || self.find_field(&IGNORED_FIELDS, &key).is_some() => {}
+                None if self.mode == Mode::Lenient
+                    || self.find_field(&IGNORED_FIELDS, &key).is_some() => {}
                 None => return Err(Error::custom(format!("json: unknown field {key:?}"))),
             }
         }
         self.nested(known, name).deserialize_map(visitor)
     }
 
-    fn deserialize_enum<V: Visitor<'de>>(mut self, name: &'static str, variants: &'static [&'static str], visitor: V) -> Result<V::Value> {
-        self.take(json!(""), name)?.deserialize_enum(name, variants, visitor)
+    fn deserialize_enum<V: Visitor<'de>>(
+        mut self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.take(json!(""), name)?
+            .deserialize_enum(name, variants, visitor)
     }
 }
 
@@ -240,7 +269,10 @@ mod tests {
         let result = strict(r#"{"Name":3}"#);
         assert_eq!(
             result,
-            Err("json: cannot unmarshal number into Go struct field Sample.Name of type string".into())
+            Err(
+                "json: cannot unmarshal number into Go struct field Sample.Name of type string"
+                    .into()
+            )
         );
         assert_eq!(strict("  "), Err("EOF".into()));
     }

@@ -4,11 +4,15 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use meridian_home::cluster::{WriteOp, Guard, TRANSACT_MAX};
+use meridian_home::cluster::{Guard, TRANSACT_MAX, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, SharedKeyspace};
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{error::{Result, ensure}, keys, model::{Indexes, to_json}};
+use crate::{
+    error::{Result, ensure},
+    keys,
+    model::{Indexes, to_json},
+};
 
 pub(crate) struct Draft {
     keyspace: Arc<SharedKeyspace>,
@@ -30,7 +34,10 @@ pub(crate) struct StoredValue {
 
 impl StoredValue {
     pub(crate) fn of(record: &Record) -> Self {
-        Self { value: Bytes::copy_from_slice(record.fields().value), indexes: Indexes::of(record) }
+        Self {
+            value: Bytes::copy_from_slice(record.fields().value),
+            indexes: Indexes::of(record),
+        }
     }
 
     pub(crate) fn decode<T: DeserializeOwned>(&self) -> Option<T> {
@@ -40,14 +47,24 @@ impl StoredValue {
 
 impl Draft {
     pub(crate) fn new(keyspace: Arc<SharedKeyspace>) -> Self {
-        Self { revision: keyspace.revision(), keyspace, read_keys: BTreeMap::new(), read_ranges: Vec::new(), writes: BTreeMap::new(), deleted_prefixes: Vec::new() }
+        Self {
+            revision: keyspace.revision(),
+            keyspace,
+            read_keys: BTreeMap::new(),
+            read_ranges: Vec::new(),
+            writes: BTreeMap::new(),
+            deleted_prefixes: Vec::new(),
+        }
     }
 
     pub(crate) fn get(&mut self, key: &[u8]) -> Option<StoredValue> {
         let mut stored = None;
-        self.keyspace.get_into(key, |record| stored = record.map(StoredValue::of));
+        self.keyspace
+            .get_into(key, |record| stored = record.map(StoredValue::of));
         let revision = stored.as_ref().map_or(0, |stored| stored.indexes.modify);
-        self.read_keys.entry(key.to_vec()).or_insert(Revision::new(revision as i64));
+        self.read_keys
+            .entry(key.to_vec())
+            .or_insert(Revision::new(revision as i64));
         self.with_own_write(key, stored)
     }
 
@@ -73,8 +90,11 @@ impl Draft {
             found.insert(record.key().to_vec(), Some(StoredValue::of(record)));
         });
         let ((key, end), revision) = (prefix_range(prefix), self.revision);
-        self.read_ranges.push(Guard::NotAfter { key, end, revision });
-        let current = |(key, stored): (Vec<u8>, _)| self.with_own_write(&key, stored).map(|value| (key, value));
+        self.read_ranges
+            .push(Guard::NotAfter { key, end, revision });
+        let current = |(key, stored): (Vec<u8>, _)| {
+            self.with_own_write(&key, stored).map(|value| (key, value))
+        };
         found.into_iter().filter_map(current).collect()
     }
 
@@ -125,7 +145,11 @@ impl Draft {
                 continue;
             };
             let fits = key.starts_with(kv_prefix) || key.len() + value.len() <= limit;
-            ensure!(fits, PAYLOAD_TOO_LARGE, "Request body too large, max size: {limit} bytes.");
+            ensure!(
+                fits,
+                PAYLOAD_TOO_LARGE,
+                "Request body too large, max size: {limit} bytes."
+            );
             ops.push(WriteOp::Put { key, value, lease });
         }
         for prefix in &self.deleted_prefixes {
@@ -155,16 +179,25 @@ impl Draft {
         }
         for group in missing.chunk_by(|a, b| keys::kind(a) == keys::kind(b)) {
             let end = [&group[group.len() - 1][..], &[0]].concat().into();
-            guards.push(Guard::NotAfter { key: group[0].clone(), end, revision: self.revision });
+            guards.push(Guard::NotAfter {
+                key: group[0].clone(),
+                end,
+                revision: self.revision,
+            });
         }
         guards
     }
 
     fn with_own_write(&self, key: &[u8], stored: Option<StoredValue>) -> Option<StoredValue> {
-        let Some(write) = self.writes.get(key) else { return stored };
+        let Some(write) = self.writes.get(key) else {
+            return stored;
+        };
         let (value, _) = write.clone()?;
         let create = stored.map_or(0, |stored| stored.indexes.create);
-        Some(StoredValue { value, indexes: Indexes { create, modify: 0 } })
+        Some(StoredValue {
+            value,
+            indexes: Indexes { create, modify: 0 },
+        })
     }
 }
 

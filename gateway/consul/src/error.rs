@@ -60,6 +60,9 @@ impl From<CallError> for ApiError {
 
 impl From<LimitExceeded> for ApiError {
     fn from(exceeded: LimitExceeded) -> Self {
-        api_error!(TOO_MANY_REQUESTS, "Too many requests: {exceeded}. Retry later or raise it in [gateway.limits].")
+        api_error!(
+            TOO_MANY_REQUESTS,
+            "Too many requests: {exceeded}. Retry later or raise it in [gateway.limits]."
+        )
     }
 }

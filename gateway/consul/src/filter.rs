@@ -10,7 +10,10 @@ use regex_lite::Regex;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::{error::{ApiError, Result, api_error}, go};
+use crate::{
+    error::{ApiError, Result, api_error},
+    go,
+};
 use lex::{Spanned, Token, syntax_error};
 use schema::Schema;
 
@@ -38,9 +41,18 @@ impl Filter {
     /// Compiles an expression. As in Consul, a syntax error has status 400 and an invalid selector 500.
     pub(crate) fn new(text: &str, schema: &'static Schema) -> Result<Self> {
         if text.len() > EXPRESSION_BYTES_MAX {
-            return Err(syntax_error(EXPRESSION_BYTES_MAX, "the expression is too long"));
+            return Err(syntax_error(
+                EXPRESSION_BYTES_MAX,
+                "the expression is too long",
+            ));
         }
-        let mut parser = Parser { tokens: lex::tokens(text)?, position: 0, patterns: 0, schema, type_error: None };
+        let mut parser = Parser {
+            tokens: lex::tokens(text)?,
+            position: 0,
+            patterns: 0,
+            schema,
+            type_error: None,
+        };
         let expression = parser.or(0)?;
         if parser.peek(0).token != Token::End {
             return Err(parser.unexpected("\"and\", \"or\" or the end"));
@@ -49,12 +61,16 @@ impl Filter {
     }
 
     pub(crate) fn matches(&self, item: &impl Serialize) -> bool {
-        let Some(expression) = &self.0 else { return true };
+        let Some(expression) = &self.0 else {
+            return true;
+        };
         serde_json::to_value(item).is_ok_and(|item| expression.matches(&item))
     }
 
     pub(crate) fn matches_json(&self, item: &[u8]) -> bool {
-        let Some(expression) = &self.0 else { return true };
+        let Some(expression) = &self.0 else {
+            return true;
+        };
         serde_json::from_slice(item).is_ok_and(|item| expression.matches(&item))
     }
 }
@@ -112,12 +128,16 @@ impl Test {
         match (self, value) {
             (Self::Equal(expected), _) => value == expected,
             (Self::Contains(part), Value::String(text)) => text.contains(part),
-            (Self::Contains(expected), Value::Array(items)) => items.iter().any(|item| item == expected),
+            (Self::Contains(expected), Value::Array(items)) => {
+                items.iter().any(|item| item == expected)
+            }
             (Self::Contains(key), _) => value.get(key).is_some(),
             (Self::Empty, Value::Array(items)) => items.is_empty(),
             (Self::Empty, Value::Object(fields)) => fields.is_empty(),
             (Self::Empty, _) => value.is_null() || value == "",
-            (Self::Matches(pattern), _) => value.as_str().is_some_and(|text| pattern.is_match(text)),
+            (Self::Matches(pattern), _) => {
+                value.as_str().is_some_and(|text| pattern.is_match(text))
+            }
         }
     }
 }
@@ -174,7 +194,10 @@ impl Parser {
 
     fn unary(&mut self, depth: usize) -> Result<Expression> {
         if depth > DEPTH_MAX {
-            return Err(syntax_error(self.peek(0).column, &format!("nested more than {DEPTH_MAX} deep")));
+            return Err(syntax_error(
+                self.peek(0).column,
+                &format!("nested more than {DEPTH_MAX} deep"),
+            ));
         }
         let is_field_name = ["==", "!=", "is"].iter().any(|next| self.peek(1).is(next));
         if !is_field_name && self.take("not") {
@@ -198,16 +221,26 @@ impl Parser {
         } else {
             selector = self.selector()?;
             operator = self.operator()?;
-            value = if operator.0 == Operator::Empty { Located::default() } else { self.value()? };
+            value = if operator.0 == Operator::Empty {
+                Located::default()
+            } else {
+                self.value()?
+            };
         }
         self.patterns += usize::from(operator.0 == Operator::Matches);
         if self.patterns > PATTERNS_MAX {
-            return Err(syntax_error(selector.1, &format!("more than {PATTERNS_MAX} regular expressions")));
+            return Err(syntax_error(
+                selector.1,
+                &format!("more than {PATTERNS_MAX} regular expressions"),
+            ));
         }
-        self.check_types(selector, operator, value).or_else(|(problem, column)| {
-            self.type_error.get_or_insert(api_error!("Failed to create filter: {problem} (at column {column})"));
-            Ok(Expression::Or(Vec::new()))
-        })
+        self.check_types(selector, operator, value)
+            .or_else(|(problem, column)| {
+                self.type_error.get_or_insert(api_error!(
+                    "Failed to create filter: {problem} (at column {column})"
+                ));
+                Ok(Expression::Or(Vec::new()))
+            })
     }
 
     fn check_types(
@@ -224,20 +257,44 @@ impl Parser {
         let invalid = |expected: &str| (format!("{value:?} is not {expected}"), value_column);
         let test = match (operator, field) {
             (Operator::Equal, Text) => Test::Equal(value.into()),
-            (Operator::Equal, Number) => Test::Equal(value.parse::<i64>().map_err(|_| invalid("an integer"))?.into()),
-            (Operator::Equal, Bool) => Test::Equal(go::parse_bool(&value).ok_or_else(|| invalid("a boolean"))?.into()),
+            (Operator::Equal, Number) => Test::Equal(
+                value
+                    .parse::<i64>()
+                    .map_err(|_| invalid("an integer"))?
+                    .into(),
+            ),
+            (Operator::Equal, Bool) => Test::Equal(
+                go::parse_bool(&value)
+                    .ok_or_else(|| invalid("a boolean"))?
+                    .into(),
+            ),
             (Operator::Contains, Text | List(Text) | Map(_)) => Test::Contains(value),
             (Operator::Empty, Text | List(_) | Map(_)) => Test::Empty,
             (Operator::Matches, Text) => {
-                let invalid = |error| (format!("Failed to compile regular expression: {error}"), value_column);
+                let invalid = |error| {
+                    (
+                        format!("Failed to compile regular expression: {error}"),
+                        value_column,
+                    )
+                };
                 Test::Matches(go::compile_regex(&value).map_err(invalid)?)
             }
             _ => {
                 let operator = operator.name(negated);
-                return Err((format!("Invalid match operator {operator:?} for selector {name:?}"), column));
+                return Err((
+                    format!("Invalid match operator {operator:?} for selector {name:?}"),
+                    column,
+                ));
             }
         };
-        Ok(Expression::Compare(path, Comparison { test, negated, default }))
+        Ok(Expression::Compare(
+            path,
+            Comparison {
+                test,
+                negated,
+                default,
+            },
+        ))
     }
 
     /// Returns the operator and whether it is negated.
@@ -317,7 +374,11 @@ impl Parser {
 
     fn unexpected(&self, expected: &str) -> ApiError {
         let next = self.peek(0);
-        let found = if next.token == Token::End { "the end" } else { &format!("{:?}", next.text) };
+        let found = if next.token == Token::End {
+            "the end"
+        } else {
+            &format!("{:?}", next.text)
+        };
         syntax_error(next.column, &format!("expected {expected}, found {found}"))
     }
 }

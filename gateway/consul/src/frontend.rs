@@ -82,9 +82,18 @@ pub fn serve(
     tasks.spawn("announce", nodes::announce(Arc::clone(&store)));
     tasks.spawn("nodes", nodes::monitor(Arc::clone(&store)));
     tasks.spawn("sessions", sessions::reap(Arc::clone(&store)));
-    tasks.spawn("checks", checks::run(Arc::clone(&checks), tasks.child("probes")));
+    tasks.spawn(
+        "checks",
+        checks::run(Arc::clone(&checks), tasks.child("probes")),
+    );
     tasks.spawn("results", checks::write_results(Arc::clone(&checks)));
-    api::listen(&server, config.listener, &config.limiter, Arc::clone(&store), checks);
+    api::listen(
+        &server,
+        config.listener,
+        &config.limiter,
+        Arc::clone(&store),
+        checks,
+    );
     Ok(FrontendHandle { store, server })
 }
 
@@ -122,18 +131,30 @@ impl FrontendHandle {
 
 fn put_demo(draft: &mut Draft, region: &str, subnet: u8) {
     const QUERY_ID: &str = "5eed0000-0000-4000-8000-000000000001";
-    let services = [("web", 8080, &["v1", "http"][..], 3), ("api", 9090, &["v2", "grpc"], 2), ("cache", 6379, &["redis"], 1)];
+    let services = [
+        ("web", 8080, &["v1", "http"][..], 3),
+        ("api", 9090, &["v2", "grpc"], 2),
+        ("cache", 6379, &["redis"], 1),
+    ];
     let mut host = 0;
     for (name, port, tags, count) in services {
         for n in 1..=count {
             host += 1;
             let (id, node) = (format!("{name}-{n}"), format!("demo-{region}-{name}-{n}"));
             let (address, zone) = (format!("10.{subnet}.0.{host}"), format!("{region}-{n}"));
-            draft.put_json(keys::node(region, &node), &json!({"Node": node, "Address": address, "Meta": {"zone": zone}}));
-            let service = json!({"Node": node, "ID": id, "Service": name, "Tags": tags, "Port": port});
+            draft.put_json(
+                keys::node(region, &node),
+                &json!({"Node": node, "Address": address, "Meta": {"zone": zone}}),
+            );
+            let service =
+                json!({"Node": node, "ID": id, "Service": name, "Tags": tags, "Port": port});
             draft.put_json(keys::service(region, &node, &id), &service);
             // One instance fails, to show that lookups omit it.
-            let (status, output) = if id == "web-3" { ("critical", "connection refused") } else { ("passing", "ok") };
+            let (status, output) = if id == "web-3" {
+                ("critical", "connection refused")
+            } else {
+                ("passing", "ok")
+            };
             let check_id = format!("service:{id}");
             let check = json!({
                 "Node": node, "CheckID": check_id, "Name": format!("{name} health"), "Status": status,

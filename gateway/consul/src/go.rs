@@ -22,7 +22,9 @@ pub(crate) fn compile_regex(source: &str) -> Result<Regex, String> {
         .build()
         .map_err(|error| error.to_string())?;
     if regex.captures_len() > REGEX_GROUPS_MAX + 1 {
-        return Err(format!("the expression has more than {REGEX_GROUPS_MAX} groups"));
+        return Err(format!(
+            "the expression has more than {REGEX_GROUPS_MAX} groups"
+        ));
     }
     Ok(regex)
 }
@@ -166,7 +168,10 @@ mod tests {
             parse_duration("1x"),
             Err("time: unknown unit \"x\" in duration \"1x\"".into())
         );
-        assert_eq!(parse_duration(""), Err("time: invalid duration \"\"".into()));
+        assert_eq!(
+            parse_duration(""),
+            Err("time: invalid duration \"\"".into())
+        );
     }
 
     proptest! {

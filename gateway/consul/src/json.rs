@@ -5,7 +5,13 @@ use std::collections::BTreeMap;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use crate::{go, model::{Check, CheckDefinition, Indexes, Node, Origin, Service, ServiceAddress, Status, StringMap, Weights}};
+use crate::{
+    go,
+    model::{
+        Check, CheckDefinition, Indexes, Node, Origin, Service, ServiceAddress, Status, StringMap,
+        Weights,
+    },
+};
 
 /// A node in `/catalog/nodes`, `/health/service` and prepared queries.
 #[derive(Serialize)]
@@ -42,7 +48,10 @@ fn non_empty<V>(map: &BTreeMap<String, V>) -> Option<&BTreeMap<String, V>> {
 }
 
 /// Serializes `None` as `{}`.
-fn or_empty<S: Serializer>(value: &Option<impl Serialize>, serializer: S) -> Result<S::Ok, S::Error> {
+fn or_empty<S: Serializer>(
+    value: &Option<impl Serialize>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     match value {
         Some(value) => value.serialize(serializer),
         None => serializer.collect_map(std::iter::empty::<(&str, &str)>()),

@@ -153,7 +153,11 @@ fn escape(name: &str) -> String {
 }
 
 /// Visits every record under a prefix. Returns the revision of the read.
-pub(crate) fn scan(keyspace: &Arc<SharedKeyspace>, prefix: &[u8], mut visit: impl FnMut(&Record)) -> u64 {
+pub(crate) fn scan(
+    keyspace: &Arc<SharedKeyspace>,
+    prefix: &[u8],
+    mut visit: impl FnMut(&Record),
+) -> u64 {
     let range = KeyRange::prefix(prefix);
     let Ok(mut scan) = keyspace.scan(RangeQuery::of(range.span())) else {
         return 0;
@@ -168,7 +172,10 @@ mod tests {
 
     #[test]
     fn each_name_has_exactly_one_spelling() {
-        assert_eq!(service("us", "Web/1", "a%b/c"), b"meridian/v1/consul/service/us/web%2f1/a%25b%2fc");
+        assert_eq!(
+            service("us", "Web/1", "a%b/c"),
+            b"meridian/v1/consul/service/us/web%2f1/a%25b%2fc"
+        );
         for other in ["Web", "a%2Fb", "%61", "%"] {
             assert_eq!(names(format!("{PREFIX}node/us/{other}").as_bytes()), None);
         }

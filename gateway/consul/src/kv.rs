@@ -39,7 +39,10 @@ impl<'a> Entry<'a> {
 
     fn parse_header(stored: &'a [u8]) -> Option<Self> {
         let rest = stored.strip_prefix(HEADER_PREFIX)?;
-        let end = rest.iter().take(HEADER_BYTES_MAX).position(|byte| *byte == b'\n')?;
+        let end = rest
+            .iter()
+            .take(HEADER_BYTES_MAX)
+            .position(|byte| *byte == b'\n')?;
         let line = std::str::from_utf8(&rest[..end]).ok()?;
         let mut words = line.split(' ');
         let mut word = |name: &str| words.next()?.strip_prefix(name);

@@ -38,7 +38,10 @@ pub(crate) struct Indexes {
 impl Indexes {
     pub(crate) fn of(record: &Record) -> Self {
         let fields = record.fields();
-        Self { create: fields.create_revision.get() as u64, modify: fields.mod_revision.get() as u64 }
+        Self {
+            create: fields.create_revision.get() as u64,
+            modify: fields.mod_revision.get() as u64,
+        }
     }
 }
 
@@ -147,7 +150,8 @@ impl Service {
         let record = &self.record;
         if record.kind == "connect-proxy" {
             let field = |field: &str| record.proxy.as_ref()?.get(field)?.as_str();
-            let destination = field("DestinationServiceName").or_else(|| field("destination_service_name"));
+            let destination =
+                field("DestinationServiceName").or_else(|| field("destination_service_name"));
             return destination.is_some_and(|destination| destination.eq_ignore_ascii_case(name));
         }
         let is_native = |connect: &Value| connect["Native"] == true;
@@ -271,11 +275,7 @@ pub(crate) struct CheckDefinition {
     pub(crate) interval: i64,
     #[serde(with = "go::nanos", skip_serializing_if = "is_default")]
     pub(crate) timeout: i64,
-    #[serde(
-        rename = "TTL",
-        with = "go::nanos",
-        skip_serializing_if = "is_default"
-    )]
+    #[serde(rename = "TTL", with = "go::nanos", skip_serializing_if = "is_default")]
     pub(crate) ttl: i64,
     #[serde(with = "go::nanos", skip_serializing_if = "is_default")]
     pub(crate) deregister_critical_service_after: i64,

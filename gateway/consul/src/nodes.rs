@@ -17,7 +17,10 @@ use crate::{
     draft::Draft,
     error::Result,
     keys,
-    model::{Check, CheckRecord, GatewayRecord, Node, NodeRecord, Origin, Service, ServiceRecord, Status, StringMap, is_localhost, to_json, uuid},
+    model::{
+        Check, CheckRecord, GatewayRecord, Node, NodeRecord, Origin, Service, ServiceRecord,
+        Status, StringMap, is_localhost, to_json, uuid,
+    },
     store::Store,
 };
 
@@ -76,8 +79,13 @@ pub(crate) fn services(entry: &NodeEntry) -> impl Iterator<Item = &Arc<Service>>
 
 /// The catalog nodes of the gateway machines in all regions.
 pub(crate) fn agents(index: &Index) -> Vec<Arc<Node>> {
-    let services = index.regions.values().filter_map(|region| region.services.get(CONSUL));
-    let agents = services.flat_map(|consul| consul.instances.iter()).filter(|agent| is_consul(&agent.service));
+    let services = index
+        .regions
+        .values()
+        .filter_map(|region| region.services.get(CONSUL));
+    let agents = services
+        .flat_map(|consul| consul.instances.iter())
+        .filter(|agent| is_consul(&agent.service));
     agents.map(|agent| Arc::clone(&agent.node)).collect()
 }
 
@@ -224,7 +232,10 @@ impl Agent {
 
 /// Keeps this gateway's key and node in the catalog until shutdown.
 pub(crate) async fn announce(store: Arc<Store>) {
-    let mut presence = Presence { lease: LeaseId::NONE, configured: false };
+    let mut presence = Presence {
+        lease: LeaseId::NONE,
+        configured: false,
+    };
     let work = async {
         loop {
             // A call on a dead connection must not outlast the outage.
@@ -260,7 +271,9 @@ impl Presence {
         };
         let is_stored = store.catalog.read(|index| {
             let entry = index.region(&store.region).node(&agent.name);
-            index.gateways(&store.region).any(|found| found == (&store.name, &record))
+            index
+                .gateways(&store.region)
+                .any(|found| found == (&store.name, &record))
                 && entry.node.is_some()
                 && entry.service(CONSUL).is_some()
                 && serf_health(entry).is_some_and(|check| check.record.status == Status::Passing)
@@ -273,7 +286,11 @@ impl Presence {
                 draft.put_json(store.node(&agent.name).key(), &agent.record(store));
             }
             agent.ensure_node(store, draft);
-            draft.put_leased(keys::gateway(&store.region, &store.name), to_json(&record), self.lease);
+            draft.put_leased(
+                keys::gateway(&store.region, &store.name),
+                to_json(&record),
+                self.lease,
+            );
             Ok(())
         };
         store.write(plan).await?;
@@ -310,7 +327,10 @@ fn down(store: &Store) -> Vec<Arc<Check>> {
         None => gateways.settled && gateways.on_node(&check.record.node) == 0,
     };
     store.local(|region| {
-        let checks = region.nodes.values().filter_map(|entry| serf_health(entry).or_else(|| abandoned(entry)));
+        let checks = region
+            .nodes
+            .values()
+            .filter_map(|entry| serf_health(entry).or_else(|| abandoned(entry)));
         checks.filter(is_down).cloned().collect()
     })
 }

@@ -62,7 +62,10 @@ impl QuerySet {
     pub(crate) fn insert(&mut self, definition: Definition, indexes: Indexes) {
         let id = definition.id.clone();
         self.remove(&id);
-        let prepared = Arc::new(Prepared { definition, indexes });
+        let prepared = Arc::new(Prepared {
+            definition,
+            indexes,
+        });
         let Definition { name, session, .. } = &prepared.definition;
         let name = name.to_lowercase();
         if prepared.definition.is_template() {
@@ -137,12 +140,17 @@ impl QuerySet {
         if by_id.is_some_and(|found| found.definition.is_template()) {
             return Err(ResolveError::TemplateById);
         }
-        let found = by_id.or_else(|| self.by_name.get(&lower)).or_else(|| self.longest_prefix(&lower));
+        let found = by_id
+            .or_else(|| self.by_name.get(&lower))
+            .or_else(|| self.longest_prefix(&lower));
         let prepared = Arc::clone(found.ok_or(ResolveError::NotFound)?);
         if prepared.definition.is_template() && id_or_name.len() > TEMPLATE_NAME_BYTES_MAX {
             return Err(ResolveError::NotFound);
         }
-        let rendered = prepared.definition.render(id_or_name).map_err(|_| ResolveError::NotFound)?;
+        let rendered = prepared
+            .definition
+            .render(id_or_name)
+            .map_err(|_| ResolveError::NotFound)?;
         Ok(Resolved { prepared, rendered })
     }
 
@@ -159,8 +167,8 @@ impl QuerySet {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use super::definition::TemplateOptions;
+    use super::*;
 
     fn query(id: u32, name: &str, template: bool) -> Definition {
         Definition {

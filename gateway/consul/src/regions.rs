@@ -66,8 +66,14 @@ impl Snapshot {
     /// Returns the order that a region has reported, followed by the remaining regions by RTT.
     fn order(&self, from: &str, mut remaining: BTreeSet<Arc<str>>) -> Arc<[Arc<str>]> {
         remaining.remove(from);
-        let reported = self.records.get(from).into_iter().flat_map(|record| &record.order);
-        let reported: Vec<_> = reported.filter_map(|region| remaining.take(region.as_str())).collect();
+        let reported = self
+            .records
+            .get(from)
+            .into_iter()
+            .flat_map(|record| &record.order);
+        let reported: Vec<_> = reported
+            .filter_map(|region| remaining.take(region.as_str()))
+            .collect();
         let mut remaining = Vec::from_iter(remaining);
         remaining.sort_by_cached_key(|region| self.rtt(from, region).unwrap_or(Duration::MAX));
         [reported, remaining].concat().into()
@@ -125,7 +131,12 @@ impl Regions {
         if *region == *self.local_region {
             return Some(Duration::ZERO);
         }
-        let silent_since = self.snapshot.load().silent_since.get(region).map(Instant::elapsed);
+        let silent_since = self
+            .snapshot
+            .load()
+            .silent_since
+            .get(region)
+            .map(Instant::elapsed);
         silent_since.max((self.replica_age)())
     }
 
@@ -136,10 +147,21 @@ impl Regions {
         now.checked_sub(long).unwrap_or(now)
     }
 
-    pub(crate) fn update(&self, regions: &BTreeSet<Arc<str>>, records: BTreeMap<Arc<str>, RegionRecord>, silent_since: BTreeMap<Arc<str>, Instant>) {
-        let mut snapshot = Snapshot { orders: BTreeMap::new(), records, silent_since };
+    pub(crate) fn update(
+        &self,
+        regions: &BTreeSet<Arc<str>>,
+        records: BTreeMap<Arc<str>, RegionRecord>,
+        silent_since: BTreeMap<Arc<str>, Instant>,
+    ) {
+        let mut snapshot = Snapshot {
+            orders: BTreeMap::new(),
+            records,
+            silent_since,
+        };
         for region in regions {
-            snapshot.orders.insert(Arc::clone(region), snapshot.order(region, regions.clone()));
+            snapshot
+                .orders
+                .insert(Arc::clone(region), snapshot.order(region, regions.clone()));
         }
         self.snapshot.store(Arc::new(snapshot));
     }

@@ -41,7 +41,10 @@ impl<'a> NodeRef<'a> {
         self.require(draft)?;
         service.node = self.name.to_owned();
         service.id = or_default(&service.id, &service.service).to_owned();
-        ensure!(!service.service.is_empty(), "Must provide service name with ID");
+        ensure!(
+            !service.service.is_empty(),
+            "Must provide service name with ID"
+        );
         ensure!(!is_unspecified(&service.address), "Invalid service address");
         draft.put_json(self.service_key(&service.id), &service);
         Ok(())
@@ -52,11 +55,21 @@ impl<'a> NodeRef<'a> {
         check.node = self.name.to_owned();
         check.check_id = or_default(&check.check_id, &check.name).to_owned();
         check.kind = or_default(&check.kind, check.definition.kind()).to_owned();
-        ensure!(!check.check_id.is_empty(), "Must provide a CheckID or a Name for a check");
+        ensure!(
+            !check.check_id.is_empty(),
+            "Must provide a CheckID or a Name for a check"
+        );
         self.require(draft)?;
         if !check.service_id.is_empty() {
-            let missing = || api_error!("failed inserting check: Missing service registration on node {:?}", self.name);
-            let service: ServiceRecord = draft.get_json(&self.service_key(&check.service_id)).ok_or_else(missing)?;
+            let missing = || {
+                api_error!(
+                    "failed inserting check: Missing service registration on node {:?}",
+                    self.name
+                )
+            };
+            let service: ServiceRecord = draft
+                .get_json(&self.service_key(&check.service_id))
+                .ok_or_else(missing)?;
             (check.service_name, check.service_tags) = (service.service, service.tags);
         }
         draft.put_json(self.check_key(&check.check_id), &check);
@@ -74,7 +87,10 @@ impl<'a> NodeRef<'a> {
     /// Deletes a service instance and its checks.
     pub(crate) fn delete_service(self, draft: &mut Draft, id: &str) {
         for (key, stored) in draft.list(&self.check_key("")) {
-            if stored.decode().is_some_and(|check: CheckRecord| check.service_id.eq_ignore_ascii_case(id)) {
+            if stored
+                .decode()
+                .is_some_and(|check: CheckRecord| check.service_id.eq_ignore_ascii_case(id))
+            {
                 draft.delete(&key);
             }
         }
@@ -83,7 +99,12 @@ impl<'a> NodeRef<'a> {
 
     /// Like [`Self::delete_service`], but does not conflict with the results of the node's other checks. Returns
     /// whether the service existed.
-    pub(crate) fn delete_agent_service(self, draft: &mut Draft, catalog: &Catalog, id: &str) -> bool {
+    pub(crate) fn delete_agent_service(
+        self,
+        draft: &mut Draft,
+        catalog: &Catalog,
+        id: &str,
+    ) -> bool {
         // Guards against the concurrent registration of a check with a default id.
         draft.list(&self.check_key(&format!("service:{id}")));
         for check in self.service_checks(draft, catalog, id) {
@@ -93,11 +114,18 @@ impl<'a> NodeRef<'a> {
     }
 
     /// Reads only the checks of one service, so that registrations of different services do not conflict.
-    pub(crate) fn service_checks(self, draft: &mut Draft, catalog: &Catalog, id: &str) -> Vec<CheckRecord> {
+    pub(crate) fn service_checks(
+        self,
+        draft: &mut Draft,
+        catalog: &Catalog,
+        id: &str,
+    ) -> Vec<CheckRecord> {
         let keys: Vec<_> = catalog.read(|index| {
             let checks = index.region(self.region).node(self.name).checks();
             let checks = checks.filter(|check| check.record.service_id.eq_ignore_ascii_case(id));
-            checks.map(|check| self.check_key(&check.record.check_id)).collect()
+            checks
+                .map(|check| self.check_key(&check.record.check_id))
+                .collect()
         });
         keys.iter().filter_map(|key| draft.get_json(key)).collect()
     }
@@ -121,7 +149,11 @@ mod tests {
         }
         let mut draft = fixture.draft();
         let node = NodeRef::new("us", "agent");
-        assert_eq!(node.service_checks(&mut draft, &fixture.catalog, "db-agent").len(), 1);
+        assert_eq!(
+            node.service_checks(&mut draft, &fixture.catalog, "db-agent")
+                .len(),
+            1
+        );
         let expected = node.check_key("check-db-agent");
         let (guards, _) = draft.into_transaction(b"kv/").unwrap();
         assert!(

@@ -74,14 +74,21 @@ pub(crate) async fn follow(store: Arc<Store>) {
         known.insert(store.region.as_str().into());
         silence.retain(|region, _| records.contains_key(region));
         for region in records.keys() {
-            let since = silence.entry(Arc::clone(region)).or_insert(Some(store.regions.long_ago()));
-            *since = match store.catalog.read(|index| index.reporters.contains_key(&**region)) {
+            let since = silence
+                .entry(Arc::clone(region))
+                .or_insert(Some(store.regions.long_ago()));
+            *since = match store
+                .catalog
+                .read(|index| index.reporters.contains_key(&**region))
+            {
                 true => None,
                 // The key outlives its last renewal by the lease's TTL.
                 false => since.or(Instant::now().checked_sub(LEASE_TTL)),
             };
         }
-        let silent = silence.iter().filter_map(|(region, since)| Some((Arc::clone(region), (*since)?)));
+        let silent = silence
+            .iter()
+            .filter_map(|(region, since)| Some((Arc::clone(region), (*since)?)));
         store.regions.update(&known, records, silent.collect());
         // The timeout discovers regions that have records but no gateway.
         let _ = tokio::time::timeout(MEASURE_INTERVAL, waiter.changed()).await;
@@ -90,7 +97,10 @@ pub(crate) async fn follow(store: Arc<Store>) {
 
 /// Measures RTTs until shutdown, and writes the region's report unless another gateway does.
 pub(crate) async fn report(store: Arc<Store>, source: Arc<dyn RttSource>) {
-    let mut reporter = Reporter { lease: LeaseId::NONE, order: None };
+    let mut reporter = Reporter {
+        lease: LeaseId::NONE,
+        order: None,
+    };
     let work = async {
         loop {
             tokio::time::sleep(MEASURE_INTERVAL.mul_f64(0.9 + fastrand::f64() / 5.0)).await;
@@ -112,7 +122,9 @@ fn read_reports(index: &Index) -> (BTreeSet<Arc<str>>, BTreeMap<Arc<str>, Region
         }
     }
     let reports = index.rtt_reports.iter().take(REGIONS_MAX);
-    let reports = reports.filter_map(|(region, json)| Some((region.as_str().into(), serde_json::from_slice(json).ok()?)));
+    let reports = reports.filter_map(|(region, json)| {
+        Some((region.as_str().into(), serde_json::from_slice(json).ok()?))
+    });
     (known, reports.collect())
 }
 
@@ -126,7 +138,11 @@ impl Reporter {
         let (mut known, mut records) = store.catalog.read(read_reports);
         let previous = records.remove(&*store.region).unwrap_or_default();
         records.retain(|_, record| !record.link.is_empty());
-        let targets = records.into_iter().map(|(region, record)| RttTarget { region: region.to_string(), name: record.gateway, address: record.link });
+        let targets = records.into_iter().map(|(region, record)| RttTarget {
+            region: region.to_string(),
+            name: record.gateway,
+            address: record.link,
+        });
         source.set_targets(&Vec::from_iter(targets));
         if !self.hold_key(store).await? {
             self.order = None;
@@ -137,13 +153,20 @@ impl Reporter {
         known.remove(&*store.region);
         let order = self.order.get_or_insert_with(|| {
             // Continue from the previous reporter's measurements.
-            let rtts = known.iter().filter_map(|region| Some((Arc::clone(region), previous.rtt(region)?)));
+            let rtts = known
+                .iter()
+                .filter_map(|region| Some((Arc::clone(region), previous.rtt(region)?)));
             let mut order = Order::default();
             order.round(&known, &rtts.collect());
             order
         });
         order.round(&known, &measured);
-        let millis = |region: &Arc<str>| Some((region.to_string(), order.rtt(region)?.as_micros() as f64 / 1e3));
+        let millis = |region: &Arc<str>| {
+            Some((
+                region.to_string(),
+                order.rtt(region)?.as_micros() as f64 / 1e3,
+            ))
+        };
         let record = RegionRecord {
             gateway: store.engine.node().to_owned(),
             link: source.address().unwrap_or_default(),
@@ -162,7 +185,10 @@ impl Reporter {
 
     /// Renews or acquires the region's reporter key. Returns false if another gateway holds it.
     async fn hold_key(&mut self, store: &Store) -> Result<bool> {
-        let (name, key) = (store.engine.node().as_bytes(), keys::reporter(&store.region));
+        let (name, key) = (
+            store.engine.node().as_bytes(),
+            keys::reporter(&store.region),
+        );
         let holder = |index: &Index| index.reporters.get(&*store.region).cloned();
         match store.catalog.read(holder) {
             Some(holder) if holder != name => return Ok(false),
@@ -173,7 +199,9 @@ impl Reporter {
         let acquire = |draft: &mut Draft| {
             let is_taken = draft.get(&key).is_some_and(|stored| {
                 // A key that the index has rejected is overwritten.
-                let is_valid = |index: &Index| index.revision < stored.indexes.modify || holder(index).is_some();
+                let is_valid = |index: &Index| {
+                    index.revision < stored.indexes.modify || holder(index).is_some()
+                };
                 stored.value != name && store.catalog.read(is_valid)
             });
             if !is_taken {

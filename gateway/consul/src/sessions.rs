@@ -82,12 +82,20 @@ pub(crate) async fn end(store: &Store, id: &str, reason: EndReason) -> Result<()
     let Some(session) = store.find(|index| index.session(id).cloned()).await? else {
         return Ok(());
     };
-    let (has_locks, lease) = store.catalog.read(|index| (index.kv.locked_keys(id).next().is_some(), index.session_lease(id)));
+    let (has_locks, lease) = store.catalog.read(|index| {
+        (
+            index.kv.locked_keys(id).next().is_some(),
+            index.session_lease(id),
+        )
+    });
     let delay_lease = match go::to_duration(session.record.lock_delay).min(LOCK_DELAY_MAX) {
         delay if has_locks && delay >= LOCK_DELAY_MIN => Some(store.grant_lease(delay).await?),
         _ => None,
     };
-    while !store.write(|draft| end_batch(store, draft, &session, delay_lease)).await? {}
+    while !store
+        .write(|draft| end_batch(store, draft, &session, delay_lease))
+        .await?
+    {}
     // A forged session must not make the gateway revoke someone else's lease.
     if lease == Some(session.record.lease) {
         store.revoke_lease(LeaseId::new(session.record.lease)).await;
@@ -97,7 +105,12 @@ pub(crate) async fn end(store: &Store, id: &str, reason: EndReason) -> Result<()
 }
 
 /// Releases as much of a session as fits into one transaction. Returns whether the session is now deleted.
-fn end_batch(store: &Store, draft: &mut Draft, session: &Session, delay_lease: Option<LeaseId>) -> Result<bool> {
+fn end_batch(
+    store: &Store,
+    draft: &mut Draft,
+    session: &Session,
+    delay_lease: Option<LeaseId>,
+) -> Result<bool> {
     let (region, id) = (&session.region, &session.record.id);
     let (session_key, locks_key) = (keys::session(region, id), keys::locks(region, id));
     let Some(stored) = draft.get(&session_key) else {
@@ -106,8 +119,16 @@ fn end_batch(store: &Store, draft: &mut Draft, session: &Session, delay_lease: O
     // The index must contain every lock that the guarded counter includes.
     let last_lock = draft.get(&locks_key).unwrap_or_default().indexes.modify;
     let (locked, queries) = store.catalog.read(|index| {
-        ensure!(index.revision >= last_lock.max(stored.indexes.modify), "the catalog is behind the replica; retry");
-        let locked: Vec<_> = index.kv.locked_keys(id).take(BATCH_MAX + 1).cloned().collect();
+        ensure!(
+            index.revision >= last_lock.max(stored.indexes.modify),
+            "the catalog is behind the replica; retry"
+        );
+        let locked: Vec<_> = index
+            .kv
+            .locked_keys(id)
+            .take(BATCH_MAX + 1)
+            .cloned()
+            .collect();
         Ok((locked, index.queries.of_session(id)))
     })?;
     for key in locked.iter().take(BATCH_MAX) {
@@ -117,7 +138,14 @@ fn end_batch(store: &Store, draft: &mut Draft, session: &Session, delay_lease: O
             continue;
         }
         match session.record.behavior {
-            Behavior::Release => draft.put(store.kv_key(key), Entry { session: "", ..entry }.encode()),
+            Behavior::Release => draft.put(
+                store.kv_key(key),
+                Entry {
+                    session: "",
+                    ..entry
+                }
+                .encode(),
+            ),
             Behavior::Delete => _ = draft.delete(&store.kv_key(key)),
         }
         if let Some(lease) = delay_lease {
@@ -128,7 +156,13 @@ fn end_batch(store: &Store, draft: &mut Draft, session: &Session, delay_lease: O
         draft.delete(&keys::query(query));
     }
     if locked.len().max(queries.len()) > BATCH_MAX {
-        draft.put_json(session_key, &SessionRecord { ending: true, ..session.record.clone() });
+        draft.put_json(
+            session_key,
+            &SessionRecord {
+                ending: true,
+                ..session.record.clone()
+            },
+        );
         return Ok(false);
     }
     for key in [locks_key, keys::alive(region, id), session_key] {
@@ -140,12 +174,18 @@ fn end_batch(store: &Store, draft: &mut Draft, session: &Session, delay_lease: O
 /// Ends expired and invalidated sessions until shutdown.
 pub(crate) async fn reap(store: Arc<Store>) {
     let topics = [Topic::Checks, Topic::Sessions, Topic::Nodes];
-    let waiter = store.catalog.waiter(topics.map(|topic| topic(Lowercase::new(&store.region))));
+    let waiter = store
+        .catalog
+        .waiter(topics.map(|topic| topic(Lowercase::new(&store.region))));
     let mut due_since = HashMap::new();
     let work = async {
         loop {
             reap_once(&store, &mut due_since).await;
-            let interval = if due_since.is_empty() { SCAN_INTERVAL } else { RETRY_INTERVAL };
+            let interval = if due_since.is_empty() {
+                SCAN_INTERVAL
+            } else {
+                RETRY_INTERVAL
+            };
             let _ = tokio::time::timeout(interval, waiter.changed()).await;
             tokio::time::sleep(DEBOUNCE_DELAY).await;
         }
@@ -161,7 +201,9 @@ async fn reap_once(store: &Store, due_since: &mut HashMap<String, Instant>) {
         let delay = match (session.region == store.region, reason) {
             (false, EndReason::Invalidated) => continue,
             (false, _) => REMOTE_FALLBACK_DELAY,
-            (true, EndReason::Expired | EndReason::Invalidated) if gateways.is_preferred(&id) => Duration::ZERO,
+            (true, EndReason::Expired | EndReason::Invalidated) if gateways.is_preferred(&id) => {
+                Duration::ZERO
+            }
             (true, _) => FALLBACK_DELAY,
         };
         let since = previous.get(&id).copied().unwrap_or_else(Instant::now);
@@ -169,17 +211,24 @@ async fn reap_once(store: &Store, due_since: &mut HashMap<String, Instant>) {
         if since.elapsed() >= delay {
             ends.push(async move {
                 match end(store, &id, reason).await {
-                    Ok(()) => tracing::info!(session = id, reason = reason.as_str(), "session ended"),
+                    Ok(()) => {
+                        tracing::info!(session = id, reason = reason.as_str(), "session ended")
+                    }
                     Err(error) => tracing::debug!(session = id, %error, "ending a session failed"),
                 }
             });
         }
     }
-    stream::iter(ends).buffer_unordered(CONCURRENT_ENDS_MAX).collect::<()>().await;
+    stream::iter(ends)
+        .buffer_unordered(CONCURRENT_ENDS_MAX)
+        .collect::<()>()
+        .await;
 }
 
 fn due_sessions(index: &Index) -> Vec<(Arc<Session>, EndReason)> {
-    let due = |session: &Arc<Session>| end_reason(index, session).map(|reason| (Arc::clone(session), reason));
+    let due = |session: &Arc<Session>| {
+        end_reason(index, session).map(|reason| (Arc::clone(session), reason))
+    };
     index.sessions.values().filter_map(due).collect()
 }
 
@@ -193,7 +242,11 @@ fn end_reason(index: &Index, session: &Session) -> Option<EndReason> {
     }
     let entry = index.region(&session.region).node(&record.node);
     let mut checks = record.node_checks.iter().chain(&record.service_checks);
-    let has_failed = |id: &String| entry.stored(id).is_none_or(|check| check.record.status == Status::Critical);
+    let has_failed = |id: &String| {
+        entry
+            .stored(id)
+            .is_none_or(|check| check.record.status == Status::Critical)
+    };
     (entry.node.is_none() || checks.any(has_failed)).then_some(EndReason::Invalidated)
 }
 
@@ -218,7 +271,10 @@ mod tests {
         fixture.put(keys::gateway("us", "g"), &json!({"Node": "n"}));
         fixture.catalog.read(|index| {
             assert!(due_sessions(index).is_empty());
-            assert_eq!((index.gateways("us").count(), index.invalid_records), (1, 0));
+            assert_eq!(
+                (index.gateways("us").count(), index.invalid_records),
+                (1, 0)
+            );
         });
     }
 }

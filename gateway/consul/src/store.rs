@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use meridian_engine::{AdmitError, Admission, Engine, Level, Reader, View};
+use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View};
 use meridian_keyspace::{LeaseId, Revision, fnv1a};
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;
@@ -61,16 +61,25 @@ pub(crate) struct Store {
 impl Store {
     /// Waits until the replica satisfies a read level. An incomplete replica is an error, never an empty result.
     pub(crate) async fn admit(&self, level: Level) -> Result<View> {
-        if let Some(view) = self.engine.admit_now_for(Reader::Node, &level, Revision::ZERO) {
+        if let Some(view) = self
+            .engine
+            .admit_now_for(Reader::Node, &level, Revision::ZERO)
+        {
             return Ok(view);
         }
-        match self.engine.admit_for(Reader::Node, level, Revision::ZERO, None).await {
+        match self
+            .engine
+            .admit_for(Reader::Node, level, Revision::ZERO, None)
+            .await
+        {
             Ok(Admission::Local(view)) => Ok(view),
             Ok(Admission::Forward) | Err(AdmitError::Incomplete) => Err(api_error!(
                 SERVICE_UNAVAILABLE,
                 "meridian: this gateway's replica is loading or lagging, or it has no valid etcd login; retry"
             )),
-            Err(AdmitError::Home(error)) => Err(api_error!("No cluster leader ({})", error.message)),
+            Err(AdmitError::Home(error)) => {
+                Err(api_error!("No cluster leader ({})", error.message))
+            }
             Err(error) => Err(api_error!("No cluster leader ({error})")),
         }
     }
@@ -100,7 +109,10 @@ impl Store {
         Ok(self.write_with_revision(plan).await?.0)
     }
 
-    pub(crate) async fn write_with_revision<T>(&self, mut plan: impl FnMut(&mut Draft) -> Result<T>) -> Result<(T, u64)> {
+    pub(crate) async fn write_with_revision<T>(
+        &self,
+        mut plan: impl FnMut(&mut Draft) -> Result<T>,
+    ) -> Result<(T, u64)> {
         let deadline = tokio::time::Instant::now() + WRITE_TIMEOUT;
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         let mut level = Level::Serializable;
@@ -119,9 +131,15 @@ impl Store {
                 result => result?,
             };
             let (guards, ops) = draft.into_transaction(&self.config.kv_prefix)?;
-            let timed_out = |_| api_error!("leadership lost while committing log (timed out; the outcome is unknown)");
+            let timed_out = |_| {
+                api_error!(
+                    "leadership lost while committing log (timed out; the outcome is unknown)"
+                )
+            };
             let commit = self.engine.cluster().transact(&guards, &ops);
-            let response = tokio::time::timeout_at(deadline, commit).await.map_err(timed_out)??;
+            let response = tokio::time::timeout_at(deadline, commit)
+                .await
+                .map_err(timed_out)??;
             level = Level::Session(response.header.revision);
             if response.succeeded {
                 if !ops.is_empty() {
@@ -130,13 +148,18 @@ impl Store {
                 return Ok((output, response.header.revision.get() as u64));
             }
         }
-        Err(api_error!("too many concurrent writes to the same keys; retry"))
+        Err(api_error!(
+            "too many concurrent writes to the same keys; retry"
+        ))
     }
 
     /// Grants a lease, with the TTL rounded up to whole seconds.
     pub(crate) async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId> {
         let lease = LeaseId::new(fastrand::i64(1..i64::MAX));
-        self.engine.cluster().lease_grant(lease, ttl.as_secs_f64().ceil() as i64).await?;
+        self.engine
+            .cluster()
+            .lease_grant(lease, ttl.as_secs_f64().ceil() as i64)
+            .await?;
         Ok(lease)
     }
 
@@ -148,7 +171,8 @@ impl Store {
     /// Tries to revoke a lease. If that fails, the lease expires later.
     pub(crate) async fn revoke_lease(&self, lease: LeaseId) {
         if !lease.is_none() {
-            let _ = tokio::time::timeout(REVOKE_TIMEOUT, self.engine.cluster().lease_revoke(lease)).await;
+            let _ = tokio::time::timeout(REVOKE_TIMEOUT, self.engine.cluster().lease_revoke(lease))
+                .await;
         }
     }
 
@@ -162,7 +186,13 @@ impl Store {
     }
 
     pub(crate) fn known_regions(&self) -> BTreeSet<String> {
-        self.catalog.read(|index| index.region_names().chain([&*self.region]).map(str::to_owned).collect())
+        self.catalog.read(|index| {
+            index
+                .region_names()
+                .chain([&*self.region])
+                .map(str::to_owned)
+                .collect()
+        })
     }
 
     /// Runs background work until shutdown. It starts once the replica is complete and Consul is in use, so a
@@ -217,7 +247,8 @@ impl Store {
         if view.cut_off {
             *last = Some(Instant::now());
         }
-        view.settled = view.live.contains(&self.name) && last.is_none_or(|at| at.elapsed() >= SETTLE_DELAY);
+        view.settled =
+            view.live.contains(&self.name) && last.is_none_or(|at| at.elapsed() >= SETTLE_DELAY);
         view
     }
 }

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::{
     catalog::Catalog,
-    keys,
     draft::Draft,
+    keys,
     query::Resolved,
     regions::{RegionRecord, Regions, RegionsConfig, StalePolicy},
 };
@@ -161,8 +161,18 @@ impl Fixture {
 
     fn update_regions(&self, silent_since: BTreeMap<Arc<str>, Instant>) {
         let records = [("us", ["eu", "ap"]), ("eu", ["us", "ap"])].map(|(region, order)| {
-            (region.into(), RegionRecord { order: order.map(String::from).into(), ..RegionRecord::default() })
+            (
+                region.into(),
+                RegionRecord {
+                    order: order.map(String::from).into(),
+                    ..RegionRecord::default()
+                },
+            )
         });
-        self.regions.update(&["us", "eu", "ap"].map(Arc::from).into(), records.into(), silent_since);
+        self.regions.update(
+            &["us", "eu", "ap"].map(Arc::from).into(),
+            records.into(),
+            silent_since,
+        );
     }
 }

@@ -101,7 +101,9 @@ impl Engine {
             (Mode::Local, _) => {}
             (Mode::Authorizing, Reader::Node) if self.mode.login_accepted.load(SeqCst) => {}
             (Mode::Authorizing, Reader::Authorized) if self.is_readable_by(reader) => {}
-            (Mode::Starting, _) if level == Level::Serializable => return Err(AdmitError::Incomplete),
+            (Mode::Starting, _) if level == Level::Serializable => {
+                return Err(AdmitError::Incomplete);
+            }
             (Mode::Starting | Mode::Authorizing, _) => return Ok(Admission::Forward),
         }
         let read = PendingRead::new(self, reader, floor, deadline);
@@ -146,13 +148,21 @@ impl Engine {
     }
 
     /// Waits until the epoch of a client's position is known, and fails if the position is lost.
-    pub async fn check_position(&self, position: Position, deadline: Option<Instant>) -> Result<(), AdmitError> {
-        let known = self.replica.epochs.wait_until(|| self.epoch() >= position.epoch);
+    pub async fn check_position(
+        &self,
+        position: Position,
+        deadline: Option<Instant>,
+    ) -> Result<(), AdmitError> {
+        let known = self
+            .replica
+            .epochs
+            .wait_until(|| self.epoch() >= position.epoch);
         if timeout_at(limit(deadline).into(), known).await.is_err() {
             let at = self.epoch();
             return Err(AdmitError::EpochUnknown { at, position });
         }
-        self.find_lost(position).map_or(Ok(()), |lost| Err(lost.into()))
+        self.find_lost(position)
+            .map_or(Ok(()), |lost| Err(lost.into()))
     }
 
     /// Whether `reader` may read the replica now.
@@ -187,7 +197,12 @@ fn limit(deadline: Option<Instant>) -> Instant {
 
 impl<'a> PendingRead<'a> {
     fn new(engine: &'a Engine, reader: Reader, floor: Revision, deadline: Option<Instant>) -> Self {
-        Self { engine, reader, floor, deadline: limit(deadline) }
+        Self {
+            engine,
+            reader,
+            floor,
+            deadline: limit(deadline),
+        }
     }
 
     async fn at_least(&self, required: Revision, wait: Duration) -> Result<Admission, AdmitError> {

@@ -26,8 +26,8 @@ use tokio::{
 };
 use tonic::Code;
 
-pub use self::policy::{Identity, OPERATOR_ROLE, Permissions};
 pub(crate) use self::policy::UserProbes;
+pub use self::policy::{Identity, OPERATOR_ROLE, Permissions};
 use self::{
     policy::{Policy, PolicyState},
     tokens::{Claims, TOKEN_BYTES_MAX, Tokens},
@@ -117,7 +117,12 @@ pub struct Authorizer {
 
 // The policy.
 impl Authorizer {
-    pub(crate) fn new(config: AuthConfig, mode: Arc<ModeState>, home: Arc<dyn Home>, tasks: TaskGroup) -> Arc<Self> {
+    pub(crate) fn new(
+        config: AuthConfig,
+        mode: Arc<ModeState>,
+        home: Arc<dyn Home>,
+        tasks: TaskGroup,
+    ) -> Arc<Self> {
         let now = Instant::now();
         Arc::new(Self {
             config,

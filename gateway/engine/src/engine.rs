@@ -3,7 +3,10 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicI64, Ordering::{Relaxed, SeqCst}},
+        atomic::{
+            AtomicI64,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     time::{Duration, Instant},
 };
@@ -422,7 +425,10 @@ impl Engine {
     /// Returns the details if a failover has lost `position`.
     pub fn find_lost(&self, position: Position) -> Option<LostPosition> {
         let diverged_at = self.replica.epochs.divergence(position)?;
-        Some(LostPosition { position, diverged_at })
+        Some(LostPosition {
+            position,
+            diverged_at,
+        })
     }
 
     /// Returns the last revision up to `position` that no failover has lost.

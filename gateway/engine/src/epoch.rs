@@ -73,7 +73,9 @@ impl EpochHistory {
     pub(crate) fn link(&self, record: &Topology) -> impl Iterator<Item = EpochBase> {
         let mut lineage = self.lineage.write();
         EpochStart::succession(record.bases()).for_each(|start| lineage.insert(start));
-        record.bases().map(|(epoch, base)| EpochBase { epoch, base })
+        record
+            .bases()
+            .map(|(epoch, base)| EpochBase { epoch, base })
     }
 
     /// Waits until `condition` holds. It is checked whenever the newest epoch changes.
@@ -86,14 +88,18 @@ impl EpochHistory {
     pub(crate) fn divergence(&self, position: Position) -> Option<EpochBase> {
         let bases = self.bases.read();
         let epoch = *bases.last_key_value()?.0;
-        let starts = bases.iter().map(|(&epoch, &base)| EpochBase { epoch, base });
+        let starts = bases
+            .iter()
+            .map(|(&epoch, &base)| EpochBase { epoch, base });
         let mut later = starts.filter(|start| start.epoch > position.epoch);
         match self.lineage.read().divergence(position, epoch)? {
             // The lineage is unknown, so assume that each later epoch continues the one before it.
             Revision::ZERO => later
                 .filter(|start| start.epoch > Epoch::FIRST && start.base <= position.revision)
                 .min_by_key(|start| start.base),
-            base => later.find(|start| start.base == base).or(Some(EpochBase { epoch, base })),
+            base => later
+                .find(|start| start.base == base)
+                .or(Some(EpochBase { epoch, base })),
         }
     }
 
@@ -110,7 +116,11 @@ mod tests {
 
     fn history(starts: impl IntoIterator<Item = (u64, i64)>) -> EpochHistory {
         let history = EpochHistory::default();
-        history.insert(starts.into_iter().map(|(epoch, base)| epoch_start(epoch, rev(base))));
+        history.insert(
+            starts
+                .into_iter()
+                .map(|(epoch, base)| epoch_start(epoch, rev(base))),
+        );
         history
     }
 
@@ -130,17 +140,20 @@ mod tests {
 
     #[test]
     fn concurrent_failovers_lose_the_lower_epoch() {
-    let first = Topology::first("us", Revision::new(10), 7, BTreeMap::new());
-    let lower = first.successor("ap", Revision::new(50), true);
-    let mut higher = first.successor("eu", Revision::new(60), true);
-    higher.epoch += 100;
-    higher.succession[1].epoch = higher.epoch;
-    let history = EpochHistory::default();
-    for record in [&higher, &lower] {
+        let first = Topology::first("us", Revision::new(10), 7, BTreeMap::new());
+        let lower = first.successor("ap", Revision::new(50), true);
+        let mut higher = first.successor("eu", Revision::new(60), true);
+        higher.epoch += 100;
+        higher.succession[1].epoch = higher.epoch;
+        let history = EpochHistory::default();
+        for record in [&higher, &lower] {
             history.insert(history.link(record));
         }
         assert_eq!(divergence(&history, lower.epoch, 49), None);
-        assert_eq!(divergence(&history, lower.epoch, 55), Some((higher.epoch, 50)));
+        assert_eq!(
+            divergence(&history, lower.epoch, 55),
+            Some((higher.epoch, 50))
+        );
         assert_eq!(divergence(&history, 1, 59), None);
         assert_eq!(divergence(&history, 1, 60), Some((higher.epoch, 60)));
     }

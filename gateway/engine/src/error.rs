@@ -63,7 +63,10 @@ pub(crate) fn no_response(error: EtcdError) -> CallError {
 }
 
 /// Runs a call, and fails with etcd's timeout error after `limit`.
-pub(crate) async fn with_timeout<T>(limit: Duration, call: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
+pub(crate) async fn with_timeout<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
     let result = tokio::time::timeout(limit, call).await;
     result.map_err(|_| no_response(EtcdError::TIMEOUT))?
 }

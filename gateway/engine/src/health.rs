@@ -147,7 +147,11 @@ mod tests {
         let (start, mut detector) = (Instant::now(), RegressionDetector::default());
         (0..1000).find(|n| {
             let (sent, header) = (start + interval * *n, Default::default());
-            detector.observe(sent + interval / 2, &Probe { sent, header }, Revision::new(9))
+            detector.observe(
+                sent + interval / 2,
+                &Probe { sent, header },
+                Revision::new(9),
+            )
         })
     }
 

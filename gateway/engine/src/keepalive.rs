@@ -59,7 +59,9 @@ impl KeepAlives {
         let renewal = async {
             // A failed send drops the responder.
             let _ = queue.send((lease, responder)).await;
-            response.await.map_err(|_| no_response(EtcdError::STOPPED))?
+            response
+                .await
+                .map_err(|_| no_response(EtcdError::STOPPED))?
         };
         with_timeout(REQUEST_TIMEOUT, renewal).await
     }

@@ -45,7 +45,10 @@ impl ModeState {
 
     pub(crate) async fn wait_for(&self, condition: impl FnMut(&Mode) -> bool) -> Mode {
         let mut changes = self.changes.subscribe();
-        *changes.wait_for(condition).await.expect("self holds the sender")
+        *changes
+            .wait_for(condition)
+            .await
+            .expect("self holds the sender")
     }
 
     /// Stops anonymous reads until a check that starts after this call finds authentication off.

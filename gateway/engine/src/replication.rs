@@ -11,7 +11,9 @@ use std::{
 
 use futures_util::StreamExt;
 use meridian_home::{Anomaly, Follower, Watchdog};
-use meridian_keyspace::{Change, Commit, Fingerprint, Keyspace, Record, Revision, RewindError, SharedKeyspace};
+use meridian_keyspace::{
+    Change, Commit, Fingerprint, Keyspace, Record, Revision, RewindError, SharedKeyspace,
+};
 use meridian_revlog::{
     Epoch, Log, LogError, Position,
     topology::{self, Topology},
@@ -94,8 +96,18 @@ enum Rebuild {
 }
 
 impl Replicator {
-    pub(crate) fn new(engine: Arc<Engine>, log: Arc<dyn Log>, derived: Vec<Arc<dyn Derived>>) -> Self {
-        Self { engine, log, derived, replacements: 0, installed: Arc::default() }
+    pub(crate) fn new(
+        engine: Arc<Engine>,
+        log: Arc<dyn Log>,
+        derived: Vec<Arc<dyn Derived>>,
+    ) -> Self {
+        Self {
+            engine,
+            log,
+            derived,
+            replacements: 0,
+            installed: Arc::default(),
+        }
     }
 
     /// The only retry loop between the log and the replica.
@@ -152,7 +164,12 @@ impl Replicator {
         let took_ms = started.elapsed().as_millis() as u64;
         tracing::info!(%revision, keys, took_ms, "replica loaded");
         gauge!(names::BOOTSTRAP_SECONDS).set(started.elapsed());
-        Ok(Following { keyspace, epoch, last_rollback: None, logged: None })
+        Ok(Following {
+            keyspace,
+            epoch,
+            last_rollback: None,
+            logged: None,
+        })
     }
 
     async fn download(&self) -> Result<(Revision, Vec<Record>), LogError> {
@@ -165,7 +182,10 @@ impl Replicator {
         {
             records.extend(page?);
             keys_done = records.len() as u64;
-            *self.engine.replica.bootstrap.lock() = Some(BootstrapProgress { keys_done, keys_total });
+            *self.engine.replica.bootstrap.lock() = Some(BootstrapProgress {
+                keys_done,
+                keys_total,
+            });
             if logged.elapsed() >= PROGRESS_LOG_INTERVAL {
                 logged = Instant::now();
                 let keys_per_second = (keys_done as f64 / started.elapsed().as_secs_f64()) as u64;
@@ -186,7 +206,12 @@ impl Replicator {
     }
 
     /// Installs a snapshot that was requested at `started`. Like a probe, it includes all earlier writes.
-    fn install(&mut self, keyspace: &Arc<SharedKeyspace>, started: Instant, replacements: u64) -> Result<(), LogError> {
+    fn install(
+        &mut self,
+        keyspace: &Arc<SharedKeyspace>,
+        started: Instant,
+        replacements: u64,
+    ) -> Result<(), LogError> {
         let (replica, revision) = (&self.engine.replica, keyspace.revision());
         let is_same_history = replacements == self.replacements && revision >= replica.revision();
         if !is_same_history {
@@ -227,7 +252,10 @@ impl Replicator {
         if let Some(record) = self.topology_in(keyspace) {
             self.adopt_topology(record);
         }
-        let has_diverged = || self.divergence(engine.replica_epoch(), keyspace.revision()).is_some();
+        let has_diverged = || {
+            self.divergence(engine.replica_epoch(), keyspace.revision())
+                .is_some()
+        };
         let mut replaced = engine.home_replaced();
         let error = tokio::select! {
             result = self.follow(keyspace, backoff) => result.err(),
@@ -242,7 +270,9 @@ impl Replicator {
             Some(LogError::Diverged { epoch, base }) => {
                 let start = EpochBase { epoch, base };
                 engine.observe_epochs([start]);
-                has_diverged().then_some(Retry::Now).ok_or(Rebuild::Diverged(start))
+                has_diverged()
+                    .then_some(Retry::Now)
+                    .ok_or(Rebuild::Diverged(start))
             }
             Some(error @ (LogError::Denied(_) | LogError::Unavailable(_))) => {
                 let from = keyspace.revision().next();
@@ -255,7 +285,11 @@ impl Replicator {
         }
     }
 
-    async fn follow(&self, keyspace: &SharedKeyspace, backoff: &mut Backoff) -> Result<Infallible, LogError> {
+    async fn follow(
+        &self,
+        keyspace: &SharedKeyspace,
+        backoff: &mut Backoff,
+    ) -> Result<Infallible, LogError> {
         if let Some(write) = self.engine.last_write()
             && with_timeout(self.log.has_lost(&write)).await??
         {
@@ -334,7 +368,11 @@ impl Replicator {
     }
 
     /// Removes the revisions from `start.base` on. If that fails, the whole keyspace is discarded.
-    async fn roll_back(&self, keyspace: &Arc<SharedKeyspace>, start: EpochBase) -> Result<(), Rebuild> {
+    async fn roll_back(
+        &self,
+        keyspace: &Arc<SharedKeyspace>,
+        start: EpochBase,
+    ) -> Result<(), Rebuild> {
         let (mode, replica) = (&self.engine.mode, &self.engine.replica);
         let was_local = mode.transition(Mode::Local, Mode::Starting);
         replica.is_rolling_back.store(true, SeqCst);

@@ -58,7 +58,11 @@ async fn events(stream: &WatchStream, count: usize) -> Vec<String> {
             received.len()
         );
         for delivery in &out {
-            let Delivery { kind: Events(_, filter, changes), .. } = delivery else {
+            let Delivery {
+                kind: Events(_, filter, changes),
+                ..
+            } = delivery
+            else {
                 continue;
             };
             for change in changes {
@@ -80,7 +84,10 @@ async fn next_delivery(stream: &WatchStream) -> Vec<Delivery> {
 }
 
 async fn read(engine: &Arc<Engine>, level: Level) -> Result<Revision, AdmitError> {
-    match engine.admit_for(Reader::Anonymous, level, Revision::ZERO, None).await? {
+    match engine
+        .admit_for(Reader::Anonymous, level, Revision::ZERO, None)
+        .await?
+    {
         Admission::Local(view) => Ok(view.header.revision),
         Admission::Forward => panic!("forwarded"),
     }

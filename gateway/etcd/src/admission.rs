@@ -78,12 +78,17 @@ pub(crate) fn admit_now(call: &Call<'_>, request: &impl ReadRequest) -> Option<V
 }
 
 /// Waits until a read can be served, at most until the client's deadline.
-pub(crate) async fn admit(call: &Call<'_>, request: &impl ReadRequest) -> Result<Admission, Failure> {
+pub(crate) async fn admit(
+    call: &Call<'_>,
+    request: &impl ReadRequest,
+) -> Result<Admission, Failure> {
     if let Some(view) = admit_now(call, request) {
         return Ok(Admission::Local(view));
     }
     let (seen, serializable) = (call.connection.floor(), request.is_serializable());
-    let (level, floor) = call.options.read_level(serializable, seen.unwrap_or_default());
+    let (level, floor) = call
+        .options
+        .read_level(serializable, seen.unwrap_or_default());
     if let (Err(lost), false) = (seen, level == Level::Linearizable) {
         call.connection.reset_floor(&lost);
         return Err(AdmitError::Lost(lost).into());
@@ -92,7 +97,12 @@ pub(crate) async fn admit(call: &Call<'_>, request: &impl ReadRequest) -> Result
     result.or_else(|failure| call.check_deadline().and(Err(failure)))
 }
 
-async fn wait(call: &Call<'_>, request: &impl ReadRequest, level: Level, floor: Revision) -> Result<Admission, Failure> {
+async fn wait(
+    call: &Call<'_>,
+    request: &impl ReadRequest,
+    level: Level,
+    floor: Revision,
+) -> Result<Admission, Failure> {
     let (engine, deadline) = (call.engine(), call.options.deadline);
     let anonymous = |level, deadline| engine.admit_for(Reader::Anonymous, level, floor, deadline);
     let as_user = |credential, level| Box::pin(authorize(call, credential, request, level, floor));

@@ -70,9 +70,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
                 input => rewriter.push(input),
             }
         }
-    let len = rewriter.ready().len().min(buf.remaining());
-    buf.put_slice(&rewriter.ready()[..len]);
-    rewriter.consume(len);
+        let len = rewriter.ready().len().min(buf.remaining());
+        buf.put_slice(&rewriter.ready()[..len]);
+        rewriter.consume(len);
         this.rewriter.take_if(|rewriter| rewriter.is_done());
         Poll::Ready(Ok(()))
     }
@@ -179,10 +179,17 @@ impl Rewriter {
 }
 
 enum Scanned {
-    OtherFrame { len: usize },
+    OtherFrame {
+        len: usize,
+    },
     /// The scan needs at least `len` bytes.
-    Incomplete { len: usize },
-    HeaderBlock { len: usize, fragments: Vec<Range<usize>> },
+    Incomplete {
+        len: usize,
+    },
+    HeaderBlock {
+        len: usize,
+        fragments: Vec<Range<usize>>,
+    },
 }
 
 /// Scans the frame or header block at the start of `bytes`. Returns `None` if it is invalid.

@@ -51,7 +51,10 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let (frame, next) = match &mut *self {
             Self::Empty => return Poll::Ready(None),
             Self::Full(bytes) => (Some(Frame::data(std::mem::take(bytes))), Self::Empty),
@@ -113,7 +116,11 @@ pub(crate) fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response {
     with_header(response, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
 }
 
-pub(crate) fn with_header(mut response: Response, name: HeaderName, value: &'static str) -> Response {
+pub(crate) fn with_header(
+    mut response: Response,
+    name: HeaderName,
+    value: &'static str,
+) -> Response {
     let value = HeaderValue::from_static(value);
     response.headers_mut().insert(name, value);
     response
@@ -129,7 +136,9 @@ pub(crate) fn single_request(message: Bytes) -> Requests {
 }
 
 /// Returns the next data of a request body. Cancel-safe.
-pub(crate) async fn next_chunk(body: &mut (impl Body<Data = Bytes> + Unpin)) -> Result<Option<Bytes>, Failure> {
+pub(crate) async fn next_chunk(
+    body: &mut (impl Body<Data = Bytes> + Unpin),
+) -> Result<Option<Bytes>, Failure> {
     while !body.is_end_stream() {
         match body.frame().await.map(|frame| frame.map(Frame::into_data)) {
             Some(Ok(Ok(chunk))) => return Ok(Some(chunk)),
@@ -152,7 +161,12 @@ pub(crate) struct MessageReader<B> {
 
 impl<B: Body<Data = Bytes> + Send + Unpin + 'static> MessageReader<B> {
     pub(crate) fn new(body: B, gzip: bool, limit: usize) -> Self {
-        Self { body, gzip, limit, buffer: Bytes::new() }
+        Self {
+            body,
+            gzip,
+            limit,
+            buffer: Bytes::new(),
+        }
     }
 
     /// Reads the message of a unary call. Like etcd, it discards the rest of the body.
@@ -242,8 +256,15 @@ mod tests {
     use crate::wire::frame_bytes;
 
     fn reader(bytes: &[u8], chunk_len: usize) -> MessageReader<ResponseBody> {
-        let chunks: Vec<_> = bytes.chunks(chunk_len).map(Bytes::copy_from_slice).collect();
-        MessageReader::new(ResponseBody::Chunks(stream::iter(chunks).boxed()), true, 10_000)
+        let chunks: Vec<_> = bytes
+            .chunks(chunk_len)
+            .map(Bytes::copy_from_slice)
+            .collect();
+        MessageReader::new(
+            ResponseBody::Chunks(stream::iter(chunks).boxed()),
+            true,
+            10_000,
+        )
     }
 
     fn single(bytes: &[u8]) -> Result<Bytes, Failure> {

@@ -13,7 +13,9 @@ use http::{HeaderMap, HeaderName};
 use meridian_engine::{Engine, Epoch, LostPosition, Position, View, auth::Credential};
 use meridian_etcd_api::{EtcdError, Method};
 use meridian_keyspace::Revision;
-use meridian_runtime::{accept::Server, browser::BrowserPolicy, limits::Account, telemetry::Metrics};
+use meridian_runtime::{
+    accept::Server, browser::BrowserPolicy, limits::Account, telemetry::Metrics,
+};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::SemaphorePermit;
@@ -96,7 +98,10 @@ pub(crate) struct CompactionChecks {
 
 impl Frontend {
     /// Runs `work`, but fails as soon as the frontend starts to drain.
-    pub(crate) async fn unless_draining<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    pub(crate) async fn unless_draining<T>(
+        &self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
         let result = self.server.draining().run_until_cancelled(work).await;
         result.ok_or(EtcdError::STOPPED)?
     }
@@ -118,7 +123,11 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(frontend: Arc<Frontend>, account: Arc<Account>, common_name: Option<String>) -> Self {
+    pub(crate) fn new(
+        frontend: Arc<Frontend>,
+        account: Arc<Account>,
+        common_name: Option<String>,
+    ) -> Self {
         frontend.metrics.connections_opened.increment(1);
         Self {
             floor: AtomicI64::new(0),
@@ -168,8 +177,11 @@ impl Connection {
     pub(crate) fn reset_floor(&self, lost: &LostPosition) {
         let (from, to) = (lost.position.revision, lost.diverged_at.base.previous());
         // A concurrent call may already have reset the floor and raised it again.
-        let _ = self.floor.compare_exchange(from.get(), to.get(), Ordering::AcqRel, Ordering::Relaxed);
-        self.epoch.fetch_max(lost.diverged_at.epoch.get(), Ordering::AcqRel);
+        let _ =
+            self.floor
+                .compare_exchange(from.get(), to.get(), Ordering::AcqRel, Ordering::Relaxed);
+        self.epoch
+            .fetch_max(lost.diverged_at.epoch.get(), Ordering::AcqRel);
     }
 
     /// Sets the epoch header, unless the home did. `epoch` must have been read before the call
@@ -256,7 +268,10 @@ impl<'a> Call<'a> {
     }
 
     /// Runs `work` until the client's deadline.
-    pub(crate) async fn with_deadline<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
+    pub(crate) async fn with_deadline<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
         let Some(deadline) = self.options.deadline else {
             return Ok(work.await);
         };
@@ -279,7 +294,12 @@ impl<'a> Call<'a> {
 
     /// Completes a read of `view` at `revision`. Returns `None` if the replica was rolled back after
     /// the read was admitted.
-    pub(crate) fn local_reply<B>(&self, view: &View, revision: Revision, body: B) -> Option<Reply<B>> {
+    pub(crate) fn local_reply<B>(
+        &self,
+        view: &View,
+        revision: Revision,
+        body: B,
+    ) -> Option<Reply<B>> {
         if revision < view.header.revision {
             return None;
         }
@@ -305,7 +325,10 @@ impl<B> Reply<B> {
     }
 
     pub(crate) fn map<T>(self, convert: impl FnOnce(B) -> T) -> Reply<T> {
-        Reply { body: convert(self.body), served_by: self.served_by }
+        Reply {
+            body: convert(self.body),
+            served_by: self.served_by,
+        }
     }
 }
 

@@ -35,7 +35,10 @@ pub(crate) async fn member_list(call: &Call<'_>, message: Bytes) -> UnaryResult 
         true => forward::unary(call, message).await?.served_by,
         false => ServedBy::Local(call.engine().staleness()),
     };
-    let response = MemberListResponse { header: None, members: gateways(call.frontend()) };
+    let response = MemberListResponse {
+        header: None,
+        members: gateways(call.frontend()),
+    };
     let mut header = call.engine().header();
     // etcd sends no revision here.
     header.revision = Revision::ZERO;

@@ -23,7 +23,11 @@ pub(crate) struct Failure {
 
 impl Failure {
     pub(crate) fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { code, message: message.into(), metadata: None }
+        Self {
+            code,
+            message: message.into(),
+            metadata: None,
+        }
     }
 
     pub(crate) fn deadline() -> Self {

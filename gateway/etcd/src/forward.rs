@@ -123,10 +123,17 @@ pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamRes
 }
 
 async fn renew(client: Arc<Connection>, request: Result<Bytes, Failure>) -> Result<Bytes, Failure> {
-    let _charge = client.account.charge(Resource::RequestBytes, RENEWAL_BYTES)?;
-    let LeaseKeepAliveRequest { id } = Message::decode(request?).map_err(Failure::malformed_stream_request)?;
+    let _charge = client
+        .account
+        .charge(Resource::RequestBytes, RENEWAL_BYTES)?;
+    let LeaseKeepAliveRequest { id } =
+        Message::decode(request?).map_err(Failure::malformed_stream_request)?;
     let renewal = client.engine().keepalives().renew(LeaseId::new(id)).await?;
-    let response = LeaseKeepAliveResponse { header: None, id, ttl: renewal.ttl };
+    let response = LeaseKeepAliveResponse {
+        header: None,
+        id,
+        ttl: renewal.ttl,
+    };
     let header = rewrite_header(&client, renewal.header);
     Ok(wire::frame_with_header(&header, &response))
 }

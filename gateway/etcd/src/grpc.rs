@@ -70,7 +70,12 @@ async fn serve(connection: &Arc<Connection>, parts: &Parts, body: Incoming) -> G
         let reader = reader(MESSAGE_BYTES_MAX);
         return Box::pin(serve_health(connection, parts.uri.path(), reader)).await;
     };
-    let call = Call { connection, method, options: &options, headers: &parts.headers };
+    let call = Call {
+        connection,
+        method,
+        options: &options,
+        headers: &parts.headers,
+    };
     if method.shape() == Shape::Unary {
         let limit = call.frontend().api.max_message_bytes();
         let message = reader(limit).single().await?;
@@ -82,7 +87,11 @@ async fn serve(connection: &Arc<Connection>, parts: &Parts, body: Incoming) -> G
     Ok(reply.map(ResponseBody::Stream))
 }
 
-async fn serve_health(connection: &Connection, path: &str, mut reader: MessageReader<Incoming>) -> GrpcResult {
+async fn serve_health(
+    connection: &Connection,
+    path: &str,
+    mut reader: MessageReader<Incoming>,
+) -> GrpcResult {
     let (frontend, engine) = (&connection.frontend, connection.engine());
     let body = match path {
         HEALTH_CHECK => ResponseBody::Message(health::grpc_check(engine, reader.single().await?)?),
@@ -111,22 +120,22 @@ fn unknown_path(path: &str) -> String {
 mod tests {
     use super::*;
 
-#[test]
-fn unknown_path_errors_match_grpc_go() {
-    let cases = [
-        (
-            "/etcdserverpb.KV/Nope",
-            "unknown method Nope for service etcdserverpb.KV",
-        ),
-        (
-            "/grpc.health.v1.Health/List",
-            "unknown method List for service grpc.health.v1.Health",
-        ),
-        ("/etcdserverpb.K/Range", "unknown service etcdserverpb.K"),
-        ("/a/b/c", "unknown service a/b"),
-        ("/nope", "malformed method name: \"/nope\""),
-    ];
-    for (path, text) in cases {
+    #[test]
+    fn unknown_path_errors_match_grpc_go() {
+        let cases = [
+            (
+                "/etcdserverpb.KV/Nope",
+                "unknown method Nope for service etcdserverpb.KV",
+            ),
+            (
+                "/grpc.health.v1.Health/List",
+                "unknown method List for service grpc.health.v1.Health",
+            ),
+            ("/etcdserverpb.K/Range", "unknown service etcdserverpb.K"),
+            ("/a/b/c", "unknown service a/b"),
+            ("/nope", "malformed method name: \"/nope\""),
+        ];
+        for (path, text) in cases {
             assert_eq!(unknown_path(path), text);
         }
     }

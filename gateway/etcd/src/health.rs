@@ -175,7 +175,10 @@ async fn find_problem(engine: &Engine, query: &str) -> Option<String> {
 
 /// Returns false if the home does not respond; the read checks report that.
 async fn has_alarm(engine: &Engine, alarm: AlarmType) -> bool {
-    let request = AlarmRequest { alarm: alarm.into(), ..Default::default() };
+    let request = AlarmRequest {
+        alarm: alarm.into(),
+        ..Default::default()
+    };
     let mut call = Call::new(Method::MaintenanceAlarm, request.encode_to_vec().into());
     call.deadline = Some(Instant::now() + CHECK_TIMEOUT);
     let Ok(Ok(reply)) = tokio::time::timeout(CHECK_TIMEOUT, engine.home().unary(call)).await else {

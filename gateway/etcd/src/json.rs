@@ -17,7 +17,10 @@ use tonic::Code;
 
 use self::{dialect::Dialect, request::JsonReader};
 use crate::{
-    body::{JSON, MESSAGE_BYTES_MAX, Response, ResponseBody, plain, respond, single_request, with_header},
+    body::{
+        JSON, MESSAGE_BYTES_MAX, Response, ResponseBody, plain, respond, single_request,
+        with_header,
+    },
     call::{Call, Connection, Reply, VIA_JSON},
     failure::Failure,
     health, limits,
@@ -99,7 +102,12 @@ async fn serve_call(
             Failure::new(Code::InvalidArgument, text)
         })?);
     }
-    let call = Call { connection, method, options: &options, headers: &metadata };
+    let call = Call {
+        connection,
+        method,
+        options: &options,
+        headers: &metadata,
+    };
     let reader = JsonReader::new(body, method, dialect.for_requests());
     let mut response = match method.shape() {
         Shape::Unary => unary(&call, reader).await?,
@@ -118,7 +126,11 @@ async fn unary(call: &Call<'_>, reader: JsonReader) -> Result<Response, Failure>
 }
 
 /// As in etcd, the headers are sent with the first message, so that an early error sets the status.
-async fn streaming(call: &Call<'_>, reader: JsonReader, dialect: Dialect) -> Result<Response, Failure> {
+async fn streaming(
+    call: &Call<'_>,
+    reader: JsonReader,
+    dialect: Dialect,
+) -> Result<Response, Failure> {
     let method = call.method;
     let requests = if method.shape() == Shape::Bidi {
         reader.into_stream()

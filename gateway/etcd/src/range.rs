@@ -111,7 +111,11 @@ fn get(call: &Call<'_>, view: &View, key: &[u8]) -> Option<Reply> {
     call.local_reply(view, header.revision, response?.finish(&header))
 }
 
-fn start_scan<'a>(view: &View, request: &'a RangeRequest, hidden: Hidden) -> Result<Option<Scan<'a>>, EtcdError> {
+fn start_scan<'a>(
+    view: &View,
+    request: &'a RangeRequest,
+    hidden: Hidden,
+) -> Result<Option<Scan<'a>>, EtcdError> {
     let mut scan = match view.keyspace.scan(convert::range_query(request)?) {
         Err(ReadError::Evicted { .. }) => return Ok(None),
         result => result?,
@@ -120,7 +124,12 @@ fn start_scan<'a>(view: &View, request: &'a RangeRequest, hidden: Hidden) -> Res
     Ok(Some(scan))
 }
 
-async fn read_range(call: &Call<'_>, view: &View, request: &RangeRequest, hidden: Hidden) -> Result<Option<Reply>, Failure> {
+async fn read_range(
+    call: &Call<'_>,
+    view: &View,
+    request: &RangeRequest,
+    hidden: Hidden,
+) -> Result<Option<Reply>, Failure> {
     let attempt = || try_read_range(call, view, request, hidden);
     match attempt().await {
         // Ranges that do not fit the client's limit are served one at a time.
@@ -134,7 +143,12 @@ async fn read_range(call: &Call<'_>, view: &View, request: &RangeRequest, hidden
     }
 }
 
-async fn try_read_range(call: &Call<'_>, view: &View, request: &RangeRequest, hidden: Hidden) -> Result<Option<Reply>, Failure> {
+async fn try_read_range(
+    call: &Call<'_>,
+    view: &View,
+    request: &RangeRequest,
+    hidden: Hidden,
+) -> Result<Option<Reply>, Failure> {
     let Some(mut scan) = start_scan(view, request, hidden)? else {
         return Ok(None);
     };
@@ -163,7 +177,9 @@ async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: Hidden) 
     loop {
         let reply = match hidden {
             None => forward::unary(call, request.encode_to_vec().into()).await?,
-            Some(_) => Box::pin(split::as_txn(call, Request::RequestRange(request.clone()))).await?,
+            Some(_) => {
+                Box::pin(split::as_txn(call, Request::RequestRange(request.clone()))).await?
+            }
         };
         let revision = header_revision(&reply.body[PREFIX_BYTES..]);
         if !request.serializable || revision >= Some(acknowledged) {
@@ -228,7 +244,11 @@ fn spawn_scan(call: &Call<'_>, view: View, request: RangeRequest, hidden: Hidden
     stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed()
 }
 
-async fn forward_streaming(call: &Call<'_>, request: &RangeRequest, hidden: Hidden) -> StreamResult {
+async fn forward_streaming(
+    call: &Call<'_>,
+    request: &RangeRequest,
+    hidden: Hidden,
+) -> StreamResult {
     if hidden.is_none() {
         return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;
     }
@@ -236,7 +256,10 @@ async fn forward_streaming(call: &Call<'_>, request: &RangeRequest, hidden: Hidd
     let mut last: RangeResponse = reply.decode()?;
     let frames = stream::iter(std::mem::take(&mut last.kvs))
         .chunks(CHUNK_RECORDS)
-        .map(|kvs| RangeResponse { kvs, ..Default::default() })
+        .map(|kvs| RangeResponse {
+            kvs,
+            ..Default::default()
+        })
         .chain(stream::iter([last]))
         .map(|response| Ok(wire::frame_range_chunk(&response.encode_to_vec())));
     Ok(reply.map(|_| frames.boxed()))

@@ -75,9 +75,9 @@ impl Overlap {
             Some(Request::RequestRange(range)) => Self::of(&range.key, &range.range_end),
             Some(Request::RequestPut(put)) => Self::of(&put.key, &[]),
             Some(Request::RequestDeleteRange(delete)) => Self::of(&delete.key, &delete.range_end),
-                Some(Request::RequestTxn(nested)) => Self::of_txn(nested),
-                None => Self::Outside,
-            });
+            Some(Request::RequestTxn(nested)) => Self::of_txn(nested),
+            None => Self::Outside,
+        });
         compares.chain(ops).max().unwrap_or(Self::Outside)
     }
 

@@ -95,7 +95,11 @@ pub fn serve(config: FrontendConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> 
 }
 
 async fn serve_connection(frontend: Arc<Frontend>, client: accept::Connection) {
-    let connection = Arc::new(Connection::new(frontend, client.account, client.common_name));
+    let connection = Arc::new(Connection::new(
+        frontend,
+        client.account,
+        client.common_name,
+    ));
     let service = service_fn(move |request| {
         let shared = Arc::clone(&connection);
         let handler = move |request| handle(shared, request);

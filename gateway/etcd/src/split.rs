@@ -172,7 +172,11 @@ impl Rewrite<'_> {
                 parts.remove(at);
             }
         }
-        let part = |(key, range_end)| Compare { key, range_end, ..compare.clone() };
+        let part = |(key, range_end)| Compare {
+            key,
+            range_end,
+            ..compare.clone()
+        };
         parts.into_iter().map(part).collect()
     }
 

@@ -69,7 +69,12 @@ async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
 }
 
 /// Evaluates a read-only transaction under one lock. Returns `None` if it must be forwarded.
-fn evaluate(call: &Call<'_>, view: &View, txn: &Txn, request: &TxnRequest) -> Result<Option<Reply>, Failure> {
+fn evaluate(
+    call: &Call<'_>,
+    view: &View,
+    txn: &Txn,
+    request: &TxnRequest,
+) -> Result<Option<Reply>, Failure> {
     let mut header = view.header;
     let result = view.keyspace.read(|keyspace| {
         header.revision = keyspace.revision();
@@ -142,7 +147,10 @@ fn reject_crashes(txn: &Txn) -> Result<(), EtcdError> {
 ///   and 3.6.16, and again at each restart. etcd's own check misses deletes that have no end.
 ///
 /// `deleted_from` and the result are the lowest start of such a delete, before and after `txn`.
-fn check_crashes<'a>(txn: &'a Txn, deleted_from: Option<&'a [u8]>) -> Result<Option<&'a [u8]>, InvalidTxn> {
+fn check_crashes<'a>(
+    txn: &'a Txn,
+    deleted_from: Option<&'a [u8]>,
+) -> Result<Option<&'a [u8]>, InvalidTxn> {
     let mut lowest = deleted_from;
     for branch in [&txn.success, &txn.failure] {
         let mut deleted = deleted_from;
@@ -151,7 +159,10 @@ fn check_crashes<'a>(txn: &'a Txn, deleted_from: Option<&'a [u8]>) -> Result<Opt
                 Op::Delete(delete) if delete.range.span().end == SpanEnd::Unbounded => {
                     deleted = deleted.into_iter().chain([delete.range.span().start]).min();
                 }
-                Op::Put(put) if (put.ignore_value || put.ignore_lease) && deleted.is_some_and(|start| start <= &put.key[..]) => {
+                Op::Put(put)
+                    if (put.ignore_value || put.ignore_lease)
+                        && deleted.is_some_and(|start| start <= &put.key[..]) =>
+                {
                     return Err(InvalidTxn::DuplicateKey);
                 }
                 Op::Invalid(InvalidTxn::InvalidSort) => return Err(InvalidTxn::InvalidSort),
@@ -166,17 +177,30 @@ fn check_crashes<'a>(txn: &'a Txn, deleted_from: Option<&'a [u8]>) -> Result<Opt
 
 #[cfg(test)]
 mod tests {
-    use meridian_keyspace::{KeyRange, LeaseId, txn::{DeleteOp, PutOp}};
+    use meridian_keyspace::{
+        KeyRange, LeaseId,
+        txn::{DeleteOp, PutOp},
+    };
 
     use super::*;
 
     fn request(ops: &[Request]) -> TxnRequest {
-        TxnRequest { success: ops.iter().cloned().map(Into::into).collect(), ..Default::default() }
+        TxnRequest {
+            success: ops.iter().cloned().map(Into::into).collect(),
+            ..Default::default()
+        }
     }
 
     fn range(limit: i64, sort_target: i32, serializable: bool) -> Request {
         let (key, range_end) = ("a".into(), "z".into());
-        Request::RequestRange(RangeRequest { key, range_end, limit, sort_target, serializable, ..Default::default() })
+        Request::RequestRange(RangeRequest {
+            key,
+            range_end,
+            limit,
+            sort_target,
+            serializable,
+            ..Default::default()
+        })
     }
 
     #[test]
@@ -205,90 +229,90 @@ mod tests {
         check_crashes(txn, None).is_err()
     }
 
-fn delete(key: &str, end: &[u8]) -> Op {
-    Op::Delete(DeleteOp {
-        range: KeyRange::from_wire(key.as_bytes(), end),
-        prev_kv: false,
-    })
-}
-
-fn from(key: &str) -> Op {
-    delete(key, b"\0")
-}
-
-fn put(key: &str, ignore_value: bool, ignore_lease: bool) -> Op {
-    Op::Put(PutOp {
-        key: key.to_owned().into(),
-        value: bytes::Bytes::new(),
-        lease: LeaseId::NONE,
-        prev_kv: false,
-        ignore_value,
-        ignore_lease,
-    })
-}
-
-fn keep() -> Op {
-    put("k", true, false)
-}
-
-fn branches(success: Vec<Op>, failure: Vec<Op>) -> Txn {
-    Txn {
-        compare: vec![],
-        success,
-        failure,
+    fn delete(key: &str, end: &[u8]) -> Op {
+        Op::Delete(DeleteOp {
+            range: KeyRange::from_wire(key.as_bytes(), end),
+            prev_kv: false,
+        })
     }
-}
 
-fn then(ops: Vec<Op>) -> Op {
-    Op::Txn(branches(ops, vec![]))
-}
+    fn from(key: &str) -> Op {
+        delete(key, b"\0")
+    }
 
-fn or_else(ops: Vec<Op>) -> Op {
-    Op::Txn(branches(vec![], ops))
-}
+    fn put(key: &str, ignore_value: bool, ignore_lease: bool) -> Op {
+        Op::Put(PutOp {
+            key: key.to_owned().into(),
+            value: bytes::Bytes::new(),
+            lease: LeaseId::NONE,
+            prev_kv: false,
+            ignore_value,
+            ignore_lease,
+        })
+    }
+
+    fn keep() -> Op {
+        put("k", true, false)
+    }
+
+    fn branches(success: Vec<Op>, failure: Vec<Op>) -> Txn {
+        Txn {
+            compare: vec![],
+            success,
+            failure,
+        }
+    }
+
+    fn then(ops: Vec<Op>) -> Op {
+        Op::Txn(branches(ops, vec![]))
+    }
+
+    fn or_else(ops: Vec<Op>) -> Op {
+        Op::Txn(branches(vec![], ops))
+    }
 
     /// Each case here and below was run against etcd 3.4.23 and 3.6.16.
-#[test]
-fn put_that_reuses_a_deleted_key_is_detected() {
-    for ops in [
-        vec![from("a"), keep()],
-        vec![from("a"), put("k", false, true)],
-        vec![from("\0"), keep()],
-        vec![from("k"), keep()],
-        vec![delete("b", b"c"), from("a"), keep()],
-        vec![from("z"), from("a"), keep()],
-        vec![from("a"), then(vec![keep()])],
-        vec![then(vec![from("a")]), keep()],
-        vec![then(vec![from("a")]), then(vec![keep()])],
-        vec![then(vec![then(vec![from("a")])]), then(vec![keep()])],
-        vec![or_else(vec![from("a")]), keep()],
-        vec![from("a"), or_else(vec![keep()])],
-    ] {
-        assert!(crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
-        assert!(crashes_etcd(&branches(vec![], ops.clone())), "{ops:?}");
+    #[test]
+    fn put_that_reuses_a_deleted_key_is_detected() {
+        for ops in [
+            vec![from("a"), keep()],
+            vec![from("a"), put("k", false, true)],
+            vec![from("\0"), keep()],
+            vec![from("k"), keep()],
+            vec![delete("b", b"c"), from("a"), keep()],
+            vec![from("z"), from("a"), keep()],
+            vec![from("a"), then(vec![keep()])],
+            vec![then(vec![from("a")]), keep()],
+            vec![then(vec![from("a")]), then(vec![keep()])],
+            vec![then(vec![then(vec![from("a")])]), then(vec![keep()])],
+            vec![or_else(vec![from("a")]), keep()],
+            vec![from("a"), or_else(vec![keep()])],
+        ] {
+            assert!(crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
+            assert!(crashes_etcd(&branches(vec![], ops.clone())), "{ops:?}");
+        }
     }
-}
 
-#[test]
-fn harmless_transactions_pass() {
-    for ops in [
-        vec![],
-        vec![keep(), from("a")],
-        vec![from("z"), keep()],
-        vec![from("a"), put("k", false, false)],
-        vec![then(vec![keep()]), from("a")],
-        vec![then(vec![keep()]), then(vec![from("a")])],
-        vec![keep(), then(vec![from("a")])],
-        // etcd rejects the next two itself, and the third deletes nothing.
-        vec![delete("a", b"z"), keep()],
-        vec![delete("k", b""), keep()],
-        vec![delete("z", b"a"), keep()],
-    ] {
-        assert!(!crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
+    #[test]
+    fn harmless_transactions_pass() {
+        for ops in [
+            vec![],
+            vec![keep(), from("a")],
+            vec![from("z"), keep()],
+            vec![from("a"), put("k", false, false)],
+            vec![then(vec![keep()]), from("a")],
+            vec![then(vec![keep()]), then(vec![from("a")])],
+            vec![keep(), then(vec![from("a")])],
+            // etcd rejects the next two itself, and the third deletes nothing.
+            vec![delete("a", b"z"), keep()],
+            vec![delete("k", b""), keep()],
+            vec![delete("z", b"a"), keep()],
+        ] {
+            assert!(!crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
+        }
+        // Only one of two branches runs.
+        let either = branches(vec![from("a")], vec![keep()]);
+        assert!(!crashes_etcd(&either));
+        assert!(!crashes_etcd(&branches(vec![Op::Txn(either)], vec![])));
     }
-    // Only one of two branches runs.
-    let either = branches(vec![from("a")], vec![keep()]);
-    assert!(!crashes_etcd(&either));
-    assert!(!crashes_etcd(&branches(vec![Op::Txn(either)], vec![])));
-}
 }

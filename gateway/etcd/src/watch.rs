@@ -88,7 +88,8 @@ async fn choose_route(call: &Call<'_>) -> Result<Route, Failure> {
     match (is_local, credential) {
         (Ok(true), _) => {}
         // The home is unreachable. The stream stays here and waits for it.
-        (Err(_), _) if auth.policy_age().is_some() && engine.is_readable_by(Reader::Authorized) => {}
+        (Err(_), _) if auth.policy_age().is_some() && engine.is_readable_by(Reader::Authorized) => {
+        }
         (Err(_), Some(Credential::CommonName(_))) => return Err(reopen()),
         (Ok(false) | Err(_), _) => return Ok(Route::Forward),
     }
@@ -137,7 +138,9 @@ async fn apply_requests(
                     Err(reason) => stream.reject(reason).await,
                 }
             }
-            Some(RequestUnion::CancelRequest(watch)) => stream.cancel(WatchId(watch.watch_id)).await,
+            Some(RequestUnion::CancelRequest(watch)) => {
+                stream.cancel(WatchId(watch.watch_id)).await
+            }
             Some(RequestUnion::ProgressRequest(_)) => stream.request_progress(),
             // etcd ignores unknown requests.
             None => {}
@@ -155,7 +158,9 @@ fn prepare(
 ) -> Result<(WatchSpec, Position), String> {
     let (engine, epoch) = (connection.engine(), connection.engine().epoch());
     // A lost floor is no error here: a watch is canceled only if the loss affects it.
-    let floor = connection.floor().unwrap_or_else(|lost| lost.diverged_at.base.previous());
+    let floor = connection
+        .floor()
+        .unwrap_or_else(|lost| lost.diverged_at.base.previous());
     let revision = match verdict {
         Verdict::Allowed => floor,
         Verdict::AllowedAt(position) => floor.max(engine.surviving_revision(position)),
@@ -204,16 +209,16 @@ struct ReservedKeyFilter {
 impl ReservedKeyFilter {
     fn request(&mut self, message: Bytes) -> Result<Bytes, Failure> {
         let mut request = decode(message)?;
-    if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
-        let denied = Overlap::of(&create.key, &create.range_end) == Overlap::Inside;
-        if denied {
-            // Clients match responses to creates by order. The home rejects an empty range in its turn.
-            (create.key, create.range_end) = (PREFIX_END.into(), PREFIX.into());
-        }
+        if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
+            let denied = Overlap::of(&create.key, &create.range_end) == Overlap::Inside;
+            if denied {
+                // Clients match responses to creates by order. The home rejects an empty range in its turn.
+                (create.key, create.range_end) = (PREFIX_END.into(), PREFIX.into());
+            }
             self.pending.push_back(denied);
+        }
+        Ok(request.encode_to_vec().into())
     }
-    Ok(request.encode_to_vec().into())
-}
 
     fn response(&mut self, frame: Bytes) -> Result<Option<Bytes>, Failure> {
         let mut response = WatchResponse::decode(frame.slice(wire::PREFIX_BYTES..))
@@ -240,19 +245,19 @@ mod tests {
 
     #[test]
     fn decoding_drops_redundant_filters_and_fills_an_empty_key() {
-    let create = WatchCreateRequest {
-        filters: [1, 7].repeat(1000),
-        ..Default::default()
-    };
-    let request = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(create)),
-    };
+        let create = WatchCreateRequest {
+            filters: [1, 7].repeat(1000),
+            ..Default::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
         let decoded = decode(request.encode_to_vec().into()).unwrap();
-    let Some(RequestUnion::CreateRequest(create)) = decoded.request_union else {
-        panic!("not a create request");
-    };
-    assert_eq!(create.filters, [1]);
-    assert!(create.filters.capacity() < 16);
+        let Some(RequestUnion::CreateRequest(create)) = decoded.request_union else {
+            panic!("not a create request");
+        };
+        assert_eq!(create.filters, [1]);
+        assert!(create.filters.capacity() < 16);
         assert_eq!(create.key, "\0");
     }
 }

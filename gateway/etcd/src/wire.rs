@@ -79,7 +79,11 @@ impl ResponseBuilder {
         }
     }
 
-    pub(crate) fn finish_range(mut self, mut header: ResponseHeader, summary: &RangeSummary) -> Bytes {
+    pub(crate) fn finish_range(
+        mut self,
+        mut header: ResponseHeader,
+        summary: &RangeSummary,
+    ) -> Bytes {
         put_number(&mut self.0, RANGE_MORE, summary.more.into());
         put_number(&mut self.0, RANGE_COUNT, summary.count as u64);
         header.revision = summary.current;
@@ -129,7 +133,12 @@ pub(crate) struct EventEncoder<'a> {
 
 impl EventEncoder<'_> {
     /// Appends one frame, or none if there are no events. Returns the number of events.
-    pub(crate) fn put<'e>(&self, out: &mut BytesMut, events: impl Iterator<Item = &'e Event>, is_fragment: bool) -> usize {
+    pub(crate) fn put<'e>(
+        &self,
+        out: &mut BytesMut,
+        events: impl Iterator<Item = &'e Event>,
+        is_fragment: bool,
+    ) -> usize {
         let (start, mut count) = (out.len(), 0);
         put_frame(out, |out| {
             out.extend_from_slice(self.header.as_slice());
@@ -278,9 +287,19 @@ mod tests {
 
     fn headers(revision: i64) -> (ResponseHeader, Option<pb::ResponseHeader>) {
         let (cluster_id, member_id, raft_term) = (u64::MAX, 7, 300);
-        let expected = pb::ResponseHeader { cluster_id, member_id, raft_term, revision };
+        let expected = pb::ResponseHeader {
+            cluster_id,
+            member_id,
+            raft_term,
+            revision,
+        };
         let revision = Revision::new(revision);
-        let header = ResponseHeader { cluster_id, member_id, raft_term, revision };
+        let header = ResponseHeader {
+            cluster_id,
+            member_id,
+            raft_term,
+            revision,
+        };
         (header, Some(expected))
     }
 

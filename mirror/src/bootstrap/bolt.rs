@@ -53,25 +53,58 @@ const CYCLE: DatabaseError = DatabaseError::Invalid("its pages form a cycle");
 
 /// A key and its value. The value can be a nested bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry { pub(super) is_bucket: bool, pub(super) key: Vec<u8>, pub(super) value: Vec<u8> }
+pub(super) struct Entry {
+    pub(super) is_bucket: bool,
+    pub(super) key: Vec<u8>,
+    pub(super) value: Vec<u8>,
+}
 
-pub(super) enum Bucket { Root(u64), Inline(Vec<u8>) }
+pub(super) enum Bucket {
+    Root(u64),
+    Inline(Vec<u8>),
+}
 
 #[derive(Clone, Copy, Default)]
-struct Meta { page_bytes: u64, flags: u64, root: u64, sequence: u64, pages: u64, transaction: u64 }
+struct Meta {
+    page_bytes: u64,
+    flags: u64,
+    root: u64,
+    sequence: u64,
+    pages: u64,
+    transaction: u64,
+}
 
 impl Meta {
     fn read(file: &File, offset: u64) -> Result<Self> {
         let mut bytes = [0; 64];
         file.read_exact_at(&mut bytes, offset + PAGE_HEADER_BYTES as u64)?;
         let field = |at, len| number(&bytes, at, len);
-        let meta = Self { page_bytes: field(8, 4)?, flags: field(12, 4)?, root: field(16, 8)?, sequence: field(24, 8)?, pages: field(40, 8)?, transaction: field(48, 8)? };
-        let is_valid = field(0, 8)? == MAGIC_AND_VERSION && field(56, 8)? == fnv1a(&bytes[..56]) && meta.page_bytes.is_power_of_two() && (512..=1 << 20).contains(&meta.page_bytes) && meta.pages < PAGES_MAX;
+        let meta = Self {
+            page_bytes: field(8, 4)?,
+            flags: field(12, 4)?,
+            root: field(16, 8)?,
+            sequence: field(24, 8)?,
+            pages: field(40, 8)?,
+            transaction: field(48, 8)?,
+        };
+        let is_valid = field(0, 8)? == MAGIC_AND_VERSION
+            && field(56, 8)? == fnv1a(&bytes[..56])
+            && meta.page_bytes.is_power_of_two()
+            && (512..=1 << 20).contains(&meta.page_bytes)
+            && meta.pages < PAGES_MAX;
         is_valid.then_some(meta).ok_or(DAMAGED)
     }
 
     fn encode(self) -> Vec<u8> {
-        let words = [MAGIC_AND_VERSION, self.page_bytes | (self.flags << 32), self.root, self.sequence, NO_FREE_LIST, self.pages, self.transaction];
+        let words = [
+            MAGIC_AND_VERSION,
+            self.page_bytes | (self.flags << 32),
+            self.root,
+            self.sequence,
+            NO_FREE_LIST,
+            self.pages,
+            self.transaction,
+        ];
         let mut bytes = words.map(u64::to_le_bytes).concat();
         bytes.put_u64_le(fnv1a(&bytes));
         bytes
@@ -79,7 +112,10 @@ impl Meta {
 }
 
 /// A database file that no other process writes to.
-pub(super) struct Database<'a> { file: &'a File, meta: Meta }
+pub(super) struct Database<'a> {
+    file: &'a File,
+    meta: Meta,
+}
 
 impl<'a> Database<'a> {
     pub(super) fn open(file: &'a File) -> Result<Self> {
@@ -95,11 +131,15 @@ impl<'a> Database<'a> {
     }
 
     /// Returns the size of all pages. The file can be longer.
-    pub(super) fn bytes(&self) -> u64 { self.meta.pages * self.meta.page_bytes }
+    pub(super) fn bytes(&self) -> u64 {
+        self.meta.pages * self.meta.page_bytes
+    }
 
     /// Returns a top-level bucket.
     pub(super) fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>> {
-        let Some(entry) = self.get(&Bucket::Root(self.meta.root), name)? else { return Ok(None); };
+        let Some(entry) = self.get(&Bucket::Root(self.meta.root), name)? else {
+            return Ok(None);
+        };
         let inline = entry.value.get(BUCKET_HEADER_BYTES..);
         let inline = inline.filter(|_| entry.is_bucket).ok_or(DAMAGED)?;
         match number(&entry.value, 0, 8)? {
@@ -111,13 +151,25 @@ impl<'a> Database<'a> {
     /// Finds a key by scanning the whole bucket.
     pub(super) fn get(&self, bucket: &Bucket, key: &[u8]) -> Result<Option<Entry>> {
         let mut found = None;
-        self.for_each(bucket, |entry| { if entry.key == key { found = Some(entry); } Ok(()) })?;
+        self.for_each(bucket, |entry| {
+            if entry.key == key {
+                found = Some(entry);
+            }
+            Ok(())
+        })?;
         Ok(found)
     }
 
     /// Visits all entries in key order. The bucket's values must be small.
-    pub(super) fn for_each(&self, bucket: &Bucket, mut visit: impl FnMut(Entry) -> Result<()>) -> Result<()> {
-        let top = match bucket { Bucket::Root(id) => self.read(*id, 0, None)?, Bucket::Inline(page) => page.clone() };
+    pub(super) fn for_each(
+        &self,
+        bucket: &Bucket,
+        mut visit: impl FnMut(Entry) -> Result<()>,
+    ) -> Result<()> {
+        let top = match bucket {
+            Bucket::Root(id) => self.read(*id, 0, None)?,
+            Bucket::Inline(page) => page.clone(),
+        };
         let (mut path, mut pages_left) = (vec![(0..element_count(&top)?, top)], self.meta.pages);
         while let Some((indexes, page)) = path.last_mut() {
             match indexes.next() {
@@ -125,7 +177,9 @@ impl<'a> Database<'a> {
                 Some(index) if page_kind(page)? == LEAF_PAGE => visit(leaf_entry(page, index)?)?,
                 Some(index) => {
                     let child = self.read(number(page, element_offset(index) + 8, 8)?, 0, None)?;
-                    if path.len() >= DEPTH_MAX || pages_left == 0 { return Err(CYCLE); }
+                    if path.len() >= DEPTH_MAX || pages_left == 0 {
+                        return Err(CYCLE);
+                    }
                     pages_left -= 1;
                     path.push((0..element_count(&child)?, child));
                 }
@@ -145,7 +199,9 @@ impl<'a> Database<'a> {
         };
         for _ in 0..DEPTH_MAX {
             let header = self.read(id, 0, Some(PAGE_HEADER_BYTES as u64))?;
-            let Some(last) = element_count(&header)?.checked_sub(1) else { return Ok(None); };
+            let Some(last) = element_count(&header)?.checked_sub(1) else {
+                return Ok(None);
+            };
             let at = element_offset(last);
             let element = self.read(id, at, Some(ELEMENT_BYTES as u64))?;
             if page_kind(&header)? == LEAF_PAGE {
@@ -159,12 +215,21 @@ impl<'a> Database<'a> {
 
     /// Reads `len` bytes of a branch or leaf page, or all of it including its overflow pages.
     fn read(&self, id: u64, offset: u64, len: Option<u64>) -> Result<Vec<u8>> {
-        if !(2..self.meta.pages).contains(&id) { return Err(DAMAGED); }
+        if !(2..self.meta.pages).contains(&id) {
+            return Err(DAMAGED);
+        }
         let (start, mut header) = (id * self.meta.page_bytes, [0; PAGE_HEADER_BYTES]);
         self.file.read_exact_at(&mut header, start)?;
         let size = (number(&header, 12, 4)? + 1) * self.meta.page_bytes;
         let len = len.unwrap_or(size);
-        if number(&header, 0, 8)? != id || !matches!(page_kind(&header)?, BRANCH_PAGE | LEAF_PAGE) || start + size > self.bytes() || offset + len > size || len > READ_BYTES_MAX { return Err(DAMAGED); }
+        if number(&header, 0, 8)? != id
+            || !matches!(page_kind(&header)?, BRANCH_PAGE | LEAF_PAGE)
+            || start + size > self.bytes()
+            || offset + len > size
+            || len > READ_BYTES_MAX
+        {
+            return Err(DAMAGED);
+        }
         let mut bytes = vec![0; len as usize];
         self.file.read_exact_at(&mut bytes, start + offset)?;
         Ok(bytes)
@@ -174,11 +239,19 @@ impl<'a> Database<'a> {
     pub(super) fn put_bucket(mut self, name: &[u8], entries: Vec<Entry>) -> Result<()> {
         let (mut buckets, mut sequence) = (Vec::new(), 0);
         self.for_each(&Bucket::Root(self.meta.root), |entry| {
-            if entry.key == name { sequence = number(&entry.value, 8, 8)?; } else { buckets.push(entry); }
+            if entry.key == name {
+                sequence = number(&entry.value, 8, 8)?;
+            } else {
+                buckets.push(entry);
+            }
             Ok(())
         })?;
         let root = self.append_tree(entries)?;
-        buckets.push(Entry { is_bucket: true, key: name.to_vec(), value: [root, sequence].map(u64::to_le_bytes).concat() });
+        buckets.push(Entry {
+            is_bucket: true,
+            key: name.to_vec(),
+            value: [root, sequence].map(u64::to_le_bytes).concat(),
+        });
         self.meta.root = self.append_tree(buckets)?;
         self.commit()
     }
@@ -202,7 +275,11 @@ impl<'a> Database<'a> {
             while !rest.is_empty() {
                 let entries;
                 (entries, rest) = rest.split_at(self.fitting(rest));
-                parents.push(Entry { is_bucket: false, key: entries[0].key.clone(), value: self.append_page(kind, entries)?.to_le_bytes().to_vec() });
+                parents.push(Entry {
+                    is_bucket: false,
+                    key: entries[0].key.clone(),
+                    value: self.append_page(kind, entries)?.to_le_bytes().to_vec(),
+                });
             }
             (level, kind) = (parents, BRANCH_PAGE);
         }
@@ -224,7 +301,12 @@ impl<'a> Database<'a> {
         let (mut elements, mut data) = (Vec::<u8>::new(), Vec::<u8>::new());
         for (index, entry) in entries.iter().enumerate() {
             let pos = (entries.len() - index) * ELEMENT_BYTES + data.len();
-            let words = [entry.is_bucket.into(), pos, entry.key.len(), entry.value.len()];
+            let words = [
+                entry.is_bucket.into(),
+                pos,
+                entry.key.len(),
+                entry.value.len(),
+            ];
             let words = words.map(|word| (word as u32).to_le_bytes());
             data.extend(&entry.key);
             if kind == LEAF_PAGE {
@@ -254,21 +336,38 @@ impl<'a> Database<'a> {
     }
 }
 
-fn slice(bytes: &[u8], at: u64, len: u64) -> Result<&[u8]> { bytes.get(at as usize..(at + len) as usize).ok_or(DAMAGED) }
+fn slice(bytes: &[u8], at: u64, len: u64) -> Result<&[u8]> {
+    bytes.get(at as usize..(at + len) as usize).ok_or(DAMAGED)
+}
 
-fn number(bytes: &[u8], at: u64, len: u64) -> Result<u64> { Ok(bytes::Buf::get_uint_le(&mut slice(bytes, at, len)?, len as usize)) }
+fn number(bytes: &[u8], at: u64, len: u64) -> Result<u64> {
+    Ok(bytes::Buf::get_uint_le(
+        &mut slice(bytes, at, len)?,
+        len as usize,
+    ))
+}
 
-fn page_kind(page: &[u8]) -> Result<u16> { Ok(number(page, 8, 2)? as u16) }
+fn page_kind(page: &[u8]) -> Result<u16> {
+    Ok(number(page, 8, 2)? as u16)
+}
 
-fn element_count(page: &[u8]) -> Result<usize> { Ok(number(page, 10, 2)? as usize) }
+fn element_count(page: &[u8]) -> Result<usize> {
+    Ok(number(page, 10, 2)? as usize)
+}
 
-fn element_offset(index: usize) -> u64 { (PAGE_HEADER_BYTES + index * ELEMENT_BYTES) as u64 }
+fn element_offset(index: usize) -> u64 {
+    (PAGE_HEADER_BYTES + index * ELEMENT_BYTES) as u64
+}
 
 fn leaf_entry(page: &[u8], index: usize) -> Result<Entry> {
     let at = element_offset(index);
     let word = |offset| number(page, at + offset, 4);
     let (key_at, key_len) = (at + word(4)?, word(8)?);
-    Ok(Entry { is_bucket: word(0)? & BUCKET_ELEMENT != 0, key: slice(page, key_at, key_len)?.to_vec(), value: slice(page, key_at + key_len, word(12)?)?.to_vec() })
+    Ok(Entry {
+        is_bucket: word(0)? & BUCKET_ELEMENT != 0,
+        key: slice(page, key_at, key_len)?.to_vec(),
+        value: slice(page, key_at + key_len, word(12)?)?.to_vec(),
+    })
 }
 
 #[cfg(test)]
@@ -281,10 +380,16 @@ mod tests {
         /// Creates a database whose bucket `key` has `count` entries.
         pub(crate) fn temporary(count: usize) -> File {
             let file = tempfile::tempfile().unwrap();
-            let meta = Meta { page_bytes: 4096, pages: 2, ..Meta::default() };
+            let meta = Meta {
+                page_bytes: 4096,
+                pages: 2,
+                ..Meta::default()
+            };
             let mut database = Database { file: &file, meta };
             database.meta.root = database.append_tree(Vec::new()).unwrap();
-            database.put_bucket(b"key", entries(count).collect()).unwrap();
+            database
+                .put_bucket(b"key", entries(count).collect())
+                .unwrap();
             file
         }
     }
@@ -302,13 +407,18 @@ mod tests {
         let database = Database::open(file)?;
         let bucket = database.bucket(b"key")?.ok_or(DAMAGED)?;
         let (last, mut actual) = (database.last_key(&bucket), Vec::new());
-        database.for_each(&bucket, |entry| { actual.push(entry); Ok(()) })?;
+        database.for_each(&bucket, |entry| {
+            actual.push(entry);
+            Ok(())
+        })?;
         Ok(entries(count).eq(actual) && last? == entries(count).last().map(|entry| entry.key))
     }
 
     #[test]
     fn buckets_of_any_depth_round_trip() {
-        for count in [0, 1, 117, 118, 5_000, 60_000] { assert!(is_intact(&Database::temporary(count), count).unwrap()); }
+        for count in [0, 1, 117, 118, 5_000, 60_000] {
+            assert!(is_intact(&Database::temporary(count), count).unwrap());
+        }
     }
 
     #[test]

@@ -1,10 +1,17 @@
 //! Checks that a standby is a restore of this home, by its key count and a sample of its keys.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use meridian_home::{CallError, ResponseHeader, cluster::{Cluster, RangePage, RangeRead, is_compacted}};
+use meridian_home::{
+    CallError, ResponseHeader,
+    cluster::{Cluster, RangePage, RangeRead, is_compacted},
+};
 use meridian_keyspace::{KeyRange, Record, Revision, prefix_end};
 
-use crate::{clusters::{REBUILD_ADVICE, Side, Source, Standby}, compaction::RETENTION_ADVICE, reserved::{GUARD, self}};
+use crate::{
+    clusters::{REBUILD_ADVICE, Side, Source, Standby},
+    compaction::RETENTION_ADVICE,
+    reserved::{self, GUARD},
+};
 
 const SAMPLE_KEYS_MAX: usize = 64;
 
@@ -34,25 +41,14 @@ pub struct CheckedStandby {
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum CheckError {
     #[error("the {side} is unavailable")]
-    Call {
-        side: Side,
-        source: CallError,
-    },
-    #[error(
-        "the standby is at revision {standby}, ahead of the home at {home}. {REBUILD_ADVICE}"
-    )]
-    Ahead {
-        home: Revision,
-        standby: Revision,
-    },
+    Call { side: Side, source: CallError },
+    #[error("the standby is at revision {standby}, ahead of the home at {home}. {REBUILD_ADVICE}")]
+    Ahead { home: Revision, standby: Revision },
     #[error(
         "the standby is at revision {standby}, and the home (at {home}) has \
-             compacted its history past that. {REBUILD_ADVICE}. {RETENTION_ADVICE}",
+             compacted its history past that. {REBUILD_ADVICE}. {RETENTION_ADVICE}"
     )]
-    Compacted {
-        home: Revision,
-        standby: Revision,
-    },
+    Compacted { home: Revision, standby: Revision },
     #[error(
         "the standby is not a copy of this home: at revision {at}, it has {standby} \
              keys and the home has {home}. {REBUILD_ADVICE}"
@@ -65,19 +61,13 @@ pub enum CheckError {
     #[error(
         "the standby is not a copy of this home: at revision {at}, {difference}. {REBUILD_ADVICE}"
     )]
-    Differs {
-        at: Revision,
-        difference: String,
-    },
+    Differs { at: Revision, difference: String },
     #[error(
         "the standby's endpoints lead to the home itself (cluster {cluster_id:x}, \
              member {member_id:x}). Correct the endpoints. If it is a different cluster \
              with the same ids, restore it with its own --initial-cluster-token"
     )]
-    SameCluster {
-        cluster_id: u64,
-        member_id: u64,
-    },
+    SameCluster { cluster_id: u64, member_id: u64 },
 }
 
 impl CheckError {
@@ -95,9 +85,19 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby,
     let (home_header, _) = on(Side::Home, home.get(GUARD).await)?;
     check_distinct(home, home_header, standby_header).await?;
     let (at, current) = (standby_header.revision, home_header.revision);
-    if at > current { return Err(CheckError::Ahead { home: current, standby: at }); }
+    if at > current {
+        return Err(CheckError::Ahead {
+            home: current,
+            standby: at,
+        });
+    }
     let home_keys = count_user_keys(home, at).await;
-    if home_keys.as_ref().is_err_and(is_compacted) { return Err(CheckError::Compacted { home: current, standby: at }); }
+    if home_keys.as_ref().is_err_and(is_compacted) {
+        return Err(CheckError::Compacted {
+            home: current,
+            standby: at,
+        });
+    }
     let standby_keys = count_user_keys(standby, at).await;
     match (on(Side::Home, home_keys)?, on(Side::Standby, standby_keys)?) {
         (home, standby) if home != standby => return Err(CheckError::Count { at, home, standby }),
@@ -106,12 +106,23 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby,
     let mut keys = on(Side::Standby, sample_keys(standby, at).await)?;
     keys.retain(|key| !key.starts_with(reserved::PREFIX));
     let sampled = keys.len();
-    stream::iter(keys).map(Ok).try_for_each_concurrent(CONCURRENT_READS, |key| compare_key(home, standby, at, key)).await?;
-    Ok(CheckedStandby { revision: at, home: home_header, sampled })
+    stream::iter(keys)
+        .map(Ok)
+        .try_for_each_concurrent(CONCURRENT_READS, |key| compare_key(home, standby, at, key))
+        .await?;
+    Ok(CheckedStandby {
+        revision: at,
+        home: home_header,
+        sampled,
+    })
 }
 
 /// Compares member ids, because a home that has moved presents the cluster id of its predecessor.
-async fn check_distinct(home: &Cluster, home_header: ResponseHeader, standby: ResponseHeader) -> Result<(), CheckError> {
+async fn check_distinct(
+    home: &Cluster,
+    home_header: ResponseHeader,
+    standby: ResponseHeader,
+) -> Result<(), CheckError> {
     // A copy of an embedded home keeps its ids.
     if home.home().describe().kind != "etcd" {
         return Ok(());
@@ -138,7 +149,11 @@ async fn compare_key(
     at: Revision,
     key: Vec<u8>,
 ) -> Result<(), CheckError> {
-    let read = RangeRead { at: Some(at), serializable: true, ..RangeRead::of(KeyRange::single(&key)) };
+    let read = RangeRead {
+        at: Some(at),
+        serializable: true,
+        ..RangeRead::of(KeyRange::single(&key))
+    };
     let (home, standby) = tokio::join!(home.range(read.clone()), standby.range(read));
     let (home, standby) = (on(Side::Home, home)?, on(Side::Standby, standby)?);
     if home.records == standby.records {
@@ -285,7 +300,9 @@ impl Sampler<'_> {
             let bytes = shared + (beyond - shared) / 2;
             let ends = [prefix_end(&gap.low[..bytes]), gap.high.clone()];
             let end = ends.into_iter().flatten().min();
-            let (keys, _) = self.count_and_first(&successor(&gap.low), end.as_deref()).await?;
+            let (keys, _) = self
+                .count_and_first(&successor(&gap.low), end.as_deref())
+                .await?;
             if keys == gap.keys {
                 (shared, gap.high) = (bytes, end);
             } else {
@@ -339,7 +356,6 @@ mod tests {
         assert_eq!(middle(b"a", Some(b"c")), b"b");
         assert_eq!(middle(b"/registry/pods/a", Some(b"0")).len(), 2);
         assert_eq!(middle(b"a", Some(b"a\0\0")), b"a\0");
-
     }
 
     proptest! {

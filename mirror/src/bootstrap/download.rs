@@ -1,15 +1,28 @@
 //! Downloads a snapshot, resuming after interruptions where the source supports it.
 
-use std::{fs::File, io::{Write, self}, os::unix::fs::OpenOptionsExt, path::Path, time::Duration};
+use std::{
+    fs::File,
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::{BoxStream, self}};
+use futures_util::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use meridian_home::{CallError, cluster::Cluster};
 use tokio::{sync::mpsc, time::timeout};
 
+use super::{
+    error::{BootstrapError, Result, io_error},
+    snapshot::{BUFFER_BYTES, CHECKSUM_BYTES, has_checksum, hash_prefix},
+    state::{Files, State, check_space},
+};
 use crate::retry::{Retry, is_retryable};
-use super::{error::{BootstrapError, Result, io_error}, snapshot::{BUFFER_BYTES, CHECKSUM_BYTES, has_checksum, hash_prefix}, state::{Files, State, check_space}};
 
 /// Maximum time to wait for the start of a download, or for its next chunk.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,7 +96,9 @@ impl SnapshotSource for DirectSnapshots {
         let empty = || DownloadError::Interrupted("the response was empty".to_owned());
         let first = parts.next().await?.ok_or_else(empty)?;
         let size = first.remaining + first.bytes.len() as u64 + CHECKSUM_BYTES;
-        let rest = stream::try_unfold(parts, |mut parts| async { Ok(parts.next().await?.map(|part| (part.bytes, parts))) });
+        let rest = stream::try_unfold(parts, |mut parts| async {
+            Ok(parts.next().await?.map(|part| (part.bytes, parts)))
+        });
         Ok(Download {
             id: None,
             offset: 0,
@@ -95,17 +110,28 @@ impl SnapshotSource for DirectSnapshots {
 
 impl From<CallError> for DownloadError {
     fn from(error: CallError) -> Self {
-        if is_retryable(&error) { Self::Interrupted(error.message) } else { Self::Refused(error.message) }
+        if is_retryable(&error) {
+            Self::Interrupted(error.message)
+        } else {
+            Self::Refused(error.message)
+        }
     }
 }
 
 /// Downloads the rest of the snapshot into `files.partial` and verifies its checksum.
-pub(super) async fn download_snapshot(files: &Files, state: &mut State, source: &dyn SnapshotSource, progress: &dyn Progress) -> Result<()> {
+pub(super) async fn download_snapshot(
+    files: &Files,
+    state: &mut State,
+    source: &dyn SnapshotSource,
+    progress: &dyn Progress,
+) -> Result<()> {
     let mut backoff = Retry::with_delays(200, 5000).backoff();
     let (mut failures, mut restarts) = (0, 0);
     loop {
         // Always request the checksum again, so that the request is never empty.
-        let offset = files.downloaded_bytes().min(state.size.saturating_sub(CHECKSUM_BYTES));
+        let offset = files
+            .downloaded_bytes()
+            .min(state.size.saturating_sub(CHECKSUM_BYTES));
         let open = source.open(state.id.map(|id| ResumePoint { id, offset }));
         let error = match timeout(READ_TIMEOUT, open).await {
             Ok(Ok(download)) => {
@@ -117,8 +143,13 @@ pub(super) async fn download_snapshot(files: &Files, state: &mut State, source: 
                     check_space(&files.ready, state.size.saturating_add(SPARE_BYTES))?;
                     files.save(state)?;
                 }
-                let Some(error) = receive(files, state.size, download, progress).await? else { return Ok(()); };
-                if files.downloaded_bytes() > offset { failures = 0; backoff.reset(); }
+                let Some(error) = receive(files, state.size, download, progress).await? else {
+                    return Ok(());
+                };
+                if files.downloaded_bytes() > offset {
+                    failures = 0;
+                    backoff.reset();
+                }
                 error
             }
             Ok(Err(error)) => error,
@@ -127,21 +158,34 @@ pub(super) async fn download_snapshot(files: &Files, state: &mut State, source: 
         failures += 1;
         match error {
             DownloadError::Refused(reason) => return Err(BootstrapError::Refused(reason)),
-            DownloadError::Interrupted(reason) if failures > FAILURES_MAX || restarts >= RESTARTS_MAX => return Err(BootstrapError::Interrupted(reason)),
-            DownloadError::Interrupted(_) => progress.note(&format!("download interrupted, retrying: {error}")),
+            DownloadError::Interrupted(reason)
+                if failures > FAILURES_MAX || restarts >= RESTARTS_MAX =>
+            {
+                return Err(BootstrapError::Interrupted(reason));
+            }
+            DownloadError::Interrupted(_) => {
+                progress.note(&format!("download interrupted, retrying: {error}"))
+            }
         }
         backoff.pause().await;
     }
 }
 
 /// Writes a download to disk. Returns why it ended early, or `None` if the file is complete.
-async fn receive(files: &Files, expected_size: u64, mut download: Download, progress: &dyn Progress) -> Result<Option<DownloadError>> {
+async fn receive(
+    files: &Files,
+    expected_size: u64,
+    mut download: Download,
+    progress: &dyn Progress,
+) -> Result<Option<DownloadError>> {
     let (path, mut offset, size) = (files.partial.clone(), download.offset, download.size);
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
     let writer = blocking(move || write_chunks(&path, offset, size, chunks));
     let error = loop {
         progress.bytes(offset.min(size), size);
-        if offset >= size || sender.is_closed() { break None; }
+        if offset >= size || sender.is_closed() {
+            break None;
+        }
         match timeout(READ_TIMEOUT, download.bytes.next()).await {
             Ok(Some(Ok(chunk))) => {
                 offset += chunk.len() as u64;
@@ -163,8 +207,18 @@ async fn receive(files: &Files, expected_size: u64, mut download: Download, prog
 }
 
 /// Appends chunks at `offset`. Returns whether the file is then complete, with a valid checksum.
-fn write_chunks(path: &Path, offset: u64, size: u64, mut chunks: mpsc::Receiver<Bytes>) -> io::Result<bool> {
-    let file = File::options().read(true).append(true).create(true).mode(0o600).open(path)?;
+fn write_chunks(
+    path: &Path,
+    offset: u64,
+    size: u64,
+    mut chunks: mpsc::Receiver<Bytes>,
+) -> io::Result<bool> {
+    let file = File::options()
+        .read(true)
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(path)?;
     file.set_len(offset)?;
     let database_bytes = size.saturating_sub(CHECKSUM_BYTES);
     let mut hasher = hash_prefix(&file, offset.min(database_bytes))?;
@@ -182,7 +236,9 @@ fn write_chunks(path: &Path, offset: u64, size: u64, mut chunks: mpsc::Receiver<
 }
 
 /// Starts `work` on a blocking thread immediately.
-pub(super) fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {
+pub(super) fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = T> {
     let task = tokio::task::spawn_blocking(work);
     async { task.await.expect("file operations do not panic") }
 }

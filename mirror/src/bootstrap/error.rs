@@ -1,12 +1,15 @@
 //! The errors of a bootstrap.
 
-use std::{io, path::{Path, PathBuf}};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use meridian_home::CallError;
 use meridian_keyspace::Revision;
 
-use crate::leases::hold::MARKER;
 use super::bolt::DatabaseError;
+use crate::leases::hold::MARKER;
 
 /// A bootstrap failed. The next run resumes the download, unless it was damaged.
 #[derive(Debug, thiserror::Error)]
@@ -15,10 +18,7 @@ pub enum BootstrapError {
     #[error(transparent)]
     Member(#[from] MemberError),
     #[error("cannot access {path}")]
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     #[error("cannot reach the home. Check that it is running, and check [home] or [link]")]
     Home(#[from] CallError),
     #[error(
@@ -62,15 +62,11 @@ pub enum BootstrapError {
         needed: u64,
         free: u64,
     },
-    #[error(
-        "the download failed repeatedly: {0}. Run this again to resume it"
-    )]
+    #[error("the download failed repeatedly: {0}. Run this again to resume it")]
     Interrupted(String),
     #[error("the snapshot request was refused: {0}")]
     Refused(String),
-    #[error(
-        "the download was damaged (wrong SHA-256) and was deleted. Run this again"
-    )]
+    #[error("the download was damaged (wrong SHA-256) and was deleted. Run this again")]
     Damaged,
     #[error(
         "cannot prepare the snapshot. Run this again with --fresh. If that fails \
@@ -81,7 +77,7 @@ pub enum BootstrapError {
         "the home is itself a standby. Run `meridian mirror promote` on it, or \
              mirror its home instead. If only logical mirrors write to it, an older \
              release has left a marker lease there: upgrade them all, then remove it \
-             (etcdctl lease revoke {MARKER})",
+             (etcdctl lease revoke {MARKER})"
     )]
     HomeIsStandby,
     #[error(
@@ -92,10 +88,7 @@ pub enum BootstrapError {
     #[error("{0}")]
     Tool(String),
     #[error("`{command}` failed: {output}")]
-    Restore {
-        command: String,
-        output: String,
-    },
+    Restore { command: String, output: String },
 }
 
 /// The list of members is invalid.
@@ -115,5 +108,8 @@ pub enum MemberError {
 pub(super) type Result<T, E = BootstrapError> = std::result::Result<T, E>;
 
 pub(super) fn io_error(path: &Path) -> impl Fn(io::Error) -> BootstrapError {
-    move |source| BootstrapError::Io { path: path.to_owned(), source }
+    move |source| BootstrapError::Io {
+        path: path.to_owned(),
+        source,
+    }
 }

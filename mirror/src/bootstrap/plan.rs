@@ -1,13 +1,30 @@
 //! Plans and runs a bootstrap. Planning finds most problems before anything is downloaded.
 
-use std::{fs, path::{Path, PathBuf}, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use meridian_home::{CallError, cluster::{Cluster, MemberStatus, is_compacted}};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, MemberStatus, is_compacted},
+};
 use meridian_keyspace::Revision;
 use meridian_revlog::topology;
 
-use crate::{clusters::get_at, compaction::RETENTION_ADVICE, leases::hold::Hold, reserved::MARK, status::tracker::unix_now};
-use super::{download::{Progress, SnapshotSource, blocking, download_snapshot}, error::{BootstrapError, Result, io_error}, restore::{BootstrapOptions, Commands, Fetch, remove_data_dirs}, snapshot::{CHECKSUM_BYTES, check_copy, inspect, prepare}, state::{Files, Phase, State, check_space, ignore_missing}, tool::{Tool, tool_names}};
+use super::{
+    download::{Progress, SnapshotSource, blocking, download_snapshot},
+    error::{BootstrapError, Result, io_error},
+    restore::{BootstrapOptions, Commands, Fetch, remove_data_dirs},
+    snapshot::{CHECKSUM_BYTES, check_copy, inspect, prepare},
+    state::{Files, Phase, State, check_space, ignore_missing},
+    tool::{Tool, tool_names},
+};
+use crate::{
+    clusters::get_at, compaction::RETENTION_ADVICE, leases::hold::Hold, reserved::MARK,
+    status::tracker::unix_now,
+};
 
 /// Replaying the log since an older snapshot takes longer than a new download. Hubs keep their
 /// snapshots for the same time.
@@ -69,10 +86,14 @@ impl Bootstrapped {
     /// Returns a warning if the home has compacted the snapshot's revision in the meantime.
     pub async fn warning(&self, home: &Cluster) -> Option<String> {
         let revision = self.ready.revision;
-        matches!(has_history(home, revision).await, Ok(false)).then(|| format!("the home has already compacted revision {revision}. The mirror can only \
+        matches!(has_history(home, revision).await, Ok(false)).then(|| {
+            format!(
+                "the home has already compacted revision {revision}. The mirror can only \
              continue while a hub still buffers it, so start the members and the mirror \
              now. If the mirror needs a bootstrap, run this again with --fresh. \
-             {RETENTION_ADVICE}"))
+             {RETENTION_ADVICE}"
+            )
+        })
     }
 }
 
@@ -86,14 +107,28 @@ impl BootstrapOptions {
             let json: serde_json::Value = serde_json::from_slice(record.fields().value).ok()?;
             json["epoch"].as_u64()
         });
-        let mut plan = Plan { previous: files.load()?, options: self, files, epoch, home: status, tool: None, resume_note: None, data_dirs: Vec::new(), replaced: Vec::new() };
+        let mut plan = Plan {
+            previous: files.load()?,
+            options: self,
+            files,
+            epoch,
+            home: status,
+            tool: None,
+            resume_note: None,
+            data_dirs: Vec::new(),
+            replaced: Vec::new(),
+        };
         plan.resume_note = match plan.options.fetch {
             Fetch::Copied => Some(plan.adopt_copy().await?),
-            _ if plan.previous.is_none() && plan.files.ready.exists() => return Err(BootstrapError::Foreign(plan.files.ready)),
+            _ if plan.previous.is_none() && plan.files.ready.exists() => {
+                return Err(BootstrapError::Foreign(plan.files.ready));
+            }
             Fetch::IfNeeded => plan.check_resumable(home).await?,
             Fetch::Fresh => None,
         };
-        if plan.resume_note.is_none() && plan.options.is_partial() { return Err(BootstrapError::PartialRestore(plan.files.ready)); }
+        if plan.resume_note.is_none() && plan.options.is_partial() {
+            return Err(BootstrapError::PartialRestore(plan.files.ready));
+        }
         plan.check_data_dirs()?;
         if plan.options.local.is_some() {
             plan.tool = Some(Tool::find(plan.options.tool.as_deref(), &plan.home.version).await?);
@@ -106,43 +141,75 @@ impl Plan {
     /// Accepts a copied snapshot even if the home has compacted its revision. A hub may still
     /// buffer the log, and all members must use this file anyway.
     async fn adopt_copy(&mut self) -> Result<String> {
-        let is_ready = self.previous.as_ref().is_some_and(|state| state.phase == Phase::Ready);
+        let is_ready = self
+            .previous
+            .as_ref()
+            .is_some_and(|state| state.phase == Phase::Ready);
         let mut path = &self.files.partial;
         // The file may have been replaced since the previous run.
         if self.files.ready.is_file() || !is_ready {
             path = &self.files.ready;
             let (previous, owned) = (self.previous.take().unwrap_or_default(), path.clone());
-            self.previous = Some(State { phase: Phase::Ready, sha256: Some(blocking(move || check_copy(&owned)).await?), restoring: previous.restoring, restored: previous.restored, ..State::new(self.home.header.cluster_id, self.epoch) });
+            self.previous = Some(State {
+                phase: Phase::Ready,
+                sha256: Some(blocking(move || check_copy(&owned)).await?),
+                restoring: previous.restoring,
+                restored: previous.restored,
+                ..State::new(self.home.header.cluster_id, self.epoch)
+            });
         }
         let revision = inspect(path)?.revision;
-        if revision > self.home.header.revision { return Err(BootstrapError::Ahead(self.files.ready.clone(), revision)); }
+        if revision > self.home.header.revision {
+            return Err(BootstrapError::Ahead(self.files.ready.clone(), revision));
+        }
         Ok("using the copied snapshot".to_owned())
     }
 
     /// Describes the previous run's snapshot, if this run can use it.
     async fn check_resumable(&self, home: &Cluster) -> Result<Option<String>> {
-        let (Some(state), files) = (&self.previous, &self.files) else { return Ok(None); };
+        let (Some(state), files) = (&self.previous, &self.files) else {
+            return Ok(None);
+        };
         // A completed run is continued only to add members to a cluster that has not started yet.
-        let adds_members = self.options.is_partial() && state.restored.iter().all(|(dir, restored)| restored.is_unused(dir).unwrap_or(false));
-        if (state.is_complete && !adds_members) || (state.cluster_id, state.epoch) != (self.home.header.cluster_id, self.epoch) || files.idle_for() > RESUME_TIMEOUT { return Ok(None); }
+        let adds_members = self.options.is_partial()
+            && state
+                .restored
+                .iter()
+                .all(|(dir, restored)| restored.is_unused(dir).unwrap_or(false));
+        if (state.is_complete && !adds_members)
+            || (state.cluster_id, state.epoch) != (self.home.header.cluster_id, self.epoch)
+            || files.idle_for() > RESUME_TIMEOUT
+        {
+            return Ok(None);
+        }
         let minutes = unix_now().saturating_sub(state.started_unix) / 60;
         let note = format!("resuming with the snapshot from {minutes} minutes ago");
         if state.phase == Phase::Downloading {
             let (received, size) = (files.downloaded_bytes(), state.size);
-            return Ok(state.id.map(|_| format!("{note}: {received} of {size} bytes downloaded")));
+            return Ok(state
+                .id
+                .map(|_| format!("{note}: {received} of {size} bytes downloaded")));
         }
-        let path = if files.partial.is_file() { &files.partial } else { &files.ready };
+        let path = if files.partial.is_file() {
+            &files.partial
+        } else {
+            &files.ready
+        };
         let revision = match inspect(path) {
             Err(BootstrapError::Database(_)) => return Ok(None),
             contents => contents?.revision,
         };
-        let is_usable = revision <= self.home.header.revision && has_history(home, revision).await?;
+        let is_usable =
+            revision <= self.home.header.revision && has_history(home, revision).await?;
         Ok(is_usable.then(|| format!("{note}: already downloaded")))
     }
 
     fn check_data_dirs(&mut self) -> Result<()> {
         let previous = self.previous.as_ref();
-        let sha256 = self.resume_note.as_ref().and_then(|_| previous?.sha256.as_deref());
+        let sha256 = self
+            .resume_note
+            .as_ref()
+            .and_then(|_| previous?.sha256.as_deref());
         for (_, dir) in self.options.local_members() {
             match previous.and_then(|state| state.restored.get(&dir)) {
                 _ if !dir.exists() => self.data_dirs.push(dir),
@@ -162,38 +229,72 @@ impl Plan {
     }
 
     /// Returns the commands that the operator will have to run, with a placeholder in the token.
-    pub fn commands(&self) -> Vec<Commands> { self.commands_for("CHECKSUM", &self.local_dirs()) }
+    pub fn commands(&self) -> Vec<Commands> {
+        self.commands_for("CHECKSUM", &self.local_dirs())
+    }
 
-    fn local_dirs(&self) -> Vec<PathBuf> { self.options.local_members().into_iter().map(|(_, dir)| dir).collect() }
+    fn local_dirs(&self) -> Vec<PathBuf> {
+        self.options
+            .local_members()
+            .into_iter()
+            .map(|(_, dir)| dir)
+            .collect()
+    }
 
     fn commands_for(&self, sha256: &str, restored: &[PathBuf]) -> Vec<Commands> {
-        let tool = match &self.tool { Some(tool) => &tool.path, None => Path::new(tool_names(&self.home.version)[0]) };
+        let tool = match &self.tool {
+            Some(tool) => &tool.path,
+            None => Path::new(tool_names(&self.home.version)[0]),
+        };
         let assumed_quota = DEFAULT_QUOTA.max(self.home.db_size * 2);
         let quota = self.home.db_quota.unwrap_or(assumed_quota);
         self.options.commands(tool, sha256, restored, quota)
     }
 
     /// Runs the bootstrap. After an error, it can be planned and run again.
-    pub async fn run(mut self, source: &dyn SnapshotSource, progress: &dyn Progress) -> Result<Bootstrapped> {
+    pub async fn run(
+        mut self,
+        source: &dyn SnapshotSource,
+        progress: &dyn Progress,
+    ) -> Result<Bootstrapped> {
         let (files, options) = (&self.files, &self.options);
         let mut state = State::new(self.home.header.cluster_id, self.epoch);
         if let Some(mut previous) = self.previous.take() {
             remove_data_dirs(files, &mut previous, &self.replaced)?;
             match &self.resume_note {
-                Some(note) => { progress.note(note); state = previous; }
+                Some(note) => {
+                    progress.note(note);
+                    state = previous;
+                }
                 None => files.remove_all()?,
             }
         }
-        if options.fetch == Fetch::Copied && files.ready.is_file() { ignore_missing(&files.partial, fs::remove_file)?; }
-        if let Some(warning) = self.tool.as_ref().and_then(|tool| tool.warning.as_ref()) { progress.note(&format!("warning: {warning}")); }
+        if options.fetch == Fetch::Copied && files.ready.is_file() {
+            ignore_missing(&files.partial, fs::remove_file)?;
+        }
+        if let Some(warning) = self.tool.as_ref().and_then(|tool| tool.warning.as_ref()) {
+            progress.note(&format!("warning: {warning}"));
+        }
         let ready = self.fetch(&mut state, source, progress).await?;
-        if let Some(tool) = &self.tool { options.restore(files, &mut state, tool, progress).await?; }
+        if let Some(tool) = &self.tool {
+            options.restore(files, &mut state, tool, progress).await?;
+        }
         state.is_complete = true;
         files.save(&state)?;
-        Ok(Bootstrapped { commands: self.commands_for(&ready.sha256, &Vec::from_iter(state.restored.into_keys())), ready, file: files.ready.clone(), restored: self.local_dirs() })
+        Ok(Bootstrapped {
+            commands: self.commands_for(&ready.sha256, &Vec::from_iter(state.restored.into_keys())),
+            ready,
+            file: files.ready.clone(),
+            restored: self.local_dirs(),
+        })
     }
 
-    async fn fetch(&self, state: &mut State, source: &dyn SnapshotSource, progress: &dyn Progress) -> Result<SnapshotInfo> {
+    async fn fetch(
+        &self,
+        state: &mut State,
+        source: &dyn SnapshotSource,
+        progress: &dyn Progress,
+    ) -> Result<SnapshotInfo> {
         let files = &self.files;
         progress.step("fetching the snapshot");
         if state.phase == Phase::Downloading {
@@ -212,10 +313,18 @@ impl Plan {
             (state.phase, state.size) = (Phase::Ready, files.downloaded_bytes());
             files.save(state)?;
         }
-        if files.partial.is_file() { fs::rename(&files.partial, &files.ready).map_err(io_error(&files.ready))?; }
+        if files.partial.is_file() {
+            fs::rename(&files.partial, &files.ready).map_err(io_error(&files.ready))?;
+        }
         let contents = inspect(&files.ready)?;
         state.size = contents.bytes + CHECKSUM_BYTES;
-        Ok(SnapshotInfo { revision: contents.revision, leases: contents.leases, hold: contents.hold.ok_or(BootstrapError::NoHold)?, size: state.size, sha256: state.sha256.clone().unwrap_or_default() })
+        Ok(SnapshotInfo {
+            revision: contents.revision,
+            leases: contents.leases,
+            hold: contents.hold.ok_or(BootstrapError::NoHold)?,
+            size: state.size,
+            sha256: state.sha256.clone().unwrap_or_default(),
+        })
     }
 }
 

@@ -3,9 +3,21 @@
 //! Directories are created and deleted under a temporary name, so a data directory is always
 //! complete.
 
-use std::{collections::HashSet, fs, net::IpAddr, path::{Path, PathBuf}, str::FromStr, time::Duration};
+use std::{
+    collections::HashSet,
+    fs,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    str::FromStr,
+    time::Duration,
+};
 
-use super::{download::Progress, error::{BootstrapError, MemberError, Result, io_error}, state::{Files, Restored, State, ignore_missing, with_suffix}, tool::Tool};
+use super::{
+    download::Progress,
+    error::{BootstrapError, MemberError, Result, io_error},
+    state::{Files, Restored, State, ignore_missing, with_suffix},
+    tool::Tool,
+};
 
 /// etcd's default `--max-request-bytes`, plus 4 KiB for the mirror's guard.
 const REQUEST_BYTES: u64 = (3 << 19) + 4096;
@@ -107,7 +119,9 @@ impl BootstrapOptions {
     pub(super) fn check_members(&self) -> Result<(), MemberError> {
         let (mut names, mut urls) = (HashSet::new(), HashSet::new());
         for Member { name, peer_url } in &self.members {
-            if !names.insert(name) || !urls.insert(peer_url) { return Err(MemberError::Duplicate(name.clone())); }
+            if !names.insert(name) || !urls.insert(peer_url) {
+                return Err(MemberError::Duplicate(name.clone()));
+            }
         }
         let mut only = self.local.iter().flat_map(|local| &local.only);
         match only.find(|name| !names.contains(name)) {
@@ -119,13 +133,16 @@ impl BootstrapOptions {
 
     pub(super) fn local_members(&self) -> Vec<(&Member, PathBuf)> {
         let only = self.local.as_ref().map(|local| &local.only);
-        let is_local = |m: &&Member| only.is_some_and(|only| only.is_empty() || only.contains(&m.name));
+        let is_local =
+            |m: &&Member| only.is_some_and(|only| only.is_empty() || only.contains(&m.name));
         let local = self.members.iter().filter(is_local);
         local.map(|m| (m, self.data_dir(m))).collect()
     }
 
     /// Returns whether some members, but not all, are restored on this machine.
-    pub(super) fn is_partial(&self) -> bool { (1..self.members.len()).contains(&self.local_members().len()) }
+    pub(super) fn is_partial(&self) -> bool {
+        (1..self.members.len()).contains(&self.local_members().len())
+    }
 
     fn data_dir(&self, member: &Member) -> PathBuf {
         match &self.local {
@@ -159,13 +176,23 @@ impl BootstrapOptions {
         format!("{sha256} for {} of {cluster}, {token}", member.name)
     }
 
-    pub(super) fn commands(&self, tool: &Path, sha256: &str, restored: &[PathBuf], quota: i64) -> Vec<Commands> {
+    pub(super) fn commands(
+        &self,
+        tool: &Path,
+        sha256: &str,
+        restored: &[PathBuf],
+        quota: i64,
+    ) -> Vec<Commands> {
         let (cluster, token) = (self.initial_cluster(), self.token_for(sha256));
         let commands = self.members.iter().enumerate().map(|(index, member)| {
             let dir = self.data_dir(member);
             let mut restore = restore_arguments(&self.file, member, &cluster, &token, &dir);
             restore.insert(0, tool.display().to_string());
-            Commands { member: member.name.clone(), restore: (!restored.contains(&dir)).then(|| shell_command(&restore)), start: shell_command(&self.start_command(index, &token, quota)) }
+            Commands {
+                member: member.name.clone(),
+                restore: (!restored.contains(&dir)).then(|| shell_command(&restore)),
+                start: shell_command(&self.start_command(index, &token, quota)),
+            }
         });
         commands.collect()
     }
@@ -173,7 +200,9 @@ impl BootstrapOptions {
     fn start_command(&self, index: usize, token: &str, quota: i64) -> Vec<String> {
         let member = &self.members[index];
         let (peer, dir) = (&member.peer_url, self.data_dir(member));
-        let client = if self.client_urls.len() == self.members.len() { self.client_urls[index].clone() } else {
+        let client = if self.client_urls.len() == self.members.len() {
+            self.client_urls[index].clone()
+        } else {
             format!("{}:2379", peer.rsplit_once(':').unwrap_or_default().0)
         };
         let mut words = vec!["etcd".to_owned()];
@@ -200,10 +229,18 @@ impl BootstrapOptions {
     }
 
     /// Creates the local data directories that do not exist yet.
-    pub(super) async fn restore(&self, files: &Files, state: &mut State, tool: &Tool, progress: &dyn Progress) -> Result<()> {
+    pub(super) async fn restore(
+        &self,
+        files: &Files,
+        state: &mut State,
+        tool: &Tool,
+        progress: &dyn Progress,
+    ) -> Result<()> {
         let sha256 = state.sha256.clone().unwrap_or_default();
         let (cluster, token) = (self.initial_cluster(), self.token_for(&sha256));
-        state.restored.retain(|dir, restored| self.is_current(dir, restored, &sha256));
+        state
+            .restored
+            .retain(|dir, restored| self.is_current(dir, restored, &sha256));
         for (member, dir) in self.local_members() {
             if dir.exists() {
                 if !state.restored.contains_key(&dir) {
@@ -250,13 +287,27 @@ pub(super) fn remove_data_dirs(files: &Files, state: &mut State, dirs: &[PathBuf
         fs::rename(dir, &temporary).map_err(io_error(dir))?;
     }
 
-    for temporary in state.restoring.drain(..) { ignore_missing(&temporary, fs::remove_dir_all)?; }
+    for temporary in state.restoring.drain(..) {
+        ignore_missing(&temporary, fs::remove_dir_all)?;
+    }
     Ok(())
 }
 
-fn restore_arguments(file: &Path, member: &Member, cluster: &str, token: &str, dir: &Path) -> Vec<String> {
+fn restore_arguments(
+    file: &Path,
+    member: &Member,
+    cluster: &str,
+    token: &str,
+    dir: &Path,
+) -> Vec<String> {
     let (file, dir) = (file.to_string_lossy(), dir.to_string_lossy());
-    let flags = [["--name", &member.name], ["--initial-cluster", cluster], ["--initial-cluster-token", token], ["--initial-advertise-peer-urls", &member.peer_url], ["--data-dir", &dir]];
+    let flags = [
+        ["--name", &member.name],
+        ["--initial-cluster", cluster],
+        ["--initial-cluster-token", token],
+        ["--initial-advertise-peer-urls", &member.peer_url],
+        ["--data-dir", &dir],
+    ];
     let words = [&["snapshot", "restore", &file], flags.as_flattened()].concat();
     words.into_iter().map(str::to_owned).collect()
 }
@@ -302,13 +353,30 @@ mod tests {
     use super::*;
 
     fn options(members: &[&str], only: &str) -> BootstrapOptions {
-        BootstrapOptions { file: "/s/f.db".into(), hold: Duration::ZERO, members: members.iter().map(|text| text.parse().unwrap()).collect(), local: Some(LocalMembers { data_dir: "/var/lib/my etcd".into(), only: vec![only.to_owned()] }), token: "t".to_owned(), client_urls: Vec::new(), tool: None, fetch: Fetch::Fresh }
+        BootstrapOptions {
+            file: "/s/f.db".into(),
+            hold: Duration::ZERO,
+            members: members.iter().map(|text| text.parse().unwrap()).collect(),
+            local: Some(LocalMembers {
+                data_dir: "/var/lib/my etcd".into(),
+                only: vec![only.to_owned()],
+            }),
+            token: "t".to_owned(),
+            client_urls: Vec::new(),
+            tool: None,
+            fetch: Fetch::Fresh,
+        }
     }
 
     #[test]
     fn commands_are_complete_and_quoted() {
         let options = options(&["a=http://10.0.0.1:2380", "b=http://10.0.0.2:2380"], "a");
-        let commands = options.commands(Path::new("etcdutl"), "ff", &["/var/lib/my etcd/a".into()], 7);
+        let commands = options.commands(
+            Path::new("etcdutl"),
+            "ff",
+            &["/var/lib/my etcd/a".into()],
+            7,
+        );
         assert_eq!(commands[0].restore, None);
         assert_eq!(
             commands[1].restore.as_deref().unwrap(),
@@ -336,7 +404,10 @@ mod tests {
     fn duplicate_and_unknown_members_are_rejected() {
         let error = |members| options(members, "x").check_members().unwrap_err();
         assert_eq!(error(&[]), MemberError::None);
-        assert_eq!(error(&["a=http://h:1", "b=http://h:1"]), MemberError::Duplicate("b".into()));
+        assert_eq!(
+            error(&["a=http://h:1", "b=http://h:1"]),
+            MemberError::Duplicate("b".into())
+        );
         assert_eq!(error(&["a=http://h:1"]), MemberError::Unknown("x".into()));
     }
 

@@ -4,12 +4,19 @@
 
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
-use aws_lc_rs::digest::{SHA256, self};
+use aws_lc_rs::digest::{self, SHA256};
 use meridian_keyspace::{LeaseId, Revision};
 use prost::Message;
 
-use crate::{clusters::EMPTY_REVISION, hex_id, leases::hold::{Hold, MARKER, hold_of_marker, marker_ttl, standby_ttl}};
-use super::{bolt::{Database, DatabaseError, Entry}, error::{BootstrapError, Result, io_error}};
+use super::{
+    bolt::{Database, DatabaseError, Entry},
+    error::{BootstrapError, Result, io_error},
+};
+use crate::{
+    clusters::EMPTY_REVISION,
+    hex_id,
+    leases::hold::{Hold, MARKER, hold_of_marker, marker_ttl, standby_ttl},
+};
 
 /// A snapshot ends with the SHA-256 of the database.
 pub(super) const CHECKSUM_BYTES: u64 = 32;
@@ -39,17 +46,23 @@ pub(super) struct Contents {
     pub(super) bytes: u64,
 }
 
-pub(super) fn inspect(path: &Path) -> Result<Contents> { Ok(read_contents(&File::open(path).map_err(io_error(path))?)?) }
+pub(super) fn inspect(path: &Path) -> Result<Contents> {
+    Ok(read_contents(&File::open(path).map_err(io_error(path))?)?)
+}
 
 /// Reads an etcd database file, for `fuzz/`.
 #[doc(hidden)]
-pub fn fuzz_database(file: File) { let _ = read_contents(&file); }
+pub fn fuzz_database(file: File) {
+    let _ = read_contents(&file);
+}
 
 /// Adds the hold, unless that was already done, and a new checksum. Returns the file's SHA-256.
 pub(super) fn prepare(path: &Path, hold: Hold) -> Result<String> {
     let file = File::options().read(true).write(true).open(path);
     let file = file.map_err(io_error(path))?;
-    if read_contents(&file)?.hold.is_none() { add_hold(&file, hold)?; }
+    if read_contents(&file)?.hold.is_none() {
+        add_hold(&file, hold)?;
+    }
     let bytes = Database::open(&file)?.bytes();
     let write_checksum = || {
         file.set_len(bytes)?;
@@ -67,7 +80,9 @@ pub(super) fn check_copy(path: &Path) -> Result<String> {
     let Contents { hold, bytes, .. } = read_contents(&file)?;
     hold.ok_or(BootstrapError::NoHold)?;
     let hasher = hash_prefix(&file, bytes).map_err(io_error(path))?;
-    if !has_checksum(&file, bytes, &hasher).map_err(io_error(path))? { return Err(BootstrapError::BadCopy(path.to_owned())); }
+    if !has_checksum(&file, bytes, &hasher).map_err(io_error(path))? {
+        return Err(BootstrapError::BadCopy(path.to_owned()));
+    }
     Ok(file_sha256(hasher))
 }
 
@@ -82,8 +97,14 @@ pub(super) fn hash_prefix(file: &File, bytes: u64) -> io::Result<digest::Context
 }
 
 /// Returns whether the file ends at `offset` with the hash of the database.
-pub(super) fn has_checksum(file: &File, offset: u64, database: &digest::Context) -> io::Result<bool> {
-    if file.metadata()?.len() != offset + CHECKSUM_BYTES { return Ok(false); }
+pub(super) fn has_checksum(
+    file: &File,
+    offset: u64,
+    database: &digest::Context,
+) -> io::Result<bool> {
+    if file.metadata()?.len() != offset + CHECKSUM_BYTES {
+        return Ok(false);
+    }
     let mut stored = [0; CHECKSUM_BYTES as usize];
     file.read_exact_at(&mut stored, offset)?;
     Ok(stored == database.clone().finish().as_ref())
@@ -96,7 +117,12 @@ fn file_sha256(mut database: digest::Context) -> String {
 
 fn read_contents(file: &File) -> Result<Contents, DatabaseError> {
     let database = Database::open(file)?;
-    let mut contents = Contents { revision: read_revision(&database)?, leases: 0, hold: None, bytes: database.bytes() };
+    let mut contents = Contents {
+        revision: read_revision(&database)?,
+        leases: 0,
+        hold: None,
+        bytes: database.bytes(),
+    };
     for_each_lease(&database, |id, ttl| match id {
         MARKER => contents.hold = Some(hold_of_marker(ttl)),
         _ => contents.leases += 1,
@@ -107,21 +133,35 @@ fn read_contents(file: &File) -> Result<Contents, DatabaseError> {
 fn add_hold(file: &File, hold: Hold) -> Result<(), DatabaseError> {
     let database = Database::open(file)?;
     let mut leases = vec![lease_entry(MARKER, marker_ttl(hold))];
-    for_each_lease(&database, |id, ttl| leases.push(lease_entry(id, standby_ttl(ttl, hold))))?;
+    for_each_lease(&database, |id, ttl| {
+        leases.push(lease_entry(id, standby_ttl(ttl, hold)))
+    })?;
     database.put_bucket(LEASE_BUCKET, leases)
 }
 
-fn for_each_lease(database: &Database<'_>, mut visit: impl FnMut(LeaseId, i64)) -> Result<(), DatabaseError> {
-    let Some(bucket) = database.bucket(LEASE_BUCKET)? else { return Ok(()); };
+fn for_each_lease(
+    database: &Database<'_>,
+    mut visit: impl FnMut(LeaseId, i64),
+) -> Result<(), DatabaseError> {
+    let Some(bucket) = database.bucket(LEASE_BUCKET)? else {
+        return Ok(());
+    };
     database.for_each(&bucket, |entry| {
-        let lease = StoredLease::decode(entry.value.as_slice()).ok().filter(|lease| !entry.is_bucket && entry.key == lease.id.to_be_bytes()).ok_or(DatabaseError::Invalid("a lease is malformed"))?;
+        let lease = StoredLease::decode(entry.value.as_slice())
+            .ok()
+            .filter(|lease| !entry.is_bucket && entry.key == lease.id.to_be_bytes())
+            .ok_or(DatabaseError::Invalid("a lease is malformed"))?;
         visit(LeaseId::new(lease.id), lease.ttl);
         Ok(())
     })
 }
 
 fn lease_entry(id: LeaseId, ttl: i64) -> Entry {
-    Entry { is_bucket: false, key: id.get().to_be_bytes().to_vec(), value: StoredLease { id: id.get(), ttl }.encode_to_vec() }
+    Entry {
+        is_bucket: false,
+        key: id.get().to_be_bytes().to_vec(),
+        value: StoredLease { id: id.get(), ttl }.encode_to_vec(),
+    }
 }
 
 /// The compacted revision is higher than the last key if the last revisions were deletions.
@@ -151,12 +191,18 @@ mod tests {
         let ids = [1, MARKER.get() - 1, MARKER.get() + 1, LOGICAL_MARKER.get()].map(LeaseId::new);
         let file = Database::temporary(0);
         let entries = ids.map(|id| lease_entry(id, 5)).to_vec();
-        Database::open(&file).unwrap().put_bucket(LEASE_BUCKET, entries).unwrap();
+        Database::open(&file)
+            .unwrap()
+            .put_bucket(LEASE_BUCKET, entries)
+            .unwrap();
         assert_eq!(read_contents(&file).unwrap().hold, None);
         add_hold(&file, hold).unwrap();
         let (mut actual, mut expected) = (Vec::new(), ids.map(|id| (id, 3605)).to_vec());
         expected.insert(2, (MARKER, marker_ttl(hold)));
-        for_each_lease(&Database::open(&file).unwrap(), |id, ttl| actual.push((id, ttl))).unwrap();
+        for_each_lease(&Database::open(&file).unwrap(), |id, ttl| {
+            actual.push((id, ttl))
+        })
+        .unwrap();
         assert_eq!(actual, expected);
     }
 

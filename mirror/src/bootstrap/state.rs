@@ -3,12 +3,18 @@
 //! A step is recorded after it has completed. A temporary directory is recorded before it is
 //! created, so that the next run can remove it.
 
-use std::{collections::BTreeMap, fs::{File, TryLockError, self}, io::{Write, self}, path::{Path, PathBuf}, time::{Duration, SystemTime}};
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, TryLockError},
+    io::{self, Write},
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{retry::Retry, status::tracker::unix_now};
 use super::error::{BootstrapError, Result, io_error};
+use crate::{retry::Retry, status::tracker::unix_now};
 
 const FORMAT: u32 = 2;
 
@@ -53,7 +59,13 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new(cluster_id: u64, epoch: Option<u64>) -> Self {
-        Self { format: FORMAT, cluster_id, epoch, started_unix: unix_now(), ..Self::default() }
+        Self {
+            format: FORMAT,
+            cluster_id,
+            epoch,
+            started_unix: unix_now(),
+            ..Self::default()
+        }
     }
 }
 
@@ -68,7 +80,10 @@ pub(super) struct Restored {
 }
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
-struct FileStamp { bytes: u64, changed_unix_ns: u64 }
+struct FileStamp {
+    bytes: u64,
+    changed_unix_ns: u64,
+}
 
 impl Restored {
     pub(super) fn new(origin: String, dir: &Path) -> Result<Self> {
@@ -76,7 +91,9 @@ impl Restored {
         Ok(Self { origin, files })
     }
 
-    pub(super) fn is_unused(&self, dir: &Path) -> Result<bool> { Ok(Self::new(String::new(), dir)?.files == self.files) }
+    pub(super) fn is_unused(&self, dir: &Path) -> Result<bool> {
+        Ok(Self::new(String::new(), dir)?.files == self.files)
+    }
 }
 
 fn list_files(root: &Path, relative: &Path) -> io::Result<BTreeMap<PathBuf, FileStamp>> {
@@ -84,9 +101,14 @@ fn list_files(root: &Path, relative: &Path) -> io::Result<BTreeMap<PathBuf, File
     for entry in fs::read_dir(root.join(relative))? {
         let entry = entry?;
         let (path, metadata) = (relative.join(entry.file_name()), entry.metadata()?);
-        if metadata.is_dir() { files.extend(list_files(root, &path)?); }
+        if metadata.is_dir() {
+            files.extend(list_files(root, &path)?);
+        }
         let changed = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
-        let stamp = FileStamp { bytes: metadata.len(), changed_unix_ns: changed.unwrap_or_default().as_nanos() as u64 };
+        let stamp = FileStamp {
+            bytes: metadata.len(),
+            changed_unix_ns: changed.unwrap_or_default().as_nanos() as u64,
+        };
         files.insert(path, stamp);
     }
     Ok(files)
@@ -109,22 +131,31 @@ impl Files {
         let try_lock = || async { lock.try_lock() };
         let retry = Retry::POLL.timeout(LOCK_TIMEOUT);
         match retry.run(try_lock, Result::is_err).await {
-            Ok(()) => Ok(Self { ready: snapshot.to_owned(), partial: with_suffix(snapshot, ".part"), state: with_suffix(snapshot, ".part.json"), lock }),
+            Ok(()) => Ok(Self {
+                ready: snapshot.to_owned(),
+                partial: with_suffix(snapshot, ".part"),
+                state: with_suffix(snapshot, ".part.json"),
+                lock,
+            }),
             Err(TryLockError::WouldBlock) => Err(BootstrapError::Busy(snapshot.to_owned())),
             Err(TryLockError::Error(error)) => Err(io_error(&path)(error)),
         }
     }
 
     /// Duplicates the lock for a child process. It is released when both processes have ended.
-    pub(super) fn share_lock(&self) -> Result<File> { self.lock.try_clone().map_err(io_error(&self.ready)) }
+    pub(super) fn share_lock(&self) -> Result<File> {
+        self.lock.try_clone().map_err(io_error(&self.ready))
+    }
 
     /// Returns the saved state, unless it has another format or its snapshot is gone.
     pub(super) fn load(&self) -> Result<Option<State>> {
         let bytes = ignore_missing(&self.state, fs::read)?;
-        Ok(serde_json::from_slice::<State>(&bytes).ok().filter(|state| {
-            let is_ready = state.phase == Phase::Ready && self.ready.is_file();
-            state.format == FORMAT && (is_ready || self.partial.is_file())
-        }))
+        Ok(serde_json::from_slice::<State>(&bytes)
+            .ok()
+            .filter(|state| {
+                let is_ready = state.phase == Phase::Ready && self.ready.is_file();
+                state.format == FORMAT && (is_ready || self.partial.is_file())
+            }))
     }
 
     pub(super) fn save(&self, state: &State) -> Result<()> {
@@ -138,7 +169,9 @@ impl Files {
         write().map_err(io_error(&self.state))
     }
 
-    pub(super) fn downloaded_bytes(&self) -> u64 { fs::metadata(&self.partial).map_or(0, |metadata| metadata.len()) }
+    pub(super) fn downloaded_bytes(&self) -> u64 {
+        fs::metadata(&self.partial).map_or(0, |metadata| metadata.len())
+    }
 
     pub(super) fn idle_for(&self) -> Duration {
         let paths = [&self.state, &self.partial, &self.ready].into_iter();
@@ -152,7 +185,10 @@ impl Files {
     }
 }
 
-pub(super) fn ignore_missing<'a, T: Default>(path: &'a Path, action: fn(&'a Path) -> io::Result<T>) -> Result<T> {
+pub(super) fn ignore_missing<'a, T: Default>(
+    path: &'a Path,
+    action: fn(&'a Path) -> io::Result<T>,
+) -> Result<T> {
     match action(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
         result => result.map_err(io_error(path)),
@@ -171,6 +207,8 @@ pub(super) fn check_space(path: &Path, needed: u64) -> Result<()> {
     let dir = dir.unwrap_or(Path::new(".")).to_owned();
     let stats = rustix::fs::statvfs(&dir).map_err(|error| io_error(&dir)(error.into()))?;
     let free = stats.f_bavail.saturating_mul(stats.f_frsize);
-    if free < needed { return Err(BootstrapError::NoSpace { dir, needed, free }); }
+    if free < needed {
+        return Err(BootstrapError::NoSpace { dir, needed, free });
+    }
     Ok(())
 }

@@ -1,6 +1,11 @@
 //! Finds and runs etcd's restore tool: `etcdutl`, or `etcdctl` up to 3.5.
 
-use std::{fs::File, path::{Path, PathBuf}, process::Stdio, time::Duration};
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
 
 use tokio::{process::Command, time::timeout};
 
@@ -71,7 +76,11 @@ impl Tool {
         let (succeeded, output) = execute(&self.path, arguments, lock.into(), RESTORE_TIMEOUT)
             .await
             .map_err(failed)?;
-        if succeeded { Ok(()) } else { Err(failed(output)) }
+        if succeeded {
+            Ok(())
+        } else {
+            Err(failed(output))
+        }
     }
 }
 
@@ -83,9 +92,15 @@ pub(super) fn tool_names(home_version: &str) -> [&'static str; 2] {
     }
 }
 
-async fn check_tool(path: &Path, home: Option<Release>, home_version: &str) -> Result<Tool, String> {
+async fn check_tool(
+    path: &Path,
+    home: Option<Release>,
+    home_version: &str,
+) -> Result<Tool, String> {
     let tool = path.display();
-    let (_, output) = execute(path, &["version".into()], Stdio::null(), VERSION_TIMEOUT).await.map_err(|error| format!("cannot run {tool} ({error})"))?;
+    let (_, output) = execute(path, &["version".into()], Stdio::null(), VERSION_TIMEOUT)
+        .await
+        .map_err(|error| format!("cannot run {tool} ({error})"))?;
     let unknown = || format!("{tool} did not print an etcd version");
     let line = output.lines().find_map(|l| l.split_once(" version: "));
     let (name, version) = line.ok_or_else(unknown)?;
@@ -99,9 +114,11 @@ async fn check_tool(path: &Path, home: Option<Release>, home_version: &str) -> R
     let skips_release = home.is_some_and(|home| release > Release(home.0, home.1 + 1));
     let version = version.trim().to_owned();
     let warning = skips_release.then(|| {
-        format!("the restore tool is version {version}, but the home runs {home_version}. \
+        format!(
+            "the restore tool is version {version}, but the home runs {home_version}. \
              etcd only supports upgrades by one minor version, so prefer the home's \
-             version")
+             version"
+        )
     });
     Ok(Tool {
         path: path.to_owned(),

@@ -1,6 +1,11 @@
 //! The result of the last successful drill, as a file and as metrics.
 
-use std::{fs::{self, File}, io::{self, BufReader, Read}, path::Path, time::Duration};
+use std::{
+    fs::{self, File},
+    io::{self, BufReader, Read},
+    path::Path,
+    time::Duration,
+};
 
 use metrics::{Unit, describe_gauge, gauge};
 use serde::{Deserialize, Serialize};

@@ -1,17 +1,30 @@
 //! The drill's temporary cluster: one etcd process on loopback.
 
-use std::{fs, io, net::{Ipv4Addr, TcpListener}, path::{Path, PathBuf}, process::Stdio, time::Duration};
-
-use meridian_keyspace::Revision;
-use meridian_home::{CallError, cluster::Cluster, remote::{RemoteConfig, RemoteHome},
+use std::{
+    fs, io,
+    net::{Ipv4Addr, TcpListener},
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
 };
+
+use meridian_home::{
+    CallError,
+    cluster::Cluster,
+    remote::{RemoteConfig, RemoteHome},
+};
+use meridian_keyspace::Revision;
 use meridian_runtime::TaskGroup;
 use tokio::{
     process::{Child, Command},
     time::{Instant, sleep},
 };
 
-use crate::{bootstrap::{BootstrapError, Tool, drill_restore_arguments}, promote::PromoteError, site::state::StateError};
+use crate::{
+    bootstrap::{BootstrapError, Tool, drill_restore_arguments},
+    promote::PromoteError,
+    site::state::StateError,
+};
 
 /// Enough for 8 GiB, the largest database that etcd recommends.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -43,7 +56,9 @@ pub enum DrillError {
     Scratch(String),
     #[error("cannot promote the copy, so a real takeover would fail too")]
     Promote(#[from] PromoteError),
-    #[error("the copy's hash differs from the standby's at revision {0}. Check the standby's disks")]
+    #[error(
+        "the copy's hash differs from the standby's at revision {0}. Check the standby's disks"
+    )]
     Differs(Revision),
 }
 
@@ -72,7 +87,11 @@ impl Scratch {
         }
         fs::create_dir_all(dir).map_err(disk)?;
         let [client_url, peer_url] = free_urls().map_err(disk)?;
-        Ok(Self { dir: dir.to_owned(), client_url, peer_url })
+        Ok(Self {
+            dir: dir.to_owned(),
+            client_url,
+            peer_url,
+        })
     }
 
     pub(super) fn snapshot(&self) -> PathBuf {
@@ -185,7 +204,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("scratch");
         let scratch = Scratch::create(&path).unwrap();
-        assert!(matches!(Scratch::create(dir.path()), Err(DrillError::NotEmpty(_))));
+        assert!(matches!(
+            Scratch::create(dir.path()),
+            Err(DrillError::NotEmpty(_))
+        ));
         assert!(path.exists());
         drop(scratch);
         assert!(!path.exists() && dir.path().exists());

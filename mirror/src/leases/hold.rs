@@ -104,7 +104,10 @@ pub(crate) async fn revoke_forged_marker(home: &Cluster) -> Result<(), CallError
     Ok(())
 }
 
-pub(super) async fn read_marker(cluster: &Cluster, marker: LeaseId) -> Result<Option<Hold>, CallError> {
+pub(super) async fn read_marker(
+    cluster: &Cluster,
+    marker: LeaseId,
+) -> Result<Option<Hold>, CallError> {
     let marker = cluster.lease_time_to_live(marker, false).await?;
     Ok(marker.map(|marker| hold_of_marker(marker.granted_ttl)))
 }
@@ -150,16 +153,25 @@ pub(crate) fn promotion_key(logical_name: Option<&str>) -> Vec<u8> {
 
 /// Returns the state in a promotion key, if it is valid for this cluster, and the key's
 /// `mod_revision`, which is zero if the key does not exist.
-pub(crate) async fn read_promotion(cluster: &Cluster, key: &[u8]) -> Result<(Option<PromotionState>, Revision), CallError> {
-    let (header, Some(record)) = cluster.get(key).await? else { return Ok((None, Revision::ZERO)); };
+pub(crate) async fn read_promotion(
+    cluster: &Cluster,
+    key: &[u8],
+) -> Result<(Option<PromotionState>, Revision), CallError> {
+    let (header, Some(record)) = cluster.get(key).await? else {
+        return Ok((None, Revision::ZERO));
+    };
     let state = serde_json::from_slice::<PromotionState>(record.fields().value)
-        .inspect_err(|_| reserved::report_ignored(key, "it is malformed")).ok()
+        .inspect_err(|_| reserved::report_ignored(key, "it is malformed"))
+        .ok()
         .filter(|state| state.cluster_id == header.cluster_id);
     Ok((state, record.mod_revision()))
 }
 
 /// Returns whether a promotion of the cluster, or of the named logical mirror, has started.
-pub(crate) async fn is_promoted(cluster: &Cluster, logical_name: Option<&str>) -> Result<bool, CallError> {
+pub(crate) async fn is_promoted(
+    cluster: &Cluster,
+    logical_name: Option<&str>,
+) -> Result<bool, CallError> {
     let (state, written) = read_promotion(cluster, &promotion_key(logical_name)).await?;
     if state.is_none() || logical_name.is_some() {
         return Ok(state.is_some());

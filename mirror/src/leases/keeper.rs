@@ -1,18 +1,40 @@
 //! Grants, renews and revokes the standby's leases. None of this may create a revision, so a lease
 //! that has keys is never revoked.
 
-use std::{collections::{BTreeSet, HashSet}, mem, sync::{Arc, Once, atomic::{AtomicBool, Ordering}}, time::{Duration, Instant}};
+use std::{
+    collections::{BTreeSet, HashSet},
+    mem,
+    sync::{
+        Arc, Once,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use meridian_home::{CallError, Outcome, ResponseHeader, cluster::{Cluster, is_lease_present}, keepalive::Renewal};
+use meridian_home::{
+    CallError, Outcome, ResponseHeader,
+    cluster::{Cluster, is_lease_present},
+    keepalive::Renewal,
+};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
-use tokio::{sync::{OnceCell, RwLock}, time::sleep};
+use tokio::{
+    sync::{OnceCell, RwLock},
+    time::sleep,
+};
 use tonic::Code;
 
+use super::{
+    hold::{
+        Hold, LOGICAL_MARKER, MARKER, OVERRIDE_BASE_S, OVERRIDE_MAX_S, current_hold, is_promoted,
+        marker_ttl, original_ttl, override_id, override_ttl, read_marker, standby_ttl,
+    },
+    renew::{RENEW_BATCH, renew_batch},
+    table::{LeaseTable, renew_interval},
+};
 use crate::retry::{Retry, unavailable};
-use super::{hold::{Hold, LOGICAL_MARKER, MARKER, OVERRIDE_BASE_S, OVERRIDE_MAX_S, current_hold, is_promoted, marker_ttl, original_ttl, override_id, override_ttl, read_marker, standby_ttl}, renew::{RENEW_BATCH, renew_batch}, table::{LeaseTable, renew_interval}};
 
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 const RENEWALS_PER_ROUND: usize = 4 * RENEW_BATCH;
@@ -77,9 +99,26 @@ pub struct LeaseKeeper {
 
 impl LeaseKeeper {
     /// Starts the background tasks. Nothing is granted before [`Self::admit`].
-    pub fn start(logical_name: Option<&str>, home: &Cluster, standby: &Cluster, hold: Duration, tasks: &TaskGroup) -> Arc<Self> {
+    pub fn start(
+        logical_name: Option<&str>,
+        home: &Cluster,
+        standby: &Cluster,
+        hold: Duration,
+        tasks: &TaskGroup,
+    ) -> Arc<Self> {
         let keeper = Arc::new(Self {
-            home: home.clone(), standby: standby.clone(), logical_name: logical_name.map(str::to_owned), targets: Mutex::default(), configured_hold: Hold::of(hold), hold: OnceCell::new(), table: Mutex::default(), access: Mutex::new(Access::Unchecked), sweep_lock: RwLock::new(()), home_health: HomeHealth::default(), promoted: false.into(), no_hold_warning: Once::new(),
+            home: home.clone(),
+            standby: standby.clone(),
+            logical_name: logical_name.map(str::to_owned),
+            targets: Mutex::default(),
+            configured_hold: Hold::of(hold),
+            hold: OnceCell::new(),
+            table: Mutex::default(),
+            access: Mutex::new(Access::Unchecked),
+            sweep_lock: RwLock::new(()),
+            home_health: HomeHealth::default(),
+            promoted: false.into(),
+            no_hold_warning: Once::new(),
         });
         let (this, token) = (keeper.clone(), tasks.token());
         tasks.spawn("leases", async move {
@@ -90,17 +129,23 @@ impl LeaseKeeper {
     }
 
     /// Reports that the standby is a valid copy of the home.
-    pub fn admit(&self) { *self.access.lock() = Access::Admitted; }
+    pub fn admit(&self) {
+        *self.access.lock() = Access::Admitted;
+    }
 
     /// Like [`Self::admit`], for a logical mirror. It owns the leases with keys under `targets`.
     pub fn admit_under(&self, targets: &[String]) {
         let previous = mem::replace(&mut *self.targets.lock(), targets.to_vec());
-        if previous != targets { self.table.lock().clear_foreign(); }
+        if previous != targets {
+            self.table.lock().clear_foreign();
+        }
         self.admit();
     }
 
     /// Reports that other clients write to the standby, so that new leases there may be theirs.
-    pub fn mark_diverged(&self) { *self.access.lock() = Access::Foreign; }
+    pub fn mark_diverged(&self) {
+        *self.access.lock() = Access::Foreign;
+    }
 
     /// Stops renewing all leases, for example because the standby is the home itself.
     pub fn release_all(&self) {
@@ -118,7 +163,10 @@ impl LeaseKeeper {
     pub(crate) async fn copy_all(&self) -> Result<(), CallError> {
         let revision = self.standby.read_index().await?.revision;
         let is_stale = |(header, _): &(ResponseHeader, _)| header.revision < revision;
-        let list = Retry::POLL.run(|| self.home.leases(), |list| list.as_ref().is_ok_and(is_stale));
+        let list = Retry::POLL.run(
+            || self.home.leases(),
+            |list| list.as_ref().is_ok_and(is_stale),
+        );
         let (_, ids) = self.home_health.record(list.await)?;
         self.grant_missing(&ids).await
     }
@@ -126,48 +174,79 @@ impl LeaseKeeper {
     /// Revokes some of the leases that have ended at the home, and returns how many. The standby
     /// must be at revision `applied`, with no writes in flight. Safe to retry.
     pub async fn sweep(&self, applied: Revision) -> Result<usize, CallError> {
-        if self.table.lock().sweepable(applied, 1).is_empty() { return Ok(0); }
+        if self.table.lock().sweepable(applied, 1).is_empty() {
+            return Ok(0);
+        }
         let _exclusive = self.sweep_lock.write().await;
-        if self.was_promoted() { return Ok(0); }
+        if self.was_promoted() {
+            return Ok(0);
+        }
         let ids = self.table.lock().sweepable(applied, SWEEP_MAX);
         let revoked = for_each_lease(ids, |id| self.revoke_if_empty(id)).await?;
         Ok(revoked.iter().filter(|(_, revoked)| *revoked).count())
     }
 
     /// Reports that a lease is missing on the standby. The next [`Self::ensure`] grants it again.
-    pub fn invalidate(&self, id: LeaseId) { self.table.lock().remove(id); }
+    pub fn invalidate(&self, id: LeaseId) {
+        self.table.lock().remove(id);
+    }
 
     /// Returns the number of leases that are kept alive.
-    pub fn held(&self) -> usize { self.table.lock().len() }
+    pub fn held(&self) -> usize {
+        self.table.lock().len()
+    }
 
     /// Returns the effective hold, once it has been read from the standby.
-    pub fn hold(&self) -> Option<Duration> { self.hold.get().map(|hold| hold.duration()) }
+    pub fn hold(&self) -> Option<Duration> {
+        self.hold.get().map(|hold| hold.duration())
+    }
 
     /// Returns whether the standby was promoted. The keeper has then stopped, and so must the
     /// mirror.
-    pub fn was_promoted(&self) -> bool { self.promoted.load(Ordering::Acquire) }
+    pub fn was_promoted(&self) -> bool {
+        self.promoted.load(Ordering::Acquire)
+    }
 
-    fn access(&self) -> Access { *self.access.lock() }
+    fn access(&self) -> Access {
+        *self.access.lock()
+    }
 
     fn marker(&self) -> LeaseId {
-        match self.logical_name { None => MARKER, Some(_) => LOGICAL_MARKER }
+        match self.logical_name {
+            None => MARKER,
+            Some(_) => LOGICAL_MARKER,
+        }
     }
 
     /// A parity mirror copies the home's [`LOGICAL_MARKER`] like any other lease.
-    fn is_marker(&self, id: LeaseId) -> bool { id == MARKER || id == self.marker() }
+    fn is_marker(&self, id: LeaseId) -> bool {
+        id == MARKER || id == self.marker()
+    }
 
     async fn effective_hold(&self) -> Result<Hold, CallError> {
-        if self.was_promoted() { return Err(self.stop_for_promotion()); }
-        self.hold.get_or_try_init(|| self.load_hold()).await.copied()
+        if self.was_promoted() {
+            return Err(self.stop_for_promotion());
+        }
+        self.hold
+            .get_or_try_init(|| self.load_hold())
+            .await
+            .copied()
     }
 
     async fn load_hold(&self) -> Result<Hold, CallError> {
         let existing = read_marker(&self.standby, self.marker()).await?;
         // A promotion first revokes the marker. While it exists, a promotion key came from the
         // home.
-        if existing.is_none() || self.logical_name.is_some() { self.check_not_promoted(None).await?; }
-        if let Some(name) = &self.logical_name { self.check_not_promoted(Some(name)).await?; }
-        let hold = match existing { Some(hold) => hold, None => self.grant_marker().await? };
+        if existing.is_none() || self.logical_name.is_some() {
+            self.check_not_promoted(None).await?;
+        }
+        if let Some(name) = &self.logical_name {
+            self.check_not_promoted(Some(name)).await?;
+        }
+        let hold = match existing {
+            Some(hold) => hold,
+            None => self.grant_marker().await?,
+        };
         if hold != self.configured_hold {
             tracing::warn!(
                 configured_s = self.configured_hold.seconds(),
@@ -183,18 +262,25 @@ impl LeaseKeeper {
         if self.access() != Access::Admitted {
             return Err(unavailable("the standby has not been checked yet"));
         }
-        let legacy = match self.logical_name { None => None, Some(_) => current_hold(&self.standby).await? };
+        let legacy = match self.logical_name {
+            None => None,
+            Some(_) => current_hold(&self.standby).await?,
+        };
         let (marker, hold) = (self.marker(), legacy.unwrap_or(self.configured_hold));
         match self.standby.lease_grant(marker, marker_ttl(hold)).await {
             // Another mirror was first, or an earlier response was lost.
-            Err(error) if is_lease_present(&error) => Ok(read_marker(&self.standby, marker).await?.unwrap_or(hold)),
+            Err(error) if is_lease_present(&error) => {
+                Ok(read_marker(&self.standby, marker).await?.unwrap_or(hold))
+            }
             result => result.map(|_| hold),
         }
     }
 
     async fn check_marker(&self, misses: &mut u32) -> Result<(), CallError> {
         // Logical mirrors share their marker, so it can outlive this mirror's promotion.
-        if let Some(name) = &self.logical_name { self.check_not_promoted(Some(name)).await?; }
+        if let Some(name) = &self.logical_name {
+            self.check_not_promoted(Some(name)).await?;
+        }
         let renewals = renew_batch(&self.standby, &[self.marker()]).await?;
         let exists = renewals.iter().any(|renewal| renewal.ttl > 0);
         *misses = if exists { 0 } else { *misses + 1 };
@@ -206,7 +292,9 @@ impl LeaseKeeper {
     }
 
     async fn check_not_promoted(&self, logical_name: Option<&str>) -> Result<(), CallError> {
-        if is_promoted(&self.standby, logical_name).await? { return Err(self.stop_for_promotion()); }
+        if is_promoted(&self.standby, logical_name).await? {
+            return Err(self.stop_for_promotion());
+        }
         Ok(())
     }
 
@@ -216,25 +304,35 @@ impl LeaseKeeper {
         }
         let fix = match &self.logical_name {
             None => "bootstrap it".to_owned(),
-            Some(name) => format!("delete the keys logical/{name}, promoted/{name} and promotion under \
-                 meridian/v1/mirror/"),
+            Some(name) => format!(
+                "delete the keys logical/{name}, promoted/{name} and promotion under \
+                 meridian/v1/mirror/"
+            ),
         };
-        let message = format!("the standby has been promoted. Stop the mirror. To mirror into that cluster \
-             again, {fix}");
+        let message = format!(
+            "the standby has been promoted. Stop the mirror. To mirror into that cluster \
+             again, {fix}"
+        );
         CallError::new(Code::FailedPrecondition, message, Outcome::Rejected)
     }
 
     async fn grant_missing(&self, ids: &[LeaseId]) -> Result<(), CallError> {
         let missing = || -> BTreeSet<LeaseId> {
             let table = self.table.lock();
-            let is_missing = |id: &LeaseId| !id.is_none() && !self.is_marker(*id) && !table.contains(*id);
+            let is_missing =
+                |id: &LeaseId| !id.is_none() && !self.is_marker(*id) && !table.contains(*id);
             ids.iter().copied().filter(is_missing).collect()
         };
-        if missing().is_empty() { return Ok(()); }
+        if missing().is_empty() {
+            return Ok(());
+        }
         let hold = self.effective_hold().await?;
         let _shared = self.sweep_lock.read().await;
         let grants = stream::iter(missing()).map(|id| self.grant(id, hold));
-        grants.buffer_unordered(CONCURRENT_GRANTS).try_collect().await
+        grants
+            .buffer_unordered(CONCURRENT_GRANTS)
+            .try_collect()
+            .await
     }
 
     async fn grant(&self, id: LeaseId, hold: Hold) -> Result<(), CallError> {
@@ -255,7 +353,9 @@ impl LeaseKeeper {
         };
         let mut table = self.table.lock();
         table.insert(id, due);
-        if is_unverified { table.mark_unverified(id); }
+        if is_unverified {
+            table.mark_unverified(id);
+        }
         Ok(())
     }
 
@@ -280,14 +380,22 @@ impl LeaseKeeper {
         while !self.was_promoted() {
             match self.renew_due().await {
                 Ok(RENEWALS_PER_ROUND) => backoff.reset(),
-                Ok(_) => { backoff.reset(); sleep(RENEW_INTERVAL).await; }
-                Err(error) => { tracing::debug!(%error, "lease renewal failed"); backoff.pause().await; }
+                Ok(_) => {
+                    backoff.reset();
+                    sleep(RENEW_INTERVAL).await;
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "lease renewal failed");
+                    backoff.pause().await;
+                }
             }
         }
     }
 
     async fn renew_due(&self) -> Result<usize, CallError> {
-        let Some(&hold) = self.hold.get() else { return Ok(0); };
+        let Some(&hold) = self.hold.get() else {
+            return Ok(0);
+        };
         let now = Instant::now();
         let due = self.table.lock().take_due(now, RENEWALS_PER_ROUND);
         let batches = due.chunks(RENEW_BATCH).map(|ids| self.renew(ids, hold));
@@ -298,7 +406,9 @@ impl LeaseKeeper {
     async fn renew(&self, ids: &[LeaseId], hold: Hold) -> Result<usize, CallError> {
         let renewals = renew_batch(&self.standby, ids).await;
         let (mut table, now) = (self.table.lock(), Instant::now());
-        if renewals.is_err() { ids.iter().for_each(|id| table.renew_at(*id, now)); }
+        if renewals.is_err() {
+            ids.iter().for_each(|id| table.renew_at(*id, now));
+        }
         for Renewal { lease, ttl, .. } in renewals? {
             let has_hold = original_ttl(ttl, hold).is_some();
             // A client's lease may have been adopted before the divergence was detected.
@@ -311,8 +421,8 @@ impl LeaseKeeper {
                     tracing::warn!(
                         %lease,
                         "standby lease has no hold and expires soon if the mirror stops. This is \
-                 normal on a former home. Otherwise, create the standby with `meridian mirror \
-                 bootstrap`"
+                    normal on a former home. Otherwise, create the standby with `meridian mirror \
+                    bootstrap`"
                     );
                 });
             }
@@ -352,15 +462,21 @@ impl LeaseKeeper {
     async fn sync(&self, list_standby: bool, marker_misses: &mut u32) -> Result<(), CallError> {
         let hold = self.effective_hold().await?;
         self.check_marker(marker_misses).await?;
-        if self.access() == Access::Foreign { return Ok(()); }
+        if self.access() == Access::Foreign {
+            return Ok(());
+        }
         // Existing leases must be adopted, and so renewed, even if the home is down.
         let mut on_standby = HashSet::new();
         if list_standby {
             on_standby = self.list_standby().await?;
-            self.table.lock().renew_unlisted(&on_standby, Instant::now());
+            self.table
+                .lock()
+                .renew_unlisted(&on_standby, Instant::now());
         }
         let is_parity = self.logical_name.is_none();
-        if is_parity { on_standby.iter().for_each(|id| self.adopt(*id)); }
+        if is_parity {
+            on_standby.iter().for_each(|id| self.adopt(*id));
+        }
         let list = self.home_health.record(self.home.leases().await);
         let ids = list.iter().flat_map(|(_, ids)| ids).copied();
         let at_home: HashSet<LeaseId> = ids.filter(|id| !self.is_marker(*id)).collect();
@@ -374,7 +490,9 @@ impl LeaseKeeper {
         for (id, ttl) in for_each_lease(diff.unconfirmed, |id| granted_ttl(&self.home, id)).await? {
             self.table.lock().confirm(id, ttl.is_none());
         }
-        if is_parity && self.access() == Access::Admitted { self.grant_missing(&diff.missing).await?; }
+        if is_parity && self.access() == Access::Admitted {
+            self.grant_missing(&diff.missing).await?;
+        }
         Ok(())
     }
 
@@ -384,7 +502,9 @@ impl LeaseKeeper {
         let mut ids: HashSet<LeaseId> = paired.iter().copied().collect();
         paired.retain(|id| ids.contains(&override_id(*id)));
         for (id, ttl) in for_each_lease(paired, |id| granted_ttl(&self.standby, id)).await? {
-            if ttl.and_then(override_ttl).is_some() { ids.remove(&id); }
+            if ttl.and_then(override_ttl).is_some() {
+                ids.remove(&id);
+            }
         }
         Ok(ids)
     }
@@ -399,8 +519,15 @@ impl LeaseKeeper {
     }
 
     /// Adopts a lease if an earlier run of this logical mirror granted it.
-    async fn adopt_if_mirrored(&self, id: LeaseId, is_at_home: bool, hold: Hold) -> Result<(), CallError> {
-        let Some(lease) = self.standby.lease_time_to_live(id, true).await? else { return Ok(()); };
+    async fn adopt_if_mirrored(
+        &self,
+        id: LeaseId,
+        is_at_home: bool,
+        hold: Hold,
+    ) -> Result<(), CallError> {
+        let Some(lease) = self.standby.lease_time_to_live(id, true).await? else {
+            return Ok(());
+        };
         let is_target = |key: String| self.targets.lock().iter().any(|t| key.starts_with(t));
         let mut keys = lease.keys.iter().map(|key| key.escape_ascii().to_string());
         if !keys.any(is_target) {
@@ -412,7 +539,9 @@ impl LeaseKeeper {
     }
 
     async fn check_ttls(&self) {
-        if self.access() != Access::Admitted { return; }
+        if self.access() != Access::Admitted {
+            return;
+        }
         let ids = stream::iter(self.table.lock().take_ttl_checks());
         let check = |id| async move {
             if let Err(error) = self.update_override(id).await {
@@ -427,14 +556,22 @@ impl LeaseKeeper {
     async fn update_override(&self, id: LeaseId) -> Result<(), CallError> {
         let (standby, hold) = (&self.standby, self.effective_hold().await?);
         let original = self.home_ttl(id).await?;
-        let Some((original, granted)) = original.zip(granted_ttl(standby, id).await?) else { return Ok(()); };
+        let Some((original, granted)) = original.zip(granted_ttl(standby, id).await?) else {
+            return Ok(());
+        };
         let is_wrong = granted != original && granted != standby_ttl(original, hold);
         let needed = is_wrong.then_some(original.min(OVERRIDE_MAX_S));
         let id = override_id(id);
         let stored = granted_ttl(standby, id).await?.and_then(override_ttl);
-        if stored == needed { return Ok(()); }
-        if stored.is_some() { standby.lease_revoke(id).await?; }
-        if let Some(ttl) = needed { standby.lease_grant(id, OVERRIDE_BASE_S + ttl).await?; }
+        if stored == needed {
+            return Ok(());
+        }
+        if stored.is_some() {
+            standby.lease_revoke(id).await?;
+        }
+        if let Some(ttl) = needed {
+            standby.lease_grant(id, OVERRIDE_BASE_S + ttl).await?;
+        }
         Ok(())
     }
 }
@@ -457,7 +594,13 @@ impl HomeHealth {
 }
 
 /// Makes one call per lease, concurrently.
-async fn for_each_lease<T, F>(ids: Vec<LeaseId>, call: impl Fn(LeaseId) -> F) -> Result<Vec<(LeaseId, T)>, CallError> where F: Future<Output = Result<T, CallError>> {
+async fn for_each_lease<T, F>(
+    ids: Vec<LeaseId>,
+    call: impl Fn(LeaseId) -> F,
+) -> Result<Vec<(LeaseId, T)>, CallError>
+where
+    F: Future<Output = Result<T, CallError>>,
+{
     let call = &call;
     let calls = stream::iter(ids).map(|id| async move { Ok((id, call(id).await?)) });
     calls.buffer_unordered(CONCURRENT_CALLS).try_collect().await

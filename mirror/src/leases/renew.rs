@@ -6,8 +6,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_home::{CallError, ResponseHeader, cluster::Cluster, keepalive::Renewal};
 use meridian_keyspace::{LeaseId, Revision};
 
-use crate::retry::{call_within, unavailable};
 use super::hold::MARKER;
+use crate::retry::{call_within, unavailable};
 
 /// Renewals per stream. A follower forwards each to the leader, in about a millisecond.
 pub(super) const RENEW_BATCH: usize = 256;
@@ -40,7 +40,10 @@ pub(crate) async fn renew_leases(
     Ok(live.map(|lease| (lease.lease, lease.ttl)).collect())
 }
 
-pub(super) async fn renew_batch(cluster: &Cluster, ids: &[LeaseId]) -> Result<Vec<Renewal>, CallError> {
+pub(super) async fn renew_batch(
+    cluster: &Cluster,
+    ids: &[LeaseId],
+) -> Result<Vec<Renewal>, CallError> {
     call_within(BATCH_TIMEOUT, cluster.lease_keep_alive(ids)).await
 }
 
@@ -70,26 +73,26 @@ where
 mod tests {
     use super::*;
 
-        /// Members at these revisions respond in turn. Each returns its own id as the only lease.
-        async fn list_from(revisions: &[i64]) -> Result<Vec<LeaseId>, CallError> {
-            let mut turns = (1..).zip(revisions).cycle();
-            let list = || {
-                let (member, revision) = turns.next().unwrap();
-                let header = ResponseHeader {
-                    member_id: member,
-                    revision: Revision::new(*revision),
-                    ..ResponseHeader::default()
-                };
-                std::future::ready(Ok((header, vec![LeaseId::new(member.cast_signed())])))
+    /// Members at these revisions respond in turn. Each returns its own id as the only lease.
+    async fn list_from(revisions: &[i64]) -> Result<Vec<LeaseId>, CallError> {
+        let mut turns = (1..).zip(revisions).cycle();
+        let list = || {
+            let (member, revision) = turns.next().unwrap();
+            let header = ResponseHeader {
+                member_id: member,
+                revision: Revision::new(*revision),
+                ..ResponseHeader::default()
             };
-            list_since(Revision::new(10), list).await
-        }
+            std::future::ready(Ok((header, vec![LeaseId::new(member.cast_signed())])))
+        };
+        list_since(Revision::new(10), list).await
+    }
 
-        #[tokio::test]
-        async fn lists_of_lagging_members_are_ignored() {
-            assert_eq!(list_from(&[10]).await.unwrap(), [LeaseId::new(1)]);
-            assert_eq!(list_from(&[12, 11, 10]).await.unwrap(), [LeaseId::new(1)]);
-            assert_eq!(list_from(&[9, 8, 10]).await.unwrap(), [LeaseId::new(3)]);
-            assert!(list_from(&[9, 9, 9]).await.is_err());
-        }
+    #[tokio::test]
+    async fn lists_of_lagging_members_are_ignored() {
+        assert_eq!(list_from(&[10]).await.unwrap(), [LeaseId::new(1)]);
+        assert_eq!(list_from(&[12, 11, 10]).await.unwrap(), [LeaseId::new(1)]);
+        assert_eq!(list_from(&[9, 8, 10]).await.unwrap(), [LeaseId::new(3)]);
+        assert!(list_from(&[9, 9, 9]).await.is_err());
+    }
 }

@@ -1,6 +1,9 @@
 //! The renewal schedule of the standby's leases, and which of them have ended at the home.
 
-use std::{collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque}, time::{Duration, Instant}};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
+    time::{Duration, Instant},
+};
 
 use meridian_keyspace::{LeaseId, Revision};
 
@@ -74,8 +77,14 @@ impl LeaseTable {
     /// Returns the next leases whose TTL to compare with the home's. Routine checks come in small
     /// batches, to keep the WAN traffic low.
     pub(super) fn take_ttl_checks(&mut self) -> Vec<LeaseId> {
-        if self.recheck.is_empty() { self.recheck.extend(self.held.keys()); }
-        let (queue, limit) = if self.unverified.is_empty() { (&mut self.recheck, 32) } else { (&mut self.unverified, 256) };
+        if self.recheck.is_empty() {
+            self.recheck.extend(self.held.keys());
+        }
+        let (queue, limit) = if self.unverified.is_empty() {
+            (&mut self.recheck, 32)
+        } else {
+            (&mut self.unverified, 256)
+        };
         let next = queue.drain(..queue.len().min(limit));
         next.filter(|id| self.held.contains_key(id)).collect()
     }
@@ -132,7 +141,9 @@ impl LeaseTable {
             };
             self.ended.entry(*id).or_insert(ended);
         }
-        let unknown = home.iter().filter(|id| **id != MARKER && !self.contains(**id));
+        let unknown = home
+            .iter()
+            .filter(|id| **id != MARKER && !self.contains(**id));
         let unconfirmed = self.ended.iter().filter(|(_, ended)| !ended.is_confirmed);
         LeaseDiff {
             missing: unknown.copied().collect(),
@@ -167,9 +178,9 @@ pub(super) fn renew_interval(ttl: i64, hold: Hold) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
     use super::*;
     use crate::{leases::hold::standby_ttl, testing::rev};
+    use proptest::prelude::*;
 
     fn id(n: i64) -> LeaseId {
         LeaseId::new(n)
@@ -177,7 +188,8 @@ mod tests {
 
     fn held(ids: &[i64]) -> LeaseTable {
         let mut table = LeaseTable::default();
-        ids.iter().for_each(|n| table.insert(id(*n), Instant::now()));
+        ids.iter()
+            .for_each(|n| table.insert(id(*n), Instant::now()));
         table
     }
 

@@ -2,15 +2,21 @@
 //!
 //! A batch consists of whole revisions. Only a revision that exceeds one request is split.
 
-use std::{collections::{HashMap, VecDeque}, mem};
+use std::{
+    collections::{HashMap, VecDeque},
+    mem,
+};
 
 use bytes::Bytes;
 use meridian_home::cluster::{WRITE_OPS_MAX, WriteOp};
 use meridian_keyspace::Commit;
 use meridian_revlog::topology::Trust;
 
+use super::{
+    checkpoint::{Checkpoint, Position, commit_digest},
+    rules::Rules,
+};
 use crate::clusters::{replay_op, topology_in};
-use super::{checkpoint::{Checkpoint, Position, commit_digest}, rules::Rules};
 
 /// etcd's default `--max-request-bytes`.
 const REQUEST_BYTES: usize = 1536 * 1024;
@@ -69,7 +75,10 @@ impl Limits {
     /// Returns how many of `ops` fit into one batch. The first always fits.
     pub(super) fn fitting<'a>(self, ops: impl Iterator<Item = &'a WriteOp>) -> usize {
         let mut bytes = 0;
-        let fitting = ops.take(self.ops).take_while(|op| { bytes += op.bytes(); bytes <= self.bytes });
+        let fitting = ops.take(self.ops).take_while(|op| {
+            bytes += op.bytes();
+            bytes <= self.bytes
+        });
         fitting.count().max(1)
     }
 }
@@ -113,8 +122,20 @@ impl Batch {
 }
 
 impl<'a> Batcher<'a> {
-    pub(super) fn new(rules: &'a Rules, limits: Limits, position: Position, trust: &'a Trust) -> Self {
-        Self { rules, trust, limits, queue: VecDeque::new(), batch: Batch::default(), position }
+    pub(super) fn new(
+        rules: &'a Rules,
+        limits: Limits,
+        position: Position,
+        trust: &'a Trust,
+    ) -> Self {
+        Self {
+            rules,
+            trust,
+            limits,
+            queue: VecDeque::new(),
+            batch: Batch::default(),
+            position,
+        }
     }
 
     /// Adds the next commits of the log.
@@ -133,9 +154,13 @@ impl<'a> Batcher<'a> {
         self.fill();
     }
 
-    pub(super) fn has_capacity(&self) -> bool { self.queue.is_empty() }
+    pub(super) fn has_capacity(&self) -> bool {
+        self.queue.is_empty()
+    }
 
-    pub(super) fn is_empty(&self) -> bool { self.batch.ops.is_empty() }
+    pub(super) fn is_empty(&self) -> bool {
+        self.batch.ops.is_empty()
+    }
 
     /// Returns the batch's operations, and advances `checkpoint` past them.
     pub(super) fn take(&mut self, checkpoint: &mut Checkpoint) -> Vec<WriteOp> {
@@ -144,7 +169,9 @@ impl<'a> Batcher<'a> {
         checkpoint.part = self.position.part;
         checkpoint.keys += batch.keys_added;
         checkpoint.epoch = batch.epoch.or(checkpoint.epoch);
-        if let Some(commit) = &batch.last_commit { checkpoint.commit = Some(commit_digest(commit)); }
+        if let Some(commit) = &batch.last_commit {
+            checkpoint.commit = Some(commit_digest(commit));
+        }
         self.fill();
         batch.ops
     }
@@ -154,7 +181,8 @@ impl<'a> Batcher<'a> {
         while let Some((commit, ops)) = self.queue.front_mut() {
             let bytes = batch.bytes + ops.iter().map(|(op, _)| op.bytes()).sum::<usize>();
             let is_first = batch.ops.is_empty();
-            let fits = batch.ops.len() + ops.len() <= limits.ops && (bytes <= limits.bytes || (is_first && bytes <= limits.request_bytes));
+            let fits = batch.ops.len() + ops.len() <= limits.ops
+                && (bytes <= limits.bytes || (is_first && bytes <= limits.request_bytes));
             let count = match (fits, is_first) {
                 (true, _) => ops.len(),
                 (false, true) => limits.fitting(ops.iter().map(|(op, _)| op)),
@@ -176,12 +204,18 @@ impl<'a> Batcher<'a> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
+    use std::{
+        collections::{BTreeMap, BTreeSet},
+        sync::Arc,
+    };
 
     use meridian_keyspace::{LeaseId, Record, Revision, record::Fields};
 
     use super::*;
-    use crate::{logical::rules::Rule, testing::{commit, put_record}};
+    use crate::{
+        logical::rules::Rule,
+        testing::{commit, put_record},
+    };
 
     type Store = BTreeMap<Vec<u8>, (Vec<u8>, LeaseId)>;
 
@@ -251,8 +285,9 @@ mod tests {
 
     fn mirrored(store: &Store) -> Store {
         let rules = rules();
-        let map =
-            |(key, value): (&Vec<u8>, &(Vec<u8>, LeaseId))| Some((rules.target(key)?, value.clone()));
+        let map = |(key, value): (&Vec<u8>, &(Vec<u8>, LeaseId))| {
+            Some((rules.target(key)?, value.clone()))
+        };
         store.iter().filter_map(map).collect()
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, self};
+use aws_lc_rs::digest::{self, SHA256};
 use meridian_keyspace::{Commit, Record, Revision};
 use serde::{Deserialize, Serialize};
 
@@ -147,17 +147,23 @@ mod tests {
 
     const CURRENT: &str = r#"{"format":1,"home_revision":41,"part":3,"standby_revision":17,"keys":9,"phase":"following","rules":["a/ -> b/","not a/x/"],"targets":["b/"],"home_cluster":"cdf818194e3a8c32","epoch":2,"commit":"0123456789abcdef","lost":"is at revision 7, and 41 was copied","writer":"w1","fold":5,"at_unix":1700000000}"#;
 
-    fn parse(json: &str) -> Result<Checkpoint, CheckpointError> { Checkpoint::read(&put_record("k", json.as_bytes(), 2)) }
+    fn parse(json: &str) -> Result<Checkpoint, CheckpointError> {
+        Checkpoint::read(&put_record("k", json.as_bytes(), 2))
+    }
 
     #[test]
     fn released_formats_round_trip() {
-        for json in [FIRST_RELEASE, CURRENT] { assert_eq!(parse(json).unwrap().encode(), json.as_bytes()); }
+        for json in [FIRST_RELEASE, CURRENT] {
+            assert_eq!(parse(json).unwrap().encode(), json.as_bytes());
+        }
     }
 
     #[test]
     fn newer_format_is_distinguished_from_garbage() {
         assert_eq!(parse("{\"format\":2}"), Err(CheckpointError::Format(2)));
-        for json in ["", "{}", "[1]", "{\"format\":1}"] { assert!(matches!(parse(json), Err(CheckpointError::Unreadable(_)))); }
+        for json in ["", "{}", "[1]", "{\"format\":1}"] {
+            assert!(matches!(parse(json), Err(CheckpointError::Unreadable(_))));
+        }
     }
 
     #[test]

@@ -1,17 +1,33 @@
 //! The configuration of a logical mirror, and the read-only checks that decide whether it may
 //! write.
 
-use std::{sync::Arc, time::{Duration, Instant}};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
-use meridian_home::{CallError, ResponseHeader, cluster::{Cluster, RangePage, RangeRead}};
+use meridian_home::{
+    CallError, ResponseHeader,
+    cluster::{Cluster, RangePage, RangeRead},
+};
 use meridian_keyspace::{KeyRange, Record, Revision};
 use meridian_revlog::{Epoch, LogError, topology};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::{clusters::{EMPTY_REVISION, Source, Standby, commit_at}, leases::hold::{Hold, current_logical_hold, is_promoted}, reserved, retry::{Failure, NO_SPACE_MESSAGE, Retry}, status::tracker::{State, StatusTracker}};
-use super::{batch::Limits, checkpoint::{Checkpoint, CheckpointError, Phase, commit_digest}, rules::{Rules, overlap}};
+use super::{
+    batch::Limits,
+    checkpoint::{Checkpoint, CheckpointError, Phase, commit_digest},
+    rules::{Rules, overlap},
+};
+use crate::{
+    clusters::{EMPTY_REVISION, Source, Standby, commit_at},
+    leases::hold::{Hold, current_logical_hold, is_promoted},
+    reserved,
+    retry::{Failure, NO_SPACE_MESSAGE, Retry},
+    status::tracker::{State, StatusTracker},
+};
 
 /// How long batches stay small after the standby has rejected one as too large.
 const BATCH_GROWTH_INTERVAL: Duration = Duration::from_secs(300);
@@ -91,10 +107,7 @@ pub enum LogicalError {
              them with `meridian run --dry-run`. To continue, delete the checkpoint on \
              the standby (etcdctl del meridian/v1/mirror/logical/{name})"
     )]
-    HomeChanged {
-        name: String,
-        how: String,
-    },
+    HomeChanged { name: String, how: String },
     #[error(
         "the copy of mirror `{name}` has been promoted. Stop the mirror. Mirroring \
              again would delete keys that the home does not have; list them with \
@@ -102,9 +115,7 @@ pub enum LogicalError {
              del meridian/v1/mirror/logical/{name}, then etcdctl del \
              meridian/v1/mirror/promoted/{name}) and restart the mirror"
     )]
-    Promoted {
-        name: String,
-    },
+    Promoted { name: String },
     #[error(
         "cannot use the checkpoint of mirror `{name}`: {error}. Use the release that \
              wrote it, or delete it on the standby to start a new copy (etcdctl del \
@@ -119,9 +130,7 @@ pub enum LogicalError {
              endpoints. If it is a different cluster with the same id, recreate it with \
              its own --initial-cluster-token"
     )]
-    SameCluster {
-        id: u64,
-    },
+    SameCluster { id: u64 },
 }
 
 impl LogicalError {
@@ -145,11 +154,15 @@ pub(super) enum Stop {
 }
 
 impl Stop {
-    fn home(error: CallError) -> Self { Self::Unavailable(format!("the home is unavailable: {error}")) }
+    fn home(error: CallError) -> Self {
+        Self::Unavailable(format!("the home is unavailable: {error}"))
+    }
 }
 
 impl From<LogError> for Stop {
-    fn from(error: LogError) -> Self { Self::Unavailable(format!("cannot read the home's log: {error}")) }
+    fn from(error: LogError) -> Self {
+        Self::Unavailable(format!("cannot read the home's log: {error}"))
+    }
 }
 
 /// Whether the home's history still contains the checkpoint's revision.
@@ -172,13 +185,27 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub(super) fn new(config: LogicalConfig, source: Source, standby: Standby, tracker: StatusTracker) -> Self {
-        Self { checkpoint_key: reserved::checkpoint(&config.name).into(), limits: Mutex::new((config.limits, Instant::now())), config, source, standby: standby.cluster, tracker }
+    pub(super) fn new(
+        config: LogicalConfig,
+        source: Source,
+        standby: Standby,
+        tracker: StatusTracker,
+    ) -> Self {
+        Self {
+            checkpoint_key: reserved::checkpoint(&config.name).into(),
+            limits: Mutex::new((config.limits, Instant::now())),
+            config,
+            source,
+            standby: standby.cluster,
+            tracker,
+        }
     }
 
     pub(super) fn limits(&self) -> Limits {
         let (limits, changed) = &mut *self.limits.lock();
-        if changed.elapsed() >= BATCH_GROWTH_INTERVAL { (*limits, *changed) = (limits.doubled(self.config.limits), Instant::now()); }
+        if changed.elapsed() >= BATCH_GROWTH_INTERVAL {
+            (*limits, *changed) = (limits.doubled(self.config.limits), Instant::now());
+        }
         *limits
     }
 
@@ -190,7 +217,15 @@ impl Context {
     }
 
     /// Repeats a call to the standby until it succeeds. The status shows the failures.
-    pub(super) async fn persist<T, F>(&self, phase: Phase, request_bytes: usize, call: impl FnMut() -> F) -> T where F: Future<Output = Result<T, CallError>> {
+    pub(super) async fn persist<T, F>(
+        &self,
+        phase: Phase,
+        request_bytes: usize,
+        call: impl FnMut() -> F,
+    ) -> T
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
         let mut has_failed = false;
         let retry = Retry::OUTAGE.run(call, |result| {
             match (result, phase) {
@@ -215,14 +250,21 @@ impl Context {
         self.persist(Phase::Copying, 0, call).await
     }
 
-    pub(super) async fn home_header(&self) -> Result<ResponseHeader, Stop> { self.source.home.read_index().await.map_err(Stop::home) }
+    pub(super) async fn home_header(&self) -> Result<ResponseHeader, Stop> {
+        self.source.home.read_index().await.map_err(Stop::home)
+    }
 
     /// Reads the checkpoint's key. Fails if the standby is the home or was promoted.
-    pub(super) async fn read_checkpoint(&self, home: Option<&ResponseHeader>) -> Result<Option<Record>, LogicalError> {
+    pub(super) async fn read_checkpoint(
+        &self,
+        home: Option<&ResponseHeader>,
+    ) -> Result<Option<Record>, LogicalError> {
         let call = || self.standby.get(&self.checkpoint_key);
         let (standby, record) = self.persist(Phase::Copying, 0, call).await;
         let id = standby.cluster_id;
-        if id != 0 && home.is_some_and(|home| home.cluster_id == id) { return Err(LogicalError::SameCluster { id }); }
+        if id != 0 && home.is_some_and(|home| home.cluster_id == id) {
+            return Err(LogicalError::SameCluster { id });
+        }
         self.check_not_promoted().await?;
         Ok(record)
     }
@@ -230,27 +272,39 @@ impl Context {
     pub(super) async fn check_not_promoted(&self) -> Result<(), LogicalError> {
         let name = self.config.name.clone();
         let call = || is_promoted(&self.standby, Some(&name));
-        if self.persist(Phase::Copying, 0, call).await { return Err(LogicalError::Promoted { name }); }
+        if self.persist(Phase::Copying, 0, call).await {
+            return Err(LogicalError::Promoted { name });
+        }
         Ok(())
     }
 
     /// Checks that this mirror may continue from `stored`. Also returns a header of the home that
     /// is newer than the checkpoint, which a running mirror may be advancing.
-    pub(super) async fn validate(&self, stored: Option<Record>) -> Result<(Option<Checkpoint>, ResponseHeader), Stop> {
+    pub(super) async fn validate(
+        &self,
+        stored: Option<Record>,
+    ) -> Result<(Option<Checkpoint>, ResponseHeader), Stop> {
         self.check_no_overlap().await?;
         let (home, name) = (self.home_header().await?, self.config.name.clone());
-        let Some(checkpoint) = self.parse_checkpoint(stored.as_ref())? else { return Ok((None, home)); };
+        let Some(checkpoint) = self.parse_checkpoint(stored.as_ref())? else {
+            return Ok((None, home));
+        };
         let rules = self.config.rules.describe();
         if checkpoint.rules != rules {
             let (was, now) = (checkpoint.rules.join(", "), rules.join(", "));
             return Err(LogicalError::RulesChanged { name, was, now }.into());
         }
-        if let Some(how) = checkpoint.lost { return Err(self.home_changed(how).into()); }
+        if let Some(how) = checkpoint.lost {
+            return Err(self.home_changed(how).into());
+        }
         self.check_same_home(&checkpoint, &home)?;
         Ok((Some(checkpoint), home))
     }
 
-    pub(super) fn parse_checkpoint(&self, stored: Option<&Record>) -> Result<Option<Checkpoint>, LogicalError> {
+    pub(super) fn parse_checkpoint(
+        &self,
+        stored: Option<&Record>,
+    ) -> Result<Option<Checkpoint>, LogicalError> {
         let name = self.config.name.clone();
         let stored = stored.filter(|record| !Checkpoint::is_malformed(record));
         let parsed = stored.map(Checkpoint::read).transpose();
@@ -265,16 +319,27 @@ impl Context {
             for theirs in Checkpoint::read(&record).unwrap_or_default().targets {
                 let overlaps = |ours: &&String| overlap(ours.as_bytes(), theirs.as_bytes());
                 if let Some(ours) = targets.iter().find(overlaps).cloned() {
-                    return Err(LogicalError::Overlap { name: self.config.name.clone(), other: record.key()[prefix.len()..].escape_ascii().to_string(), ours, theirs });
+                    return Err(LogicalError::Overlap {
+                        name: self.config.name.clone(),
+                        other: record.key()[prefix.len()..].escape_ascii().to_string(),
+                        ours,
+                        theirs,
+                    });
                 }
             }
         }
         Ok(())
     }
 
-    pub(super) fn check_same_home(&self, checkpoint: &Checkpoint, home: &ResponseHeader) -> Result<(), LogicalError> {
+    pub(super) fn check_same_home(
+        &self,
+        checkpoint: &Checkpoint,
+        home: &ResponseHeader,
+    ) -> Result<(), LogicalError> {
         let (old, new) = (&checkpoint.home_cluster, format!("{:x}", home.cluster_id));
-        if home.cluster_id == 0 || *old == new { return Ok(()); }
+        if home.cluster_id == 0 || *old == new {
+            return Ok(());
+        }
         Err(self.home_changed(format!("is cluster {new}, but cluster {old} was copied")))
     }
 
@@ -293,14 +358,22 @@ impl Context {
 
     /// After etcd is restored from a backup, it keeps its cluster id and uses the same revision
     /// numbers for different changes. So this compares the contents of the checkpoint's revision.
-    pub(super) async fn check_history(&self, checkpoint: &Checkpoint, home: &ResponseHeader) -> Result<History, Stop> {
+    pub(super) async fn check_history(
+        &self,
+        checkpoint: &Checkpoint,
+        home: &ResponseHeader,
+    ) -> Result<History, Stop> {
         let (copied, current) = (Revision::new(checkpoint.home_revision), home.revision);
         let how = if is_implausible(copied, current) {
             format!("is at revision {current}, but revision {copied} was copied")
         } else {
-            if checkpoint.commit.is_none() { return Ok(History::Intact); }
+            if checkpoint.commit.is_none() {
+                return Ok(History::Intact);
+            }
             let actual = self.digest_at(copied, checkpoint.epoch).await?;
-            if actual == checkpoint.commit { return Ok(History::Intact); }
+            if actual == checkpoint.commit {
+                return Ok(History::Intact);
+            }
             // etcd keeps only part of the revision at which it was compacted.
             let compacted = self.source.home.compacted_revision();
             if actual.is_none() || compacted.await.map_err(Stop::home)? >= copied {
@@ -308,13 +381,21 @@ impl Context {
             }
             format!("has a different revision {copied} than the one that was copied")
         };
-        if self.had_failover(checkpoint).await? { return Ok(History::NeedsCopy("a failover lost mirrored revisions")); }
+        if self.had_failover(checkpoint).await? {
+            return Ok(History::NeedsCopy("a failover lost mirrored revisions"));
+        }
         Ok(History::Lost(how))
     }
 
     /// Returns the digest of a revision of the home, if the log still has it.
-    pub(super) async fn digest_at(&self, at: Revision, epoch: Option<u64>) -> Result<Option<String>, Stop> {
-        if at <= EMPTY_REVISION { return Ok(None); }
+    pub(super) async fn digest_at(
+        &self,
+        at: Revision,
+        epoch: Option<u64>,
+    ) -> Result<Option<String>, Stop> {
+        if at <= EMPTY_REVISION {
+            return Ok(None);
+        }
         let read = commit_at(&*self.source.log, at, epoch.map(Epoch::new));
         match timeout(COMMIT_TIMEOUT, read).await {
             Ok(Err(LogError::Compacted { .. } | LogError::Diverged { .. })) | Err(_) => Ok(None),
@@ -322,25 +403,29 @@ impl Context {
         }
     }
 
-/// Returns whether a later epoch starts at or below the checkpoint's revision. The first epoch does
-/// not count, because it starts without a move.
-async fn had_failover(&self, checkpoint: &Checkpoint) -> Result<bool, Stop> {
-    let epoch = match (checkpoint.epoch, checkpoint.phase) {
-        (Some(epoch), _) => epoch,
-        // The first copy was incomplete, so there is nothing to protect.
-        (None, Phase::Copying) => 0,
-        (None, Phase::Following) => return Ok(false),
-    };
-    let (_, found) = self.source.home.get(topology::KEY).await.map_err(Stop::home)?;
-    let record = found.and_then(|found| self.source.trust.read_key(&found));
-    let before = Epoch::new(epoch).max(Epoch::FIRST);
-    let is_below = |base: Revision| base.get() <= checkpoint.home_revision;
-    Ok(record.is_some_and(|record| {
-        let mut bases = record.bases();
-        bases.any(|(epoch, base)| epoch > before && is_below(base))
-    }))
-}
-
+    /// Returns whether a later epoch starts at or below the checkpoint's revision. The first epoch does
+    /// not count, because it starts without a move.
+    async fn had_failover(&self, checkpoint: &Checkpoint) -> Result<bool, Stop> {
+        let epoch = match (checkpoint.epoch, checkpoint.phase) {
+            (Some(epoch), _) => epoch,
+            // The first copy was incomplete, so there is nothing to protect.
+            (None, Phase::Copying) => 0,
+            (None, Phase::Following) => return Ok(false),
+        };
+        let (_, found) = self
+            .source
+            .home
+            .get(topology::KEY)
+            .await
+            .map_err(Stop::home)?;
+        let record = found.and_then(|found| self.source.trust.read_key(&found));
+        let before = Epoch::new(epoch).max(Epoch::FIRST);
+        let is_below = |base: Revision| base.get() <= checkpoint.home_revision;
+        Ok(record.is_some_and(|record| {
+            let mut bases = record.bases();
+            bases.any(|(epoch, base)| epoch > before && is_below(base))
+        }))
+    }
 }
 
 /// Returns whether ordinary writes cannot have taken the home from `copied` to `current`.
@@ -354,14 +439,25 @@ pub(super) fn describe_failure(error: &CallError, request_bytes: usize) -> (Stat
     let reason = match Failure::of(error) {
         Failure::TooLarge => {
             let needed = (request_bytes + (64 << 10)).next_multiple_of(64 << 10);
-            format!("the standby rejected a request of {request_bytes} bytes. Restart its \
-                 members with --max-request-bytes={needed} or more")
+            format!(
+                "the standby rejected a request of {request_bytes} bytes. Restart its \
+                 members with --max-request-bytes={needed} or more"
+            )
         }
-        Failure::TooManyOps => format!("{message}. Restart the standby's members with --max-txn-ops=128 or more"),
+        Failure::TooManyOps => {
+            format!("{message}. Restart the standby's members with --max-txn-ops=128 or more")
+        }
         Failure::NoSpace => NO_SPACE_MESSAGE.to_owned(),
-        Failure::Denied => format!("the standby rejected the mirror's user: {message}. Grant it read and write \
-             access to the target prefixes and to meridian/v1/mirror/"),
-        Failure::LeaseMissing | Failure::DuplicateKey | Failure::Unavailable => return (State::Waiting, format!("retrying after an error: {message}")),
+        Failure::Denied => format!(
+            "the standby rejected the mirror's user: {message}. Grant it read and write \
+             access to the target prefixes and to meridian/v1/mirror/"
+        ),
+        Failure::LeaseMissing | Failure::DuplicateKey | Failure::Unavailable => {
+            return (
+                State::Waiting,
+                format!("retrying after an error: {message}"),
+            );
+        }
     };
     (State::Blocked, reason)
 }
@@ -388,11 +484,15 @@ mod tests {
             (EtcdError::USER_EMPTY, "meridian/v1/mirror/"),
         ];
         for (error, fix) in cases {
-            let (state, reason) = describe_failure(&rejected(error.code(), error.message()), 2 << 20);
+            let (state, reason) =
+                describe_failure(&rejected(error.code(), error.message()), 2 << 20);
             assert!(state == State::Blocked && reason.contains(fix), "{reason}");
         }
         let grpc = "grpc: received message larger than max (3000000 vs. 2097152)";
-        assert_eq!(Failure::of(&rejected(Code::ResourceExhausted, grpc)), Failure::TooLarge);
+        assert_eq!(
+            Failure::of(&rejected(Code::ResourceExhausted, grpc)),
+            Failure::TooLarge
+        );
     }
 
     #[test]

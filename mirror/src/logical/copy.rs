@@ -1,14 +1,29 @@
 //! Makes the standby equal to a snapshot of the home, by writing only the differences.
 
-use std::{collections::VecDeque, sync::atomic::{AtomicU64, Ordering}};
+use std::{
+    collections::VecDeque,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use meridian_home::{ResponseHeader, cluster::{RangePage, WriteOp}};
+use meridian_home::{
+    ResponseHeader,
+    cluster::{RangePage, WriteOp},
+};
 use meridian_keyspace::{KeyRange, Record};
 use meridian_revlog::LogError;
 
-use crate::{clusters::{Side, Source, Standby, replay_op, topology_in}, merge::{Merge, Pages, Pair}, status::tracker::{Mode, State, StatusTracker}};
-use super::{checkpoint::{Checkpoint, Phase}, context::{Context, History, LogicalConfig, Stop}, rules::Rules, writer::Writer};
+use super::{
+    checkpoint::{Checkpoint, Phase},
+    context::{Context, History, LogicalConfig, Stop},
+    rules::Rules,
+    writer::Writer,
+};
+use crate::{
+    clusters::{Side, Source, Standby, replay_op, topology_in},
+    merge::{Merge, Pages, Pair},
+    status::tracker::{Mode, State, StatusTracker},
+};
 
 /// The standby is read in pages of about this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -17,17 +32,29 @@ const PAGE_KEYS_MAX: i64 = 4096;
 const LISTED_KEYS_MAX: usize = 20;
 
 /// Copies a snapshot. The checkpoint is in phase `copying` until the last write.
-pub(super) async fn copy_snapshot(context: &Context, writer: &mut Writer<'_>, home: &ResponseHeader) -> Result<(), Stop> {
+pub(super) async fn copy_snapshot(
+    context: &Context,
+    writer: &mut Writer<'_>,
+    home: &ResponseHeader,
+) -> Result<(), Stop> {
     context.tracker.set_state(State::Copying, "");
     let snapshot = context.source.log.snapshot().await?;
     context.tracker.set_home_revision(snapshot.revision);
-    let mut next = Checkpoint { home_revision: snapshot.revision.get(), part: 0, keys: 0, phase: Phase::Copying, home_cluster: format!("{:x}", home.cluster_id),
+    let mut next = Checkpoint {
+        home_revision: snapshot.revision.get(),
+        part: 0,
+        keys: 0,
+        phase: Phase::Copying,
+        home_cluster: format!("{:x}", home.cluster_id),
         // Read this first, because the home could be restored during the copy.
         commit: context.digest_at(snapshot.revision, None).await?,
-        ..writer.checkpoint.clone() };
+        ..writer.checkpoint.clone()
+    };
     let (epoch, total) = (AtomicU64::new(0), snapshot.keys_total);
     let pages = snapshot.pages.inspect_ok(|page| {
-        if let Some(topology) = topology_in(page, &context.source.trust) { epoch.store(topology.epoch, Ordering::Relaxed); }
+        if let Some(topology) = topology_in(page, &context.source.trust) {
+            epoch.store(topology.epoch, Ordering::Relaxed);
+        }
     });
     let mut merge = merge_with_standby(context, pages.boxed());
     let (limits, mut pending, mut is_complete) = (context.limits(), Vec::new(), false);
@@ -78,10 +105,20 @@ fn merge_with_standby<'a>(context: &'a Context, home: Pages<'a, LogError>) -> Me
 
 /// Returns the write that gives the standby's key the home's value and lease, if one is needed.
 fn repair_op(rules: &Rules, pair: &Pair) -> Option<WriteOp> {
-    let [home, standby] = [&pair.home, &pair.standby].map(|record| record.as_ref().map(Record::fields).map(|f| (f.value, f.lease)));
-    if home == standby { return None; }
+    let [home, standby] = [&pair.home, &pair.standby].map(|record| {
+        record
+            .as_ref()
+            .map(Record::fields)
+            .map(|f| (f.value, f.lease))
+    });
+    if home == standby {
+        return None;
+    }
     let key = rules.target(&pair.key)?;
-    Some(match &pair.home { Some(record) => replay_op(key, record), None => WriteOp::Delete { key: key.into() } })
+    Some(match &pair.home {
+        Some(record) => replay_op(key, record),
+        None => WriteOp::Delete { key: key.into() },
+    })
 }
 
 /// The keys affected by one kind of change.
@@ -115,7 +152,11 @@ pub struct DryRun {
 }
 
 /// Compares the clusters without writing. Fails if the home is down, and waits if the standby is.
-pub async fn dry_run(config: LogicalConfig, source: Source, standby: Standby) -> Result<DryRun, String> {
+pub async fn dry_run(
+    config: LogicalConfig,
+    source: Source,
+    standby: Standby,
+) -> Result<DryRun, String> {
     let tracker = StatusTracker::new(&config.name, Mode::Logical);
     let context = Context::new(config, source, standby, tracker);
     preview(&context).await.map_err(|stop| stop.to_string())
@@ -132,7 +173,10 @@ async fn preview(context: &Context) -> Result<DryRun, Stop> {
     let mut merge = merge_with_standby(context, snapshot.pages);
     while let Some(pairs) = merge.next().await? {
         for pair in pairs {
-            let Some(op) = repair_op(&context.config.rules, &pair) else { report.equal += 1; continue; };
+            let Some(op) = repair_op(&context.config.rules, &pair) else {
+                report.equal += 1;
+                continue;
+            };
             let affected = match (pair.home, pair.standby) {
                 (None, _) => &mut report.deleted,
                 (_, None) => &mut report.created,
@@ -140,7 +184,9 @@ async fn preview(context: &Context) -> Result<DryRun, Stop> {
             };
             report.bytes += op.bytes() as u64;
             affected.count += 1;
-            if affected.first.len() < LISTED_KEYS_MAX { affected.first.push(op.key().escape_ascii().to_string()); }
+            if affected.first.len() < LISTED_KEYS_MAX {
+                affected.first.push(op.key().escape_ascii().to_string());
+            }
         }
     }
     Ok(report)
@@ -149,7 +195,9 @@ async fn preview(context: &Context) -> Result<DryRun, Stop> {
 async fn resume_revision(context: &Context) -> Result<Option<i64>, Stop> {
     let home = context.home_header().await?;
     let stored = context.read_checkpoint(Some(&home)).await?;
-    let (Some(checkpoint), home) = context.validate(stored).await? else { return Ok(None); };
+    let (Some(checkpoint), home) = context.validate(stored).await? else {
+        return Ok(None);
+    };
     match context.check_history(&checkpoint, &home).await {
         Ok(History::Lost(how)) => return Err(context.home_changed(how).into()),
         Ok(History::NeedsCopy(_)) => return Ok(None),
@@ -157,5 +205,7 @@ async fn resume_revision(context: &Context) -> Result<Option<i64>, Stop> {
         Ok(History::Intact) | Err(_) => {}
     }
     let copy_reason = checkpoint.copy_reason(context.max_checkpoint_age().await);
-    Ok(copy_reason.is_none().then_some(checkpoint.home_revision + 1))
+    Ok(copy_reason
+        .is_none()
+        .then_some(checkpoint.home_revision + 1))
 }

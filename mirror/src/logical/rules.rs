@@ -89,7 +89,9 @@ impl Rules {
 
     /// Returns the standby's name for a key of the home, if the key is mirrored.
     pub fn target(&self, key: &[u8]) -> Option<Vec<u8>> {
-        if reserved::is_cluster_local(key) || self.exclude.iter().any(|e| key.starts_with(e)) { return None; }
+        if reserved::is_cluster_local(key) || self.exclude.iter().any(|e| key.starts_with(e)) {
+            return None;
+        }
         let rule = self.rules.iter().find(|r| key.starts_with(&r.prefix))?;
         let target = [rule.target(), &key[rule.prefix.len()..]].concat();
         (!target.is_empty() && !reserved::is_cluster_local(&target)).then_some(target)
@@ -147,8 +149,8 @@ fn text(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
     use meridian_revlog::topology;
+    use proptest::prelude::*;
 
     use super::*;
 

@@ -9,8 +9,14 @@ use futures_util::future::BoxFuture;
 use meridian_home::cluster::{CheckpointResult, CheckpointedWrite, WriteOp};
 use meridian_keyspace::{Record, Revision};
 
-use crate::{clusters::attached_leases, leases::keeper::LeaseKeeper, retry::Failure, status::tracker::unix_now};
-use super::{checkpoint::{Checkpoint, FORMAT, Phase}, context::{Context, LogicalError, Stop, describe_failure}};
+use super::{
+    checkpoint::{Checkpoint, FORMAT, Phase},
+    context::{Context, LogicalError, Stop, describe_failure},
+};
+use crate::{
+    clusters::attached_leases, leases::keeper::LeaseKeeper, retry::Failure,
+    status::tracker::unix_now,
+};
 
 /// A claim can lose the race against a write of the previous mirror.
 const CLAIM_ATTEMPTS: usize = 8;
@@ -49,7 +55,15 @@ impl<'a> Writer<'a> {
             home?;
             let after = stored.as_ref().map_or(Revision::ZERO, Record::mod_revision);
             let (previous, home) = context.validate(stored).await?;
-            let mut next = Checkpoint { format: FORMAT, rules: rules.describe(), targets: rules.targets(), home_cluster: format!("{:x}", home.cluster_id), writer: format!("{:016x}", fastrand::u64(..)), sequence: 0, ..previous.unwrap_or_default() };
+            let mut next = Checkpoint {
+                format: FORMAT,
+                rules: rules.describe(),
+                targets: rules.targets(),
+                home_cluster: format!("{:x}", home.cluster_id),
+                writer: format!("{:016x}", fastrand::u64(..)),
+                sequence: 0,
+                ..previous.unwrap_or_default()
+            };
             // The write resets the checkpoint's age, so record the need for a copy first.
             let max_age = context.max_checkpoint_age().await;
             if let Some(reason) = next.copy_reason(max_age) {
@@ -59,7 +73,14 @@ impl<'a> Writer<'a> {
             match write(context, leases, next, after, Vec::new()).await {
                 Ok((checkpoint, revision)) => {
                     leases.admit_under(&checkpoint.targets);
-                    return Ok(Self { context, leases, checkpoint, revision, committed_at: Instant::now(), in_flight: None });
+                    return Ok(Self {
+                        context,
+                        leases,
+                        checkpoint,
+                        revision,
+                        committed_at: Instant::now(),
+                        in_flight: None,
+                    });
                 }
                 Err(error) => tracing::debug!(%error, "checkpoint claim failed"),
             }
@@ -68,7 +89,9 @@ impl<'a> Writer<'a> {
         Err(Stop::Unavailable(message.into()))
     }
 
-    pub(super) fn is_idle(&self) -> bool { self.in_flight.is_none() }
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_none()
+    }
 
     /// Starts a write. It makes progress only while [`Self::flush`] is polled.
     pub(super) fn start(&mut self, ops: Vec<WriteOp>, mut next: Checkpoint) {
@@ -81,24 +104,39 @@ impl<'a> Writer<'a> {
 
     /// Waits for the write in flight, if there is one. Cancel safe.
     pub(super) async fn flush(&mut self) -> Result<(), Stop> {
-        let Some(in_flight) = &mut self.in_flight else { return Ok(()); };
+        let Some(in_flight) = &mut self.in_flight else {
+            return Ok(());
+        };
         let result = in_flight.await;
         self.in_flight = None;
         (self.checkpoint, self.revision) = result?;
         self.committed_at = Instant::now();
         if self.checkpoint.phase == Phase::Following {
             let mirrored = self.checkpoint.position().revision;
-            self.context.tracker.set_standby_revision(mirrored, self.revision);
+            self.context
+                .tracker
+                .set_standby_revision(mirrored, self.revision);
         }
         Ok(())
     }
 }
 
 /// Retries a write until its outcome is known. Returns the checkpoint and its `mod_revision`.
-async fn write(context: &Context, leases: &LeaseKeeper, mut next: Checkpoint, after: Revision, ops: Vec<WriteOp>) -> Result<(Checkpoint, Revision), Stop> {
+async fn write(
+    context: &Context,
+    leases: &LeaseKeeper,
+    mut next: Checkpoint,
+    after: Revision,
+    ops: Vec<WriteOp>,
+) -> Result<(Checkpoint, Revision), Stop> {
     next.at_unix = unix_now();
     let (ids, bytes) = (attached_leases(&ops), ops.iter().map(WriteOp::bytes).sum());
-    let request = CheckpointedWrite { checkpoint: context.checkpoint_key.clone(), after, value: next.encode().into(), ops };
+    let request = CheckpointedWrite {
+        checkpoint: context.checkpoint_key.clone(),
+        after,
+        value: next.encode().into(),
+        ops,
+    };
     let attempt = async |is_retry| {
         // etcd reports its own timeouts as errors, so the failed attempt may have been committed.
         if is_retry {
@@ -107,13 +145,22 @@ async fn write(context: &Context, leases: &LeaseKeeper, mut next: Checkpoint, af
                 return Ok(resolve_conflict(context, &next, stored));
             }
         }
-        if !ids.is_empty() { leases.ensure(&ids).await?; }
+        if !ids.is_empty() {
+            leases.ensure(&ids).await?;
+        }
         match context.standby.write_checkpointed(&request).await {
             Ok(CheckpointResult::Committed(header)) => Ok(Ok(header.revision)),
-            Ok(CheckpointResult::Conflict { found, .. }) => Ok(resolve_conflict(context, &next, found)),
+            Ok(CheckpointResult::Conflict { found, .. }) => {
+                Ok(resolve_conflict(context, &next, found))
+            }
             Err(error) => match Failure::of(&error) {
-                Failure::TooLarge if request.ops.len() > 1 => Ok(Err(Stop::TooLarge(describe_failure(&error, bytes).1))),
-                Failure::LeaseMissing => { ids.iter().for_each(|id| leases.invalidate(*id)); Err(error) }
+                Failure::TooLarge if request.ops.len() > 1 => {
+                    Ok(Err(Stop::TooLarge(describe_failure(&error, bytes).1)))
+                }
+                Failure::LeaseMissing => {
+                    ids.iter().for_each(|id| leases.invalidate(*id));
+                    Err(error)
+                }
                 _ => Err(error),
             },
         }
@@ -127,10 +174,20 @@ async fn write(context: &Context, leases: &LeaseKeeper, mut next: Checkpoint, af
 }
 
 /// Handles a changed checkpoint. Succeeds if an earlier attempt to write `sent` changed it.
-fn resolve_conflict(context: &Context, sent: &Checkpoint, stored: Option<Record>) -> Result<Revision, Stop> {
+fn resolve_conflict(
+    context: &Context,
+    sent: &Checkpoint,
+    stored: Option<Record>,
+) -> Result<Revision, Stop> {
     let revision = stored.as_ref().map_or(Revision::ZERO, Record::mod_revision);
     let stored = context.parse_checkpoint(stored.as_ref())?;
-    if stored.as_ref() == Some(sent) { return Ok(revision); }
+    if stored.as_ref() == Some(sent) {
+        return Ok(revision);
+    }
     context.tracker.add_refused(1);
-    Err(Stop::Fatal(LogicalError::TakenOver { name: context.config.name.clone(), writer: stored.ok_or(Stop::CheckpointDeleted)?.writer, revision }))
+    Err(Stop::Fatal(LogicalError::TakenOver {
+        name: context.config.name.clone(),
+        writer: stored.ok_or(Stop::CheckpointDeleted)?.writer,
+        revision,
+    }))
 }

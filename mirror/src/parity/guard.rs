@@ -14,11 +14,17 @@
 use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
-use meridian_home::{CallError, cluster::{Cluster, ExpectedKey}};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, ExpectedKey},
+};
 use meridian_keyspace::{Commit, Record, Revision};
 use meridian_revlog::topology;
 
-use crate::{clusters::{get_at, modified_at}, reserved::{GUARD, MARK}};
+use crate::{
+    clusters::{get_at, modified_at},
+    reserved::{GUARD, MARK},
+};
 
 /// The state of the guard after a revision. Fields of a key that does not exist are zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,12 +41,18 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    fn from_records(guard: Option<&Record>, mark: Option<&Record>, record: Option<&Record>, at: Revision) -> Self {
+    fn from_records(
+        guard: Option<&Record>,
+        mark: Option<&Record>,
+        record: Option<&Record>,
+        at: Revision,
+    ) -> Self {
         Self {
             mod_revision: guard.map_or(Revision::ZERO, Record::mod_revision),
             version: guard.map_or(0, |guard| guard.fields().version),
-            is_inherited: guard
-                .is_some_and(|guard| guard.mod_revision() != at || miscounted_since(guard).is_some()),
+            is_inherited: guard.is_some_and(|guard| {
+                guard.mod_revision() != at || miscounted_since(guard).is_some()
+            }),
             mark: mark.map_or(Revision::ZERO, Record::mod_revision),
             topology: record.map_or(Revision::ZERO, Record::mod_revision),
             topology_value: record.map(value).unwrap_or_default(),
@@ -56,7 +68,9 @@ impl Guard {
     pub(crate) fn conditions(&self) -> Vec<ExpectedKey> {
         let mut guard = modified_at(GUARD, self.mod_revision);
         guard.version = Some(self.version);
-        if self.mod_revision != Revision::ZERO { return vec![guard]; }
+        if self.mod_revision != Revision::ZERO {
+            return vec![guard];
+        }
         let mut topology = modified_at(topology::KEY, self.topology);
         topology.value = (self.topology > Revision::ZERO).then(|| self.topology_value.clone());
         vec![guard, topology, modified_at(MARK, self.mark)]
@@ -71,7 +85,9 @@ impl Guard {
             None => (self.topology, self.topology_value.clone()),
         };
         // A delete without an upper bound removes the guard too, and it is created again.
-        let is_recreated = unbounded_deletes(&commit.records).iter().any(|index| commit.records[*index].key() <= GUARD);
+        let is_recreated = unbounded_deletes(&commit.records)
+            .iter()
+            .any(|index| commit.records[*index].key() <= GUARD);
         let mut next = Self {
             mod_revision: at,
             version: if is_recreated { 1 } else { self.version + 1 },
@@ -116,7 +132,9 @@ fn miscounted_since(guard: &Record) -> Option<Revision> {
 /// etcd allows that only after a delete without an upper bound (`etcdctl del --from-key`).
 pub(super) fn unbounded_deletes(records: &[Record]) -> BTreeSet<usize> {
     let (mut deletes, mut later_puts) = (BTreeSet::new(), HashSet::new());
-    if !records.iter().any(Record::is_tombstone) { return deletes; }
+    if !records.iter().any(Record::is_tombstone) {
+        return deletes;
+    }
     for (index, record) in records.iter().enumerate().rev() {
         if !record.is_tombstone() {
             later_puts.insert(record.key());
@@ -145,10 +163,18 @@ impl StandbyState {
         let (revision, guard) = (header.revision, guard.as_ref());
         let read = |key| get_at(standby, key, revision);
         let (mark, topology) = tokio::try_join!(read(MARK), read(topology::KEY))?;
-        Ok(Self { revision, cluster_id: header.cluster_id, guard: Guard::from_records(guard, mark.as_ref(), topology.as_ref(), revision), topology, miscounted_since: guard.and_then(miscounted_since) })
+        Ok(Self {
+            revision,
+            cluster_id: header.cluster_id,
+            guard: Guard::from_records(guard, mark.as_ref(), topology.as_ref(), revision),
+            topology,
+            miscounted_since: guard.and_then(miscounted_since),
+        })
     }
 
-    pub(super) fn has_guard(&self) -> bool { self.guard.mod_revision != Revision::ZERO }
+    pub(super) fn has_guard(&self) -> bool {
+        self.guard.mod_revision != Revision::ZERO
+    }
 
     /// Returns the topology record if the last revision replaced the guard with it.
     pub(super) fn new_topology(&self) -> Option<&Record> {
@@ -158,7 +184,8 @@ impl StandbyState {
 
     /// Returns whether a mirror wrote every revision since the guard was created.
     pub(super) fn is_mirrored(&self) -> bool {
-        let is_counted = self.guard.mod_revision == self.revision && self.miscounted_since.is_none();
+        let is_counted =
+            self.guard.mod_revision == self.revision && self.miscounted_since.is_none();
         is_counted || self.new_topology().is_some()
     }
 }
@@ -170,9 +197,17 @@ mod tests {
     use super::*;
     use crate::testing::{commit, parse_commit, put_record, rev};
 
-    fn put(key: &[u8], revision: i64) -> Record { put_record(key, b"v", revision) }
+    fn put(key: &[u8], revision: i64) -> Record {
+        put_record(key, b"v", revision)
+    }
 
-    fn at(revision: i64, version: i64) -> Guard { Guard { mod_revision: rev(revision), version, ..Guard::default() } }
+    fn at(revision: i64, version: i64) -> Guard {
+        Guard {
+            mod_revision: rev(revision),
+            version,
+            ..Guard::default()
+        }
+    }
 
     #[test]
     fn unbounded_delete_over_the_guard_restarts_its_version() {
@@ -245,7 +280,10 @@ mod tests {
     fn topology_record_replaces_the_guard() {
         let record = put(topology::KEY, 11);
         let after = at(10, 4).after(&commit(11, vec![record.clone()]));
-        assert_eq!(after, Guard::from_records(None, None, Some(&record), rev(11)));
+        assert_eq!(
+            after,
+            Guard::from_records(None, None, Some(&record), rev(11))
+        );
         assert_eq!(after.conditions()[1].value, Some("v".into()));
         assert_eq!(after.after(&parse_commit(12, "+a")).version, 1);
     }

@@ -8,7 +8,10 @@ use meridian_revlog::LogError;
 use meridian_runtime::TaskGroup;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use crate::{clusters::{LOG_OPEN_TIMEOUT, Source}, status::tracker::StatusTracker};
+use crate::{
+    clusters::{LOG_OPEN_TIMEOUT, Source},
+    status::tracker::StatusTracker,
+};
 
 /// A batch that exceeds this waits until the buffer is empty.
 const BUFFER_BYTES: usize = 4 << 20;
@@ -22,7 +25,12 @@ type Buffered = Result<(Vec<Commit>, OwnedSemaphorePermit), LogError>;
 pub(super) struct Intake(mpsc::Receiver<Buffered>);
 
 impl Intake {
-    pub(super) async fn open(source: &Source, from: Revision, tracker: StatusTracker, tasks: &TaskGroup) -> Result<Self, LogError> {
+    pub(super) async fn open(
+        source: &Source,
+        from: Revision,
+        tracker: StatusTracker,
+        tasks: &TaskGroup,
+    ) -> Result<Self, LogError> {
         let mut log = Follower::open(&*source.log, from, None, LOG_OPEN_TIMEOUT).await?;
         let (sender, receiver) = mpsc::channel(BUFFER_BATCHES);
         let capacity = Arc::new(Semaphore::new(BUFFER_BYTES));
@@ -35,7 +43,10 @@ impl Intake {
                     let bytes = encoded_bytes(&commits).min(BUFFER_BYTES) as u32;
                     let permit = capacity.clone().acquire_many_owned(bytes).await;
                     let permit = permit.expect("the semaphore is never closed");
-                    sender.send(Ok((commits, permit))).await.map_err(|_| ended())?;
+                    sender
+                        .send(Ok((commits, permit)))
+                        .await
+                        .map_err(|_| ended())?;
                 }
             };
             tokio::select! {
@@ -47,12 +58,18 @@ impl Intake {
     }
 
     /// Waits for the next commits. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Vec<Commit>, LogError> { Ok(self.0.recv().await.ok_or_else(ended)??.0) }
+    pub(super) async fn next(&mut self) -> Result<Vec<Commit>, LogError> {
+        Ok(self.0.recv().await.ok_or_else(ended)??.0)
+    }
 
-    pub(super) fn try_next(&mut self) -> Option<Result<Vec<Commit>, LogError>> { Some(self.0.try_recv().ok()?.map(|(commits, _)| commits)) }
+    pub(super) fn try_next(&mut self) -> Option<Result<Vec<Commit>, LogError>> {
+        Some(self.0.try_recv().ok()?.map(|(commits, _)| commits))
+    }
 }
 
-fn ended() -> LogError { LogError::Unavailable("the stream ended".into()) }
+fn ended() -> LogError {
+    LogError::Unavailable("the stream ended".into())
+}
 
 fn encoded_bytes(commits: &[Commit]) -> usize {
     let records = commits.iter().flat_map(|commit| &commit.records);

@@ -5,14 +5,23 @@
 //! therefore carries the previous revisions as alternatives, and applies whichever is next
 //! (decision 0008). Raft proposals keep their order and need no alternatives (decision 0011).
 
-use std::{collections::{BTreeSet, HashSet, VecDeque}, mem};
+use std::{
+    collections::{BTreeSet, HashSet, VecDeque},
+    mem,
+};
 
 use bytes::Bytes;
-use meridian_home::{CallError, cluster::{Cluster, Step, WRITE_OPS_MAX, WriteOp}};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, Step, WRITE_OPS_MAX, WriteOp},
+};
 use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision};
 
-use crate::{clusters::{attached_leases, put_op, replay_op}, reserved::GUARD};
 use super::guard::{Guard, unbounded_deletes};
+use crate::{
+    clusters::{attached_leases, put_op, replay_op},
+    reserved::GUARD,
+};
 
 /// Transactions per batch. etcd commits many with one disk write, but a failed batch wastes them.
 pub(super) const BATCH_WIDTH_MAX: usize = 64;
@@ -48,14 +57,25 @@ impl PlannedRevision {
         let (expect, after) = (before.conditions(), before.after(commit));
         let mut ops = replay_ops(records);
         write_guard(&mut ops, after.mod_revision != Revision::ZERO);
-        Self { revision: commit.revision, bytes: ops.iter().map(WriteOp::bytes).sum(), leases: attached_leases(&ops), step: Step { expect, ops }, after, repeats_key: records.len() > 1 && !records.iter().all(|r| keys.insert(r.key())) }
+        Self {
+            revision: commit.revision,
+            bytes: ops.iter().map(WriteOp::bytes).sum(),
+            leases: attached_leases(&ops),
+            step: Step { expect, ops },
+            after,
+            repeats_key: records.len() > 1 && !records.iter().all(|r| keys.insert(r.key())),
+        }
     }
 
     /// The peer port does not validate requests, so a proposal must be well within etcd's limits.
-    fn can_be_proposed(&self) -> bool { !self.repeats_key && self.step.ops.len() <= 64 && self.bytes <= 256 << 10 }
+    fn can_be_proposed(&self) -> bool {
+        !self.repeats_key && self.step.ops.len() <= 64 && self.bytes <= 256 << 10
+    }
 
     /// Repeating a larger revision in other transactions costs more than resending it.
-    fn can_be_alternative(&self) -> bool { !self.repeats_key && self.step.ops.len() <= 8 && self.bytes <= 4 << 10 }
+    fn can_be_alternative(&self) -> bool {
+        !self.repeats_key && self.step.ops.len() <= 8 && self.bytes <= 4 << 10
+    }
 
     /// etcd rejects a put nested in the else branch of a delete of the same key as a duplicate.
     fn can_enclose(&self, inner: &Self) -> bool {
@@ -70,8 +90,14 @@ impl PlannedRevision {
     /// as many keys in a run's range as the run deletes, they are the same keys.
     pub(super) async fn coalesce_deletes(&mut self, standby: &Cluster) -> Result<(), CallError> {
         let ops = &self.step.ops;
-        if ops.len() <= WRITE_OPS_MAX && self.bytes <= BATCH_BYTES { return Ok(()); }
-        let puts: BTreeSet<&Bytes> = ops.iter().filter(|op| is_put(op)).map(WriteOp::key).collect();
+        if ops.len() <= WRITE_OPS_MAX && self.bytes <= BATCH_BYTES {
+            return Ok(());
+        }
+        let puts: BTreeSet<&Bytes> = ops
+            .iter()
+            .filter(|op| is_put(op))
+            .map(WriteOp::key)
+            .collect();
         let mut runs: Vec<&[WriteOp]> = ops.chunk_by(continues_run).rev().collect();
         let (mut coalesced, mut counts) = (Vec::new(), 0);
         while let Some(run) = runs.pop() {
@@ -99,11 +125,15 @@ impl PlannedRevision {
     }
 }
 
-fn is_put(op: &WriteOp) -> bool { matches!(op, WriteOp::Put { .. }) }
+fn is_put(op: &WriteOp) -> bool {
+    matches!(op, WriteOp::Put { .. })
+}
 
 /// A run consists of deletes in ascending key order, and its range must not include the guard.
 fn continues_run(previous: &WriteOp, next: &WriteOp) -> bool {
-    let (WriteOp::Delete { key: low }, WriteOp::Delete { key: high }) = (previous, next) else { return false; };
+    let (WriteOp::Delete { key: low }, WriteOp::Delete { key: high }) = (previous, next) else {
+        return false;
+    };
     low < high && !(&low[..]..=&high[..]).contains(&GUARD)
 }
 
@@ -124,7 +154,11 @@ fn replay_ops(records: &[Record]) -> Vec<WriteOp> {
         let (key, end) = (key.into(), Bytes::from_static(&[0]));
         ops.push(WriteOp::DeleteRange { key, end });
         // Skip the other keys that this delete removed.
-        while let Some((_, next)) = records.next_if(|(_, next)| next.is_tombstone() && next.key() > record.key()) { record = next; }
+        while let Some((_, next)) =
+            records.next_if(|(_, next)| next.is_tombstone() && next.key() > record.key())
+        {
+            record = next;
+        }
     }
     ops
 }
@@ -151,7 +185,10 @@ fn write_guard(ops: &mut Vec<WriteOp>, puts: bool) {
 }
 
 /// Returns the next batch. Each transaction is a list of alternatives, outermost first.
-pub(super) fn next_batch(queue: &VecDeque<PlannedRevision>, width: usize) -> Vec<Vec<&PlannedRevision>> {
+pub(super) fn next_batch(
+    queue: &VecDeque<PlannedRevision>,
+    width: usize,
+) -> Vec<Vec<&PlannedRevision>> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for (index, planned) in queue.iter().enumerate().take(width) {
         let mut txn = vec![planned];
@@ -167,7 +204,9 @@ pub(super) fn next_batch(queue: &VecDeque<PlannedRevision>, width: usize) -> Vec
             }
         }
         bytes += txn.iter().map(|planned| planned.bytes).sum::<usize>();
-        if bytes > BATCH_BYTES && index > 0 { break; }
+        if bytes > BATCH_BYTES && index > 0 {
+            break;
+        }
         batch.push(txn);
     }
     batch
@@ -198,11 +237,19 @@ mod tests {
     use super::*;
     use crate::testing::{commit, parse_commit, put_record};
 
-    fn plan(commit: Commit) -> PlannedRevision { PlannedRevision::new(&commit, &Guard::default()) }
+    fn plan(commit: Commit) -> PlannedRevision {
+        PlannedRevision::new(&commit, &Guard::default())
+    }
 
     #[test]
     fn operations_keep_their_order_and_write_the_guard_once() {
-        for (written, expected) in [("+b -a +c", "+b -a +c +G"), ("+G +a", "+G +a"), ("+a +b -a", "+a +b -a +G"), ("-a -b -c +d +b", "-a -b.. +d +b +G"), ("-c -d -a +c -c", "-c.. -a +c -c +G")] {
+        for (written, expected) in [
+            ("+b -a +c", "+b -a +c +G"),
+            ("+G +a", "+G +a"),
+            ("+a +b -a", "+a +b -a +G"),
+            ("-a -b -c +d +b", "-a -b.. +d +b +G"),
+            ("-c -d -a +c -c", "-c.. -a +c -c +G"),
+        ] {
             let guard = str::from_utf8(GUARD).unwrap();
             let planned = plan(parse_commit(5, &written.replace('G', guard)));
             let ops = planned.step.ops.iter().map(|op| match op {

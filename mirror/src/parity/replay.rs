@@ -3,18 +3,39 @@
 //! A missing response proves nothing. Unless the responses show exactly what was applied, the
 //! standby's state is read before the next batch.
 
-use std::{collections::VecDeque, convert::Infallible, mem, sync::{Arc, Once}, time::Duration};
+use std::{
+    collections::VecDeque,
+    convert::Infallible,
+    mem,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_home::{CallError, cluster::{Cluster, Proposer, ProposerError, Step}};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, Proposer, ProposerError, Step},
+};
 use meridian_keyspace::{Commit, LeaseId, Revision};
 use meridian_revlog::topology::{Phase, Topology, Trust};
 use meridian_runtime::{Backoff, TaskGroup};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::{clusters::{REBUILD_ADVICE, Source, Standby, topology_in}, leases::keeper::LeaseKeeper, retry::{Failure, NO_SPACE_MESSAGE, Retry, call_within}, status::tracker::{State, StatusTracker}};
-use super::{guard::{Guard, StandbyState}, intake::Intake, plan::{BATCH_WIDTH_MAX, PROPOSALS_MAX, PlannedRevision, next_batch, next_width, proposable_count}, start::Stop};
+use super::{
+    guard::{Guard, StandbyState},
+    intake::Intake,
+    plan::{
+        BATCH_WIDTH_MAX, PROPOSALS_MAX, PlannedRevision, next_batch, next_width, proposable_count,
+    },
+    start::Stop,
+};
+use crate::{
+    clusters::{REBUILD_ADVICE, Source, Standby, topology_in},
+    leases::keeper::LeaseKeeper,
+    retry::{Failure, NO_SPACE_MESSAGE, Retry, call_within},
+    status::tracker::{State, StatusTracker},
+};
 
 /// Shorter than etcd's own 7 s, so that a slow member is replaced sooner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -60,7 +81,11 @@ impl Context {
 }
 
 /// The member that receives the transactions. Using one connection keeps them in order.
-struct Target { member: Cluster, proposer: Option<Proposer>, chosen_at: Instant }
+struct Target {
+    member: Cluster,
+    proposer: Option<Proposer>,
+    chosen_at: Instant,
+}
 
 impl Target {
     /// Prefers the leader, then the fastest member, then any endpoint.
@@ -74,14 +99,20 @@ impl Target {
         while let Some((candidate, status)) = responses.next().await {
             let Ok(status) = status else { continue };
             let is_leader = status.leader == Some(status.header.member_id);
-            if is_leader || header.is_none() { (member, header) = (candidate, Some(status.header)); }
-            if is_leader { break; }
+            if is_leader || header.is_none() {
+                (member, header) = (candidate, Some(status.header));
+            }
+            if is_leader {
+                break;
+            }
         }
         if let Some(header) = header {
             let connect = timeout(MEMBER_STATUS_TIMEOUT, member.proposer(header));
             proposer = connect.await.ok();
         }
-        if let Some(Err(error @ (ProposerError::NoUser | ProposerError::NoUserRevision))) = &proposer {
+        if let Some(Err(error @ (ProposerError::NoUser | ProposerError::NoUserRevision))) =
+            &proposer
+        {
             context.peer_warning.call_once(|| {
                 tracing::warn!(
                     %error,
@@ -90,7 +121,11 @@ impl Target {
                 );
             });
         }
-        Self { member: member.clone(), proposer: proposer.and_then(Result::ok), chosen_at: Instant::now() }
+        Self {
+            member: member.clone(),
+            proposer: proposer.and_then(Result::ok),
+            chosen_at: Instant::now(),
+        }
     }
 }
 
@@ -125,7 +160,9 @@ impl Queue {
         for commit in commits {
             let topology = topology_in(&commit.records, trust);
             // After a handover only a new epoch may follow, not a lease expiry on the former home.
-            if let Some((epoch, message)) = self.handover() && topology.as_ref().is_none_or(|next| next.epoch <= epoch) {
+            if let Some((epoch, message)) = self.handover()
+                && topology.as_ref().is_none_or(|next| next.epoch <= epoch)
+            {
                 self.end = Some(Stop::Unavailable(message));
                 return;
             }
@@ -140,13 +177,20 @@ impl Queue {
     /// Returns the ending epoch and a message, if the last revision handed the home over.
     fn handover(&self) -> Option<(u64, String)> {
         let (topology, revision) = self.topology.as_ref()?;
-        let Phase::Handed { to, .. } = &topology.phase else { return None; };
-        let message = format!("the home was handed over to {to} at revision {revision}; later writes in {} \
-             are not mirrored", topology.home);
+        let Phase::Handed { to, .. } = &topology.phase else {
+            return None;
+        };
+        let message = format!(
+            "the home was handed over to {to} at revision {revision}; later writes in {} \
+             are not mirrored",
+            topology.home
+        );
         Some((topology.epoch, message))
     }
 
-    fn has_capacity(&self) -> bool { self.end.is_none() && self.revisions.len() < QUEUE_REVISIONS && self.bytes < QUEUE_BYTES }
+    fn has_capacity(&self) -> bool {
+        self.end.is_none() && self.revisions.len() < QUEUE_REVISIONS && self.bytes < QUEUE_BYTES
+    }
 
     fn next_leases(&self) -> Vec<LeaseId> {
         let next = self.revisions.iter().take(PROPOSALS_MAX);
@@ -173,23 +217,47 @@ pub(super) struct Replay<'a> {
 
 impl<'a> Replay<'a> {
     pub(super) async fn new(context: &'a Context, state: StandbyState, intake: Intake) -> Self {
-        let topology = state.new_topology().and_then(|record| context.source.trust.read_key(record));
-        Self { context, target: Target::choose(context).await, intake, revision: state.revision, guard: state.guard.clone(),
-            queue: Queue { guard: state.guard, topology: topology.map(|topology| (topology, state.revision)), ..Queue::default() },
-            width: BATCH_WIDTH_MAX, isolate_next: false, next_proposal: Instant::now(), proposal_backoff: PROPOSAL_BACKOFF.backoff(), next_sweep: Instant::now() + SWEEP_INTERVAL }
+        let topology = state
+            .new_topology()
+            .and_then(|record| context.source.trust.read_key(record));
+        Self {
+            context,
+            target: Target::choose(context).await,
+            intake,
+            revision: state.revision,
+            guard: state.guard.clone(),
+            queue: Queue {
+                guard: state.guard,
+                topology: topology.map(|topology| (topology, state.revision)),
+                ..Queue::default()
+            },
+            width: BATCH_WIDTH_MAX,
+            isolate_next: false,
+            next_proposal: Instant::now(),
+            proposal_backoff: PROPOSAL_BACKOFF.backoff(),
+            next_sweep: Instant::now() + SWEEP_INTERVAL,
+        }
     }
 
     pub(super) async fn run(mut self) -> Result<Infallible, Stop> {
         // A blocked mirror keeps that state until a write succeeds.
-        if self.context.tracker.status().state != State::Blocked { self.set_state(State::Following, ""); }
+        if self.context.tracker.status().state != State::Blocked {
+            self.set_state(State::Following, "");
+        }
         let mut lease_backoff = Retry::OUTAGE.backoff();
         loop {
-            if self.target.chosen_at.elapsed() >= LEADER_CHECK_INTERVAL { self.target = Target::choose(self.context).await; }
+            if self.target.chosen_at.elapsed() >= LEADER_CHECK_INTERVAL {
+                self.target = Target::choose(self.context).await;
+            }
             self.fill_queue().await?;
             self.sweep_leases().await;
-            if self.queue.revisions.is_empty() { continue; }
+            if self.queue.revisions.is_empty() {
+                continue;
+            }
             let has_leases = self.ensure_leases().await?;
-            if self.context.drain.is_cancelled() { return Err(Stop::Drained); }
+            if self.context.drain.is_cancelled() {
+                return Err(Stop::Drained);
+            }
             if has_leases {
                 lease_backoff.reset();
                 self.send_next().await?;
@@ -199,7 +267,9 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn set_state(&self, state: State, reason: impl Into<String>) { self.context.tracker.set_state(state, reason); }
+    fn set_state(&self, state: State, reason: impl Into<String>) {
+        self.context.tracker.set_state(state, reason);
+    }
 
     async fn fill_queue(&mut self) -> Result<(), Stop> {
         let trust = &self.context.source.trust;
@@ -224,7 +294,9 @@ impl<'a> Replay<'a> {
 
     async fn check_while_idle(&mut self) -> Result<(), Stop> {
         self.resync().await?;
-        if !self.queue.revisions.is_empty() { return Ok(()); }
+        if !self.queue.revisions.is_empty() {
+            return Ok(());
+        }
         if let Some((_, message)) = self.queue.handover() {
             self.set_state(State::Waiting, message);
         } else if self.context.tracker.behind_for() < STALL_TIMEOUT {
@@ -238,7 +310,9 @@ impl<'a> Replay<'a> {
     }
 
     async fn sweep_leases(&mut self) {
-        if Instant::now() < self.next_sweep { return; }
+        if Instant::now() < self.next_sweep {
+            return;
+        }
         self.next_sweep = Instant::now() + SWEEP_INTERVAL;
         match self.context.leases.sweep(self.revision).await {
             Ok(0) => {}
@@ -252,7 +326,9 @@ impl<'a> Replay<'a> {
         match self.context.leases.ensure(&self.queue.next_leases()).await {
             Ok(()) => return Ok(true),
             Err(_) if self.context.leases.was_promoted() => return Err(Stop::promoted()),
-            Err(error) if Failure::of(&error) == Failure::NoSpace => self.set_state(State::Blocked, NO_SPACE_MESSAGE),
+            Err(error) if Failure::of(&error) == Failure::NoSpace => {
+                self.set_state(State::Blocked, NO_SPACE_MESSAGE)
+            }
             Err(error) => self.set_state(State::Waiting, format!("cannot copy a lease: {error}")),
         }
         Ok(false)
@@ -301,9 +377,13 @@ impl<'a> Replay<'a> {
     /// to the client port. Its guard matches only if all the others were applied.
     async fn send_proposals(&mut self) -> Result<Option<BatchResult>, Stop> {
         let (queue, started) = (&self.queue.revisions, Instant::now());
-        let Some(proposer) = &self.target.proposer else { return Ok(None); };
+        let Some(proposer) = &self.target.proposer else {
+            return Ok(None);
+        };
         let count = proposable_count(queue);
-        if count < 2 || started < self.next_proposal { return Ok(None); }
+        if count < 2 || started < self.next_proposal {
+            return Ok(None);
+        }
         let steps: Vec<_> = queue.range(..count - 1).map(|p| &p.step).collect();
         let mut result = BatchResult::default();
         if let Err(error) = proposer.steps(&steps).await {
@@ -327,7 +407,11 @@ impl<'a> Replay<'a> {
     }
 
     /// Sends transactions to the client port and waits for all responses.
-    async fn send(&self, batch: &[Vec<&PlannedRevision>], limit: Duration) -> Result<BatchResult, Stop> {
+    async fn send(
+        &self,
+        batch: &[Vec<&PlannedRevision>],
+        limit: Duration,
+    ) -> Result<BatchResult, Stop> {
         let mut responses = FuturesUnordered::new();
         for txn in batch {
             let steps: Vec<&Step> = txn.iter().map(|planned| &planned.step).collect();
@@ -361,7 +445,9 @@ impl<'a> Replay<'a> {
             queue.bytes -= planned.bytes;
             (self.revision, self.guard) = (planned.revision, planned.after);
         }
-        self.context.tracker.set_standby_revision(self.revision, self.revision);
+        self.context
+            .tracker
+            .set_standby_revision(self.revision, self.revision);
     }
 
     /// Reads the standby's state, and continues from there if it is the predicted one.
@@ -369,18 +455,28 @@ impl<'a> Replay<'a> {
         let (state, had_outage) = self.read_standby().await?;
         let (confirmed, actual) = (self.revision, state.revision);
         if actual < confirmed {
-            return Err(Stop::Unavailable(format!("the standby went back from revision {confirmed} to {actual}; checking it \
-                 again")));
+            return Err(Stop::Unavailable(format!(
+                "the standby went back from revision {confirmed} to {actual}; checking it \
+                 again"
+            )));
         }
         // Either a second mirror is ahead, or a client has written. The log shows which.
-        while self.queue.revisions.back().map_or(confirmed, |last| last.revision) < actual {
+        while self
+            .queue
+            .revisions
+            .back()
+            .map_or(confirmed, |last| last.revision)
+            < actual
+        {
             self.queue.revisions.clear();
             self.queue.bytes = 0;
             let Ok(commits) = timeout(IDLE_CHECK_INTERVAL, self.intake.next()).await else {
                 let home = call_within(REQUEST_TIMEOUT, self.context.source.home.read_index());
                 return Err(match home.await {
                     Ok(home) if home.revision < actual => self.diverged(actual).await,
-                    _ => Stop::Unavailable(format!("the log has not reached the standby's revision {actual} yet")),
+                    _ => Stop::Unavailable(format!(
+                        "the log has not reached the standby's revision {actual} yet"
+                    )),
                 });
             };
             self.queue.push(&commits?, &self.context.source.trust);
@@ -392,7 +488,9 @@ impl<'a> Replay<'a> {
             Ok(())
         } else if had_outage {
             // It may have been rebuilt. The checks of the next session decide.
-            Err(Stop::Unavailable("the standby changed during an outage".into()))
+            Err(Stop::Unavailable(
+                "the standby changed during an outage".into(),
+            ))
         } else {
             Err(self.diverged(actual).await)
         }
@@ -402,11 +500,15 @@ impl<'a> Replay<'a> {
     async fn read_standby(&self) -> Result<(StandbyState, bool), Stop> {
         let read = || async {
             let state = StandbyState::read(&self.context.standby.cluster);
-            call_within(REQUEST_TIMEOUT, state).await.map_err(Stop::standby)
+            call_within(REQUEST_TIMEOUT, state)
+                .await
+                .map_err(Stop::standby)
         };
         let mut had_outage = false;
         let retry = Retry::OUTAGE.timeout(OUTAGE_TIMEOUT).run(read, |result| {
-            let Err(Stop::Unavailable(reason)) = result else { return false; };
+            let Err(Stop::Unavailable(reason)) = result else {
+                return false;
+            };
             self.set_state(State::Waiting, reason);
             had_outage = true;
             true
@@ -422,19 +524,29 @@ impl<'a> Replay<'a> {
     }
 
     /// Reacts to the failure of the transaction for `revision`. Call it after [`Self::resync`].
-    async fn handle_failure(&mut self, revision: Revision, error: CallError, was_isolated: bool) -> Result<(), Stop> {
+    async fn handle_failure(
+        &mut self,
+        revision: Revision,
+        error: CallError,
+        was_isolated: bool,
+    ) -> Result<(), Stop> {
         let is_next = self.revision.next() == revision;
         let front = self.queue.revisions.front();
         let (bytes, ops) = front.map_or((0, 0), |front| (front.bytes, front.step.ops.len()));
         let reason = match Failure::of(&error) {
             Failure::Unavailable => {
-                self.set_state(State::Waiting, format!("the standby is unavailable: {error}"));
+                self.set_state(
+                    State::Waiting,
+                    format!("the standby is unavailable: {error}"),
+                );
                 self.target = Target::choose(self.context).await;
                 sleep(FAILURE_DELAY).await;
                 return Ok(());
             }
             Failure::LeaseMissing => {
-                for id in self.queue.next_leases() { self.context.leases.invalidate(id); }
+                for id in self.queue.next_leases() {
+                    self.context.leases.invalidate(id);
+                }
                 return Ok(());
             }
             Failure::Denied => return Err(Stop::standby(error)),
@@ -444,18 +556,26 @@ impl<'a> Replay<'a> {
                 self.isolate_next = is_next;
                 return Ok(());
             }
-            Failure::DuplicateKey => return Err(Stop::Blocked(format!("the standby rejected revision {revision}: {error}. {REBUILD_ADVICE}"))),
+            Failure::DuplicateKey => {
+                return Err(Stop::Blocked(format!(
+                    "the standby rejected revision {revision}: {error}. {REBUILD_ADVICE}"
+                )));
+            }
             Failure::TooLarge => {
                 // etcd also counts its own envelope.
                 let needed = (bytes + bytes / 64 + 4096).next_multiple_of(4096);
-                format!("revision {revision} is too large for the standby: about {bytes} bytes. \
-                 Restart its members with --max-request-bytes={needed} or more")
+                format!(
+                    "revision {revision} is too large for the standby: about {bytes} bytes. \
+                 Restart its members with --max-request-bytes={needed} or more"
+                )
             }
             Failure::TooManyOps => {
                 // Large transactions have two nested levels of 43 operations.
                 let needed = (ops.div_ceil(43 * 43) + 1 + 2 * 43).max(128);
-                format!("revision {revision} has too many operations for the standby: {ops}. Restart \
-                 its members with --max-txn-ops={needed} or more")
+                format!(
+                    "revision {revision} has too many operations for the standby: {ops}. Restart \
+                 its members with --max-txn-ops={needed} or more"
+                )
             }
         };
         self.set_state(State::Blocked, reason);
@@ -478,10 +598,20 @@ mod tests {
     #[test]
     fn only_a_new_epoch_may_follow_a_handover() {
         let open = Topology::first("us", rev(1), 7, BTreeMap::new());
-        let handed = open.with_phase(Phase::Handed { to: "eu".into(), id: "m1".into() });
+        let handed = open.with_phase(Phase::Handed {
+            to: "eu".into(),
+            id: "m1".into(),
+        });
         let next = handed.successor("eu", rev(9), false);
-        let write = |n, record: &Topology| commit(n, vec![put_record(topology::KEY, &record.to_bytes(), n)]);
-        for (first, second, is_accepted) in [(&open, parse_commit(9, "+a"), true), (&handed, parse_commit(9, "+a"), false), (&handed, write(9, &open), false), (&handed, write(9, &next), true)] {
+        let write = |n, record: &Topology| {
+            commit(n, vec![put_record(topology::KEY, &record.to_bytes(), n)])
+        };
+        for (first, second, is_accepted) in [
+            (&open, parse_commit(9, "+a"), true),
+            (&handed, parse_commit(9, "+a"), false),
+            (&handed, write(9, &open), false),
+            (&handed, write(9, &next), true),
+        ] {
             let mut queue = Queue::default();
             queue.push(&[write(8, first), second], &Trust::insecure());
             assert_eq!(queue.end.is_none(), is_accepted);

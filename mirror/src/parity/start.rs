@@ -5,13 +5,25 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use meridian_home::{CallError, cluster::{Cluster, is_compacted, is_future}};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, is_compacted, is_future},
+};
 use meridian_keyspace::{Commit, Record, Revision};
-use meridian_revlog::{Log, LogError, topology::{Phase, self}};
+use meridian_revlog::{
+    Log, LogError,
+    topology::{self, Phase},
+};
 use tokio::time::timeout;
 
-use crate::{bootstrap::check::{CheckError, check}, clusters::{EMPTY_REVISION, REBUILD_ADVICE, Source, Standby, commit_at, get_at, user_records}, compaction::RETENTION_ADVICE, reserved::GUARD, retry::{Failure, NO_SPACE_MESSAGE}};
 use super::guard::StandbyState;
+use crate::{
+    bootstrap::check::{CheckError, check},
+    clusters::{EMPTY_REVISION, REBUILD_ADVICE, Source, Standby, commit_at, get_at, user_records},
+    compaction::RETENTION_ADVICE,
+    reserved::GUARD,
+    retry::{Failure, NO_SPACE_MESSAGE},
+};
 
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -21,7 +33,10 @@ const KEYS_SHOWN: usize = 8;
 
 /// Why a replay stopped or did not start, with a message for the operator.
 pub(super) enum Stop {
-    Unavailable(String), Blocked(String), Diverged(String), NeedsBootstrap(String),
+    Unavailable(String),
+    Blocked(String),
+    Diverged(String),
+    NeedsBootstrap(String),
     /// The standby is a valid copy, but the home has compacted its next revision.
     TooFarBehind(String),
     /// The standby's endpoints lead to the home.
@@ -32,47 +47,72 @@ pub(super) enum Stop {
 impl Stop {
     pub(super) fn standby(error: CallError) -> Self {
         match Failure::of(&error) {
-            Failure::Denied => Self::Blocked(format!("the standby rejected the mirror's user: {}. Set user and password_file in \
-                 [mirror.standby], or in a site's [home], to a user with the root role", error.message)),
+            Failure::Denied => Self::Blocked(format!(
+                "the standby rejected the mirror's user: {}. Set user and password_file in \
+                 [mirror.standby], or in a site's [home], to a user with the root role",
+                error.message
+            )),
             Failure::NoSpace => Self::Blocked(NO_SPACE_MESSAGE.to_owned()),
             _ => Self::Unavailable(format!("the standby is unavailable: {error}")),
         }
     }
 
-    fn home(error: CallError) -> Self { Self::Unavailable(format!("the home is unavailable: {error}")) }
+    fn home(error: CallError) -> Self {
+        Self::Unavailable(format!("the home is unavailable: {error}"))
+    }
 
     pub(super) fn promoted() -> Self {
-        Self::NeedsBootstrap("the standby has been promoted. Stop this mirror. To mirror into that \
-             cluster again, run `meridian mirror bootstrap` first".to_owned())
+        Self::NeedsBootstrap(
+            "the standby has been promoted. Stop this mirror. To mirror into that \
+             cluster again, run `meridian mirror bootstrap` first"
+                .to_owned(),
+        )
     }
 
     /// Reports a divergence, with the first foreign write at or after revision `from`.
     pub(super) async fn diverged(standby: &Cluster, from: Revision, symptom: String) -> Self {
         let cause = describe_foreign_write(standby, from).await;
-        Self::Diverged(format!("another client wrote to the standby: {symptom}; {cause}. {REBUILD_ADVICE}"))
+        Self::Diverged(format!(
+            "another client wrote to the standby: {symptom}; {cause}. {REBUILD_ADVICE}"
+        ))
     }
 }
 
 impl From<LogError> for Stop {
     fn from(error: LogError) -> Self {
         match error {
-            LogError::Compacted { compacted: Revision::ZERO } => Self::Unavailable("the home was replaced or restored; checking the standby".into()),
-            LogError::Compacted { compacted } => Self::TooFarBehind(format!("the home has compacted its history up to revision {compacted}, past the \
-                 standby. {REBUILD_ADVICE}. {RETENTION_ADVICE}")),
+            LogError::Compacted {
+                compacted: Revision::ZERO,
+            } => {
+                Self::Unavailable("the home was replaced or restored; checking the standby".into())
+            }
+            LogError::Compacted { compacted } => Self::TooFarBehind(format!(
+                "the home has compacted its history up to revision {compacted}, past the \
+                 standby. {REBUILD_ADVICE}. {RETENTION_ADVICE}"
+            )),
             error => Self::Unavailable(format!("cannot read the home's log: {error}")),
         }
     }
 }
 
 /// Returns the state from which the replay can continue. Writes nothing.
-pub(super) async fn check_standby(source: &Source, standby: &Standby) -> Result<StandbyState, Stop> {
+pub(super) async fn check_standby(
+    source: &Source,
+    standby: &Standby,
+) -> Result<StandbyState, Stop> {
     let cluster = &standby.cluster;
     let state = StandbyState::read(cluster).await.map_err(Stop::standby)?;
-    let topology = state.topology.as_ref().and_then(|record| source.trust.read_key(record));
-    let is_moving = state.is_mirrored() && topology.is_some_and(|topology| matches!(topology.phase, Phase::Fenced { .. }));
+    let topology = state
+        .topology
+        .as_ref()
+        .and_then(|record| source.trust.read_key(record));
+    let is_moving = state.is_mirrored()
+        && topology.is_some_and(|topology| matches!(topology.phase, Phase::Fenced { .. }));
     let checked = if is_moving {
         let checked = timeout(PAUSED_HOME_TIMEOUT, check(source, standby)).await;
-        checked.ok().filter(|result| !matches!(result, Err(CheckError::Call { .. })))
+        checked
+            .ok()
+            .filter(|result| !matches!(result, Err(CheckError::Call { .. })))
     } else {
         check_guard(&source.home, cluster, &state).await?;
         Some(check(source, standby).await)
@@ -83,20 +123,33 @@ pub(super) async fn check_standby(source: &Source, standby: &Standby) -> Result<
         // The paused home is waiting for this standby to catch up, so its log must be enough.
         None => {
             if !same_commit.await? {
-                return Err(Stop::Unavailable(format!("a switchover is in progress, and revision {} cannot be read from the home \
-                 or its log", state.revision)));
+                return Err(Stop::Unavailable(format!(
+                    "a switchover is in progress, and revision {} cannot be read from the home \
+                 or its log",
+                    state.revision
+                )));
             }
         }
         // A hub can keep the log for longer than etcd keeps its history.
         Some(Err(error @ CheckError::Compacted { .. })) => {
             let is_untouched = state.is_mirrored() || !state.has_guard();
             if !(is_untouched && same_commit.await?) {
-                let stop = if state.is_mirrored() { Stop::TooFarBehind } else { Stop::NeedsBootstrap };
+                let stop = if state.is_mirrored() {
+                    Stop::TooFarBehind
+                } else {
+                    Stop::NeedsBootstrap
+                };
                 return Err(stop(error.to_string()));
             }
         }
-        Some(Err(CheckError::Call { side, source })) => return Err(Stop::Unavailable(format!("the {side} is unavailable: {source}"))),
-        Some(Err(error @ CheckError::SameCluster { .. })) => return Err(Stop::SameCluster(error.to_string())),
+        Some(Err(CheckError::Call { side, source })) => {
+            return Err(Stop::Unavailable(format!(
+                "the {side} is unavailable: {source}"
+            )));
+        }
+        Some(Err(error @ CheckError::SameCluster { .. })) => {
+            return Err(Stop::SameCluster(error.to_string()));
+        }
         Some(Err(error)) => return Err(explain_mismatch(&source.home, cluster, error).await?),
     }
     Ok(state)
@@ -106,7 +159,12 @@ pub(super) async fn check_standby(source: &Source, standby: &Standby) -> Result<
 async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) -> Result<(), Stop> {
     let (at, mirrored) = (state.revision, state.guard.mod_revision);
     let is_stale = state.has_guard() && mirrored != at;
-    let Some(from) = is_stale.then_some(mirrored.next()).or(state.miscounted_since) else { return Ok(()); };
+    let Some(from) = is_stale
+        .then_some(mirrored.next())
+        .or(state.miscounted_since)
+    else {
+        return Ok(());
+    };
     let is_acceptable = match get_at(home, GUARD, at).await {
         Ok(guard) if is_stale => state.guard.matches(guard.as_ref()),
         Ok(guard) => guard.is_some_and(|guard| guard.fields().create_revision == from),
@@ -115,41 +173,64 @@ async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) ->
         Err(error) if is_future(&error) => !is_stale,
         Err(error) => return Err(Stop::home(error)),
     };
-    if is_acceptable { return Ok(()); }
+    if is_acceptable {
+        return Ok(());
+    }
     let symptom = format!("the mirror did not write all revisions from {from} to {at}");
     Err(Stop::diverged(standby, from, symptom).await)
 }
 
 /// A standby that differs from the home has diverged if a mirror has ever written to it.
-async fn explain_mismatch(home: &Cluster, standby: &Cluster, error: CheckError) -> Result<Stop, Stop> {
+async fn explain_mismatch(
+    home: &Cluster,
+    standby: &Cluster,
+    error: CheckError,
+) -> Result<Stop, Stop> {
     let (_, inherited) = home.get(GUARD).await.map_err(Stop::home)?;
     let (_, guard) = standby.get(GUARD).await.map_err(Stop::standby)?;
     let inherited = inherited.map_or(Revision::ZERO, |guard| guard.mod_revision());
-    let Some(guard) = guard.filter(|guard| guard.mod_revision() > inherited) else { return Ok(Stop::NeedsBootstrap(error.to_string())); };
+    let Some(guard) = guard.filter(|guard| guard.mod_revision() > inherited) else {
+        return Ok(Stop::NeedsBootstrap(error.to_string()));
+    };
     let cause = describe_foreign_write(standby, guard.fields().create_revision).await;
-    Ok(Stop::Diverged(format!("another client wrote to the standby, or the home was restored from a \
-         backup: {cause}; {error}")))
+    Ok(Stop::Diverged(format!(
+        "another client wrote to the standby, or the home was restored from a \
+         backup: {cause}; {error}"
+    )))
 }
 
 /// Compares revision `at` on both sides. Fails if it differs, and returns `false` if either side
 /// cannot provide it.
 async fn has_same_commit(source: &Source, standby: &Cluster, at: Revision) -> Result<bool, Stop> {
-    if at <= EMPTY_REVISION { return Ok(false); }
-    let both = futures_util::future::join(commit_at(&*source.log, at, None), commit_at(standby, at, None));
+    if at <= EMPTY_REVISION {
+        return Ok(false);
+    }
+    let both = futures_util::future::join(
+        commit_at(&*source.log, at, None),
+        commit_at(standby, at, None),
+    );
     let timed_out = |_| Stop::Unavailable(format!("reading revision {at} timed out"));
     let both = timeout(HISTORY_TIMEOUT, both).await.map_err(timed_out)?;
-    let (Ok(Some(home)), Ok(Some(copy))) = both else { return Ok(false); };
-    if user_records(&home).eq(user_records(&copy)) { return Ok(true); }
+    let (Ok(Some(home)), Ok(Some(copy))) = both else {
+        return Ok(false);
+    };
+    if user_records(&home).eq(user_records(&copy)) {
+        return Ok(true);
+    }
     let [home, copy] = [home, copy].map(|commit| user_records(&commit).count());
-    Err(Stop::Diverged(format!("another client wrote to the standby: revision {at} differs ({home} keys on \
-         the home, {copy} on the standby). {REBUILD_ADVICE}")))
+    Err(Stop::Diverged(format!(
+        "another client wrote to the standby: revision {at} differs ({home} keys on \
+         the home, {copy} on the standby). {REBUILD_ADVICE}"
+    )))
 }
 
 async fn describe_foreign_write(standby: &Cluster, from: Revision) -> String {
     let search = async {
         let mut log = standby.follow(from, None).await?;
         while let Some(batch) = log.try_next().await? {
-            if let Some(commit) = batch.into_iter().find(is_foreign) { return Ok(Some(commit)); }
+            if let Some(commit) = batch.into_iter().find(is_foreign) {
+                return Ok(Some(commit));
+            }
         }
         Ok::<_, LogError>(None)
     };
@@ -163,7 +244,9 @@ async fn describe_foreign_write(standby: &Cluster, from: Revision) -> String {
         format!("{action} \"{}\"", r.key().escape_ascii())
     };
     let mut writes: Vec<_> = records.iter().take(KEYS_SHOWN).map(describe).collect();
-    if records.len() > KEYS_SHOWN { writes.push(format!("{} more", records.len() - KEYS_SHOWN)); }
+    if records.len() > KEYS_SHOWN {
+        writes.push(format!("{} more", records.len() - KEYS_SHOWN));
+    }
     let writes = writes.join(", ");
     format!("the first foreign revision is {revision} ({writes})")
 }

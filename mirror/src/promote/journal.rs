@@ -36,28 +36,35 @@ pub(super) struct DetachedLease {
 }
 
 impl JournalEntry {
-/// Returns `None` if the entry is malformed, or if etcd would refuse to apply it.
-pub(super) fn decode(value: &[u8]) -> Option<Self> {
-    let entry: Self = serde_json::from_slice(value).ok()?;
-    let mut keys = HashSet::new();
-    let is_valid = entry.leases.iter().all(|lease| {
-        !lease.id.is_none()
-            && (1..=TTL_MAX_S).contains(&lease.ttl)
-            && lease
-                .keys
-                .iter()
-                .all(|key| !key.is_empty() && keys.insert(key))
-    });
-    (is_valid && keys.len() <= MOVE_KEYS_MAX).then_some(entry)
-}
+    /// Returns `None` if the entry is malformed, or if etcd would refuse to apply it.
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let entry: Self = serde_json::from_slice(value).ok()?;
+        let mut keys = HashSet::new();
+        let is_valid = entry.leases.iter().all(|lease| {
+            !lease.id.is_none()
+                && (1..=TTL_MAX_S).contains(&lease.ttl)
+                && lease
+                    .keys
+                    .iter()
+                    .all(|key| !key.is_empty() && keys.insert(key))
+        });
+        (is_valid && keys.len() <= MOVE_KEYS_MAX).then_some(entry)
+    }
 
     /// Returns one change per key. `rule` maps its lease to the condition and the new lease.
-    pub(super) fn changes(&self, rule: impl Fn(LeaseId) -> (KeyCondition, LeaseId)) -> Vec<LeaseChange> {
+    pub(super) fn changes(
+        &self,
+        rule: impl Fn(LeaseId) -> (KeyCondition, LeaseId),
+    ) -> Vec<LeaseChange> {
         let mut changes = Vec::new();
         for detached in &self.leases {
             for key in detached.keys.iter().cloned() {
                 let (only_if, lease) = rule(detached.id);
-                changes.push(LeaseChange { key, only_if, lease });
+                changes.push(LeaseChange {
+                    key,
+                    only_if,
+                    lease,
+                });
             }
         }
         changes
@@ -66,17 +73,34 @@ pub(super) fn decode(value: &[u8]) -> Option<Self> {
 
 /// Splits leases and their keys into entries.
 #[derive(Default)]
-pub(super) struct JournalBuilder { leases: Vec<DetachedLease>, bytes: usize, keys: usize }
+pub(super) struct JournalBuilder {
+    leases: Vec<DetachedLease>,
+    bytes: usize,
+    keys: usize,
+}
 
 impl JournalBuilder {
     /// Adds a lease, and returns the entries that became full.
-    pub(super) fn push(&mut self, id: LeaseId, ttl: i64, standby_ttl: Option<i64>, keys: Vec<Vec<u8>>) -> Vec<JournalEntry> {
+    pub(super) fn push(
+        &mut self,
+        id: LeaseId,
+        ttl: i64,
+        standby_ttl: Option<i64>,
+        keys: Vec<Vec<u8>>,
+    ) -> Vec<JournalEntry> {
         let add_lease = |builder: &mut Self| {
             builder.bytes += LEASE_OVERHEAD;
-            builder.leases.push(DetachedLease { id, ttl, standby_ttl, keys: Vec::new() });
+            builder.leases.push(DetachedLease {
+                id,
+                ttl,
+                standby_ttl,
+                keys: Vec::new(),
+            });
         };
         let mut full = Vec::new();
-        if self.bytes + LEASE_OVERHEAD > ENTRY_BYTES_MAX { full.extend(self.flush()); }
+        if self.bytes + LEASE_OVERHEAD > ENTRY_BYTES_MAX {
+            full.extend(self.flush());
+        }
         add_lease(self);
         for key in keys {
             // The key appears in the compare, in the put, and as base64 in the entry.
@@ -114,9 +138,13 @@ pub(super) fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("plain structs serialize")
 }
 
-fn write_id<S: Serializer>(id: &LeaseId, serializer: S) -> Result<S::Ok, S::Error> { serializer.collect_str(id) }
+fn write_id<S: Serializer>(id: &LeaseId, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(id)
+}
 
-fn read_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<LeaseId, D::Error> { hex_id::deserialize(deserializer).map(LeaseId::new) }
+fn read_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<LeaseId, D::Error> {
+    hex_id::deserialize(deserializer).map(LeaseId::new)
+}
 
 fn write_keys<S: Serializer>(keys: &[Vec<u8>], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(keys.iter().map(|key| STANDARD.encode(key)))

@@ -3,12 +3,24 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use meridian_home::{CallError, DIRECT_WRITE_WINDOW, DirectWrite, Outcome, cluster::{Cluster, RangeRead}};
+use meridian_home::{
+    CallError, DIRECT_WRITE_WINDOW, DirectWrite, Outcome,
+    cluster::{Cluster, RangeRead},
+};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::topology::{Phase, Role, Topology};
 use tokio::time::timeout;
 
-use super::{context::{Context, Snapshot, record_of}, lockout::{self, DIRECT_ROLE}, loss::{Loss, PossibleLoss}, machine::Stage, monitor, progress::{Move, Refused, refuse}, promotion_cost, record::{self, with_timeout}};
+use super::{
+    context::{Context, Snapshot, record_of},
+    lockout::{self, DIRECT_ROLE},
+    loss::{Loss, PossibleLoss},
+    machine::Stage,
+    monitor,
+    progress::{Move, Refused, refuse},
+    promotion_cost,
+    record::{self, with_timeout},
+};
 
 /// How long a failover waits for the home to confirm that it has a quorum.
 const HOME_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -26,16 +38,25 @@ const KEYS_SHOWN: usize = 5;
 const CONCURRENCY: usize = 32;
 
 const RETRY_LATER: &str = "Check `meridian status`, then retry";
-const USE_OTHER_SITE: &str = "Fail over to another site or recover the home. Then run `meridian move rebuild` here";
+const USE_OTHER_SITE: &str =
+    "Fail over to another site or recover the home. Then run `meridian move rebuild` here";
 
 impl From<CallError> for Refused {
     fn from(error: CallError) -> Self {
-        Self { reason: record::etcd_problem(error), fix: RETRY_LATER.to_owned() }
+        Self {
+            reason: record::etcd_problem(error),
+            fix: RETRY_LATER.to_owned(),
+        }
     }
 }
 
 /// Checks a switchover from this site, and sets `report.cost`.
-pub(super) async fn switchover(cx: &Context, report: &mut Move, max_pause: Duration, allow_direct_writes: bool) -> Result<(), Refused> {
+pub(super) async fn switchover(
+    cx: &Context,
+    report: &mut Move,
+    max_pause: Duration,
+    allow_direct_writes: bool,
+) -> Result<(), Refused> {
     let (region, to) = (&cx.config.region, &report.status.to.clone());
     let record = leading_record(cx)?;
     report.note(format!("{region} is the home (epoch {})", record.epoch));
@@ -44,17 +65,25 @@ pub(super) async fn switchover(cx: &Context, report: &mut Move, max_pause: Durat
     }
     if !record.sites.contains_key(to) {
         let sites = Vec::from_iter(record.sites.into_keys()).join(", ");
-        return refuse(format!("{to} is not a configured site"), format!("The sites are {sites}"));
+        return refuse(
+            format!("{to} is not a configured site"),
+            format!("The sites are {sites}"),
+        );
     }
     if cx.config.lockout {
         if let Err(reason) = lockout::check(&cx.local.cluster).await {
-            return refuse(reason, "Enable authentication with a root user in [home], or set move.lockout = false");
+            return refuse(
+                reason,
+                "Enable authentication with a root user in [home], or set move.lockout = false",
+            );
         }
         report.note(format!("the role {DIRECT_ROLE} will lose write access"));
     }
     let mut home = monitor::refresh(cx).await;
     home.check_writable(region)?;
-    report.note(format!("{region}'s etcd has no alarm and is within its quota"));
+    report.note(format!(
+        "{region}'s etcd has no alarm and is within its quota"
+    ));
     report.note(check_direct_writes(cx, record.base, allow_direct_writes).await?);
 
     let (target, auth) = tokio::join!(cx.hub.fitness(to), monitor::auth_enabled(&cx.local.cluster));
@@ -80,27 +109,48 @@ fn leading_record(cx: &Context) -> Result<Topology, Refused> {
     let (snapshot, region) = (cx.snapshot.lock().clone(), &cx.config.region);
     match (snapshot.stage, snapshot.role) {
         (Stage::Leading, Role::Leading(record)) if record.phase == Phase::Open => Ok(record),
-        (Stage::Leading | Stage::Draining | Stage::Writing, _) => refuse("a move or topology update is in progress", RETRY_LATER),
-        (_, Role::Standby(record) | Role::Paused(record)) => refuse(format!("{region} is not the home"), format!("Point --admin at the hub of {}", record.home)),
+        (Stage::Leading | Stage::Draining | Stage::Writing, _) => {
+            refuse("a move or topology update is in progress", RETRY_LATER)
+        }
+        (_, Role::Standby(record) | Role::Paused(record)) => refuse(
+            format!("{region} is not the home"),
+            format!("Point --admin at the hub of {}", record.home),
+        ),
         _ => refuse(format!("{region} is not the home yet"), RETRY_LATER),
     }
 }
 
-async fn check_lag(cx: &Context, report: &mut Move, to: &str, max_pause: Duration) -> Result<(), Refused> {
+async fn check_lag(
+    cx: &Context,
+    report: &mut Move,
+    to: &str,
+    max_pause: Duration,
+) -> Result<(), Refused> {
     let standby = *cx.hub.standby_position(to).borrow();
     let Some(standby) = standby.filter(|at| *at > Revision::ZERO) else {
-        return refuse(format!("{to} has not reported its position"), "Check that its hub is running, connected and mirroring");
+        return refuse(
+            format!("{to} has not reported its position"),
+            "Check that its hub is running, connected and mirroring",
+        );
     };
     let home = record::revision(&cx.local.cluster).await?;
     let lag = u64::try_from(home.get() - standby.get()).unwrap_or(0);
     report.note(format!("{to} is at revision {standby}, {lag} behind"));
     if lag > CATCH_UP_PER_SECOND.saturating_mul(max_pause.as_secs().max(1)) {
-        return refuse(format!("{to} cannot catch up {lag} revisions within the pause"), "Wait for it, or raise --max-pause");
+        return refuse(
+            format!("{to} cannot catch up {lag} revisions within the pause"),
+            "Wait for it, or raise --max-pause",
+        );
     }
     Ok(())
 }
 
-async fn check_promotion_time(cx: &Context, report: &mut Move, to: &str, max_pause: Duration) -> Result<(), Refused> {
+async fn check_promotion_time(
+    cx: &Context,
+    report: &mut Move,
+    to: &str,
+    max_pause: Duration,
+) -> Result<(), Refused> {
     let cluster = &cx.local.cluster;
     let (_, ids) = with_timeout(cluster.leases()).await?;
     let leases = ids.len();
@@ -112,7 +162,10 @@ async fn check_promotion_time(cx: &Context, report: &mut Move, to: &str, max_pau
         Some(each) => format!("measured: {each:.1?} per lease"),
         None => "speed not measured".to_owned(),
     };
-    let estimate = format!("{to} needs up to {} ms of the pause to restore {leases} leases with {keys} keys ({speed})", needed.as_millis());
+    let estimate = format!(
+        "{to} needs up to {} ms of the pause to restore {leases} leases with {keys} keys ({speed})",
+        needed.as_millis()
+    );
     if needed >= max_pause {
         let seconds = needed.as_secs().saturating_add(3);
         return refuse(estimate, format!("Retry with --max-pause {seconds}s"));
@@ -123,7 +176,11 @@ async fn check_promotion_time(cx: &Context, report: &mut Move, to: &str, max_pau
 
 /// Looks for clients that bypass the hub, which a switchover can neither pause nor redirect. Revisions
 /// before the epoch's `base` may have come from another home.
-pub(super) async fn check_direct_writes(cx: &Context, base: i64, is_allowed: bool) -> Result<String, Refused> {
+pub(super) async fn check_direct_writes(
+    cx: &Context,
+    base: i64,
+    is_allowed: bool,
+) -> Result<String, Refused> {
     let mut writes = cx.hub.direct_writes().await;
     writes.retain(|write| write.revision.get() >= base);
     let writes: Vec<DirectWrite> = stream::iter(writes)
@@ -184,7 +241,13 @@ async fn unless_lease_end(cluster: &Cluster, write: DirectWrite) -> Option<Direc
 }
 
 /// Checks a failover to this site.
-pub(super) async fn failover(cx: &Context, report: &mut Move, accept_loss: Option<Loss>, force: bool, dry_run: bool) -> Result<(), Refused> {
+pub(super) async fn failover(
+    cx: &Context,
+    report: &mut Move,
+    accept_loss: Option<Loss>,
+    force: bool,
+    dry_run: bool,
+) -> Result<(), Refused> {
     let (snapshot, region) = (cx.snapshot.lock().clone(), &cx.config.region);
     let local = standby_record(cx, &snapshot).await?;
     check_is_copy(cx).await?;
@@ -216,7 +279,10 @@ pub(super) async fn failover(cx: &Context, report: &mut Move, accept_loss: Optio
     if epoch > local.epoch {
         let reason = format!("{region} has no revision of epoch {epoch}, so all would be lost");
         if is_reachable || accept_loss != Some(Loss::Any) {
-            return refuse(reason, "Use a site that has that epoch. If all of those are down, add `--accept-loss any`");
+            return refuse(
+                reason,
+                "Use a site that has that epoch. If all of those are down, add `--accept-loss any`",
+            );
         }
         report.note(reason);
         return Ok(());
@@ -270,15 +336,28 @@ async fn standby_record(cx: &Context, snapshot: &Snapshot) -> Result<Topology, R
     }
     match snapshot.stage {
         Stage::Following => {}
-        Stage::Leading | Stage::Draining | Stage::Writing | Stage::Promoting => return refuse("this site is already the home, or is becoming it", "Check `meridian status`"),
-        Stage::Reading | Stage::Asking | Stage::Taking | Stage::Leaving => return refuse("this site's role is not determined yet", RETRY_LATER),
+        Stage::Leading | Stage::Draining | Stage::Writing | Stage::Promoting => {
+            return refuse(
+                "this site is already the home, or is becoming it",
+                "Check `meridian status`",
+            );
+        }
+        Stage::Reading | Stage::Asking | Stage::Taking | Stage::Leaving => {
+            return refuse("this site's role is not determined yet", RETRY_LATER);
+        }
     }
     let cluster = &cx.local.cluster;
     match (&snapshot.record, record_of(&snapshot.role)) {
         (Some(record), _) => Ok(record.clone()),
-    // The record may be deleted, forged, or signed with a certificate that is revoked by now. The
-    // cluster is still a copy if a mirror has brought it into the newest epoch.
-        (None, Some(newest)) if cx.position() > Revision::ZERO || (record::is_standby(cluster).await? && record::revision(cluster).await?.get() >= newest.base) => Ok(newest.clone()),
+        // The record may be deleted, forged, or signed with a certificate that is revoked by now. The
+        // cluster is still a copy if a mirror has brought it into the newest epoch.
+        (None, Some(newest))
+            if cx.position() > Revision::ZERO
+                || (record::is_standby(cluster).await?
+                    && record::revision(cluster).await?.get() >= newest.base) =>
+        {
+            Ok(newest.clone())
+        }
         (None, _) => not_a_copy("it has no topology record"),
     }
 }
@@ -289,7 +368,9 @@ async fn check_is_copy(cx: &Context) -> Result<(), Refused> {
         return not_a_copy(&reason);
     }
     // Without a position, the mirror has not compared the two since this process started.
-    if cx.position() == Revision::ZERO && let Some(mirrored) = cx.read_local().await?.foreign_since() {
+    if cx.position() == Revision::ZERO
+        && let Some(mirrored) = cx.read_local().await?.foreign_since()
+    {
         return not_a_copy(&format!("a client wrote to it after revision {mirrored}"));
     }
     Ok(())

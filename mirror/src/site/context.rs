@@ -1,6 +1,12 @@
 //! The configuration and the state that a site's tasks share.
 
-use std::{collections::{BTreeMap, BTreeSet}, fmt, path::PathBuf, sync::Arc, time::{Duration, Instant}};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 use meridian_home::{CallError, DirectWrite};
@@ -12,8 +18,20 @@ use serde::Serialize;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{fitness::Fitness, lockout::Lockout, machine::{Event, Stage, WriteOutcome}, progress::{Move, MoveStatus}, record::{self, LocalState}, state::StateFile, verification::LastVerification};
-use crate::{Source, Standby, promote::Promoted, status::{MirrorStatus, State, StatusTracker}};
+use super::{
+    fitness::Fitness,
+    lockout::Lockout,
+    machine::{Event, Stage, WriteOutcome},
+    progress::{Move, MoveStatus},
+    record::{self, LocalState},
+    state::StateFile,
+    verification::LastVerification,
+};
+use crate::{
+    Source, Standby,
+    promote::Promoted,
+    status::{MirrorStatus, State, StatusTracker},
+};
 
 /// The configuration of a site.
 #[derive(Clone, Debug)]
@@ -123,7 +141,10 @@ impl From<Event> for Input {
 
 pub(super) enum DrainEvent {
     /// No write is in flight at revision `at`, and `leases` leases were renewed.
-    Drained { at: Revision, leases: usize },
+    Drained {
+        at: Revision,
+        leases: usize,
+    },
     /// The target has reached this revision.
     Mirrored(Revision),
     Failed(String),
@@ -174,7 +195,11 @@ impl Context {
     }
 
     /// Runs `task` until the site stops or the returned token is cancelled.
-    pub(super) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> CancellationToken {
+    pub(super) fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> CancellationToken {
         let token = self.tasks.token().child_token();
         let task = token.clone().run_until_cancelled_owned(task);
         self.tasks.spawn(name, async { task.await.unwrap_or(()) });
@@ -219,7 +244,10 @@ impl Context {
     }
 
     /// Reads the cluster and compares its history with that of the home in `newest`.
-    pub(super) async fn find_divergence(&self, newest: Option<&Topology>) -> Result<(LocalState, Option<Divergence>), CallError> {
+    pub(super) async fn find_divergence(
+        &self,
+        newest: Option<&Topology>,
+    ) -> Result<(LocalState, Option<Divergence>), CallError> {
         let local = self.read_local().await?;
         let Some(newest) = newest else {
             return Ok((local, None));
@@ -227,13 +255,22 @@ impl Context {
         let mut own = local.record.clone().map(|(record, _)| record);
         // Deleting or forging a former home's record must not hide its lost writes.
         let led = self.state.get().promoted;
-        if own.is_none() && newest.succession.iter().any(|entry| entry.epoch == led) && !record::is_standby(&self.local.cluster).await? {
+        if own.is_none()
+            && newest.succession.iter().any(|entry| entry.epoch == led)
+            && !record::is_standby(&self.local.cluster).await?
+        {
             let own = own.insert(newest.unsigned());
             own.succession.retain(|entry| entry.epoch <= led);
             (own.epoch, own.base) = (led, own.succession[own.succession.len() - 1].base);
         }
         let base = own.and_then(|own| newest.divergence(&own));
-        let divergence = base.filter(|base| local.revision >= *base).map(|base| Divergence { epoch: newest.epoch, base: base.get(), last: local.revision.get() });
+        let divergence = base
+            .filter(|base| local.revision >= *base)
+            .map(|base| Divergence {
+                epoch: newest.epoch,
+                base: base.get(),
+                last: local.revision.get(),
+            });
         Ok((local, divergence))
     }
 }

@@ -6,11 +6,19 @@ use std::{sync::Arc, time::Instant};
 use meridian_keyspace::Revision;
 use tokio::time::timeout_at;
 
-use super::{context::{Context, DrainEvent, Input, WritePause}, promotion_cost::PromotionCost, record};
+use super::{
+    context::{Context, DrainEvent, Input, WritePause},
+    promotion_cost::PromotionCost,
+    record,
+};
 use crate::leases;
 
 /// The latest time for the hand-over that lets the target restore its leases before `deadline`.
-fn hand_over_deadline(leases: usize, cost: PromotionCost, deadline: Instant) -> Result<Instant, String> {
+fn hand_over_deadline(
+    leases: usize,
+    cost: PromotionCost,
+    deadline: Instant,
+) -> Result<Instant, String> {
     let by = deadline.checked_sub(cost.total(leases));
     by.filter(|by| Instant::now() < *by)
         .ok_or_else(|| format!("the rest of the pause is too short to restore {leases} leases"))

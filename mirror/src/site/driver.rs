@@ -3,13 +3,19 @@
 //! The driver never waits for I/O. Each slow command runs as a task that sends its result back as an
 //! [`Input`].
 
-use std::{sync::Arc, time::{Duration, Instant}};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use meridian_home::{CallError, Outcome};
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::{KeyVersion, Phase, Role, Topology};
 use meridian_runtime::Backoff;
-use tokio::{sync::{mpsc, watch}, time::{interval, sleep, sleep_until}};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{interval, sleep, sleep_until},
+};
 use tokio_util::sync::DropGuard;
 
 use super::{
@@ -46,8 +52,25 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn new(cx: Arc<Context>, jobs: watch::Sender<Job>) -> Self {
-        let machine = Machine::new(MachineConfig { region: cx.config.region.clone(), configured_home: cx.config.first_home.clone(), cluster_id: 0, sites: cx.config.sites.clone() });
-        Self { cx, machine, jobs, role: Role::Unknown, guard: None, drain: None, drain_number: 0, last_move: None, write_backoff: backoff(), write_error: None, problem: None }
+        let machine = Machine::new(MachineConfig {
+            region: cx.config.region.clone(),
+            configured_home: cx.config.first_home.clone(),
+            cluster_id: 0,
+            sites: cx.config.sites.clone(),
+        });
+        Self {
+            cx,
+            machine,
+            jobs,
+            role: Role::Unknown,
+            guard: None,
+            drain: None,
+            drain_number: 0,
+            last_move: None,
+            write_backoff: backoff(),
+            write_error: None,
+            problem: None,
+        }
     }
 
     pub(super) async fn run(mut self, mut inputs: mpsc::Receiver<Input>) {
@@ -161,7 +184,10 @@ impl Driver {
     fn read(&mut self, local: LocalState) {
         self.problem = None;
         self.machine.set_cluster_id(local.cluster_id);
-        self.cx.verification.tracker.set_standby_id(local.cluster_id);
+        self.cx
+            .verification
+            .tracker
+            .set_standby_id(local.cluster_id);
         self.guard = Some(local.guard);
         self.apply(Event::Read(local.record, local.revision));
         // Two sites that query each other must get a response before either has a role.
@@ -212,12 +238,18 @@ impl Driver {
             MoveKind::Failover => (Stage::Following, Event::Failover),
         };
         if self.active_move().is_some() || self.machine.stage() != required {
-            return checked.fail("the site's state changed during the checks", "Check `meridian status`, then retry");
+            return checked.fail(
+                "the site's state changed during the checks",
+                "Check `meridian status`, then retry",
+            );
         }
         if let Some(mut trial) = record_of(&self.role).cloned() {
             trial.home.clone_from(&self.cx.config.region);
             if let Err(reason) = self.cx.config.trust.sign(trial, KeyVersion::default()) {
-                return checked.fail(record::cannot_sign(&reason), "Install a valid hub certificate");
+                return checked.fail(
+                    record::cannot_sign(&reason),
+                    "Install a valid hub certificate",
+                );
             }
         }
         self.last_move = Some(checked);
@@ -227,7 +259,11 @@ impl Driver {
     fn perform(&mut self, command: Command) {
         match command {
             Command::Read => self.cx.read_requests.notify_one(),
-            Command::Write { record, expect, takes_over } => self.write(record, expect, takes_over),
+            Command::Write {
+                record,
+                expect,
+                takes_over,
+            } => self.write(record, expect, takes_over),
             Command::Persist(record) => self.persist(record),
             Command::SetRole(role) => self.set_role(role),
             Command::Drain => self.start_drain(),
@@ -348,7 +384,11 @@ impl Driver {
     fn start_drain(&mut self) {
         self.drain_number += 1;
         let pause: Arc<dyn WritePause> = Arc::from(self.cx.hub.pause_writes());
-        let drain = Drain { cx: self.cx.clone(), pause: pause.clone(), number: self.drain_number };
+        let drain = Drain {
+            cx: self.cx.clone(),
+            pause: pause.clone(),
+            number: self.drain_number,
+        };
         let task = match (self.machine.stage(), &self.last_move) {
             (Stage::Draining, Some(last)) => {
                 let run = drain.run_switchover(last.pause_ends, last.status.to.clone(), last.cost);
@@ -363,13 +403,21 @@ impl Driver {
         let (stage, epoch) = (self.machine.stage(), self.machine.epoch());
         let mut snapshot = self.cx.snapshot.lock();
         let mut problem = self.problem.clone().or(self.write_error.clone());
-        if problem.is_none() && stage == Stage::Following && epoch > 0 && self.role == Role::Unknown {
+        if problem.is_none() && stage == Stage::Following && epoch > 0 && self.role == Role::Unknown
+        {
             problem = Some(NO_RECORD.to_owned());
             if snapshot.problem != problem {
                 tracing::warn!("{NO_RECORD}");
             }
         }
-        *snapshot = Snapshot { stage, epoch, record: self.machine.record().cloned(), role: self.role.clone(), last_move: self.last_move.as_ref().map(|last| last.status.clone()), problem };
+        *snapshot = Snapshot {
+            stage,
+            epoch,
+            record: self.machine.record().cloned(),
+            role: self.role.clone(),
+            last_move: self.last_move.as_ref().map(|last| last.status.clone()),
+            problem,
+        };
     }
 }
 

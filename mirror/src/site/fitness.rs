@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::progress::{Refused, refuse};
-use crate::status::unix_now;
 use crate::status::VerifySummary;
+use crate::status::unix_now;
 
 const QUOTA_WARNING_PERCENT: u64 = 80;
 /// A new home needs some space at once, because it writes every leased key twice.
@@ -66,11 +66,21 @@ impl Fitness {
             return refuse(problem, FREE_SPACE);
         }
         self.check_writable(region)?;
-        if self.verified.as_ref().is_some_and(VerifySummary::is_different) {
-            return refuse(self.describe_verification(region), "Verify it again. If it still differs, run `meridian move rebuild`");
+        if self
+            .verified
+            .as_ref()
+            .is_some_and(VerifySummary::is_different)
+        {
+            return refuse(
+                self.describe_verification(region),
+                "Verify it again. If it still differs, run `meridian move rebuild`",
+            );
         }
         match home.auth.and(self.auth_warning(region, home.auth)) {
-            Some(problem) => refuse(problem, "Create the home's users and roles there, run `etcdctl auth enable`, then retry"),
+            Some(problem) => refuse(
+                problem,
+                "Create the home's users and roles there, run `etcdctl auth enable`, then retry",
+            ),
             None => Ok(()),
         }
     }
@@ -80,11 +90,20 @@ impl Fitness {
         let errors = || self.responding().flat_map(|member| &member.errors);
         let has_alarm = |name| errors().any(|error| error.contains(name));
         if let Some(problem) = &self.disk_problem {
-            refuse(format!("the hub of {region} cannot write to {problem}"), "Free space there or fix the permissions, then retry")
+            refuse(
+                format!("the hub of {region} cannot write to {problem}"),
+                "Free space there or fix the permissions, then retry",
+            )
         } else if has_alarm("CORRUPT") {
-            refuse(format!("{region}'s etcd has a CORRUPT alarm"), "Replace the corrupt member, run `etcdctl alarm disarm`, then retry")
+            refuse(
+                format!("{region}'s etcd has a CORRUPT alarm"),
+                "Replace the corrupt member, run `etcdctl alarm disarm`, then retry",
+            )
         } else if has_alarm("NOSPACE") || self.space_problem(region, None, 100).is_some() {
-            refuse(format!("{region}'s etcd is out of space (NOSPACE)"), FREE_SPACE)
+            refuse(
+                format!("{region}'s etcd is out of space (NOSPACE)"),
+                FREE_SPACE,
+            )
         } else {
             Ok(())
         }
@@ -93,12 +112,15 @@ impl Fitness {
     /// Returns a summary of the members, followed by warnings.
     pub(super) fn describe(&self, region: &str, home: Option<&MemberHealth>) -> Vec<String> {
         let (up, all) = (self.responding().count(), self.members.len());
-        let summary = self.oldest().map(|MemberHealth { version, .. }| format!("{up} of {all} members of {region}'s etcd respond (oldest version: {version})"));
+        let summary = self.oldest().map(|MemberHealth { version, .. }| {
+            format!("{up} of {all} members of {region}'s etcd respond (oldest version: {version})")
+        });
         let errors = self.members.iter().flat_map(|member| match member {
             Ok(member) => &member.errors[..],
             Err(error) => std::slice::from_ref(error),
         });
-        let warnings = errors.map(|error| format!("a member of {region}'s etcd: {error}"))
+        let warnings = errors
+            .map(|error| format!("a member of {region}'s etcd: {error}"))
             .chain(self.version_problem(region, home))
             .chain(self.space_problem(region, home, QUOTA_WARNING_PERCENT))
             .map(|warning| format!("warning: {warning}"));
@@ -138,10 +160,16 @@ impl Fitness {
     fn version_problem(&self, region: &str, home: Option<&MemberHealth>) -> Option<String> {
         let (own, home) = (self.oldest()?, home?);
         let (old, new) = (&own.version, &home.version);
-        (own.release() < home.release()).then(|| format!("{region}'s etcd ({old}) is older than the home's ({new})"))
+        (own.release() < home.release())
+            .then(|| format!("{region}'s etcd ({old}) is older than the home's ({new})"))
     }
 
-    fn space_problem(&self, region: &str, home: Option<&MemberHealth>, percent: u64) -> Option<String> {
+    fn space_problem(
+        &self,
+        region: &str,
+        home: Option<&MemberHealth>,
+        percent: u64,
+    ) -> Option<String> {
         self.responding().find_map(|member| {
             let quota = member.db_quota?;
             let needed = match home {
@@ -163,8 +191,18 @@ mod tests {
 
     /// One member with authentication enabled. Sizes are in MiB.
     fn site(version: &str, size: u64, quota: u64) -> Fitness {
-        let member = MemberHealth { version: version.to_owned(), db_bytes: size << 20, db_in_use: size << 20, db_quota: Some(quota << 20), errors: Vec::new() };
-        Fitness { members: vec![Ok(member)], auth: Some(true), ..Fitness::default() }
+        let member = MemberHealth {
+            version: version.to_owned(),
+            db_bytes: size << 20,
+            db_in_use: size << 20,
+            db_quota: Some(quota << 20),
+            errors: Vec::new(),
+        };
+        Fitness {
+            members: vec![Ok(member)],
+            auth: Some(true),
+            ..Fitness::default()
+        }
     }
 
     fn healthy() -> Fitness {
@@ -172,8 +210,17 @@ mod tests {
     }
 
     fn verified(days_ago: u64, verdict: VerifyVerdict) -> Fitness {
-        let verified = Some(VerifySummary { at_unix: unix_now() - days_ago * 86_400, revision: 42, differences: 0, verdict, result: String::new() });
-        Fitness { verified, ..healthy() }
+        let verified = Some(VerifySummary {
+            at_unix: unix_now() - days_ago * 86_400,
+            revision: 42,
+            differences: 0,
+            verdict,
+            result: String::new(),
+        });
+        Fitness {
+            verified,
+            ..healthy()
+        }
     }
 
     #[test]
@@ -197,7 +244,10 @@ mod tests {
             (site("3.10.0", 85, 100), "needs 85 MiB"),
             (degraded, "timed out"),
             (healthy(), "never been verified"),
-            (verified(30, VerifyVerdict::Equal), "last verified 30 days ago"),
+            (
+                verified(30, VerifyVerdict::Equal),
+                "last verified 30 days ago",
+            ),
         ] {
             target.check_target("eu", &healthy()).unwrap();
             let text = target.describe("eu", None).concat() + &target.describe_verification("eu");

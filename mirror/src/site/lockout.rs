@@ -135,7 +135,6 @@ impl Lockout {
         }
     }
 
-
     pub(super) fn problem(&self) -> Option<String> {
         self.applied.borrow().outcome.clone().err()
     }
@@ -186,7 +185,11 @@ impl Lockout {
     }
 
     /// Returns the number of the new request.
-    fn request_if(&self, request_if: Target, condition: impl FnOnce(&Request) -> bool) -> Option<u64> {
+    fn request_if(
+        &self,
+        request_if: Target,
+        condition: impl FnOnce(&Request) -> bool,
+    ) -> Option<u64> {
         let mut number = None;
         self.requested.send_if_modified(|now| {
             if !condition(now) {
@@ -258,10 +261,15 @@ async fn require_auth(cluster: &Cluster) -> Result<(), String> {
 
 /// Creates the role if it is missing, and returns its permissions.
 async fn ensure_role(cluster: &Cluster) -> Result<BTreeSet<Permission>, String> {
-    if let Some(permissions) = with_timeout(cluster.role(DIRECT_ROLE)).await.map_err(describe)? {
+    if let Some(permissions) = with_timeout(cluster.role(DIRECT_ROLE))
+        .await
+        .map_err(describe)?
+    {
         return Ok(permissions);
     }
-    with_timeout(cluster.role_add(DIRECT_ROLE)).await.map_err(describe)?;
+    with_timeout(cluster.role_add(DIRECT_ROLE))
+        .await
+        .map_err(describe)?;
     Ok(BTreeSet::new())
 }
 
@@ -316,10 +324,7 @@ mod tests {
     async fn late_unlock_is_ignored_after_demotion() {
         let lockout = Lockout::new(None);
         lockout.unlock().await;
-        assert_eq!(
-            requested(&lockout),
-            (0, Target::Unchanged),
-        );
+        assert_eq!(requested(&lockout), (0, Target::Unchanged),);
         lockout.allow_unlock();
         lockout.unlock().await;
         assert_eq!(requested(&lockout), (1, Target::Unlocked));

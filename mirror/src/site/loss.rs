@@ -46,20 +46,29 @@ impl PossibleLoss {
     pub(super) fn check(&self, accepted: Option<Loss>) -> Result<(), Refused> {
         let in_time = |limit| self.since.is_some_and(|since| since <= limit);
         let in_count = |limit| self.revisions.is_some_and(|lag| lag <= limit);
-        let is_count_valid = self.since.is_some_and(|since| self.no_contact_for.unwrap_or(since) <= COUNT_VALID_FOR);
+        let is_count_valid = self
+            .since
+            .is_some_and(|since| self.no_contact_for.unwrap_or(since) <= COUNT_VALID_FOR);
         let mut reason = self.describe();
         match accepted {
             Some(Loss::Any) => return Ok(()),
             Some(Loss::Age(time)) if in_time(time) => return Ok(()),
             Some(Loss::Both(count, time)) if in_count(count) && in_time(time) => return Ok(()),
-            Some(Loss::Revisions(_)) if !is_count_valid => reason += ", and their revisions cannot be counted without contact with the home",
+            Some(Loss::Revisions(_)) if !is_count_valid => {
+                reason += ", and their revisions cannot be counted without contact with the home"
+            }
             Some(Loss::Revisions(count)) if in_count(count) => return Ok(()),
             _ => {}
         }
         // The time keeps growing, so leave at least 30 s to repeat the command.
-        let seconds = self.since.map(|since| (since.as_secs() + 31).next_multiple_of(10));
+        let seconds = self
+            .since
+            .map(|since| (since.as_secs() + 31).next_multiple_of(10));
         let enough = seconds.map_or("any".to_owned(), |seconds| format!("{seconds}s"));
-        refuse(reason, format!("To accept this, add `--accept-loss {enough}`"))
+        refuse(
+            reason,
+            format!("To accept this, add `--accept-loss {enough}`"),
+        )
     }
 }
 

@@ -6,10 +6,16 @@
 pub(super) mod history;
 
 use futures_util::{StreamExt, stream};
-use meridian_home::{CallError, cluster::{Cluster, RangeRead}};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, RangeRead},
+};
 use meridian_keyspace::{KeyRange, Record, Revision, record::Fields};
 
-use super::{context::{Context, Divergence}, record::{LocalState, with_timeout}};
+use super::{
+    context::{Context, Divergence},
+    record::{LocalState, with_timeout},
+};
 use history::{Cursor, FILE_BYTES_MAX, FileReader, History, LostRevision, LostTailError};
 
 /// Concurrent lookups at the home.
@@ -70,7 +76,15 @@ impl LostTail {
             Some(_) => None,
             None => FileReader::open(Cursor::start(&cx.config.state_dir, base)).await?,
         };
-        Ok(Self { home: cx.hub.source().home, cluster: cluster.clone(), file, history, last, base, listed: 0 })
+        Ok(Self {
+            home: cx.hub.source().home,
+            cluster: cluster.clone(),
+            file,
+            history,
+            last,
+            base,
+            listed: 0,
+        })
     }
 
     /// Returns the next page. Returns `None` only if every lost revision has been listed.
@@ -78,9 +92,11 @@ impl LostTail {
         let mut page = self.read_page().await?;
         let (home, base) = (&self.home, self.base);
         for lost in page.iter_mut().flatten() {
-            stream::iter(&mut lost.keys).for_each_concurrent(CONCURRENCY, |key| async move {
-                key.overwritten = is_overwritten(home, &key.key.0, base).await.ok();
-            }).await;
+            stream::iter(&mut lost.keys)
+                .for_each_concurrent(CONCURRENCY, |key| async move {
+                    key.overwritten = is_overwritten(home, &key.key.0, base).await.ok();
+                })
+                .await;
         }
         Ok(page)
     }
@@ -135,17 +151,22 @@ fn no_lost_tail_error(cx: &Context, local: &LocalState) -> LostTailError {
 async fn is_overwritten(home: &Cluster, key: &[u8], base: Revision) -> Result<bool, CallError> {
     let (_, now) = with_timeout(home.get(key)).await?;
     // A promotion writes only leased keys.
-    if let Some(now) = &now && (now.mod_revision() < base || now.fields().lease.is_none()) {
+    if let Some(now) = &now
+        && (now.mod_revision() < base || now.fields().lease.is_none())
+    {
         return Ok(now.mod_revision() >= base);
     }
-    let before = RangeRead { at: Some(base.previous()), ..RangeRead::of(KeyRange::from_wire(key, &[])) };
+    let before = RangeRead {
+        at: Some(base.previous()),
+        ..RangeRead::of(KeyRange::from_wire(key, &[]))
+    };
     let then = with_timeout(home.range(before)).await?;
-        Ok(match (then.records.first(), &now) {
-            (None, None) => false,
-            (Some(then), Some(now)) => !is_promoted(then, now),
-            (Some(_), None) | (None, Some(_)) => true,
-        })
-    }
+    Ok(match (then.records.first(), &now) {
+        (None, None) => false,
+        (Some(then), Some(now)) => !is_promoted(then, now),
+        (Some(_), None) | (None, Some(_)) => true,
+    })
+}
 
 /// Returns whether only promotions have written the key. They detach it from its lease and attach it again,
 /// with the same value.

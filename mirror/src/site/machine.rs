@@ -58,7 +58,10 @@ pub(super) enum Event {
     MirrorStopped,
     /// The leases have their original TTLs again.
     Promoted,
-    Switchover { to: String, id: String },
+    Switchover {
+        to: String,
+        id: String,
+    },
     Failover,
 }
 
@@ -116,7 +119,10 @@ enum State {
     Asking,
     Writing(Topology, Purpose),
     Leading,
-    Draining { drained: Option<Revision>, mirrored: Revision },
+    Draining {
+        drained: Option<Revision>,
+        mirrored: Revision,
+    },
     StoppingMirror(Takeover),
     ReadingForTakeover(Takeover),
     Promoting,
@@ -170,7 +176,20 @@ const EMPTY: Revision = Revision::new(1);
 
 impl Machine {
     pub(super) fn new(config: MachineConfig) -> Self {
-        Self { config, state: State::Reading, local: None, revision: EMPTY, deleted: None, known: None, epoch: 0, persisted: 0, missed_write: None, peers_queried: false, is_promoted: false, writes_in_flight: false }
+        Self {
+            config,
+            state: State::Reading,
+            local: None,
+            revision: EMPTY,
+            deleted: None,
+            known: None,
+            epoch: 0,
+            persisted: 0,
+            missed_write: None,
+            peers_queried: false,
+            is_promoted: false,
+            writes_in_flight: false,
+        }
     }
 
     /// Must be called before the first [`Event::Read`].
@@ -226,24 +245,36 @@ impl Machine {
                 self.follow_known_home()
             }
             (State::Asking, Event::PeersQueried) => self.decide(),
-            (State::Writing(_, purpose), Event::Signed(record)) => self.enter(State::Writing(record, purpose), []),
-            (State::Writing(record, purpose), Event::Wrote(outcome)) => self.wrote(record, purpose, outcome),
+            (State::Writing(_, purpose), Event::Signed(record)) => {
+                self.enter(State::Writing(record, purpose), [])
+            }
+            (State::Writing(record, purpose), Event::Wrote(outcome)) => {
+                self.wrote(record, purpose, outcome)
+            }
             (State::Writing(fence, _), Event::PauseOver) if self.is_fencing() => {
                 let resume = self.resume_writes(&fence);
                 self.enter(State::Writing(fence, Purpose::Other), resume)
             }
             (State::Promoting, Event::Persisted(_) | Event::Promoted) => self.lead(),
-            (State::Leading, Event::CertificateChanged) => self.write_phase(Phase::Open, Purpose::Other),
+            (State::Leading, Event::CertificateChanged) => {
+                self.write_phase(Phase::Open, Purpose::Other)
+            }
             (State::Leading, Event::Switchover { to, id }) if to != self.config.region => {
                 let phase = Phase::Fenced { to, id };
                 let pause = Role::Paused(self.home_record().with_phase(phase.clone()));
-                [vec![Command::SetRole(pause)], self.write_phase(phase, Purpose::Switchover)].concat()
+                [
+                    vec![Command::SetRole(pause)],
+                    self.write_phase(phase, Purpose::Switchover),
+                ]
+                .concat()
             }
             (State::Draining { mirrored, .. }, Event::Drained(at)) => {
                 self.writes_in_flight = false;
                 self.hand_over_if_ready(Some(at), mirrored)
             }
-            (State::Draining { drained, mirrored }, Event::Mirrored(at)) => self.hand_over_if_ready(drained, mirrored.max(at)),
+            (State::Draining { drained, mirrored }, Event::Mirrored(at)) => {
+                self.hand_over_if_ready(drained, mirrored.max(at))
+            }
             (State::Draining { .. }, Event::PauseOver) => {
                 let resume = self.resume_writes(&self.home_record());
                 [resume, self.write_phase(Phase::Open, Purpose::Other)].concat()
@@ -253,7 +284,10 @@ impl Machine {
                 self.enter(State::Reading, [Command::Read])
             }
             (State::Following, Event::Failover) => self.start_takeover(Takeover::Failover),
-            (State::StoppingMirror(cause) | State::ReadingForTakeover(cause), Event::MirrorStopped) => self.enter(State::ReadingForTakeover(cause), [Command::Read]),
+            (
+                State::StoppingMirror(cause) | State::ReadingForTakeover(cause),
+                Event::MirrorStopped,
+            ) => self.enter(State::ReadingForTakeover(cause), [Command::Read]),
             // The event is meant for a state that has ended.
             _ => Vec::new(),
         }
@@ -294,7 +328,10 @@ impl Machine {
             }
             State::Promoting | State::Leading => self.check_own_record(local, at),
             // A compare-and-swap or another read follows, and detects any change.
-            State::StoppingMirror(_) | State::Writing(..) | State::Draining { .. } | State::Leaving => Vec::new(),
+            State::StoppingMirror(_)
+            | State::Writing(..)
+            | State::Draining { .. }
+            | State::Leaving => Vec::new(),
         }
     }
 
@@ -309,7 +346,11 @@ impl Machine {
 
     /// The home pauses if someone else has replaced its record. It rewrites a deleted record without
     /// pausing.
-    fn check_own_record(&mut self, local: Option<(Topology, Revision)>, at: Revision) -> Vec<Command> {
+    fn check_own_record(
+        &mut self,
+        local: Option<(Topology, Revision)>,
+        at: Revision,
+    ) -> Vec<Command> {
         let (missed, written) = (self.missed_write.take(), self.written_at());
         if local == self.local {
             return Vec::new();
@@ -336,7 +377,9 @@ impl Machine {
         }
         match &record.phase {
             Phase::Handed { to, .. } if *to != self.config.region => self.follow(),
-            Phase::Open | Phase::Fenced { .. } if record.home != self.config.region => self.follow(),
+            Phase::Open | Phase::Fenced { .. } if record.home != self.config.region => {
+                self.follow()
+            }
             // A failover elsewhere may have superseded the record, even a hand-over to this site.
             _ if !self.peers_queried => self.enter(State::Asking, []),
             Phase::Handed { .. } => self.start_takeover(Takeover::ByRecord),
@@ -344,7 +387,9 @@ impl Machine {
                 Some(newer) if newer.leads(&self.config.region) => self.reopen(&newer),
                 Some(_) => self.follow(),
                 // Only once, so that two hubs with different site lists do not overwrite each other forever.
-                None if !self.is_promoted && record.sites != self.config.sites => self.reopen(&record),
+                None if !self.is_promoted && record.sites != self.config.sites => {
+                    self.reopen(&record)
+                }
                 None => self.start_promotion(),
             },
             // The switchover was abandoned, so roll it back.
@@ -356,20 +401,32 @@ impl Machine {
     /// record that was deleted. Peers follow it until it is superseded, and a hand-over is final.
     fn newer_than(&self, local: &Topology) -> Option<&Topology> {
         let known = self.known.as_ref()?;
-        ((known.epoch, &known.home) == (local.epoch, &local.home) && known.supersedes(local)).then_some(known)
+        ((known.epoch, &known.home) == (local.epoch, &local.home) && known.supersedes(local))
+            .then_some(known)
     }
 
     /// The installation is new, the record was deleted, or etcd was restored from an older backup. The
     /// home rewrites its record, unless its cluster is empty and therefore not the one that was the home.
     fn decide_without_record(&mut self) -> Vec<Command> {
         let MachineConfig { region, sites, .. } = &self.config;
-        let record = match self.known.as_ref().filter(|known| known.epoch >= self.epoch) {
-            Some(known) if known.leads(region) && self.revision > EMPTY => Some(known.with_sites(sites).with_phase(Phase::Open)),
+        let record = match self
+            .known
+            .as_ref()
+            .filter(|known| known.epoch >= self.epoch)
+        {
+            Some(known) if known.leads(region) && self.revision > EMPTY => {
+                Some(known.with_sites(sites).with_phase(Phase::Open))
+            }
             Some(_) => return self.follow(),
             None if self.epoch > 0 => None,
             None if self.config.configured_home != *region => return self.follow(),
             // The base does not matter: the first epoch has no predecessor to diverge from.
-            None => Some(Topology::first(region, EMPTY, self.config.cluster_id, sites.clone())),
+            None => Some(Topology::first(
+                region,
+                EMPTY,
+                self.config.cluster_id,
+                sites.clone(),
+            )),
         };
         match record {
             // The mirror must stop first.
@@ -391,7 +448,11 @@ impl Machine {
 
     fn write(&mut self, record: Topology, purpose: Purpose) -> Vec<Command> {
         self.state = State::Writing(record.clone(), purpose);
-        vec![Command::Write { record, expect: self.written_at(), takes_over: purpose == Purpose::Takeover }]
+        vec![Command::Write {
+            record,
+            expect: self.written_at(),
+            takes_over: purpose == Purpose::Takeover,
+        }]
     }
 
     fn wrote(&mut self, record: Topology, purpose: Purpose, outcome: WriteOutcome) -> Vec<Command> {
@@ -441,7 +502,8 @@ impl Machine {
         let records = [self.record(), self.known.as_ref()].into_iter().flatten();
         let newest = records.max_by_key(|record| record.order());
         // This site's hand-over is the last record of its epoch.
-        let is_hand_over = |record: &&Topology| record.epoch >= self.epoch && self.has_handed(record);
+        let is_hand_over =
+            |record: &&Topology| record.epoch >= self.epoch && self.has_handed(record);
         let newest = self.record().filter(is_hand_over).or(newest);
         let mut commands = vec![Command::SetRole(match newest {
             // Keep serving the log: the successor may not have received the hand-over yet.
@@ -467,7 +529,11 @@ impl Machine {
     /// If etcd has been down since the start, send clients to the last known home.
     fn follow_known_home(&self) -> Vec<Command> {
         match (&self.state, &self.local, &self.known) {
-            (State::Unreachable, None, Some(known)) if known.epoch >= self.epoch && known.home != self.config.region => vec![Command::SetRole(Role::Standby(known.clone()))],
+            (State::Unreachable, None, Some(known))
+                if known.epoch >= self.epoch && known.home != self.config.region =>
+            {
+                vec![Command::SetRole(Role::Standby(known.clone()))]
+            }
             _ => Vec::new(),
         }
     }
@@ -511,9 +577,15 @@ impl Machine {
         vec![Command::SetRole(Role::Leading(open))]
     }
 
-    fn hand_over_if_ready(&mut self, drained: Option<Revision>, mirrored: Revision) -> Vec<Command> {
+    fn hand_over_if_ready(
+        &mut self,
+        drained: Option<Revision>,
+        mirrored: Revision,
+    ) -> Vec<Command> {
         match self.home_record().phase {
-            Phase::Fenced { to, id } if drained.is_some_and(|last| mirrored >= last) => self.write_phase(Phase::Handed { to, id }, Purpose::Switchover),
+            Phase::Fenced { to, id } if drained.is_some_and(|last| mirrored >= last) => {
+                self.write_phase(Phase::Handed { to, id }, Purpose::Switchover)
+            }
             _ => self.enter(State::Draining { drained, mirrored }, []),
         }
     }

@@ -7,7 +7,12 @@ use meridian_home::cluster::Cluster;
 use meridian_keyspace::Revision;
 use tokio::time::{sleep, timeout};
 
-use super::{context::{Context, Input}, fitness::{Fitness, MemberHealth}, machine::Event, promotion_cost, record};
+use super::{
+    context::{Context, Input},
+    fitness::{Fitness, MemberHealth},
+    machine::Event,
+    promotion_cost, record,
+};
 use crate::leases::Hold;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -125,15 +130,25 @@ fn check_disk(dir: &Path) -> std::io::Result<()> {
 
 pub(super) async fn member_health(member: &Cluster) -> Result<MemberHealth, String> {
     let status = timeout(PROBE_TIMEOUT, member.status()).await;
-    let status = status.map_err(|_| "timed out")?.map_err(|error| error.to_string())?;
-    Ok(MemberHealth { version: status.version, db_bytes: status.db_size.unsigned_abs(), db_in_use: status.db_in_use.unsigned_abs(), db_quota: status.db_quota.map(i64::unsigned_abs), errors: status.errors })
+    let status = status
+        .map_err(|_| "timed out")?
+        .map_err(|error| error.to_string())?;
+    Ok(MemberHealth {
+        version: status.version,
+        db_bytes: status.db_size.unsigned_abs(),
+        db_in_use: status.db_in_use.unsigned_abs(),
+        db_quota: status.db_quota.map(i64::unsigned_abs),
+        errors: status.errors,
+    })
 }
 
 async fn poll_auth(cx: &Context) {
     loop {
         let local = auth_enabled(&cx.local.cluster).await;
         cx.fitness.lock().auth = local;
-        if cx.lag().is_some() && let Some(enabled) = auth_enabled(&cx.hub.source().home).await {
+        if cx.lag().is_some()
+            && let Some(enabled) = auth_enabled(&cx.hub.source().home).await
+        {
             *cx.home_auth.lock() = Some(enabled);
         }
         // Query the home as soon as it is reachable: it is gone by the time a failover needs the result.
@@ -156,7 +171,10 @@ async fn measure_promotion(cx: &Context) {
     let cluster = &cx.local.cluster;
     loop {
         sleep(POLL_INTERVAL).await;
-        if cx.position() > Revision::ZERO && let Ok((_, leases)) = cluster.leases().await && leases.len() > promotion_cost::SAMPLE as usize {
+        if cx.position() > Revision::ZERO
+            && let Ok((_, leases)) = cluster.leases().await
+            && leases.len() > promotion_cost::SAMPLE as usize
+        {
             let measured = promotion_cost::measure(cluster, Hold::of(cx.config.lease_hold)).await;
             cx.fitness.lock().per_lease = measured.ok();
             sleep(MEASURE_INTERVAL).await;

@@ -9,7 +9,10 @@ use meridian_revlog::topology::{Phase, Role, Topology};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use super::{machine::{Machine, Stage}, promotion_cost::PromotionCost};
+use super::{
+    machine::{Machine, Stage},
+    promotion_cost::PromotionCost,
+};
 
 use crate::status::unix_now;
 
@@ -146,8 +149,24 @@ impl Move {
     pub(super) fn new(kind: MoveKind, to: &str) -> (Self, mpsc::Receiver<Progress>) {
         let (output, receiver) = mpsc::channel(STEPS_MAX);
         let now = Instant::now();
-        let status = MoveStatus { kind, to: to.to_owned(), id: format!("{:016x}", fastrand::u64(..)), begun_unix: unix_now(), steps: Vec::new(), ended: None };
-        let this = Self { status, pause_ends: now, cost: PromotionCost::default(), deadline: now, failure: None, requested: now, paused_since: None, output };
+        let status = MoveStatus {
+            kind,
+            to: to.to_owned(),
+            id: format!("{:016x}", fastrand::u64(..)),
+            begun_unix: unix_now(),
+            steps: Vec::new(),
+            ended: None,
+        };
+        let this = Self {
+            status,
+            pause_ends: now,
+            cost: PromotionCost::default(),
+            deadline: now,
+            failure: None,
+            requested: now,
+            paused_since: None,
+            output,
+        };
         (this, receiver)
     }
 
@@ -167,7 +186,11 @@ impl Move {
     }
 
     fn step(&mut self, step: MoveStep, text: impl Into<String>) {
-        let record = StepRecord { step, text: text.into(), elapsed_ms: millis_since(self.requested) };
+        let record = StepRecord {
+            step,
+            text: text.into(),
+            elapsed_ms: millis_since(self.requested),
+        };
         tracing::info!(id = %self.status.id, "move: {}", record.text);
         if step != MoveStep::Check && self.status.steps.len() < STEPS_MAX {
             self.status.steps.push(record.clone());
@@ -179,16 +202,29 @@ impl Move {
     }
 
     pub(super) fn fail(&mut self, reason: impl Into<String>, fix: impl Into<String>) {
-        self.end(Progress::Failed { why: reason.into(), what_to_do: fix.into(), elapsed_ms: millis_since(self.requested) });
+        self.end(Progress::Failed {
+            why: reason.into(),
+            what_to_do: fix.into(),
+            elapsed_ms: millis_since(self.requested),
+        });
     }
 
     /// Reports success with the new epoch's record, or without one for a dry run.
     pub(super) fn succeed(&mut self, new: Option<&Topology>) {
         let text = match new {
-            Some(new) => format!("{} is now the home (epoch {}, from revision {})", new.home, new.epoch, new.base),
+            Some(new) => format!(
+                "{} is now the home (epoch {}, from revision {})",
+                new.home, new.epoch, new.base
+            ),
             None => "all checks passed; nothing was changed".to_owned(),
         };
-        self.end(Progress::Done { text, epoch: new.map(|new| new.epoch), base: new.map(|new| new.base), pause_ms: self.paused_since.map(millis_since), elapsed_ms: millis_since(self.requested) });
+        self.end(Progress::Done {
+            text,
+            epoch: new.map(|new| new.epoch),
+            base: new.map(|new| new.base),
+            pause_ms: self.paused_since.map(millis_since),
+            elapsed_ms: millis_since(self.requested),
+        });
     }
 
     fn end(&mut self, outcome: Progress) {
@@ -198,7 +234,9 @@ impl Move {
     }
 
     pub(super) fn report_drained(&mut self, at: Revision, leases: usize, waiting: usize) {
-        let text = format!("drained at revision {at}: {waiting} requests waiting, {leases} leases renewed");
+        let text = format!(
+            "drained at revision {at}: {waiting} requests waiting, {leases} leases renewed"
+        );
         self.step(MoveStep::Drain, text);
     }
 
@@ -208,7 +246,13 @@ impl Move {
     }
 
     /// Reports a transition of the machine, given its previous stage and record.
-    pub(super) fn observe(&mut self, before: Stage, old_record: Option<&Topology>, machine: &Machine, role: &Role) {
+    pub(super) fn observe(
+        &mut self,
+        before: Stage,
+        old_record: Option<&Topology>,
+        machine: &Machine,
+        role: &Role,
+    ) {
         let written = machine.record().filter(|new| Some(*new) != old_record);
         match self.status.kind {
             MoveKind::Switchover => self.observe_switchover(before, written, machine, role),
@@ -216,14 +260,22 @@ impl Move {
         }
     }
 
-    fn observe_switchover(&mut self, before: Stage, written: Option<&Topology>, machine: &Machine, role: &Role) {
+    fn observe_switchover(
+        &mut self,
+        before: Stage,
+        written: Option<&Topology>,
+        machine: &Machine,
+        role: &Role,
+    ) {
         let (stage, to) = (machine.stage(), self.status.to.clone());
         match (before, stage, role) {
             (Stage::Leading, Stage::Writing, _) => {
                 self.paused_since = Some(Instant::now());
                 self.step(MoveStep::Fence, "writes paused");
             }
-            (Stage::Draining, Stage::Writing, Role::Paused(_)) => self.step(MoveStep::Mirror, format!("{to} has caught up")),
+            (Stage::Draining, Stage::Writing, Role::Paused(_)) => {
+                self.step(MoveStep::Mirror, format!("{to} has caught up"))
+            }
             _ => {}
         }
         match written.map(|record| &record.phase) {
@@ -254,7 +306,9 @@ impl Move {
         match (before, machine.stage()) {
             (Stage::Following, Stage::Taking) => self.step(MoveStep::Stop, "stopping the mirror"),
             (Stage::Taking, Stage::Writing) => self.step(MoveStep::Take, "starting a new epoch"),
-            (_, Stage::Promoting) if written.is_some() => self.step(MoveStep::Promote, "restoring the original lease TTLs"),
+            (_, Stage::Promoting) if written.is_some() => {
+                self.step(MoveStep::Promote, "restoring the original lease TTLs")
+            }
             (_, Stage::Leading) => self.succeed(machine.record()),
             (_, Stage::Following) if before != Stage::Following => {
                 let reason = self.failure.take();
@@ -265,7 +319,12 @@ impl Move {
     }
 
     /// Ends the command of a move that is overdue. The site itself keeps trying.
-    pub(super) fn report_overdue(&mut self, machine: &Machine, role: &Role, problem: Option<String>) {
+    pub(super) fn report_overdue(
+        &mut self,
+        machine: &Machine,
+        role: &Role,
+        problem: Option<String>,
+    ) {
         let phase = machine.record().map(|record| &record.phase);
         if let (MoveKind::Switchover, Some(Phase::Handed { to, .. })) = (self.status.kind, phase) {
             return self.fail(
@@ -278,7 +337,10 @@ impl Move {
             Role::Leading(_) => "The switchover was rolled back and nothing was lost",
             _ => "The move continues in the background",
         };
-        self.fail(problem.unwrap_or("this site's etcd is slow or does not respond".to_owned()), format!("{state}. Repair this site's etcd and check `meridian status`"));
+        self.fail(
+            problem.unwrap_or("this site's etcd is slow or does not respond".to_owned()),
+            format!("{state}. Repair this site's etcd and check `meridian status`"),
+        );
     }
 }
 

@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_home::{CallError, Outcome, WatchError, cluster::{Cluster, ExpectedKey, Step, WriteOp}};
+use meridian_home::{
+    CallError, Outcome, WatchError,
+    cluster::{Cluster, ExpectedKey, Step, WriteOp},
+};
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use meridian_revlog::topology::{KEY, KeyVersion, Rejection, Topology, Trust, Validity};
 use meridian_runtime::Backoff;
@@ -15,7 +18,10 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::machine::WriteOutcome;
-use crate::{parity::guard::{Guard, StandbyState}, reserved::GUARD};
+use crate::{
+    parity::guard::{Guard, StandbyState},
+    reserved::GUARD,
+};
 
 /// etcd gives up on a proposal after 7 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -50,9 +56,14 @@ pub(super) fn etcd_problem(error: CallError) -> String {
 }
 
 /// Reads the cluster of the site in `region`. A record that is not authentic counts as absent.
-pub(crate) async fn read(cluster: &Cluster, trust: &Trust, region: &str) -> Result<LocalState, CallError> {
+pub(crate) async fn read(
+    cluster: &Cluster,
+    trust: &Trust,
+    region: &str,
+) -> Result<LocalState, CallError> {
     let state = with_timeout(StandbyState::read(cluster)).await?;
-    let record = state.topology
+    let record = state
+        .topology
         .and_then(|stored| Some((trust.read_own_key(&stored, region)?, stored.mod_revision())));
     Ok(LocalState {
         record,
@@ -64,12 +75,19 @@ pub(crate) async fn read(cluster: &Cluster, trust: &Trust, region: &str) -> Resu
 
 /// Whether a mirror or a bootstrap has left its marker lease on the cluster.
 pub(super) async fn is_standby(cluster: &Cluster) -> Result<bool, CallError> {
-    Ok(with_timeout(crate::leases::current_hold(cluster)).await?.is_some())
+    Ok(with_timeout(crate::leases::current_hold(cluster))
+        .await?
+        .is_some())
 }
 
 /// Searches etcd's history up to `last` for a hand-over of the epoch `led` that was deleted or overwritten
 /// before the site saved it. The target has seen that hand-over, so this site must not lead again.
-pub(super) async fn find_hand_over(cluster: &Cluster, trust: &Trust, led: &Topology, last: Revision) -> Option<Topology> {
+pub(super) async fn find_hand_over(
+    cluster: &Cluster,
+    trust: &Trust,
+    led: &Topology,
+    last: Revision,
+) -> Option<Topology> {
     let hand_over = |event: &meridian_keyspace::Event| {
         let record = Topology::parse(event.record.fields().value).ok()?;
         let counts = record.epoch == led.epoch
@@ -78,25 +96,25 @@ pub(super) async fn find_hand_over(cluster: &Cluster, trust: &Trust, led: &Topol
             && trust.check(&record, Validity::WhenSigned).is_ok();
         counts.then_some(record)
     };
-        let search = async {
-            let oldest = cluster.compacted_revision().await.ok()?.next();
-            // Revision 1 is the empty cluster.
+    let search = async {
+        let oldest = cluster.compacted_revision().await.ok()?.next();
+        // Revision 1 is the empty cluster.
         let from = oldest.max(Revision::new((last.get() - SEARCHED_REVISIONS).max(2)));
-            let key = KeyRange::from_wire(KEY, &[]);
-            let mut history = cluster.home().watch_range(key, from).await.ok()?;
-            let mut searched = from.previous();
+        let key = KeyRange::from_wire(KEY, &[]);
+        let mut history = cluster.home().watch_range(key, from).await.ok()?;
+        let mut searched = from.previous();
         while searched < last {
-                let progress = history.next().await?.ok()?;
-                let mut events = progress.changes.iter().flat_map(|change| &change.events);
-                if let Some(record) = events.find_map(hand_over) {
-                    return Some(record);
-                }
-                searched = progress.complete_to;
+            let progress = history.next().await?.ok()?;
+            let mut events = progress.changes.iter().flat_map(|change| &change.events);
+            if let Some(record) = events.find_map(hand_over) {
+                return Some(record);
             }
-            None
-        };
-        timeout(CALL_TIMEOUT, search).await.ok()?
-    }
+            searched = progress.complete_to;
+        }
+        None
+    };
+    timeout(CALL_TIMEOUT, search).await.ok()?
+}
 
 /// Returns the cluster's revision, read linearizably.
 pub(super) async fn revision(cluster: &Cluster) -> Result<Revision, CallError> {
@@ -107,7 +125,10 @@ pub(super) async fn revision(cluster: &Cluster) -> Result<Revision, CallError> {
 /// has changed since `expect`. A forged value does not count as a change: it is overwritten.
 ///
 /// `takes_over` is set for the first record of an epoch, which is written at its base revision.
-pub(super) async fn sign(cluster: &Cluster, trust: &Trust, region: &str,
+pub(super) async fn sign(
+    cluster: &Cluster,
+    trust: &Trust,
+    region: &str,
     record: Topology,
     expect: Revision,
     takes_over: bool,
@@ -117,8 +138,7 @@ pub(super) async fn sign(cluster: &Cluster, trust: &Trust, region: &str,
     }
     let (key, expect) = match with_timeout(cluster.get(KEY)).await?.1 {
         Some(stored)
-            if stored.mod_revision() == expect
-                || trust.read_own_key(&stored, region).is_none() =>
+            if stored.mod_revision() == expect || trust.read_own_key(&stored, region).is_none() =>
         {
             (KeyVersion::of(&stored).next(), stored.mod_revision())
         }
@@ -127,7 +147,8 @@ pub(super) async fn sign(cluster: &Cluster, trust: &Trust, region: &str,
         None if takes_over => (KeyVersion::created_at(Revision::new(record.base)), expect),
         // The signature covers the create revision, which is not known before the key exists.
         None => {
-            let created = with_timeout(cluster.step(&[&replace_record(Bytes::new(), expect)])).await?;
+            let created =
+                with_timeout(cluster.step(&[&replace_record(Bytes::new(), expect)])).await?;
             if created.taken.is_none() {
                 return Ok(None);
             }
@@ -135,7 +156,13 @@ pub(super) async fn sign(cluster: &Cluster, trust: &Trust, region: &str,
             (KeyVersion::created_at(revision).next(), revision)
         }
     };
-    let failed = |reason| CallError::new(Code::FailedPrecondition, cannot_sign(&reason), Outcome::NotSent);
+    let failed = |reason| {
+        CallError::new(
+            Code::FailedPrecondition,
+            cannot_sign(&reason),
+            Outcome::NotSent,
+        )
+    };
     Ok(Some((trust.sign(record, key).map_err(failed)?, expect)))
 }
 
@@ -148,20 +175,38 @@ fn replace_record(value: Bytes, expect: Revision) -> Step {
     let (key, guard) = (Bytes::from_static(KEY), Bytes::from_static(GUARD));
     let lease = LeaseId::NONE;
     Step {
-        expect: vec![ExpectedKey { key: key.clone(), mod_revision: expect, version: None, value: None }],
-        ops: vec![WriteOp::Put { key, value, lease }, WriteOp::Delete { key: guard }],
+        expect: vec![ExpectedKey {
+            key: key.clone(),
+            mod_revision: expect,
+            version: None,
+            value: None,
+        }],
+        ops: vec![
+            WriteOp::Put { key, value, lease },
+            WriteOp::Delete { key: guard },
+        ],
     }
 }
 
 /// Replaces the record that was written at `expect`. A takeover also passes the guard that it has read,
 /// so that no late transaction of the mirror can be applied before or after this one.
-pub(super) async fn write(cluster: &Cluster, record: &Topology, expect: Revision, guard: Option<&Guard>) -> (WriteOutcome, Option<CallError>) {
+pub(super) async fn write(
+    cluster: &Cluster,
+    record: &Topology,
+    expect: Revision,
+    guard: Option<&Guard>,
+) -> (WriteOutcome, Option<CallError>) {
     let mut step = replace_record(record.to_bytes().into(), expect);
-    step.expect.extend(guard.into_iter().flat_map(Guard::conditions));
+    step.expect
+        .extend(guard.into_iter().flat_map(Guard::conditions));
     match with_timeout(cluster.step(&[&step])).await {
-        Ok(stepped) if stepped.taken.is_some() => (WriteOutcome::Applied(stepped.header.revision), None),
+        Ok(stepped) if stepped.taken.is_some() => {
+            (WriteOutcome::Applied(stepped.header.revision), None)
+        }
         Ok(_) => (WriteOutcome::Conflict, None),
-        Err(error) if is_rejection(cluster, &error, expect).await => (WriteOutcome::Rejected, Some(error)),
+        Err(error) if is_rejection(cluster, &error, expect).await => {
+            (WriteOutcome::Rejected, Some(error))
+        }
         Err(error) => (WriteOutcome::Unknown, Some(error)),
     }
 }
@@ -172,9 +217,11 @@ async fn is_rejection(cluster: &Cluster, error: &CallError, expect: Revision) ->
         return true;
     }
     error.is_final()
-        && with_timeout(cluster.get(KEY)).await.is_ok_and(|(_, record)| {
-            record.map_or(Revision::ZERO, |record| record.mod_revision()) == expect
-        })
+        && with_timeout(cluster.get(KEY))
+            .await
+            .is_ok_and(|(_, record)| {
+                record.map_or(Revision::ZERO, |record| record.mod_revision()) == expect
+            })
 }
 
 /// Calls `changed` whenever the record may have changed. Never returns.
@@ -202,7 +249,9 @@ pub(super) async fn watch(cluster: &Cluster, changed: impl Fn()) {
     }
 }
 
-pub(crate) async fn with_timeout<T, E: From<CallError>>(call: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+pub(crate) async fn with_timeout<T, E: From<CallError>>(
+    call: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
     let result = timeout(CALL_TIMEOUT, call).await;
     result.map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))?
 }
@@ -252,7 +301,12 @@ mod tests {
             self.cluster.transact(&[], &[put]).await.unwrap();
         }
 
-        async fn write(&self, record: &Topology, expect: Revision, takes: Option<&Guard>) -> WriteOutcome {
+        async fn write(
+            &self,
+            record: &Topology,
+            expect: Revision,
+            takes: Option<&Guard>,
+        ) -> WriteOutcome {
             let (outcome, error) = write(&self.cluster, record, expect, takes).await;
             assert!(error.is_none(), "{error:?}");
             outcome

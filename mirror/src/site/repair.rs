@@ -55,7 +55,11 @@ pub struct Repair {
 
 impl Repair {
     /// Plans the repair, given that `home` is the current home. Changes nothing.
-    pub async fn plan(config: &SiteConfig, cluster: &Cluster, home: &str) -> Result<Self, RepairError> {
+    pub async fn plan(
+        config: &SiteConfig,
+        cluster: &Cluster,
+        home: &str,
+    ) -> Result<Self, RepairError> {
         let SiteConfig { region, trust, .. } = config;
         let state = StateFile::open_for_repair(&config.state_dir)?;
         let mut records = history(cluster).await?;

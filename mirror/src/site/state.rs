@@ -186,7 +186,8 @@ impl StateFile {
 
 fn parse(path: &Path, bytes: &[u8]) -> Result<Contents, StateError> {
     let unreadable = |reason| StateError::Unreadable(path.to_owned(), reason);
-    let contents: Contents = serde_json::from_slice(bytes).map_err(|e| unreadable(e.to_string()))?;
+    let contents: Contents =
+        serde_json::from_slice(bytes).map_err(|e| unreadable(e.to_string()))?;
     match contents.v {
         VERSION => Ok(contents),
         other => Err(unreadable(format!("unsupported version {other}"))),
@@ -227,7 +228,10 @@ mod tests {
         state.save_record(record(4)).await.unwrap();
         state.save_record(record(3)).await.unwrap();
         let unheld = BTreeMap::from([(LeaseId::new(-7), 3600)]);
-        state.update(|state| state.unheld = [(-7, 3600)].into()).await.unwrap();
+        state
+            .update(|state| state.unheld = [(-7, 3600)].into())
+            .await
+            .unwrap();
         let again = StateFile::open(&dir.path().join("deep/er")).unwrap();
         assert_eq!((again.get().epoch, again.unheld()), (4, unheld));
         assert_eq!(again.get().record, Some(record(4)));
@@ -274,6 +278,9 @@ mod tests {
         for seen in [record(1), handed.clone(), record(1)] {
             state.save_record(seen).await.unwrap();
         }
-        assert_eq!(StateFile::open(dir.path()).unwrap().get().record, Some(handed));
+        assert_eq!(
+            StateFile::open(dir.path()).unwrap().get().record,
+            Some(handed)
+        );
     }
 }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 
-use crate::status::{StatusTracker, Mode, VerifySummary};
+use crate::status::{Mode, StatusTracker, VerifySummary};
 
 const FILE: &str = "verified.json";
 
@@ -123,7 +123,9 @@ mod tests {
             assert!(last.result.ends_with(reason), "{}", last.result);
         }
         let equal = VerifyVerdict::Equal;
-        again.tracker.record_verification(Revision::new(10), 0, equal, "equal");
+        again
+            .tracker
+            .record_verification(Revision::new(10), 0, equal, "equal");
         assert_eq!(again.last().unwrap().verdict, equal);
     }
 
@@ -133,7 +135,9 @@ mod tests {
             let dir = TempDir::new().unwrap();
             let store = LastVerification::open(dir.path());
             store.tracker.set_standby_id(u64::MAX);
-            store.tracker.record_verification(Revision::new(7), 0, verdict, "");
+            store
+                .tracker
+                .record_verification(Revision::new(7), 0, verdict, "");
             store.save().await;
             for (id, applies) in [(u64::MAX, true), (2, false), (2, false)] {
                 let restarted = LastVerification::open(dir.path());

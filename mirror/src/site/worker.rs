@@ -9,11 +9,24 @@ use meridian_home::cluster::Cluster;
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::Topology;
 use meridian_runtime::Backoff;
-use tokio::{sync::watch, time::{sleep, timeout}};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
-use super::{context::{Context, Divergence, Input, MirrorState}, lost::history::Cursor, machine::Event, record::{backoff, etcd_problem}, state::StateFile};
-use crate::{Mirror, MirrorConfig, MirrorMode, leases::{self, Hold}, promote::{self, PromoteError, PromoteOptions, Promoted}};
+use super::{
+    context::{Context, Divergence, Input, MirrorState},
+    lost::history::Cursor,
+    machine::Event,
+    record::{backoff, etcd_problem},
+    state::StateFile,
+};
+use crate::{
+    Mirror, MirrorConfig, MirrorMode,
+    leases::{self, Hold},
+    promote::{self, PromoteError, PromoteOptions, Promoted},
+};
 
 /// Enough to renew 100,000 leases.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,7 +44,9 @@ pub(super) enum Job {
     Idle,
     /// Mirror from the home that this record names.
     Mirror(Option<Box<Topology>>),
-    StopMirror { is_successor: bool },
+    StopMirror {
+        is_successor: bool,
+    },
     /// The revision is [`PromoteOptions::resume_from`].
     Promote(Revision),
 }
@@ -47,7 +62,12 @@ struct Worker {
 }
 
 pub(super) async fn run(cx: Arc<Context>, mut jobs: watch::Receiver<Job>) {
-    let mut worker = Worker { cx, mirror: None, checked_against: None, saved_tail: None };
+    let mut worker = Worker {
+        cx,
+        mirror: None,
+        checked_against: None,
+        saved_tail: None,
+    };
     loop {
         let job = jobs.borrow_and_update().clone();
         // Outside the select: stopping the mirror must not be interrupted.
@@ -67,14 +87,15 @@ pub(super) async fn run(cx: Arc<Context>, mut jobs: watch::Receiver<Job>) {
 }
 
 impl Worker {
-
     async fn stop_mirror_for(&mut self, job: &Job) {
         let has_diverged = self.cx.divergence().is_some();
         let may_run = match job {
             Job::Idle => !has_diverged,
             Job::Mirror(newest) => {
                 let checked_against = self.checked_against.as_ref().map(Option::as_deref);
-                !has_diverged && !checked_against.is_some_and(|since| has_failed_over(since, newest.as_deref()))
+                !has_diverged
+                    && !checked_against
+                        .is_some_and(|since| has_failed_over(since, newest.as_deref()))
             }
             Job::StopMirror { .. } | Job::Promote(..) => false,
         };
@@ -84,7 +105,9 @@ impl Worker {
         self.checked_against = None;
         if let Some((mirror, helpers)) = self.mirror.take() {
             match job {
-                Job::StopMirror { is_successor: true, .. } => mirror.stop_as_successor().await,
+                Job::StopMirror {
+                    is_successor: true, ..
+                } => mirror.stop_as_successor().await,
                 _ => mirror.stop().await,
             }
             helpers.cancel();
@@ -123,7 +146,9 @@ impl Worker {
 
     fn set_divergence(&self, divergence: Option<Divergence>) {
         let mut state = self.cx.mirror.lock();
-        if let Some(new) = divergence && state.divergence.is_none_or(|old| old.base != new.base) {
+        if let Some(new) = divergence
+            && state.divergence.is_none_or(|old| old.base != new.base)
+        {
             tracing::error!(epoch = new.epoch, "site diverged from the home: {new}");
             state.tracker = None;
         }
@@ -162,7 +187,9 @@ impl Worker {
             return Ok(None);
         }
         let renewed = timeout(RENEW_TIMEOUT, leases::renew_all(cluster)).await;
-        let renewed = renewed.map_err(|_| "renewing the leases in this site's etcd timed out")?.map_err(etcd_problem)?;
+        let renewed = renewed
+            .map_err(|_| "renewing the leases in this site's etcd timed out")?
+            .map_err(etcd_problem)?;
         let hold = Hold::of(self.cx.config.lease_hold);
         let shortest = renewed.iter().map(|(_, ttl)| ttl.unsigned_abs()).min();
         let long = renewed.into_iter().filter(|(_, ttl)| *ttl > hold.seconds());
@@ -232,8 +259,12 @@ impl Worker {
 fn promotion_problem(error: &PromoteError) -> String {
     let reason = match error {
         PromoteError::Call(error) => error.to_string(),
-        PromoteError::Limits(error) => format!("{error}. Start etcd with at least --max-txn-ops=128 and --max-request-bytes=10485760"),
-        PromoteError::Contested(lease) | PromoteError::Busy(lease) => format!("a client that bypasses the hub is using lease {lease}. Stop that client"),
+        PromoteError::Limits(error) => format!(
+            "{error}. Start etcd with at least --max-txn-ops=128 and --max-request-bytes=10485760"
+        ),
+        PromoteError::Contested(lease) | PromoteError::Busy(lease) => {
+            format!("a client that bypasses the hub is using lease {lease}. Stop that client")
+        }
         PromoteError::Removed => "a client deleted meridian/v1/mirror/promotion".to_owned(),
         PromoteError::NoMarker | PromoteError::AlreadyPromoted => error.to_string(),
     };

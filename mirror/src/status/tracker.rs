@@ -1,6 +1,10 @@
 //! Collects a mirror's state, and computes its lag and rate.
 
-use std::{collections::VecDeque, sync::Arc, time::{Duration, Instant, SystemTime}};
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
 
 use meridian_keyspace::Revision;
 use parking_lot::Mutex;
@@ -55,14 +59,24 @@ pub enum State {
 
 impl State {
     /// Returns whether an operator has to act.
-    pub fn needs_operator(self) -> bool { self == Self::Blocked || self.needs_bootstrap() }
+    pub fn needs_operator(self) -> bool {
+        self == Self::Blocked || self.needs_bootstrap()
+    }
 
-    pub(crate) fn needs_bootstrap(self) -> bool { matches!(self, Self::Diverged | Self::NeedsBootstrap) }
+    pub(crate) fn needs_bootstrap(self) -> bool {
+        matches!(self, Self::Diverged | Self::NeedsBootstrap)
+    }
 
     /// Returns the name used in JSON, metrics and logs.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Starting => "starting", Self::Copying => "copying", Self::Following => "following", Self::Waiting => "waiting", Self::Blocked => "blocked", Self::Diverged => "diverged", Self::NeedsBootstrap => "needs-bootstrap",
+            Self::Starting => "starting",
+            Self::Copying => "copying",
+            Self::Following => "following",
+            Self::Waiting => "waiting",
+            Self::Blocked => "blocked",
+            Self::Diverged => "diverged",
+            Self::NeedsBootstrap => "needs-bootstrap",
         }
     }
 }
@@ -185,19 +199,29 @@ impl StatusTracker {
     }
 
     /// Returns the current status.
-    pub fn status(&self) -> MirrorStatus { self.0.lock().status_at(Instant::now()) }
+    pub fn status(&self) -> MirrorStatus {
+        self.0.lock().status_at(Instant::now())
+    }
 
     /// Watches the revision up to which the standby matches the home. Zero if unknown or diverged.
-    pub fn position(&self) -> watch::Receiver<Revision> { self.0.lock().position.subscribe() }
+    pub fn position(&self) -> watch::Receiver<Revision> {
+        self.0.lock().position.subscribe()
+    }
 
     /// Returns the time since the standby last had all of the home's writes, if it ever had.
-    pub fn incomplete_for(&self) -> Option<Duration> { self.0.lock().complete_at.map(|at| at.elapsed()) }
+    pub fn incomplete_for(&self) -> Option<Duration> {
+        self.0.lock().complete_at.map(|at| at.elapsed())
+    }
 
     /// Returns the age of the oldest revision that is known but not applied.
-    pub(crate) fn behind_for(&self) -> Duration { self.0.lock().behind_for(Instant::now()) }
+    pub(crate) fn behind_for(&self) -> Duration {
+        self.0.lock().behind_for(Instant::now())
+    }
 
     /// Returns the time since the last successful probe of the home's revision was sent.
-    pub fn since_last_contact(&self) -> Option<Duration> { self.0.lock().last_probe.map(|at| at.elapsed()) }
+    pub fn since_last_contact(&self) -> Option<Duration> {
+        self.0.lock().last_probe.map(|at| at.elapsed())
+    }
 
     /// Returns why the standby is not a copy of the home, if the mirror has found that.
     pub(crate) fn mismatch_reason(&self) -> Option<String> {
@@ -207,7 +231,9 @@ impl StatusTracker {
     }
 
     /// Sets the state and logs the change.
-    pub fn set_state(&self, state: State, reason: impl Into<String>) { self.0.lock().set_state(state, reason.into()); }
+    pub fn set_state(&self, state: State, reason: impl Into<String>) {
+        self.0.lock().set_state(state, reason.into());
+    }
 
     /// Reports that the standby is a valid copy, but the home has compacted its next revision.
     pub(crate) fn set_too_far_behind(&self, reason: String) {
@@ -235,7 +261,9 @@ impl StatusTracker {
     pub(crate) fn set_home_revision(&self, revision: Revision) {
         let mut inner = self.0.lock();
         let (revision, now) = (revision.get(), Instant::now());
-        if revision <= inner.status.home_revision { return; }
+        if revision <= inner.status.home_revision {
+            return;
+        }
         inner.status.home_revision = revision;
         match inner.pending.get_mut(PENDING_MAX - 1) {
             // Keeping the older time overestimates the lag, which is the safe direction.
@@ -257,13 +285,21 @@ impl StatusTracker {
         inner.position.send_replace(mirrored);
     }
 
-    pub(crate) fn set_leases_held(&self, count: usize) { self.0.lock().status.leases_held = count as u64; }
+    pub(crate) fn set_leases_held(&self, count: usize) {
+        self.0.lock().status.leases_held = count as u64;
+    }
 
-    pub(crate) fn set_compaction(&self, compaction: CompactionStatus) { self.0.lock().status.hold = compaction; }
+    pub(crate) fn set_compaction(&self, compaction: CompactionStatus) {
+        self.0.lock().status.hold = compaction;
+    }
 
-    pub(crate) fn add_refused(&self, count: usize) { self.0.lock().status.refused += count as u64; }
+    pub(crate) fn add_refused(&self, count: usize) {
+        self.0.lock().status.refused += count as u64;
+    }
 
-    pub(crate) fn add_proposals(&self, count: usize) { self.0.lock().status.in_rows += count as u64; }
+    pub(crate) fn add_proposals(&self, count: usize) {
+        self.0.lock().status.in_rows += count as u64;
+    }
 
     /// Records a verification that could not finish. Differences found earlier are still reported.
     pub fn record_failed_verification(&self, reason: &str) {
@@ -317,13 +353,14 @@ impl StatusTracker {
             result: result.into(),
         });
     }
-
 }
 
 impl Inner {
     fn set_state(&mut self, state: State, reason: String) {
         self.is_too_far_behind = false;
-        if self.status.state == state && self.status.reason == reason { return; }
+        if self.status.state == state && self.status.reason == reason {
+            return;
+        }
         let mirror = &self.status.name;
         if state.needs_operator() {
             tracing::error!(%mirror, state = %state.name(), %reason, "mirror stopped");
@@ -337,7 +374,9 @@ impl Inner {
         }
     }
 
-    fn discard_verification(&mut self) { self.status.last_verify.take_if(|last| !last.is_different()); }
+    fn discard_verification(&mut self) {
+        self.status.last_verify.take_if(|last| !last.is_different());
+    }
 
     fn complete_probes(&mut self) {
         let mirrored = self.status.mirrored_revision;
@@ -362,13 +401,20 @@ impl Inner {
         // Under a steady load some revisions are always in flight, and both rates are equal.
         let keeps_up = is_following && delay.is_some_and(|delay| delay < NORMAL_DELAY);
         let gain = status.rate - self.home_rate.per_second(now);
-        status.eta_seconds = if keeps_up || status.lag_revisions == 0 { Some(0.0) } else { (gain > 0.0).then(|| status.lag_revisions as f64 / gain) };
+        status.eta_seconds = if keeps_up || status.lag_revisions == 0 {
+            Some(0.0)
+        } else {
+            (gain > 0.0).then(|| status.lag_revisions as f64 / gain)
+        };
         // The log alone cannot distinguish an idle home from an unreachable one.
         let silence = now - self.silent_since.unwrap_or(now);
         if is_following && silence > HOME_TIMEOUT {
             status.state = State::Waiting;
-            status.reason = format!("the home has not responded for {} s; the lag does not include its writes \
-                 since then", silence.as_secs());
+            status.reason = format!(
+                "the home has not responded for {} s; the lag does not include its writes \
+                 since then",
+                silence.as_secs()
+            );
         }
         status
     }
@@ -376,7 +422,9 @@ impl Inner {
 
 /// Measures how fast a revision number grows.
 #[derive(Default)]
-struct Rate { samples: VecDeque<(Instant, i64)> }
+struct Rate {
+    samples: VecDeque<(Instant, i64)>,
+}
 
 impl Rate {
     fn record(&mut self, now: Instant, revision: i64) {
@@ -390,13 +438,17 @@ impl Rate {
     }
 
     fn expire(&mut self, now: Instant) {
-        while self.samples.len() > 1 && now - self.samples[0].0 > RATE_WINDOW { self.samples.pop_front(); }
+        while self.samples.len() > 1 && now - self.samples[0].0 > RATE_WINDOW {
+            self.samples.pop_front();
+        }
     }
 
     fn per_second(&mut self, now: Instant) -> f64 {
         self.expire(now);
         match (self.samples.front(), self.samples.back()) {
-            (Some((start, first)), Some((_, last))) if last > first => (last - first) as f64 / (now - *start).max(RATE_SAMPLE_INTERVAL).as_secs_f64(),
+            (Some((start, first)), Some((_, last))) if last > first => {
+                (last - first) as f64 / (now - *start).max(RATE_SAMPLE_INTERVAL).as_secs_f64()
+            }
             _ => 0.0,
         }
     }

@@ -1,7 +1,10 @@
 //! Compares users, roles and permissions. They cannot be mirrored, because passwords are
 //! unreadable.
 
-use std::{collections::{BTreeMap, BTreeSet}, fmt::Display};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+};
 
 use meridian_home::cluster::{AuthInventory, Cluster};
 use serde::{Deserialize, Serialize};

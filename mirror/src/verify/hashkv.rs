@@ -8,12 +8,20 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::try_join_all;
-use meridian_home::{Outcome, cluster::{Cluster, Step, StepResult, WriteOp, is_compacted}};
+use meridian_home::{
+    Outcome,
+    cluster::{Cluster, Step, StepResult, WriteOp, is_compacted},
+};
 use meridian_keyspace::Revision;
 use serde::{Deserialize, Serialize};
 
-use crate::{clusters::{Side, get_at, modified_at, put_op}, reserved::{GUARD, MARK}, retry::Retry, status::tracker::unix_now};
 use super::progress::{OnProgress, Progress, VerifyError, current_revision};
+use crate::{
+    clusters::{Side, get_at, modified_at, put_op},
+    reserved::{GUARD, MARK},
+    retry::Retry,
+    status::tracker::unix_now,
+};
 
 /// An attempt fails after a write with an unknown outcome, or a concurrent compaction.
 const RETRY: Retry = Retry::POLL.attempts(4);
@@ -101,11 +109,18 @@ pub enum HashVerdict {
 
 impl HashVerdict {
     fn of(members: &[MemberHash]) -> Self {
-        let any_pair = |test: fn(&MemberHash, &MemberHash) -> bool| members.iter().any(|a| members.iter().any(|b| test(a, b)));
-        if !any_pair(|a, b| a.side != b.side) { Self::OneSided }
-        else if any_pair(|a, b| a.hash != b.hash && a.version == b.version) { Self::Different }
-        else if any_pair(|a, b| a.hash != b.hash) { Self::Incomparable }
-        else { Self::Equal }
+        let any_pair = |test: fn(&MemberHash, &MemberHash) -> bool| {
+            members.iter().any(|a| members.iter().any(|b| test(a, b)))
+        };
+        if !any_pair(|a, b| a.side != b.side) {
+            Self::OneSided
+        } else if any_pair(|a, b| a.hash != b.hash && a.version == b.version) {
+            Self::Different
+        } else if any_pair(|a, b| a.hash != b.hash) {
+            Self::Incomparable
+        } else {
+            Self::Equal
+        }
     }
 }
 
@@ -132,14 +147,21 @@ impl HashComparison {
 }
 
 impl HashReport {
-    fn count(&self, side: Side) -> u64 { self.members.iter().filter(|m| m.side == side).count() as u64 }
+    fn count(&self, side: Side) -> u64 {
+        self.members.iter().filter(|m| m.side == side).count() as u64
+    }
 
     /// The home's members are not counted, because a link cannot address them individually.
-    fn is_complete(&self) -> bool { self.unreachable.is_empty() && self.count(Side::Standby) >= self.standby_members }
+    fn is_complete(&self) -> bool {
+        self.unreachable.is_empty() && self.count(Side::Standby) >= self.standby_members
+    }
 
     fn result(&self) -> String {
         let verdict = match self.verdict {
-            HashVerdict::Equal => format!("equal, {} on every member", self.members.first().map_or(0, |m| m.hash)),
+            HashVerdict::Equal => format!(
+                "equal, {} on every member",
+                self.members.first().map_or(0, |m| m.hash)
+            ),
             HashVerdict::Different => "DIFFERENT on members of the same version".to_owned(),
             HashVerdict::Incomparable => {
                 let versions: BTreeSet<&str> = self.members.iter().map(|m| &*m.version).collect();
@@ -148,8 +170,15 @@ impl HashReport {
             }
             HashVerdict::OneSided => "one cluster did not respond".to_owned(),
         };
-        let mut text = format!("HashKV at revision {}: {verdict} ({} of {} home members, {} of {} standby \
-             members)", self.revision, self.count(Side::Home), self.home_members, self.count(Side::Standby), self.standby_members);
+        let mut text = format!(
+            "HashKV at revision {}: {verdict} ({} of {} home members, {} of {} standby \
+             members)",
+            self.revision,
+            self.count(Side::Home),
+            self.home_members,
+            self.count(Side::Standby),
+            self.standby_members
+        );
         if !self.is_complete() {
             text += "; incomplete: list every member in mirror.standby.endpoints and check that \
                  all are reachable";
@@ -159,30 +188,54 @@ impl HashReport {
 }
 
 /// Compares the hashes. A parity mirror must be running.
-pub async fn compare(home: &Cluster, standby: &Cluster, members: &HashMembers, timeout: Duration, progress: OnProgress<'_>) -> Result<HashReport, VerifyError> {
+pub async fn compare(
+    home: &Cluster,
+    standby: &Cluster,
+    members: &HashMembers,
+    timeout: Duration,
+    progress: OnProgress<'_>,
+) -> Result<HashReport, VerifyError> {
     let report = |step| progress(Progress::Hash { step });
     let attempt = || compare_once(home, standby, members, timeout, &report);
     let should_repeat = |result: &Result<HashReport, VerifyError>| match result {
         Err(VerifyError::Call { error, .. }) if error.outcome == Outcome::Rejected => false,
-        Err(error @ (VerifyError::Call { .. } | VerifyError::Compacted { .. })) => { report(format!("starting over: {error}")); true }
+        Err(error @ (VerifyError::Call { .. } | VerifyError::Compacted { .. })) => {
+            report(format!("starting over: {error}"));
+            true
+        }
         _ => false,
     };
     RETRY.run(attempt, should_repeat).await
 }
 
-async fn compare_once(home: &Cluster, standby: &Cluster, members: &HashMembers, timeout: Duration, report: &(dyn Fn(String) + Sync)) -> Result<HashReport, VerifyError> {
+async fn compare_once(
+    home: &Cluster,
+    standby: &Cluster,
+    members: &HashMembers,
+    timeout: Duration,
+    report: &(dyn Fn(String) + Sync),
+) -> Result<HashReport, VerifyError> {
     let at = recreate_guard(home).await?;
     report(format!("waiting for the standby to reach revision {at}"));
     wait_for_guard(home, standby, at, timeout).await?;
     let compacted = at.previous();
     report(format!("compacting both clusters at revision {compacted}"));
-    tokio::try_join!(compact(Side::Home, home, compacted), compact(Side::Standby, standby, compacted))?;
+    tokio::try_join!(
+        compact(Side::Home, home, compacted),
+        compact(Side::Standby, standby, compacted)
+    )?;
     let (mut hashes, mut unreachable) = (Vec::new(), Vec::new());
-    for (side, members) in [(Side::Home, &members.home), (Side::Standby, &members.standby)] {
+    for (side, members) in [
+        (Side::Home, &members.home),
+        (Side::Standby, &members.standby),
+    ] {
         for member in members {
             match member_hash(side, member, at, timeout).await {
                 Ok(hash) if hashes.contains(&hash) => {}
-                Ok(hash) => { report(format!("{side} {}: {}", hash.member, hash.hash)); hashes.push(hash); }
+                Ok(hash) => {
+                    report(format!("{side} {}: {}", hash.member, hash.hash));
+                    hashes.push(hash);
+                }
                 Err(error @ VerifyError::Compacted { .. }) => return Err(error),
                 Err(error) => {
                     let endpoints = member.home().describe().endpoints;
@@ -194,7 +247,16 @@ async fn compare_once(home: &Cluster, standby: &Cluster, members: &HashMembers, 
     }
     let (home_members, home_command) = size_and_command(Side::Home, home, at).await?;
     let (standby_members, standby_command) = size_and_command(Side::Standby, standby, at).await?;
-    Ok(HashReport { revision: at.get(), compacted: compacted.get(), verdict: HashVerdict::of(&hashes), members: hashes, unreachable, home_members, standby_members, commands: home_command.into_iter().chain(standby_command).collect() })
+    Ok(HashReport {
+        revision: at.get(),
+        compacted: compacted.get(),
+        verdict: HashVerdict::of(&hashes),
+        members: hashes,
+        unreachable,
+        home_members,
+        standby_members,
+        commands: home_command.into_iter().chain(standby_command).collect(),
+    })
 }
 
 /// Deletes and puts the guard in consecutive revisions of the home, and returns the second.
@@ -202,30 +264,53 @@ async fn compare_once(home: &Cluster, standby: &Cluster, members: &HashMembers, 
 /// Other writes can come in between, so this toggles the guard several times concurrently.
 async fn recreate_guard(home: &Cluster) -> Result<Revision, VerifyError> {
     let put = |key| put_op(key, format!("verified at {} s since 1970", unix_now()));
-    let create = Step { expect: vec![modified_at(GUARD, Revision::ZERO)], ops: vec![put(GUARD)] };
-    let delete = Step { expect: Vec::new(), ops: vec![WriteOp::Delete { key: GUARD.into() }, put(MARK)] };
+    let create = Step {
+        expect: vec![modified_at(GUARD, Revision::ZERO)],
+        ops: vec![put(GUARD)],
+    };
+    let delete = Step {
+        expect: Vec::new(),
+        ops: vec![WriteOp::Delete { key: GUARD.into() }, put(MARK)],
+    };
     let toggle = [&create, &delete];
     for count in GUARD_WRITES {
         let writes = try_join_all((0..count).map(|_| home.step(&toggle))).await;
         let writes = writes.map_err(VerifyError::call(Side::Home, "write the guard"))?;
-        let (puts, deletes): (Vec<&StepResult>, Vec<_>) = writes.iter().partition(|w| w.taken == Some(0));
-        let follows_delete = |at: &Revision| deletes.iter().any(|w| w.header.revision.next() == *at);
+        let (puts, deletes): (Vec<&StepResult>, Vec<_>) =
+            writes.iter().partition(|w| w.taken == Some(0));
+        let follows_delete =
+            |at: &Revision| deletes.iter().any(|w| w.header.revision.next() == *at);
         let puts = puts.iter().map(|write| write.header.revision);
-        if let Some(at) = puts.filter(follows_delete).max() { return Ok(at); }
+        if let Some(at) = puts.filter(follows_delete).max() {
+            return Ok(at);
+        }
     }
     let message = "the home is too busy to write two consecutive revisions. Try again later";
     Err(VerifyError::Hash(message.to_owned()))
 }
 
-async fn wait_for_guard(home: &Cluster, standby: &Cluster, at: Revision, timeout: Duration) -> Result<(), VerifyError> {
+async fn wait_for_guard(
+    home: &Cluster,
+    standby: &Cluster,
+    at: Revision,
+    timeout: Duration,
+) -> Result<(), VerifyError> {
     let read = || current_revision(Side::Standby, standby);
     let is_behind = |read: &Result<Revision, _>| matches!(read, Ok(revision) if *revision < at);
     let revision = Retry::POLL.timeout(timeout).run(read, is_behind).await?;
-    if revision < at { return Err(VerifyError::StandbyBehind { standby: revision, needed: at, waited_s: timeout.as_secs() }); }
+    if revision < at {
+        return Err(VerifyError::StandbyBehind {
+            standby: revision,
+            needed: at,
+            waited_s: timeout.as_secs(),
+        });
+    }
     let (home, standby) = tokio::join!(get_at(home, GUARD, at), get_at(standby, GUARD, at));
     let failed = |side| VerifyError::read_at(side, "read the guard", at);
     if home.map_err(failed(Side::Home))? != standby.map_err(failed(Side::Standby))? {
-        return Err(VerifyError::Hash(format!("the guard keys differ at revision {at}. See `meridian mirror status`")));
+        return Err(VerifyError::Hash(format!(
+            "the guard keys differ at revision {at}. See `meridian mirror status`"
+        )));
     }
     Ok(())
 }
@@ -238,13 +323,20 @@ async fn compact(side: Side, cluster: &Cluster, at: Revision) -> Result<(), Veri
 }
 
 /// Returns a member's hash at `revision`, once it has compacted the previous revision.
-async fn member_hash(side: Side, member: &Cluster, revision: Revision, timeout: Duration) -> Result<MemberHash, VerifyError> {
+async fn member_hash(
+    side: Side,
+    member: &Cluster,
+    revision: Revision,
+    timeout: Duration,
+) -> Result<MemberHash, VerifyError> {
     let (compacted, read) = (revision.previous(), || member.hash_kv(revision));
     let hash = Retry::POLL.timeout(timeout).run(read, |hash| match hash {
         Ok(hash) => hash.compact_revision < compacted,
         Err(error) => !is_compacted(error),
     });
-    let hash = hash.await.map_err(VerifyError::read_at(side, "read the hash", revision))?;
+    let hash = hash
+        .await
+        .map_err(VerifyError::read_at(side, "read the hash", revision))?;
     if hash.compact_revision > compacted {
         return Err(VerifyError::Compacted { side, revision });
     } else if hash.compact_revision < compacted {
@@ -252,7 +344,13 @@ async fn member_hash(side: Side, member: &Cluster, revision: Revision, timeout: 
         return Err(VerifyError::Hash(message));
     }
     let version = member.status().await.map(|status| status.version);
-    Ok(MemberHash { side, member: format!("{:x}", hash.header.member_id), version: version.map_err(VerifyError::call(side, "read the version"))?, hash: hash.hash, compact_revision: compacted.get() })
+    Ok(MemberHash {
+        side,
+        member: format!("{:x}", hash.header.member_id),
+        version: version.map_err(VerifyError::call(side, "read the version"))?,
+        hash: hash.hash,
+        compact_revision: compacted.get(),
+    })
 }
 
 /// Returns the number of members, and the etcdctl command that prints their hashes.

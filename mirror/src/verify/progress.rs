@@ -1,10 +1,16 @@
 //! Progress events and errors of a verification.
 
-use meridian_home::{CallError, cluster::{Cluster, is_compacted}};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, is_compacted},
+};
 use meridian_keyspace::Revision;
 use serde::{Deserialize, Serialize};
 
-use crate::{clusters::{REBUILD_ADVICE, Side}, reserved::GUARD};
+use crate::{
+    clusters::{REBUILD_ADVICE, Side},
+    reserved::GUARD,
+};
 
 /// A progress event. The admin API sends these as lines of JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,12 +19,20 @@ use crate::{clusters::{REBUILD_ADVICE, Side}, reserved::GUARD};
 pub enum Progress {
     /// The comparison started at these revisions. `keys` is the expected total, if known.
     #[serde(rename = "begun")]
-    Started { home: i64, standby: i64, keys: Option<u64> },
+    Started {
+        home: i64,
+        standby: i64,
+        keys: Option<u64>,
+    },
     /// The totals so far.
     Compared { keys: u64, differences: u64 },
     /// A cluster compacted the revision being read, so the comparison starts over.
     #[serde(rename = "begins_again")]
-    Restarted { #[serde(rename = "place")] side: Side, revision: i64 },
+    Restarted {
+        #[serde(rename = "place")]
+        side: Side,
+        revision: i64,
+    },
     /// A step of the `HashKV` comparison.
     Hash { step: String },
 }
@@ -30,21 +44,13 @@ pub type OnProgress<'a> = &'a (dyn Fn(Progress) + Send + Sync);
 #[derive(Clone, Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum VerifyError {
-    #[error(
-        "the standby is at revision {standby}, ahead of the home at {home}. {REBUILD_ADVICE}"
-    )]
-    StandbyAhead {
-        standby: Revision,
-        home: Revision,
-    },
+    #[error("the standby is at revision {standby}, ahead of the home at {home}. {REBUILD_ADVICE}")]
+    StandbyAhead { standby: Revision, home: Revision },
     #[error(
         "the {side} compacted revision {revision} while it was being read. Keep more \
              history or let the mirror catch up, then verify again"
     )]
-    Compacted {
-        side: Side,
-        revision: Revision,
-    },
+    Compacted { side: Side, revision: Revision },
     #[error(
         "the standby is at revision {standby} and did not reach {needed} within \
              {waited_s} s. See `meridian mirror status`"
@@ -55,10 +61,7 @@ pub enum VerifyError {
         waited_s: u64,
     },
     #[error("cannot verify the logical mirror {name}: {reason}")]
-    NoCheckpoint {
-        name: String,
-        reason: String,
-    },
+    NoCheckpoint { name: String, reason: String },
     #[error("{0}")]
     Hash(String),
     #[error("cannot {action} on the {side}: {error}")]
@@ -71,15 +74,32 @@ pub enum VerifyError {
 
 impl VerifyError {
     pub(super) fn call(side: Side, action: &'static str) -> impl Fn(CallError) -> Self {
-        move |error| Self::Call { side, action, error }
+        move |error| Self::Call {
+            side,
+            action,
+            error,
+        }
     }
 
-    pub(super) fn read_at(side: Side, action: &'static str, revision: Revision) -> impl Fn(CallError) -> Self {
-        move |error| if is_compacted(&error) { Self::Compacted { side, revision } } else { Self::call(side, action)(error) }
+    pub(super) fn read_at(
+        side: Side,
+        action: &'static str,
+        revision: Revision,
+    ) -> impl Fn(CallError) -> Self {
+        move |error| {
+            if is_compacted(&error) {
+                Self::Compacted { side, revision }
+            } else {
+                Self::call(side, action)(error)
+            }
+        }
     }
 }
 
-pub(super) async fn current_revision(side: Side, cluster: &Cluster) -> Result<Revision, VerifyError> {
+pub(super) async fn current_revision(
+    side: Side,
+    cluster: &Cluster,
+) -> Result<Revision, VerifyError> {
     let revision = cluster.get(GUARD).await.map(|(header, _)| header.revision);
     revision.map_err(VerifyError::call(side, "read the revision"))
 }

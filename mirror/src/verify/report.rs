@@ -2,12 +2,16 @@
 
 use std::fmt;
 
-use aws_lc_rs::digest::{SHA256, self};
+use aws_lc_rs::digest::{self, SHA256};
 use meridian_keyspace::{Record, Revision, record::Fields};
 use serde::{Deserialize, Serialize};
 
-use crate::{hex_id, merge::Pair, status::tracker::{Mode, VerifyVerdict}};
 use super::{auth::AuthComparison, hashkv::HashComparison, progress::Progress};
+use crate::{
+    hex_id,
+    merge::Pair,
+    status::tracker::{Mode, VerifyVerdict},
+};
 
 /// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -220,9 +224,13 @@ impl fmt::Display for Fault {
                 home_byte,
                 standby_byte,
             } => {
-                let [home, standby] = [home_byte, standby_byte].map(|byte| byte.map_or("end".to_owned(), |byte| format!("{byte:#04x}")));
-                write!(f, "value has {home_bytes} bytes on the home, {standby_bytes} on the standby; \
-                 first difference at byte {first_at}: {home} vs. {standby}")
+                let [home, standby] = [home_byte, standby_byte]
+                    .map(|byte| byte.map_or("end".to_owned(), |byte| format!("{byte:#04x}")));
+                write!(
+                    f,
+                    "value has {home_bytes} bytes on the home, {standby_bytes} on the standby; \
+                 first difference at byte {first_at}: {home} vs. {standby}"
+                )
             }
             Self::CreateRevision { home, standby } => both(f, "create_revision", home, standby),
             Self::ModRevision { home, standby } => both(f, "mod_revision", home, standby),
@@ -234,11 +242,21 @@ impl fmt::Display for Fault {
     }
 }
 
-pub(super) struct ReportBuilder { mode: Mode, listed_max: usize, report: Report, digests: [digest::Context; 2] }
+pub(super) struct ReportBuilder {
+    mode: Mode,
+    listed_max: usize,
+    report: Report,
+    digests: [digest::Context; 2],
+}
 
 impl ReportBuilder {
     pub(super) fn new(mode: Mode, listed_max: usize) -> Self {
-        Self { mode, listed_max, report: Report::default(), digests: [&SHA256; 2].map(digest::Context::new) }
+        Self {
+            mode,
+            listed_max,
+            report: Report::default(),
+            digests: [&SHA256; 2].map(digest::Context::new),
+        }
     }
 
     pub(super) fn add(&mut self, pair: &Pair, standby_key: impl FnOnce() -> Option<Vec<u8>>) {
@@ -247,18 +265,30 @@ impl ReportBuilder {
         report.standby_keys += u64::from(pair.standby.is_some());
         let sides = [&pair.home, &pair.standby].map(|record| record.as_ref().map(Record::fields));
         for (digest, fields) in self.digests.iter_mut().zip(sides) {
-            if let Some(fields) = fields { hash_record(digest, self.mode, &pair.key, fields); }
+            if let Some(fields) = fields {
+                hash_record(digest, self.mode, &pair.key, fields);
+            }
         }
         let faults = match sides {
             [Some(home), Some(standby)] => faults(self.mode, home, standby),
-            [Some(home), None] => vec![Fault::Missing { mod_revision: home.mod_revision.get() }],
-            [None, standby] => vec![Fault::Extra { mod_revision: standby.unwrap_or_default().mod_revision.get() }],
+            [Some(home), None] => vec![Fault::Missing {
+                mod_revision: home.mod_revision.get(),
+            }],
+            [None, standby] => vec![Fault::Extra {
+                mod_revision: standby.unwrap_or_default().mod_revision.get(),
+            }],
         };
-        if faults.is_empty() { return; }
+        if faults.is_empty() {
+            return;
+        }
         report.counts.add(&faults);
         if report.differences.len() < self.listed_max {
             let renamed = standby_key().filter(|key| *key != pair.key);
-            report.differences.push(Difference { key: pair.key.escape_ascii().to_string(), standby_key: renamed.map(|key| key.escape_ascii().to_string()), faults });
+            report.differences.push(Difference {
+                key: pair.key.escape_ascii().to_string(),
+                standby_key: renamed.map(|key| key.escape_ascii().to_string()),
+                faults,
+            });
         }
     }
 
@@ -268,7 +298,9 @@ impl ReportBuilder {
     }
 
     pub(super) fn finish(mut self) -> Report {
-        [self.report.home_digest, self.report.standby_digest] = self.digests.map(|digest| hex_id::encode(digest.finish().as_ref()));
+        [self.report.home_digest, self.report.standby_digest] = self
+            .digests
+            .map(|digest| hex_id::encode(digest.finish().as_ref()));
         self.report
     }
 }
@@ -345,17 +377,25 @@ mod tests {
     fn compare(mode: Mode, change: fn(&mut Fields<'_>)) -> Option<String> {
         let mut changed = fields(b"a");
         change(&mut changed);
-        let pair = Pair { key: b"a".to_vec(), home: Some(Record::new(fields(b"a"))), standby: Some(Record::new(changed)) };
+        let pair = Pair {
+            key: b"a".to_vec(),
+            home: Some(Record::new(fields(b"a"))),
+            standby: Some(Record::new(changed)),
+        };
         let mut builder = ReportBuilder::new(mode, 1);
         builder.add(&pair, || None);
         let report = builder.finish();
-        assert_eq!(report.home_digest == report.standby_digest, report.is_proven());
+        assert_eq!(
+            report.home_digest == report.standby_digest,
+            report.is_proven()
+        );
         report.differences.first().map(ToString::to_string)
     }
 
     #[test]
     fn every_field_is_compared_in_parity_mode() {
-        let check = |change, expected: &str| assert_eq!(compare(Mode::Parity, change).unwrap(), expected);
+        let check =
+            |change, expected: &str| assert_eq!(compare(Mode::Parity, change).unwrap(), expected);
         check(
             |f| f.value = b"vilue",
             "a: value has 5 bytes on the home, 5 on the standby; first difference at \

@@ -1,12 +1,22 @@
 //! Creating a standby from a snapshot, with etcd's real restore tools.
 
-use std::{fs, path::{Path, PathBuf}, process::Stdio, sync::Arc, time::{Duration, SystemTime}};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Stdio,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_home::{VirtualCluster, cluster::Cluster, remote::RemoteConfig};
 use meridian_keyspace::{KeyRange, Revision};
-use meridian_mirror::{Source, Standby, bootstrap::*, leases::{Hold, MARKER, marker_ttl}};
+use meridian_mirror::{
+    Source, Standby,
+    bootstrap::*,
+    leases::{Hold, MARKER, marker_ttl},
+};
 use meridian_revlog::topology::KEY;
 use meridian_runtime::TaskGroup;
 use meridian_testkit::{Etcd, EtcdConfig, Release};
@@ -28,32 +38,61 @@ impl Progress for Quiet {
 /// Returns a running home, a standby that is not started, and the options to restore it.
 async fn setup(release: &'static Release, size: usize) -> (TestCluster, Etcd, BootstrapOptions) {
     let standby = Etcd::prepare(&EtcdConfig::new(release, size)).unwrap();
-    let members = standby.members().into_iter().map(|(name, peer_url)| Member { name, peer_url });
+    let members = standby
+        .members()
+        .into_iter()
+        .map(|(name, peer_url)| Member { name, peer_url });
     let options = options(release, standby.dir(), members.collect());
     (TestCluster::etcd(release).await, standby, options)
 }
 
 fn options(release: &'static Release, dir: &Path, members: Vec<Member>) -> BootstrapOptions {
-    let data_dir = match &members[..] { [only] => dir.join(&only.name), _ => dir.to_owned() };
-    BootstrapOptions { file: dir.join("home.db"), hold: HOLD, members, local: Some(LocalMembers { data_dir, only: Vec::new() }), token: "standby".to_owned(), client_urls: Vec::new(), tool: Some(release.restore_tool().into()), fetch: Fetch::IfNeeded }
+    let data_dir = match &members[..] {
+        [only] => dir.join(&only.name),
+        _ => dir.to_owned(),
+    };
+    BootstrapOptions {
+        file: dir.join("home.db"),
+        hold: HOLD,
+        members,
+        local: Some(LocalMembers {
+            data_dir,
+            only: Vec::new(),
+        }),
+        token: "standby".to_owned(),
+        client_urls: Vec::new(),
+        tool: Some(release.restore_tool().into()),
+        fetch: Fetch::IfNeeded,
+    }
 }
 
-async fn bootstrap(options: &BootstrapOptions, home: &Cluster) -> Result<Bootstrapped, BootstrapError> {
+async fn bootstrap(
+    options: &BootstrapOptions,
+    home: &Cluster,
+) -> Result<Bootstrapped, BootstrapError> {
     bootstrap_from(options, home, &DirectSnapshots(home.clone())).await
 }
 
-async fn bootstrap_from(options: &BootstrapOptions, home: &Cluster, source: &dyn SnapshotSource) -> Result<Bootstrapped, BootstrapError> {
+async fn bootstrap_from(
+    options: &BootstrapOptions,
+    home: &Cluster,
+    source: &dyn SnapshotSource,
+) -> Result<Bootstrapped, BootstrapError> {
     options.clone().plan(home).await?.run(source, &Quiet).await
 }
 
 /// Writes several pages of leases, and a history with overwrites, deletes and a compaction.
 async fn fill(home: &TestCluster) {
     let id = |n| n * 0x0123_4567_89ab;
-    stream::iter(1..=300).for_each_concurrent(32, |n| home.grant(id(n), 600 + n * 7)).await;
+    stream::iter(1..=300)
+        .for_each_concurrent(32, |n| home.grant(id(n), 600 + n * 7))
+        .await;
     home.grant(i64::MAX, 86_400).await;
     for n in 0..40 {
-        home.put_leased(format!("/registry/leased/{n}"), "v", id(1 + n % 9)).await;
-        home.put(format!("/registry/pods/{}", n % 20), n.to_string()).await;
+        home.put_leased(format!("/registry/leased/{n}"), "v", id(1 + n % 9))
+            .await;
+        home.put(format!("/registry/pods/{}", n % 20), n.to_string())
+            .await;
     }
     home.put(b"\x01binary", "").await;
     home.compact(Revision::new(60), true).await.unwrap();
@@ -68,9 +107,14 @@ async fn start_and_check(home: &TestCluster, mut standby: Etcd) -> TestCluster {
     }
     standby.start_all().await.unwrap();
     let (standby, at) = (TestCluster::attach(standby).await, home.revision().await);
-    let checked = check(&home.as_source(), &standby.as_standby()).await.unwrap();
+    let checked = check(&home.as_source(), &standby.as_standby())
+        .await
+        .unwrap();
     let keys = home.count(&KeyRange::all(), None).await.unwrap();
-    assert_eq!((checked.revision, checked.sampled as i64), (at, keys.min(64)));
+    assert_eq!(
+        (checked.revision, checked.sampled as i64),
+        (at, keys.min(64))
+    );
     let hash = home.hash_kv(at).await.unwrap().hash;
     for url in standby.endpoints() {
         let member = connect(RemoteConfig::of([url]), None, &standby.tasks).await;
@@ -93,11 +137,18 @@ async fn standby_passes_the_check_until_it_differs() {
         let (home, standby, options) = setup(release, 1).await;
         fill(&home).await;
         let done = bootstrap(&options, &home).await.unwrap();
-        assert_eq!((done.ready.revision, done.ready.leases), (home.revision().await, 301));
+        assert_eq!(
+            (done.ready.revision, done.ready.leases),
+            (home.revision().await, 301)
+        );
         assert_eq!(done.commands[0].restore, None);
         let standby = start_and_check(&home, standby).await;
 
-        let error = async || check(&home.as_source(), &standby.as_standby()).await.unwrap_err();
+        let error = async || {
+            check(&home.as_source(), &standby.as_standby())
+                .await
+                .unwrap_err()
+        };
         standby.put("/registry/pods/1", "foreign").await;
         assert!(matches!(error().await, CheckError::Ahead { .. }));
         home.put("/registry/pods/1", "original").await;
@@ -151,9 +202,17 @@ async fn killed_bootstrap_can_be_run_again() {
     for n in 0..30 {
         home.put(format!("/large/{n}"), vec![n; 1 << 20]).await;
     }
-    let members = options.members.iter().map(|m| format!("{}={}", m.name, m.peer_url));
+    let members = options
+        .members
+        .iter()
+        .map(|m| format!("{}={}", m.name, m.peer_url));
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "bootstrap::child", "--ignored"]).env("BOOTSTRAP_HOME", &home.endpoints()[0]).env("BOOTSTRAP_DIR", standby.dir()).env("BOOTSTRAP_MEMBERS", Vec::from_iter(members).join(",")).stdout(Stdio::null());
+    command
+        .args(["--exact", "bootstrap::child", "--ignored"])
+        .env("BOOTSTRAP_HOME", &home.endpoints()[0])
+        .env("BOOTSTRAP_DIR", standby.dir())
+        .env("BOOTSTRAP_MEMBERS", Vec::from_iter(members).join(","))
+        .stdout(Stdio::null());
     // Each run lives a little longer than the one before.
     for kills in 0.. {
         let mut child = command.spawn().unwrap();
@@ -194,7 +253,10 @@ async fn new_run_replaces_data_directories_unless_etcd_has_used_them() {
 
     // A completed run is not resumed, although the home still has the history since its snapshot.
     let revision = home.put("k", "v").await;
-    assert_eq!(bootstrap(&options, &home).await.unwrap().ready.revision, revision);
+    assert_eq!(
+        bootstrap(&options, &home).await.unwrap().ready.revision,
+        revision
+    );
     let _standby = start_and_check(&home, standby).await;
     let error = bootstrap(&options, &home).await.unwrap_err();
     assert!(matches!(error, BootstrapError::Used(_)), "{error}");
@@ -208,12 +270,20 @@ async fn members_on_several_machines_use_one_snapshot() {
     let (home, standby, mut options) = setup(newest(), 2).await;
     options.local.as_mut().unwrap().only = vec![options.members[0].name.clone()];
     let error = bootstrap(&options, &home).await.unwrap_err();
-    assert!(matches!(error, BootstrapError::PartialRestore(_)), "{error}");
+    assert!(
+        matches!(error, BootstrapError::PartialRestore(_)),
+        "{error}"
+    );
     let local = options.local.take();
     let fetched = bootstrap(&options, &home).await.unwrap();
     home.put("k", "later").await;
 
-    let copy = BootstrapOptions { file: standby.dir().join("copy.db"), fetch: Fetch::Copied, local, ..options };
+    let copy = BootstrapOptions {
+        file: standby.dir().join("copy.db"),
+        fetch: Fetch::Copied,
+        local,
+        ..options
+    };
     let bytes = fs::read(&fetched.file).unwrap();
     fs::write(&copy.file, &bytes[..bytes.len() - 1]).unwrap();
     let error = bootstrap(&copy, &home).await.unwrap_err();
@@ -229,9 +299,15 @@ async fn no_member_of_the_home_is_accepted_as_its_standby() {
     // A home that has moved presents the cluster id of its predecessor.
     let moved = VirtualCluster::new(home.home().clone(), home.as_source().log);
     moved.set_cluster_id(7);
-    let moved = Source { home: Cluster::new(Arc::new(moved), None), ..home.as_source() };
+    let moved = Source {
+        home: Cluster::new(Arc::new(moved), None),
+        ..home.as_source()
+    };
     for url in home.endpoints() {
-        let standby = Standby { cluster: connect(RemoteConfig::of([url]), None, &home.tasks).await, members: Vec::new() };
+        let standby = Standby {
+            cluster: connect(RemoteConfig::of([url]), None, &home.tasks).await,
+            members: Vec::new(),
+        };
         for source in [&home.as_source(), &moved] {
             let error = check(source, &standby).await.unwrap_err();
             assert!(matches!(error, CheckError::SameCluster { .. }), "{error}");
@@ -252,10 +328,19 @@ impl FlakySource {
     async fn new(home: &Cluster) -> Self {
         let download = DirectSnapshots(home.clone()).open(None).await.unwrap();
         let chunks: Vec<_> = download.bytes.try_collect().await.unwrap();
-        Self { snapshot: chunks.concat(), ids: Vec::new(), served: Mutex::default() }
+        Self {
+            snapshot: chunks.concat(),
+            ids: Vec::new(),
+            served: Mutex::default(),
+        }
     }
 
-    async fn run(&mut self, options: &BootstrapOptions, home: &Cluster, ids: &[u64]) -> Result<Vec<usize>, BootstrapError> {
+    async fn run(
+        &mut self,
+        options: &BootstrapOptions,
+        home: &Cluster,
+        ids: &[u64],
+    ) -> Result<Vec<usize>, BootstrapError> {
         (self.ids, self.served) = (ids.to_vec(), Mutex::default());
         bootstrap_from(options, home, self).await?;
         Ok(self.served.lock().clone())
@@ -272,7 +357,12 @@ impl SnapshotSource for FlakySource {
         let quarter = self.snapshot.len() / 4;
         served.push(offset as usize / quarter);
         let chunk = Bytes::copy_from_slice(&self.snapshot[offset as usize..][..quarter]);
-        Ok(Download { id: Some(id), offset, size: self.snapshot.len() as u64, bytes: stream::iter([Ok(chunk)]).boxed() })
+        Ok(Download {
+            id: Some(id),
+            offset,
+            size: self.snapshot.len() as u64,
+            bytes: stream::iter([Ok(chunk)]).boxed(),
+        })
     }
 }
 
@@ -302,11 +392,17 @@ async fn next_run_resumes_unless_the_download_was_idle_or_the_home_has_moved() {
         source.run(&options, &home, &[1; 2]).await.unwrap_err();
         match change {
             "moved" => _ = home.put(KEY, r#"{"epoch":2}"#).await,
-            "idle" => for path in [&partial, &state] {
-                fs::File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-            },
+            "idle" => {
+                for path in [&partial, &state] {
+                    fs::File::open(path)
+                        .unwrap()
+                        .set_modified(SystemTime::UNIX_EPOCH)
+                        .unwrap();
+                }
+            }
             _ => {
-                let mut json: serde_json::Value = serde_json::from_slice(&fs::read(&state).unwrap()).unwrap();
+                let mut json: serde_json::Value =
+                    serde_json::from_slice(&fs::read(&state).unwrap()).unwrap();
                 json["begun_unix"] = 1.into();
                 fs::write(&state, json.to_string()).unwrap();
             }

@@ -1,12 +1,30 @@
 //! Connections that fail in controlled ways.
 
-use std::{sync::{Arc, atomic::{AtomicBool, AtomicU32, Ordering}}, time::{Duration, Instant}};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
-use meridian_home::{Call, CallError, Home, HomeStatus, Method, Outcome, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, cluster::Cluster};
+use meridian_home::{
+    Call, CallError, Home, HomeStatus, Method, Outcome, ReadIndex, Replies, Reply, ResponseHeader,
+    StreamCall, cluster::Cluster,
+};
 use meridian_keyspace::{KeyRange, Revision};
 use parking_lot::Mutex;
-use tokio::{io::copy, net::{TcpListener, TcpStream, tcp::{OwnedReadHalf, OwnedWriteHalf}}, sync::watch, task::JoinHandle, time::sleep};
+use tokio::{
+    io::copy,
+    net::{
+        TcpListener, TcpStream,
+        tcp::{OwnedReadHalf, OwnedWriteHalf},
+    },
+    sync::watch,
+    task::JoinHandle,
+    time::sleep,
+};
 use tonic::Code;
 
 use crate::support::TIMEOUT;
@@ -63,7 +81,11 @@ impl Home for Interceptor {
                 .windows(text.len())
                 .any(|part| part == text.as_bytes())
         {
-            until.clone().wait_for(|is_released| *is_released).await.unwrap();
+            until
+                .clone()
+                .wait_for(|is_released| *is_released)
+                .await
+                .unwrap();
         }
         let take = |budget: u32| budget.checked_sub(1);
         match self
@@ -86,7 +108,6 @@ impl Home for Interceptor {
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         self.home.read_index(kind).await
     }
-
 }
 
 /// A TCP proxy that can drop responses while it still forwards requests.
@@ -312,5 +333,11 @@ impl Home for ChaosHome {
         self.inner.read_index(kind).await
     }
 
-    async fn watch_range(&self, range: KeyRange, from: Revision) -> Result<meridian_home::RangeChanges, meridian_home::WatchError> { self.inner.watch_range(range, from).await }
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<meridian_home::RangeChanges, meridian_home::WatchError> {
+        self.inner.watch_range(range, from).await
+    }
 }

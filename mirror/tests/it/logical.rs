@@ -7,7 +7,12 @@ mod refusals;
 use std::{collections::BTreeMap, time::Duration};
 
 use meridian_keyspace::{Record, Revision};
-use meridian_mirror::{Source, Standby, leases::LeaseKeeper, logical::{LogicalConfig, LogicalError, Rules, self}, status::{Mode, State, StatusTracker}};
+use meridian_mirror::{
+    Source, Standby,
+    leases::LeaseKeeper,
+    logical::{self, LogicalConfig, LogicalError, Rules},
+    status::{Mode, State, StatusTracker},
+};
 use meridian_runtime::TaskGroup;
 use meridian_testkit::Release;
 
@@ -22,7 +27,10 @@ struct Clusters {
 
 impl Clusters {
     async fn start(release: &'static Release, standby_members: usize) -> Self {
-        let (home, standby) = tokio::join!(TestCluster::etcd(release), TestCluster::with_members(release, standby_members));
+        let (home, standby) = tokio::join!(
+            TestCluster::etcd(release),
+            TestCluster::with_members(release, standby_members)
+        );
         Self { home, standby }
     }
 
@@ -52,8 +60,15 @@ impl Clusters {
     fn mirror_with(&self, config: LogicalConfig) -> RunningMirror {
         let tracker = StatusTracker::new(config.name.clone(), Mode::Logical);
         let tasks = TaskGroup::root("mirror");
-        let leases = LeaseKeeper::start(Some(&config.name), &self.home, &self.standby, HOLD, &tasks);
-        let running = logical::run(config, self.source(), self.target(), leases, tracker.clone());
+        let leases =
+            LeaseKeeper::start(Some(&config.name), &self.home, &self.standby, HOLD, &tasks);
+        let running = logical::run(
+            config,
+            self.source(),
+            self.target(),
+            leases,
+            tracker.clone(),
+        );
         RunningMirror {
             tracker,
             tasks,
@@ -87,8 +102,14 @@ impl Clusters {
         let name = mirror.tracker.status().name;
         let checkpoint = self.standby.checkpoint(&name).await.unwrap();
         assert_eq!(checkpoint.keys, expected.len() as i64);
-        let missing: Vec<_> = expected.keys().filter(|k| !actual.contains_key(*k)).collect();
-        let extra: Vec<_> = actual.keys().filter(|k| !expected.contains_key(*k)).collect();
+        let missing: Vec<_> = expected
+            .keys()
+            .filter(|k| !actual.contains_key(*k))
+            .collect();
+        let extra: Vec<_> = actual
+            .keys()
+            .filter(|k| !expected.contains_key(*k))
+            .collect();
         assert!(
             missing.is_empty() && extra.is_empty(),
             "{missing:?} {extra:?}"

@@ -4,26 +4,53 @@ mod divergence;
 mod operations;
 mod replay;
 
-use std::{sync::Arc, time::{Duration, Instant}};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use meridian_home::{Follower, cluster::{Cluster, RangeRead}, remote::PeerPort};
+use meridian_home::{
+    Follower,
+    cluster::{Cluster, RangeRead},
+    remote::PeerPort,
+};
 use meridian_keyspace::{Commit, KeyRange, Record, Revision};
-use meridian_mirror::{Mirror, MirrorConfig, MirrorMode, Source, Standby, reserved::GUARD, status::{MirrorStatus, State}};
+use meridian_mirror::{
+    Mirror, MirrorConfig, MirrorMode, Source, Standby,
+    reserved::GUARD,
+    status::{MirrorStatus, State},
+};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use meridian_testkit::Release;
 use tokio::time::{sleep, timeout};
 
-use crate::{faults::ChaosHome, support::{TIMEOUT, TestCluster, eventually, stop_tasks}};
+use crate::{
+    faults::ChaosHome,
+    support::{TIMEOUT, TestCluster, eventually, stop_tasks},
+};
 
-struct Pair { home: TestCluster, standby: TestCluster,
+struct Pair {
+    home: TestCluster,
+    standby: TestCluster,
     /// The connection through which mirrors reach the standby.
-    chaos: Arc<ChaosHome>, use_peer_port: bool }
+    chaos: Arc<ChaosHome>,
+    use_peer_port: bool,
+}
 
 impl Pair {
-    fn new(home: TestCluster, standby: TestCluster, seed: u64) -> Self { Self { chaos: ChaosHome::new(standby.home().clone(), seed), home, standby, use_peer_port: false } }
+    fn new(home: TestCluster, standby: TestCluster, seed: u64) -> Self {
+        Self {
+            chaos: ChaosHome::new(standby.home().clone(), seed),
+            home,
+            standby,
+            use_peer_port: false,
+        }
+    }
 
-    fn embedded(seed: u64) -> Self { Self::new(TestCluster::embedded(), TestCluster::embedded(), seed) }
+    fn embedded(seed: u64) -> Self {
+        Self::new(TestCluster::embedded(), TestCluster::embedded(), seed)
+    }
 
     async fn etcd(release: &'static Release, seed: u64) -> Self {
         let (home, standby) = tokio::join!(TestCluster::etcd(release), TestCluster::etcd(release));
@@ -41,7 +68,10 @@ impl Pair {
             mode: MirrorMode::Parity,
             lease_hold: Duration::from_secs(600),
         };
-        let source = Source { log, ..self.home.as_source() };
+        let source = Source {
+            log,
+            ..self.home.as_source()
+        };
         let cluster = Cluster::new(self.chaos.clone(), None);
         let member = match self.use_peer_port {
             true => {
@@ -66,7 +96,8 @@ impl Pair {
             let status = mirror.status();
             assert!(!status.state.needs_operator(), "{status:?}");
             self.standby.revision().await >= target
-        }).await;
+        })
+        .await;
         target
     }
 
@@ -116,11 +147,17 @@ async fn records(cluster: &Cluster, at: Revision) -> Vec<Record> {
 
 /// Returns the whole history up to `until`, without the guard.
 async fn commits(cluster: &Cluster, until: Revision) -> Vec<Commit> {
-    let mut log = Follower::open(cluster, Revision::new(2), None, TIMEOUT).await.unwrap();
+    let mut log = Follower::open(cluster, Revision::new(2), None, TIMEOUT)
+        .await
+        .unwrap();
     let (mut commits, count) = (Vec::new(), until.get() as usize - 1);
-    while commits.len() < count { commits.extend(timeout(TIMEOUT, log.next()).await.unwrap().unwrap()); }
+    while commits.len() < count {
+        commits.extend(timeout(TIMEOUT, log.next()).await.unwrap().unwrap());
+    }
     commits.truncate(count);
-    for commit in &mut commits { commit.records.retain(|record| record.key() != GUARD); }
+    for commit in &mut commits {
+        commit.records.retain(|record| record.key() != GUARD);
+    }
     commits
 }
 

@@ -1,18 +1,32 @@
 //! A promotion restores the original TTLs, even if it is interrupted.
 
-use std::{collections::BTreeMap, sync::{Arc, Mutex, atomic::{AtomicU32, Ordering}}, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use meridian_home::cluster::{Cluster, ExpectedKey, Step, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
-use meridian_mirror::{leases::{Hold, LOGICAL_MARKER, LeaseKeeper, MARKER, marker_ttl}, promote::{LogicalScope, Progress, PromoteError, PromoteOptions, Promoted, self}, reserved};
+use meridian_mirror::{
+    leases::{Hold, LOGICAL_MARKER, LeaseKeeper, MARKER, marker_ttl},
+    promote::{self, LogicalScope, Progress, PromoteError, PromoteOptions, Promoted},
+    reserved,
+};
 use meridian_revlog::topology::{KEY, Topology};
 use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
 
-use crate::{faults::{delaying, failing_after, with_budget}, support::{TIMEOUT, TestCluster, eventually, leased_put, newest, releases, stop_tasks}};
+use crate::{
+    faults::{delaying, failing_after, with_budget},
+    support::{TIMEOUT, TestCluster, eventually, leased_put, newest, releases, stop_tasks},
+};
 
- const HOLD: i64 = 3600;
+const HOLD: i64 = 3600;
 
 /// Creates leases 1 to 4 with an original TTL of 100 s. Lease 4 has no keys.
 async fn fill_standby(standby: &TestCluster) {
@@ -25,11 +39,13 @@ async fn fill_standby(standby: &TestCluster) {
     standby.put("plain", "p").await;
     standby.put("guard", "g").await;
     for (key, lease) in [("a", 1), ("b", 2), ("c", 2), ("d", 3)] {
-        standby.put_leased(key, format!("value of {key}"), lease).await;
+        standby
+            .put_leased(key, format!("value of {key}"), lease)
+            .await;
     }
 }
 
- async fn run(standby: &Cluster) -> Result<Promoted, PromoteError> {
+async fn run(standby: &Cluster) -> Result<Promoted, PromoteError> {
     promote::run(standby, &PromoteOptions::default(), &|_| {}).await
 }
 
@@ -53,7 +69,9 @@ async fn all(standby: &TestCluster) -> Vec<(String, String, i64)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let records = standby.all().await;
     let fields = records.iter().map(Record::fields);
-    fields.map(|f| (text(f.key), text(f.value), f.lease.get())).collect()
+    fields
+        .map(|f| (text(f.key), text(f.value), f.lease.get()))
+        .collect()
 }
 
 fn expected() -> Vec<(String, String, i64)> {
@@ -78,8 +96,11 @@ async fn assert_promoted(standby: &TestCluster) {
     assert_eq!(standby.lease(MARKER.get()).await, None);
 }
 
- async fn standbys() -> Vec<TestCluster> {
-    vec![TestCluster::embedded(), TestCluster::etcd(releases().last().unwrap()).await]
+async fn standbys() -> Vec<TestCluster> {
+    vec![
+        TestCluster::embedded(),
+        TestCluster::etcd(releases().last().unwrap()).await,
+    ]
 }
 
 #[tokio::test]
@@ -91,9 +112,7 @@ async fn promotion_restores_ttls_and_keeps_keys_attached() {
         let events = Mutex::new(Vec::new());
         let record = |event: Progress| events.lock().unwrap().push(event);
         let options = PromoteOptions::default();
-        let promoted = promote::run(&standby, &options, &record)
-            .await
-            .unwrap();
+        let promoted = promote::run(&standby, &options, &record).await.unwrap();
         let expected = Promoted {
             leases: 4,
             keys: 4,
@@ -105,14 +124,21 @@ async fn promotion_restores_ttls_and_keeps_keys_attached() {
         assert_promoted(&standby).await;
         assert_eq!(standby.granted(9).await, Some(60));
         let events = events.into_inner().unwrap();
-        let steps = [promote::Step::Detaching, promote::Step::Granting, promote::Step::Finishing];
+        let steps = [
+            promote::Step::Detaching,
+            promote::Step::Granting,
+            promote::Step::Finishing,
+        ];
         assert!(
             steps
                 .iter()
                 .all(|step| events.iter().any(|event| event.step == *step))
         );
         let again = run(&standby).await;
-        assert!(matches!(again, Err(PromoteError::AlreadyPromoted)), "{again:?}");
+        assert!(
+            matches!(again, Err(PromoteError::AlreadyPromoted)),
+            "{again:?}"
+        );
         assert_promoted(&standby).await;
         // A mirror refuses the promoted cluster.
         let tasks = TaskGroup::root("mirror");
@@ -140,14 +166,9 @@ async fn promotion_resumes_after_a_failure_at_any_call() {
                 Err(error) => panic!("cut after {calls} calls: {error}"),
             }
             for lease in 1..=4 {
-                standby
-                    .lease_revoke(LeaseId::new(lease))
-                    .await
-                    .unwrap();
+                standby.lease_revoke(LeaseId::new(lease)).await.unwrap();
             }
-            standby
-                .delete(reserved::PROMOTION)
-                .await;
+            standby.delete(reserved::PROMOTION).await;
             calls += 1;
         }
         assert!(calls > 15, "{calls}");
@@ -161,7 +182,9 @@ async fn concurrent_client_writes_are_preserved() {
         // Interrupt the promotion as soon as the keys are detached.
         let mut calls = 1;
         while all(&standby).await.contains(&expected()[0]) {
-            run(&failing_after(standby.home(), calls)).await.unwrap_err();
+            run(&failing_after(standby.home(), calls))
+                .await
+                .unwrap_err();
             calls += 1;
         }
         standby.grant(30, 500).await;
@@ -282,12 +305,10 @@ async fn running_mirror_stops_renewing_after_promotion() {
         let keeper = LeaseKeeper::start(None, &home, &standby, hold, &tasks);
         home.grant(1, 100).await;
         keeper.ensure(&[LeaseId::new(1)]).await.unwrap();
-        eventually("it is promoted", async || {
-            match run(&standby).await {
-                Ok(_) => true,
-                Err(PromoteError::Contested(_)) => false,
-                Err(error) => panic!("{error}"),
-            }
+        eventually("it is promoted", async || match run(&standby).await {
+            Ok(_) => true,
+            Err(PromoteError::Contested(_)) => false,
+            Err(error) => panic!("{error}"),
         })
         .await;
         eventually("the keeper stops", async || keeper.was_promoted()).await;
@@ -301,32 +322,35 @@ async fn running_mirror_stops_renewing_after_promotion() {
 
 #[tokio::test]
 async fn listed_leases_are_skipped_and_a_cleared_cluster_can_be_promoted_again() {
-        let standby = TestCluster::etcd(newest()).await;
-        fill_standby(&standby).await;
-        // Granted by clients while the cluster was the home, for longer than the hold.
-        standby.grant(9, 2 * HOLD).await;
-        standby.put_leased("own", "o", 9).await;
-        let options = PromoteOptions {
-            without_hold: [(LeaseId::new(9), 2 * HOLD)].into(),
-            ..PromoteOptions::default()
-        };
-        let promoted = promote::run(&standby, &options, &|_| {}).await;
-        assert_eq!(promoted.unwrap().leases_skipped, 1);
-        assert_eq!(standby.granted(9).await, Some(2 * HOLD));
-        let again = run(&standby).await;
-        assert!(matches!(again, Err(PromoteError::AlreadyPromoted)), "{again:?}");
-        promote::clear_completed(&standby).await.unwrap();
-        let (_, record) = standby.get(reserved::PROMOTION).await.unwrap();
-        assert_eq!(record, None);
-        let again = run(&standby).await;
-        assert!(matches!(again, Err(PromoteError::NoMarker)), "{again:?}");
-        standby
-            .grant(MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
-            .await;
-        let again = run(&standby).await.unwrap();
-        // The other leases lost their hold in the first promotion.
-        assert_eq!((again.leases, again.leases_skipped), (1, 4));
-        assert_eq!(standby.granted(9).await, Some(HOLD));
+    let standby = TestCluster::etcd(newest()).await;
+    fill_standby(&standby).await;
+    // Granted by clients while the cluster was the home, for longer than the hold.
+    standby.grant(9, 2 * HOLD).await;
+    standby.put_leased("own", "o", 9).await;
+    let options = PromoteOptions {
+        without_hold: [(LeaseId::new(9), 2 * HOLD)].into(),
+        ..PromoteOptions::default()
+    };
+    let promoted = promote::run(&standby, &options, &|_| {}).await;
+    assert_eq!(promoted.unwrap().leases_skipped, 1);
+    assert_eq!(standby.granted(9).await, Some(2 * HOLD));
+    let again = run(&standby).await;
+    assert!(
+        matches!(again, Err(PromoteError::AlreadyPromoted)),
+        "{again:?}"
+    );
+    promote::clear_completed(&standby).await.unwrap();
+    let (_, record) = standby.get(reserved::PROMOTION).await.unwrap();
+    assert_eq!(record, None);
+    let again = run(&standby).await;
+    assert!(matches!(again, Err(PromoteError::NoMarker)), "{again:?}");
+    standby
+        .grant(MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
+        .await;
+    let again = run(&standby).await.unwrap();
+    // The other leases lost their hold in the first promotion.
+    assert_eq!((again.leases, again.leases_skipped), (1, 4));
+    assert_eq!(standby.granted(9).await, Some(HOLD));
 }
 
 #[tokio::test]
@@ -334,7 +358,13 @@ async fn promoting_one_logical_mirror_leaves_the_others_running() {
     let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
     let tasks = TaskGroup::root("mirrors");
     let keeper = |name: &str| {
-        LeaseKeeper::start(Some(name), &home, &standby, Duration::from_secs(600), &tasks)
+        LeaseKeeper::start(
+            Some(name),
+            &home,
+            &standby,
+            Duration::from_secs(600),
+            &tasks,
+        )
     };
     let keepers = [keeper("one"), keeper("two")];
     for (lease, name) in [(1, "one"), (2, "two"), (3, "two")] {
@@ -397,39 +427,42 @@ async fn only_a_standalone_parity_promotion_deletes_the_topology_record() {
 #[tokio::test]
 async fn restored_leases_are_renewed_until_the_promotion_ends() {
     let all = KeyRange::from_wire(b"a", b"b");
-    let scope = LogicalScope { mirror: "one".to_owned(), within: vec![all] };
+    let scope = LogicalScope {
+        mirror: "one".to_owned(),
+        within: vec![all],
+    };
     let each = [None, Some(scope)].map(async |scope| {
         let standby = TestCluster::etcd(newest()).await;
-            let is_logical = scope.is_some();
-            standby
-                .grant(MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
-                .await;
-            standby.grant(1, 3 + HOLD).await;
-            standby.grant(2, 3).await;
-            standby.put_leased("a", "v", 1).await;
-            let clock = TestCluster::embedded();
-            clock.grant(9, 6).await;
-            let (open, until) = watch::channel(false);
-            let slow = delaying(standby.home(), r#""stage":"done""#, until);
-            let options = PromoteOptions {
-                logical: scope,
-                ..PromoteOptions::default()
-            };
-            let waiting = async {
-                eventually("twice the TTL has passed", async || {
-                    clock.lease(9).await.is_none()
-                })
-                .await;
-                assert_eq!(standby.granted(1).await, Some(3));
-                assert!(standby.has("a").await);
-                assert!(
-                    !is_logical || standby.lease(2).await.is_none(),
-                    "a foreign lease was renewed"
-                );
-                open.send(true).unwrap();
-            };
-            let (promoted, ()) = tokio::join!(promote::run(&slow, &options, &|_| {}), waiting);
-            assert_eq!(promoted.unwrap().leases, 1);
+        let is_logical = scope.is_some();
+        standby
+            .grant(MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
+            .await;
+        standby.grant(1, 3 + HOLD).await;
+        standby.grant(2, 3).await;
+        standby.put_leased("a", "v", 1).await;
+        let clock = TestCluster::embedded();
+        clock.grant(9, 6).await;
+        let (open, until) = watch::channel(false);
+        let slow = delaying(standby.home(), r#""stage":"done""#, until);
+        let options = PromoteOptions {
+            logical: scope,
+            ..PromoteOptions::default()
+        };
+        let waiting = async {
+            eventually("twice the TTL has passed", async || {
+                clock.lease(9).await.is_none()
+            })
+            .await;
+            assert_eq!(standby.granted(1).await, Some(3));
+            assert!(standby.has("a").await);
+            assert!(
+                !is_logical || standby.lease(2).await.is_none(),
+                "a foreign lease was renewed"
+            );
+            open.send(true).unwrap();
+        };
+        let (promoted, ()) = tokio::join!(promote::run(&slow, &options, &|_| {}), waiting);
+        assert_eq!(promoted.unwrap().leases, 1);
     });
     join_all(each).await;
 }

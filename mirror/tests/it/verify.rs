@@ -2,15 +2,32 @@
 
 mod pair;
 
-use std::{collections::BTreeSet, ops::ControlFlow, sync::{Arc, Mutex, atomic::{AtomicBool, Ordering}}, time::Duration};
+use std::{
+    collections::BTreeSet,
+    ops::ControlFlow,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
-use meridian_home::{cluster::{CheckpointedWrite, Credentials, WriteOp}, remote::RemoteConfig};
+use meridian_home::{
+    cluster::{CheckpointedWrite, Credentials, WriteOp},
+    remote::RemoteConfig,
+};
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_mirror::{Side, reserved, verify::{AuthComparison, Difference, Fault, HashComparison, HashReport, HashVerdict, Options, Progress, Subject, VerifyError, continuous, run}};
+use meridian_mirror::{
+    Side, reserved,
+    verify::{
+        AuthComparison, Difference, Fault, HashComparison, HashReport, HashVerdict, Options,
+        Progress, Subject, VerifyError, continuous, run,
+    },
+};
 
-use crate::support::{TestCluster, connect, leased_put, newest, put, releases, rules, stop_tasks};
 use self::pair::{Corruption, LEASES, Pair, quiet, unchanged};
+use crate::support::{TestCluster, connect, leased_put, newest, put, releases, rules, stop_tasks};
 
 fn parity() -> Options {
     Options::of(Subject::Parity)
@@ -18,40 +35,42 @@ fn parity() -> Options {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_is_equal_while_writes_continue() {
-        let pair = Pair::start([newest(), newest()], 1, unchanged).await;
-        let is_done = AtomicBool::new(false);
-        let write = async {
-            let mut i = 0;
-            while !is_done.load(Ordering::Relaxed) {
-                pair.home.put(format!("/live/{:03}", i % 300), i.to_string()).await;
-                i += 1;
-            }
-            i
-        };
-        let verify = async {
-            let mut results = Vec::new();
-            let options = parity();
-            let pause = Duration::from_millis(10);
-            let each = |result: &Result<_, _>| {
-                results.push(result.clone().unwrap());
-                if results.len() == 5 {
-                    return ControlFlow::Break(());
-                }
-                ControlFlow::Continue(())
-            };
-            continuous(&pair.home, &pair.standby, &options, pause, &quiet, each).await;
-            is_done.store(true, Ordering::Relaxed);
-            results
-        };
-        let (written, results) = tokio::join!(write, verify);
-        assert!(written > 10, "{written}");
-        for report in &results {
-            assert!(report.is_proven(), "{report:?}");
-            assert_eq!(report.home_digest, report.standby_digest);
-            assert!(report.home_keys > 600, "{report:?}");
+    let pair = Pair::start([newest(), newest()], 1, unchanged).await;
+    let is_done = AtomicBool::new(false);
+    let write = async {
+        let mut i = 0;
+        while !is_done.load(Ordering::Relaxed) {
+            pair.home
+                .put(format!("/live/{:03}", i % 300), i.to_string())
+                .await;
+            i += 1;
         }
-        assert!(results[4].home_revision > results[0].home_revision);
-        pair.stop().await;
+        i
+    };
+    let verify = async {
+        let mut results = Vec::new();
+        let options = parity();
+        let pause = Duration::from_millis(10);
+        let each = |result: &Result<_, _>| {
+            results.push(result.clone().unwrap());
+            if results.len() == 5 {
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        };
+        continuous(&pair.home, &pair.standby, &options, pause, &quiet, each).await;
+        is_done.store(true, Ordering::Relaxed);
+        results
+    };
+    let (written, results) = tokio::join!(write, verify);
+    assert!(written > 10, "{written}");
+    for report in &results {
+        assert!(report.is_proven(), "{report:?}");
+        assert_eq!(report.home_digest, report.standby_digest);
+        assert!(report.home_keys > 600, "{report:?}");
+    }
+    assert!(results[4].home_revision > results[0].home_revision);
+    pair.stop().await;
 }
 
 fn corrupt(ops: &mut Vec<WriteOp>) {
@@ -88,69 +107,69 @@ fn only_fault(differences: &[Difference], key: &str) -> Fault {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_corruption_is_reported() {
-        let pair = Pair::start([newest(), newest()], 1, corrupt).await;
-        pair.home.put("/byte", "abcde").await;
-        pair.home.put_leased(b"/lease", b"v", LEASES[0]).await;
-        pair.home.put("/other-name", "v").await;
-        for value in ["1", "2", "3"] {
-            pair.home.put("/version", value).await;
+    let pair = Pair::start([newest(), newest()], 1, corrupt).await;
+    pair.home.put("/byte", "abcde").await;
+    pair.home.put_leased(b"/lease", b"v", LEASES[0]).await;
+    pair.home.put("/other-name", "v").await;
+    for value in ["1", "2", "3"] {
+        pair.home.put("/version", value).await;
+    }
+    pair.home.put("/two/missing", "never arrives").await;
+    pair.catch_up().await;
+    let report = pair.verify(&parity()).await.unwrap();
+    assert!(report.is_different() && !report.is_proven(), "{report:?}");
+    assert_eq!(report.counts.keys, 6, "{report:#?}");
+    let faults = |key| only_fault(&report.differences, key);
+    assert!(matches!(
+        faults("/byte"),
+        Fault::Value {
+            first_at: 3,
+            home_byte: Some(b'd'),
+            standby_byte: Some(b'X'),
+            ..
         }
-        pair.home.put("/two/missing", "never arrives").await;
-        pair.catch_up().await;
-        let report = pair.verify(&parity()).await.unwrap();
-        assert!(report.is_different() && !report.is_proven(), "{report:?}");
-        assert_eq!(report.counts.keys, 6, "{report:#?}");
-        let faults = |key| only_fault(&report.differences, key);
-        assert!(matches!(
-            faults("/byte"),
-            Fault::Value {
-                first_at: 3,
-                home_byte: Some(b'd'),
-                standby_byte: Some(b'X'),
-                ..
-            }
-        ));
-        let [home, standby] = LEASES;
-        assert_eq!(faults("/lease"), Fault::Lease { home, standby });
-        let (home, standby) = (3, 2);
-        assert_eq!(faults("/version"), Fault::Version { home, standby });
-        assert!(matches!(faults("/other-name"), Fault::Missing { .. }));
-        assert!(matches!(faults("/wrong-name"), Fault::Extra { .. }));
-        assert!(matches!(faults("/two/missing"), Fault::Missing { .. }));
-        pair.stop().await;
+    ));
+    let [home, standby] = LEASES;
+    assert_eq!(faults("/lease"), Fault::Lease { home, standby });
+    let (home, standby) = (3, 2);
+    assert_eq!(faults("/version"), Fault::Version { home, standby });
+    assert!(matches!(faults("/other-name"), Fault::Missing { .. }));
+    assert!(matches!(faults("/wrong-name"), Fault::Extra { .. }));
+    assert!(matches!(faults("/two/missing"), Fault::Missing { .. }));
+    pair.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn compaction_restarts_the_verification() {
-        let pair = Pair::start([newest(), newest()], 1, unchanged).await;
-        pair.catch_up().await;
-        let events = Mutex::new(Vec::new());
-        // Compact the home after the first page.
-        let compact = |progress: Progress| {
-            let is_first = matches!(progress, Progress::Compared { .. })
-                && !events.lock().unwrap().iter().any(is_chunk);
-            events.lock().unwrap().push(progress);
-            if is_first {
-                pair.home.etcdctl(&["put", "/moves", "on"]);
-                let revision = header_revision(&pair.home.etcdctl(&["get", "/moves", "-w", "json"]));
-                pair.home.etcdctl(&["compact", &revision]);
+    let pair = Pair::start([newest(), newest()], 1, unchanged).await;
+    pair.catch_up().await;
+    let events = Mutex::new(Vec::new());
+    // Compact the home after the first page.
+    let compact = |progress: Progress| {
+        let is_first = matches!(progress, Progress::Compared { .. })
+            && !events.lock().unwrap().iter().any(is_chunk);
+        events.lock().unwrap().push(progress);
+        if is_first {
+            pair.home.etcdctl(&["put", "/moves", "on"]);
+            let revision = header_revision(&pair.home.etcdctl(&["get", "/moves", "-w", "json"]));
+            pair.home.etcdctl(&["compact", &revision]);
+        }
+    };
+    let report = run(&pair.home, &pair.standby, &parity(), &compact).await;
+    let report = report.unwrap();
+    assert_eq!(report.restarts, 1, "{report:?}");
+    assert!(report.is_proven(), "{report:?}");
+    let again = |p: &Progress| {
+        matches!(
+            p,
+            Progress::Restarted {
+                side: Side::Home,
+                ..
             }
-        };
-        let report = run(&pair.home, &pair.standby, &parity(), &compact).await;
-        let report = report.unwrap();
-        assert_eq!(report.restarts, 1, "{report:?}");
-        assert!(report.is_proven(), "{report:?}");
-        let again = |p: &Progress| {
-            matches!(
-                p,
-                Progress::Restarted {
-                    side: Side::Home,
-                    ..
-                }
-            )
-        };
-        assert!(events.lock().unwrap().iter().any(again));
-        pair.stop().await;
+        )
+    };
+    assert!(events.lock().unwrap().iter().any(again));
+    pair.stop().await;
 }
 
 fn is_chunk(progress: &Progress) -> bool {
@@ -191,25 +210,25 @@ fn etcdctl_hashes(etcd: &TestCluster, report: &HashReport) -> BTreeSet<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hashes_of_all_members_are_equal_and_etcdctl_prints_the_same() {
-        let pair = Pair::start([newest(), newest()], 3, unchanged).await;
-        let options = pair.with_hashes().await;
-        // In the second round, the home already has a guard.
-        for round in 0..2 {
-            pair.home.put("/round", round.to_string()).await;
-            pair.home.delete("/round").await;
-            let report = pair.verify(&options).await.unwrap();
-            assert!(report.is_proven(), "{report:#?}");
-            let hashes = hashes(&report.hashkv);
-            assert_eq!(hashes.verdict, HashVerdict::Equal);
-            assert_eq!((hashes.members.len(), hashes.unreachable.len()), (6, 0));
-            // Later writes do not change the hash at that revision.
-            pair.home.put("/after", "the proof").await;
-            pair.catch_up().await;
-            let home = etcdctl_hashes(&pair.home, hashes);
-            assert_eq!(home, etcdctl_hashes(&pair.standby, hashes));
-            assert_eq!(home, [u64::from(hashes.members[0].hash)].into());
-        }
-        pair.stop().await;
+    let pair = Pair::start([newest(), newest()], 3, unchanged).await;
+    let options = pair.with_hashes().await;
+    // In the second round, the home already has a guard.
+    for round in 0..2 {
+        pair.home.put("/round", round.to_string()).await;
+        pair.home.delete("/round").await;
+        let report = pair.verify(&options).await.unwrap();
+        assert!(report.is_proven(), "{report:#?}");
+        let hashes = hashes(&report.hashkv);
+        assert_eq!(hashes.verdict, HashVerdict::Equal);
+        assert_eq!((hashes.members.len(), hashes.unreachable.len()), (6, 0));
+        // Later writes do not change the hash at that revision.
+        pair.home.put("/after", "the proof").await;
+        pair.catch_up().await;
+        let home = etcdctl_hashes(&pair.home, hashes);
+        assert_eq!(home, etcdctl_hashes(&pair.standby, hashes));
+        assert_eq!(home, [u64::from(hashes.members[0].hash)].into());
+    }
+    pair.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -226,7 +245,9 @@ async fn different_etcd_versions_are_never_reported_as_different() {
 
 async fn check_order(corrupt: Corruption, expected: HashVerdict) {
     let pair = Pair::start([newest(), newest()], 1, corrupt).await;
-    pair.home.write(vec![put("/first", b"v"), put("/second", b"v")]).await;
+    pair.home
+        .write(vec![put("/first", b"v"), put("/second", b"v")])
+        .await;
     pair.catch_up().await;
     let report = pair.verify(&pair.with_hashes().await).await.unwrap();
     assert_eq!(report.counts.keys, 0, "{report:#?}");
@@ -246,7 +267,10 @@ async fn hash_comparison_without_a_running_mirror_is_inconclusive() {
     let pair = Pair::start([newest(), newest()], 1, unchanged).await;
     pair.catch_up().await;
     stop_tasks(pair.tasks.clone()).await;
-    let options = Options { timeout: Duration::from_millis(300), ..pair.with_hashes().await };
+    let options = Options {
+        timeout: Duration::from_millis(300),
+        ..pair.with_hashes().await
+    };
     let report = pair.verify(&options).await.unwrap();
     assert!(!report.is_proven() && !report.is_different(), "{report:#?}");
     assert!(
@@ -259,7 +283,8 @@ async fn hash_comparison_without_a_running_mirror_is_inconclusive() {
 async fn write(home: &TestCluster, writer: usize) {
     let mut i = 0_u64;
     loop {
-        home.put(format!("/busy/{writer}/{}", i % 50), i.to_string()).await;
+        home.put(format!("/busy/{writer}/{}", i % 50), i.to_string())
+            .await;
         i += 1;
     }
 }
@@ -284,34 +309,37 @@ async fn hashes_are_compared_under_concurrent_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_roles_and_permissions_that_differ_are_reported() {
-        let pair = Pair::start([newest(), newest()], 1, unchanged).await;
-        pair.catch_up().await;
-        for etcd in [&pair.home, &pair.standby] {
-            etcd.etcdctl(&["role", "add", "root"]);
-            etcd.etcdctl(&["user", "add", "root:secret"]);
-            etcd.etcdctl(&["user", "grant-role", "root", "root"]);
-            etcd.etcdctl(&["role", "add", "app"]);
-        }
-        let home = &pair.home;
-        home.etcdctl(&["role", "grant-permission", "app", "readwrite", "/a", "/b"]);
-        home.etcdctl(&["user", "add", "ann:secret"]);
-        home.etcdctl(&["auth", "enable"]);
-        let root = Credentials { user: "root".to_owned(), password: "secret".to_owned() };
-        let as_root = connect(RemoteConfig::of(home.endpoints()), Some(root), &home.tasks).await;
-        let options = Options::of(Subject::Parity);
-        let report = run(&as_root, &pair.standby, &options, &quiet)
-            .await
-            .unwrap();
-        assert!(report.is_proven(), "drift is no difference: {report:#?}");
-        let AuthComparison::Compared { drift, .. } = &report.auth else {
-            panic!("{:?}", report.auth);
-        };
-        let expected = [
-            "authentication is enabled on the home, disabled on the standby",
-            "user ann exists only on the home",
-            "role app has permission readwrite /a to /b only on the home",
-        ];
-        assert_eq!(drift, &expected);
+    let pair = Pair::start([newest(), newest()], 1, unchanged).await;
+    pair.catch_up().await;
+    for etcd in [&pair.home, &pair.standby] {
+        etcd.etcdctl(&["role", "add", "root"]);
+        etcd.etcdctl(&["user", "add", "root:secret"]);
+        etcd.etcdctl(&["user", "grant-role", "root", "root"]);
+        etcd.etcdctl(&["role", "add", "app"]);
+    }
+    let home = &pair.home;
+    home.etcdctl(&["role", "grant-permission", "app", "readwrite", "/a", "/b"]);
+    home.etcdctl(&["user", "add", "ann:secret"]);
+    home.etcdctl(&["auth", "enable"]);
+    let root = Credentials {
+        user: "root".to_owned(),
+        password: "secret".to_owned(),
+    };
+    let as_root = connect(RemoteConfig::of(home.endpoints()), Some(root), &home.tasks).await;
+    let options = Options::of(Subject::Parity);
+    let report = run(&as_root, &pair.standby, &options, &quiet)
+        .await
+        .unwrap();
+    assert!(report.is_proven(), "drift is no difference: {report:#?}");
+    let AuthComparison::Compared { drift, .. } = &report.auth else {
+        panic!("{:?}", report.auth);
+    };
+    let expected = [
+        "authentication is enabled on the home, disabled on the standby",
+        "user ann exists only on the home",
+        "role app has permission readwrite /a to /b only on the home",
+    ];
+    assert_eq!(drift, &expected);
 }
 
 /// Writes the copies and a checkpoint for the home's revision.
@@ -384,5 +412,4 @@ async fn logical_copy_is_compared_at_its_checkpoint() {
         report.differences[0].standby_key.as_deref(),
         Some("/copy/1")
     );
-
 }

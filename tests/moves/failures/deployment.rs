@@ -4,15 +4,14 @@ use std::{collections::BTreeMap, fs, net::SocketAddr, time::Duration};
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    request,
     client::Client,
     cluster::{Cluster, EtcdConfig},
     gateway::{Gateway, GatewayPlan},
-    link::{NodeProcess, Node, NodePlan, PreparedSite, Site, SitePlan},
+    link::{Node, NodePlan, NodeProcess, PreparedSite, Site, SitePlan},
     pki::Authority,
     plain_http,
     release::Release,
-    standby,
+    request, standby,
     wait::{TIMEOUT, eventually, within},
     wan::{Conditions, UdpWan, Wan},
 };

@@ -257,7 +257,9 @@ impl Deployment {
         let own = self.machine(target).udp_addresses();
         if target == Target::Link {
             for address in self.sites[1].machine.udp_addresses() {
-                self.sites[0].wan.sever_directions(address, inbound, outbound);
+                self.sites[0]
+                    .wan
+                    .sever_directions(address, inbound, outbound);
             }
         }
         for forwarder in self.forwarders() {

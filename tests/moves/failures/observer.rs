@@ -11,10 +11,9 @@ use std::{
 use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
-    request,
     client::Client,
     regions::{Watcher, compare, home_events},
-    sites,
+    request, sites,
     wait::{TIMEOUT, retry_unavailable},
 };
 use tokio::{

@@ -4,12 +4,11 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    request,
     gateway::binary,
     mirror::{Mirror, MirrorPlan},
     plain_http,
     release::Release,
-    standby,
+    request, standby,
     wait::{TIMEOUT, within},
 };
 use rustix::process::Signal;

@@ -12,7 +12,7 @@ use crate::{
     client::Client,
     pki::{Authority, Identity, NodeCertificate},
     ports, users,
-    wan::{Conditions, Gate, Volume, UdpWan},
+    wan::{Conditions, Gate, UdpWan, Volume},
 };
 
 /// Configuration of a [`Node`].

@@ -1,6 +1,12 @@
 //! A `meridian run` process that can be killed, frozen and restarted with the same ports and files.
 
-use std::{collections::HashSet, fs, net::{Ipv4Addr, SocketAddr}, path::{Path, PathBuf}, process::Command};
+use std::{
+    collections::HashSet,
+    fs,
+    net::{Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context, Result};
 use meridian_testkit::{process::Process, wait::TIMEOUT};
@@ -64,7 +70,10 @@ impl NodeProcess {
     pub fn launch(&mut self) -> Result<()> {
         if self.process.is_none() {
             let mut command = Command::new(binary());
-            command.args(["run", "--config"]).arg(&self.file).envs(self.env.clone());
+            command
+                .args(["run", "--config"])
+                .arg(&self.file)
+                .envs(self.env.clone());
             self.process = Some(Process::spawn(&self.name, &mut command, &self.log)?);
         }
         Ok(())
@@ -118,7 +127,9 @@ impl NodeProcess {
     /// Waits until `/readyz` succeeds.
     pub async fn ready(&mut self) -> Result<()> {
         let process = self.process.as_mut().context("the node is not running")?;
-        process.wait_ready(|| plain_http::check_ready(self.admin)).await
+        process
+            .wait_ready(|| plain_http::check_ready(self.admin))
+            .await
     }
 
     /// Whether the process exited on its own.
@@ -149,7 +160,9 @@ impl NodeProcess {
 
     pub fn log_tail(&self) -> String {
         let stopped = || format!("--- {} is not running\n", self.name);
-        self.process.as_ref().map_or_else(stopped, Process::log_tail)
+        self.process
+            .as_ref()
+            .map_or_else(stopped, Process::log_tail)
     }
 }
 

@@ -145,7 +145,9 @@ impl Site {
 
     /// Returns `/move.json`.
     pub async fn status(&self) -> Result<Value> {
-        crate::expect::exact_numbers(plain_http::admin_json(self.machine.admin, "/move.json").await?)
+        crate::expect::exact_numbers(
+            plain_http::admin_json(self.machine.admin, "/move.json").await?,
+        )
     }
 
     pub async fn wait_for_stage(&self, stage: &str, deadline: Duration) -> Result<()> {
@@ -173,7 +175,8 @@ impl Site {
         let mut command = self.command(args);
         let run = within(COMMAND_TIMEOUT, "meridian", command.output()).await?;
         let run = run.context("start meridian")?;
-        let output = [run.stdout, run.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
+        let output =
+            [run.stdout, run.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
         Ok(CommandOutput {
             success: run.status.success(),
             output: output.concat(),

@@ -121,7 +121,12 @@ impl Watcher {
 }
 
 /// Reads the events under `prefix` from the home, for the revisions `from..=until`.
-pub async fn home_events(home: &Client, prefix: &str, from: i64, until: i64) -> Result<Vec<EventDigest>> {
+pub async fn home_events(
+    home: &Client,
+    prefix: &str,
+    from: i64,
+    until: i64,
+) -> Result<Vec<EventDigest>> {
     let mut seen: Vec<EventDigest> = Vec::new();
     let request = watch_request(&Bytes::from(prefix.to_owned()), from);
     let (mut watching, _) = WatchStream::start(home, request).await?;
@@ -206,9 +211,13 @@ impl WatchTask {
 
     async fn receive(&self, mut watching: WatchStream, seen: &mut Vec<EventDigest>) -> Result<()> {
         let mut last_response = Instant::now();
-        let is_silent = |last_response: Instant| last_response.elapsed() >= IDLE_TIMEOUT && self.streams != Streams::One;
+        let is_silent = |last_response: Instant| {
+            last_response.elapsed() >= IDLE_TIMEOUT && self.streams != Streams::One
+        };
         while !self.stopped.load(Ordering::Relaxed) && !is_silent(last_response) {
-            match tokio::time::timeout(POLL_INTERVAL, watching.stream.next_within(IDLE_TIMEOUT)).await {
+            match tokio::time::timeout(POLL_INTERVAL, watching.stream.next_within(IDLE_TIMEOUT))
+                .await
+            {
                 Ok(Ok(response)) => {
                     record(&response, seen)?;
                     last_response = Instant::now();

@@ -19,8 +19,8 @@ use meridian_etcd_api::etcdserverpb::{
 use tokio::{task::JoinHandle, time::MissedTickBehavior};
 
 use crate::{
-    request,
     client::Client,
+    request,
     wait::{TIMEOUT, eventually, within},
 };
 
@@ -58,7 +58,11 @@ impl Writers {
         };
         let every = Duration::from_secs(1) / writes_per_second.max(1);
         let task = tokio::spawn(writer.run(every));
-        Ok(Self { stopped, done, task })
+        Ok(Self {
+            stopped,
+            done,
+            task,
+        })
     }
 
     /// Stops writing and returns the number of acknowledged writes.

@@ -122,7 +122,12 @@ impl PathModel {
         }
     }
 
-    pub(super) fn schedule(&mut self, now: Instant, bytes: usize, conditions: &Conditions) -> Delivery {
+    pub(super) fn schedule(
+        &mut self,
+        now: Instant,
+        bytes: usize,
+        conditions: &Conditions,
+    ) -> Delivery {
         if conditions.gate != Gate::Open || self.happens(conditions.loss) {
             return Delivery::Lost;
         }
@@ -156,12 +161,7 @@ impl PathModel {
     }
 
     /// Returns when the packet leaves the bottleneck, or `None` if the queue is full.
-    fn transmit(
-        &mut self,
-        now: Instant,
-        bytes: usize,
-        conditions: &Conditions,
-    ) -> Option<Instant> {
+    fn transmit(&mut self, now: Instant, bytes: usize, conditions: &Conditions) -> Option<Instant> {
         let Some(rate) = conditions.bytes_per_second else {
             return Some(now);
         };
@@ -203,7 +203,9 @@ mod tests {
         };
         let deliveries = deliveries(7, conditions);
         let lost = fraction(&deliveries, |delivery| *delivery == Delivery::Lost);
-        let twice = fraction(&deliveries, |delivery| matches!(delivery, Delivery::Twice(..)));
+        let twice = fraction(&deliveries, |delivery| {
+            matches!(delivery, Delivery::Twice(..))
+        });
         assert!((0.04..0.06).contains(&lost), "{lost}");
         assert!((0.08..0.12).contains(&twice), "{twice}");
     }
@@ -238,7 +240,11 @@ mod tests {
             let Delivery::Once(due) = path.schedule(now, 100, &conditions) else {
                 panic!("lost");
             };
-            assert!(due >= before && due >= now + conditions.delay && due <= now + conditions.delay + conditions.jitter);
+            assert!(
+                due >= before
+                    && due >= now + conditions.delay
+                    && due <= now + conditions.delay + conditions.jitter
+            );
             before = due;
         }
     }
@@ -268,7 +274,9 @@ mod tests {
             ..Conditions::default()
         };
         let (mut path, now) = (PathModel::new(1), Instant::now());
-        let deliveries: Vec<Delivery> = (0..100).map(|_| path.schedule(now, 1_250, &conditions)).collect();
+        let deliveries: Vec<Delivery> = (0..100)
+            .map(|_| path.schedule(now, 1_250, &conditions))
+            .collect();
         let through: Vec<Instant> = deliveries
             .iter()
             .filter_map(|delivery| match delivery {
@@ -286,7 +294,11 @@ mod tests {
     fn nothing_passes_a_shut_gate() {
         for gate in [Gate::Blackhole, Gate::Cut] {
             let deliveries = deliveries(1, Conditions::default().with_gate(gate));
-            assert!(deliveries.iter().all(|delivery| *delivery == Delivery::Lost));
+            assert!(
+                deliveries
+                    .iter()
+                    .all(|delivery| *delivery == Delivery::Lost)
+            );
         }
     }
 }

@@ -63,7 +63,11 @@ impl InFlight {
     }
 
     fn take_due(&mut self, now: Instant) -> Option<Packet> {
-        let packet = self.packets.first_entry().filter(|first| first.key().0 <= now)?.remove();
+        let packet = self
+            .packets
+            .first_entry()
+            .filter(|first| first.key().0 <= now)?
+            .remove();
         self.bytes -= packet.bytes.len();
         Some(packet)
     }
@@ -126,7 +130,11 @@ impl Queue {
             if let Some(packet) = in_flight.take_due(now) {
                 return Some(packet);
             }
-            let wait = in_flight.packets.keys().next().map_or(POLL_INTERVAL, |(at, _)| *at - now);
+            let wait = in_flight
+                .packets
+                .keys()
+                .next()
+                .map_or(POLL_INTERVAL, |(at, _)| *at - now);
             in_flight = self
                 .changed
                 .wait_timeout(in_flight, wait.min(POLL_INTERVAL))

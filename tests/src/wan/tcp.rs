@@ -21,7 +21,10 @@ use tokio::{
     time::sleep_until,
 };
 
-use super::{counters::{Counters, TCP_SEGMENT, Traffic}, model::{Conditions, Directions, FORWARD, Gate, PathModel, REVERSE}};
+use super::{
+    counters::{Counters, TCP_SEGMENT, Traffic},
+    model::{Conditions, Directions, FORWARD, Gate, PathModel, REVERSE},
+};
 
 const CHUNK_BYTES: usize = 16 * 1024;
 
@@ -106,7 +109,9 @@ impl Drop for Wan {
 }
 
 fn is_cut(directions: &Directions) -> bool {
-    directions.iter().any(|direction| direction.gate == Gate::Cut)
+    directions
+        .iter()
+        .any(|direction| direction.gate == Gate::Cut)
 }
 
 #[derive(Clone, Debug)]
@@ -155,7 +160,8 @@ impl Proxy {
         from: impl AsyncRead + Unpin,
         to: impl AsyncWrite + Unpin,
     ) {
-        let delay_ms = usize::try_from(self.directions.borrow()[direction].delay.as_millis()).unwrap_or(0);
+        let delay_ms =
+            usize::try_from(self.directions.borrow()[direction].delay.as_millis()).unwrap_or(0);
         let (sender, receiver) = mpsc::channel(BUFFER_CHUNKS + delay_ms * CHUNKS_PER_MS);
         tokio::join!(
             self.receive_loop(direction, PathModel::new(seed), from, sender),
@@ -180,7 +186,8 @@ impl Proxy {
             self.counters[direction].sent(segments(bytes.len()), bytes.len());
             let directions = *self.directions.borrow();
             let due = path.arrival(Instant::now(), &directions[direction]);
-            let stall = retransmission_delay(&mut path, segments(bytes.len()), direction, &directions);
+            let stall =
+                retransmission_delay(&mut path, segments(bytes.len()), direction, &directions);
             if to.send(Chunk { due, stall, bytes }).await.is_err() {
                 return;
             }
@@ -198,7 +205,8 @@ impl Proxy {
         while let Some(chunk) = from.recv().await {
             sleep_until(chunk.due.into()).await;
             let was_shut = directions.borrow()[direction].gate == Gate::Blackhole;
-            let open = directions.wait_for(|directions| directions[direction].gate != Gate::Blackhole);
+            let open =
+                directions.wait_for(|directions| directions[direction].gate != Gate::Blackhole);
             let Ok(now) = open.await.map(|now| *now) else {
                 return;
             };
@@ -240,7 +248,12 @@ fn round_trip(directions: &Directions) -> Duration {
     directions.iter().map(|direction| direction.delay).sum()
 }
 
-fn retransmission_delay(path: &mut PathModel, segments: u64, direction: usize, directions: &Directions) -> Duration {
+fn retransmission_delay(
+    path: &mut PathModel,
+    segments: u64,
+    direction: usize,
+    directions: &Directions,
+) -> Duration {
     let lost = (0..segments).any(|_| path.happens(directions[direction].loss));
     if lost {
         round_trip(directions)
@@ -251,8 +264,13 @@ fn retransmission_delay(path: &mut PathModel, segments: u64, direction: usize, d
 
 /// Returns a connection's throughput limit in bytes per second, given bandwidth and loss.
 fn rate(direction: usize, directions: &Directions) -> Option<f64> {
-    let path = directions[direction].bytes_per_second.map(|rate| rate.max(1) as f64);
-    let (loss, seconds) = (directions[direction].loss, round_trip(directions).as_secs_f64());
+    let path = directions[direction]
+        .bytes_per_second
+        .map(|rate| rate.max(1) as f64);
+    let (loss, seconds) = (
+        directions[direction].loss,
+        round_trip(directions).as_secs_f64(),
+    );
     if loss <= 0.0 || seconds <= 0.0 {
         return path;
     }

@@ -6,7 +6,10 @@
 use std::{
     collections::{HashMap, HashSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::{AtomicBool, Ordering}},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -91,9 +94,9 @@ impl UdpWan {
 
     /// Opens or blocks both directions, and keeps the other conditions.
     pub fn gate(&self, gate: Gate) {
-        self.shared
-            .directions
-            .send_modify(|directions| *directions = directions.map(|direction| direction.with_gate(gate)));
+        self.shared.directions.send_modify(|directions| {
+            *directions = directions.map(|direction| direction.with_gate(gate))
+        });
     }
 
     /// Drops all datagrams from and to one client.
@@ -268,7 +271,10 @@ impl Shared {
         datagram: &[u8],
         packet: impl Fn(Vec<u8>) -> Packet,
     ) {
-        match in_flight.path.schedule(Instant::now(), datagram.len(), conditions) {
+        match in_flight
+            .path
+            .schedule(Instant::now(), datagram.len(), conditions)
+        {
             Delivery::Lost => self.counters[direction].lost(1, datagram.len()),
             Delivery::Once(due) => self.push(direction, in_flight, due, packet(datagram.to_vec())),
             Delivery::Twice(due, again) => {

@@ -40,7 +40,12 @@ pub struct EtcdConfig {
 impl EtcdConfig {
     /// Returns a configuration with etcd's default settings.
     pub fn new(release: &'static Release, members: usize) -> Self {
-        Self { release, members, flags: Vec::new(), tls: None }
+        Self {
+            release,
+            members,
+            flags: Vec::new(),
+            tls: None,
+        }
     }
 
     /// Adds a flag, such as `--max-txn-ops=300`.
@@ -90,7 +95,13 @@ impl MemberLayout {
     /// Reserves ports for a member that stores its data in `dir/name`.
     pub fn new(name: &str, dir: &Path) -> Result<Self> {
         let [client, peer] = ports::free()?;
-        Ok(Self { name: name.to_owned(), client, peer_url: format!("http://{peer}"), data_dir: dir.join(name), tls_health: None })
+        Ok(Self {
+            name: name.to_owned(),
+            client,
+            peer_url: format!("http://{peer}"),
+            data_dir: dir.join(name),
+            tls_health: None,
+        })
     }
 
     /// Returns the command that starts this member of `cluster`.
@@ -101,13 +112,19 @@ impl MemberLayout {
             .args(["--listen-client-urls", &self.endpoint()])
             .args(["--advertise-client-urls", &self.endpoint()])
             .args(["--listen-peer-urls", &self.peer_url])
-            .args(self.tls_health.map(|address| format!("--listen-metrics-urls=http://{address}")));
+            .args(
+                self.tls_health
+                    .map(|address| format!("--listen-metrics-urls=http://{address}")),
+            );
         command
     }
 
     /// Flags that both the server and `snapshot restore` accept.
     pub fn bootstrap_flags(&self, cluster: &[Self]) -> [String; 5] {
-        let peers: Vec<_> = cluster.iter().map(|member| format!("{}={}", member.name, member.peer_url)).collect();
+        let peers: Vec<_> = cluster
+            .iter()
+            .map(|member| format!("{}={}", member.name, member.peer_url))
+            .collect();
         [
             format!("--name={}", self.name),
             format!("--data-dir={}", self.data_dir.display()),
@@ -170,7 +187,12 @@ impl Etcd {
             }
             members.push(member);
         }
-        Ok(Self { config: config.clone(), processes: members.iter().map(|_| None).collect(), members, dir })
+        Ok(Self {
+            config: config.clone(),
+            processes: members.iter().map(|_| None).collect(),
+            members,
+            dir,
+        })
     }
 
     /// Starts or restarts all members and waits until they are healthy.
@@ -189,7 +211,9 @@ impl Etcd {
         let mut command = member.command(&release.etcd, &self.members);
         command.args(["--logger=zap", "--log-outputs=stderr"]);
         if let Some(tls) = &self.config.tls {
-            command.args(["--client-cert-auth", "--trusted-ca-file"]).arg(&tls.ca);
+            command
+                .args(["--client-cert-auth", "--trusted-ca-file"])
+                .arg(&tls.ca);
             command.arg("--cert-file").arg(&tls.server.cert);
             command.arg("--key-file").arg(&tls.server.key);
         }
@@ -203,8 +227,14 @@ impl Etcd {
     /// Waits until member `n` serves linearizable reads.
     pub async fn wait_healthy(&mut self, n: usize) -> Result<()> {
         let address = self.members[n].tls_health.unwrap_or(self.address(n));
-        let process = self.processes[n].as_mut().context("the member is not running")?;
-        process.wait_ready(|| async move { within(HEALTH_CHECK_TIMEOUT, "GET /health", check_health(address)).await? }).await
+        let process = self.processes[n]
+            .as_mut()
+            .context("the member is not running")?;
+        process
+            .wait_ready(|| async move {
+                within(HEALTH_CHECK_TIMEOUT, "GET /health", check_health(address)).await?
+            })
+            .await
     }
 
     /// Adds a flag that applies to each member from its next start.
@@ -288,7 +318,10 @@ impl Etcd {
 
     /// Returns the name and peer URL of each member.
     pub fn members(&self) -> Vec<(String, String)> {
-        self.members.iter().map(|member| (member.name.clone(), member.peer_url.clone())).collect()
+        self.members
+            .iter()
+            .map(|member| (member.name.clone(), member.peer_url.clone()))
+            .collect()
     }
 
     /// Runs `etcdctl` against all members and returns its standard output.
@@ -304,30 +337,48 @@ impl Etcd {
     /// Saves a snapshot of member 0 and returns its path.
     pub fn snapshot(&self) -> Result<PathBuf> {
         let file = self.dir().join("snapshot.db");
-        stdout_of(self.etcdctl_for(&self.endpoint(0)).args(["snapshot", "save"]).arg(&file))?;
+        stdout_of(
+            self.etcdctl_for(&self.endpoint(0))
+                .args(["snapshot", "save"])
+                .arg(&file),
+        )?;
         Ok(file)
     }
 
     /// Returns the last log lines of every running member.
     pub fn log_tails(&self) -> String {
-        let tails: Vec<_> = self.processes.iter().flatten().map(Process::log_tail).collect();
+        let tails: Vec<_> = self
+            .processes
+            .iter()
+            .flatten()
+            .map(Process::log_tail)
+            .collect();
         tails.join("\n")
     }
 
     fn etcdctl_for(&self, endpoints: &str) -> Command {
         let mut command = clean_command(&self.release().etcdctl);
-        command.args(["--dial-timeout=30s", "--command-timeout=30s", "--endpoints", endpoints]);
+        command.args([
+            "--dial-timeout=30s",
+            "--command-timeout=30s",
+            "--endpoints",
+            endpoints,
+        ]);
         command
     }
 
     fn process(&self, n: usize) -> Result<&Process> {
-        self.processes[n].as_ref().context("the member is not running")
+        self.processes[n]
+            .as_ref()
+            .context("the member is not running")
     }
 }
 
 async fn check_health(address: SocketAddr) -> Result<()> {
     let mut stream = TcpStream::connect(address).await?;
-    let request = format!("GET /health?exclude=NOSPACE HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request = format!(
+        "GET /health?exclude=NOSPACE HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
+    );
     stream.write_all(request.as_bytes()).await?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;

@@ -40,7 +40,11 @@ struct Pool {
 
 impl Pool {
     const fn new() -> Self {
-        Self { locks: VecDeque::new(), next_block: 0, unused: Vec::new() }
+        Self {
+            locks: VecDeque::new(),
+            next_block: 0,
+            unused: Vec::new(),
+        }
     }
 
     fn take(&mut self) -> Result<SocketAddr> {
@@ -48,7 +52,8 @@ impl Pool {
             if !self.unused.is_empty() {
                 break;
             }
-            self.try_reserve_block().context("cannot reserve test ports")?;
+            self.try_reserve_block()
+                .context("cannot reserve test ports")?;
         }
         self.unused.pop().context("all test ports are in use")
     }
@@ -57,13 +62,23 @@ impl Pool {
         let first = FIRST_PORT + self.next_block * BLOCK_PORTS;
         self.next_block = (self.next_block + 1) % BLOCKS;
         // Not `TMPDIR`, which differs between concurrent test runs.
-        let dir = PathBuf::from(format!("/tmp/meridian-test-ports-{}", rustix::process::getuid().as_raw()));
+        let dir = PathBuf::from(format!(
+            "/tmp/meridian-test-ports-{}",
+            rustix::process::getuid().as_raw()
+        ));
         fs::create_dir_all(&dir)?;
-        let lock = File::options().create(true).append(true).open(dir.join(first.to_string()))?;
+        let lock = File::options()
+            .create(true)
+            .append(true)
+            .open(dir.join(first.to_string()))?;
         if lock.try_lock().is_ok() {
             self.locks.push_front(lock);
             self.locks.truncate(RESERVED_BLOCKS_MAX);
-            self.unused = (first..first + BLOCK_PORTS).rev().map(loopback).filter(is_free).collect();
+            self.unused = (first..first + BLOCK_PORTS)
+                .rev()
+                .map(loopback)
+                .filter(is_free)
+                .collect();
         }
         Ok(())
     }

@@ -29,7 +29,11 @@ impl Process {
     pub fn spawn(name: &str, command: &mut Command, log: &Path) -> Result<Self> {
         let file = File::options().create(true).append(true).open(log);
         let file = file.with_context(|| format!("cannot open {}", log.display()))?;
-        let child = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn();
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(file.try_clone()?)
+            .stderr(file)
+            .spawn();
         Ok(Self {
             name: name.to_owned(),
             child: child.with_context(|| format!("cannot start {command:?}"))?,
@@ -38,8 +42,18 @@ impl Process {
     }
 
     /// Like [`Self::spawn`], but builds the command.
-    pub fn start<A: AsRef<OsStr>>(name: &str, program: &Path, args: impl IntoIterator<Item = A>, env: &[(&str, &str)], log: &Path) -> Result<Self> {
-        Self::spawn(name, Command::new(program).args(args).envs(env.iter().copied()), log)
+    pub fn start<A: AsRef<OsStr>>(
+        name: &str,
+        program: &Path,
+        args: impl IntoIterator<Item = A>,
+        env: &[(&str, &str)],
+        log: &Path,
+    ) -> Result<Self> {
+        Self::spawn(
+            name,
+            Command::new(program).args(args).envs(env.iter().copied()),
+            log,
+        )
     }
 
     /// Returns the process id.
@@ -49,7 +63,8 @@ impl Process {
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        kill_process(Pid::from_child(&self.child), signal).with_context(|| format!("cannot signal {}", self.name))
+        kill_process(Pid::from_child(&self.child), signal)
+            .with_context(|| format!("cannot signal {}", self.name))
     }
 
     /// Returns the exit status, or `None` while the process runs.
@@ -60,13 +75,19 @@ impl Process {
     /// Waits until the process exits.
     pub async fn wait_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
         eventually(timeout, &format!("{} exits", self.name), || {
-            std::future::ready(self.exit_status().and_then(|status| status.context("still running")))
+            std::future::ready(
+                self.exit_status()
+                    .and_then(|status| status.context("still running")),
+            )
         })
         .await
     }
 
     /// Calls `probe` until it succeeds. Fails early if the process exits. The error includes the end of the log.
-    pub async fn wait_ready<F: Future<Output = Result<()>>>(&mut self, mut probe: impl FnMut() -> F) -> Result<()> {
+    pub async fn wait_ready<F: Future<Output = Result<()>>>(
+        &mut self,
+        mut probe: impl FnMut() -> F,
+    ) -> Result<()> {
         let result = eventually(TIMEOUT, &format!("{} is ready", self.name), || {
             let (status, probe) = (self.exit_status(), probe());
             async move {
@@ -97,7 +118,11 @@ impl Process {
         let log = self.log();
         let lines: Vec<_> = log.lines().collect();
         let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
-        format!("--- last lines of {} ({})\n{tail}", self.name, self.log.display())
+        format!(
+            "--- last lines of {} ({})\n{tail}",
+            self.name,
+            self.log.display()
+        )
     }
 }
 
@@ -115,7 +140,10 @@ impl Drop for Process {
 pub fn clean_command(program: &Path) -> Command {
     let mut command = Command::new(program);
     for (name, _) in env::vars_os() {
-        if ["ETCD_", "ETCDCTL_", "MERIDIAN__"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+        if ["ETCD_", "ETCDCTL_", "MERIDIAN__"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
             command.env_remove(name);
         }
     }
@@ -124,9 +152,15 @@ pub fn clean_command(program: &Path) -> Command {
 
 /// Runs a command that must succeed, and returns its standard output. Blocks the thread.
 pub fn stdout_of(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
+    let output = command
+        .output()
+        .with_context(|| format!("cannot start {command:?}"))?;
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?} failed with {}\n{stdout}{stderr}", output.status);
+    ensure!(
+        output.status.success(),
+        "{command:?} failed with {}\n{stdout}{stderr}",
+        output.status
+    );
     Ok(stdout.into_owned())
 }

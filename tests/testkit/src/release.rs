@@ -48,7 +48,10 @@ impl Release {
     /// Returns one installation of each version, newest first. Fails if there is none.
     pub fn installed() -> Result<&'static [Self]> {
         static RELEASES: LazyLock<Vec<Release>> = LazyLock::new(find);
-        ensure!(!RELEASES.is_empty(), "etcd is not installed. Run `cargo xtask setup`.");
+        ensure!(
+            !RELEASES.is_empty(),
+            "etcd is not installed. Run `cargo xtask setup`."
+        );
         Ok(&RELEASES)
     }
 
@@ -70,7 +73,11 @@ impl Release {
     /// Returns the program that restores snapshots: `etcdutl`, or `etcdctl` before 3.5.
     pub fn restore_tool(&self) -> PathBuf {
         let etcdutl = self.etcd.with_file_name("etcdutl");
-        if etcdutl.is_file() { etcdutl } else { self.etcdctl.clone() }
+        if etcdutl.is_file() {
+            etcdutl
+        } else {
+            self.etcdctl.clone()
+        }
     }
 }
 
@@ -81,8 +88,14 @@ pub fn tools_dir() -> PathBuf {
 
 fn find() -> Vec<Release> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let entries = [tools_dir(), "/opt/etcd".into()].into_iter().flat_map(|parent| parent.read_dir()).flatten();
-    let dirs = entries.flatten().map(|entry| entry.path()).chain(env::split_paths(&path));
+    let entries = [tools_dir(), "/opt/etcd".into()]
+        .into_iter()
+        .flat_map(|parent| parent.read_dir())
+        .flatten();
+    let dirs = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .chain(env::split_paths(&path));
     let mut releases: Vec<_> = dirs.filter_map(|dir| inspect(&dir)).collect();
     releases.sort_by_key(|release| Reverse(release.version));
     releases.dedup_by_key(|release| release.version);
@@ -96,6 +109,12 @@ pub fn inspect(dir: &Path) -> Option<Release> {
         return None;
     }
     let output = stdout_of(clean_command(&etcd).arg("--version")).ok()?;
-    let version = output.lines().find_map(|line| line.strip_prefix("etcd Version: "))?;
-    Some(Release { version: version.parse().ok()?, etcd, etcdctl })
+    let version = output
+        .lines()
+        .find_map(|line| line.strip_prefix("etcd Version: "))?;
+    Some(Release {
+        version: version.parse().ok()?,
+        etcd,
+        etcdctl,
+    })
 }

@@ -1,20 +1,16 @@
 //! The links of `meridian dev`: real QUIC on loopback with a simulated delay, and new certificates at each
 //! start.
 
-use std::{
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use meridian_delegate::{Congestion, Hub, HubConfig, Node, LinkConfig, NodeConfig, NodeName};
+use meridian_delegate::{Congestion, Hub, HubConfig, LinkConfig, Node, NodeConfig, NodeName};
 use meridian_home::embedded::EmbeddedHome;
 use meridian_runtime::TaskGroup;
 
 use super::wan::{self, ANY_PORT};
 use crate::{
-    pki::{Existing, CaDirectory, NODE_DAYS, NodeFiles, Privilege, Subject},
+    pki::{CaDirectory, Existing, NODE_DAYS, NodeFiles, Privilege, Subject},
     wire::Upstream,
 };
 
@@ -64,9 +60,9 @@ impl Links {
             window_bytes: WINDOW_BYTES,
         };
         let node = Node::start(config, &self.tasks).context("start the link")?;
-            // Other regions measure the same round trip to this one.
-            let proxy = wan::start(ANY_PORT, node.local_addr(), round_trip / 2, &self.tasks);
-            node.set_rtt_address(proxy.await?.to_string());
+        // Other regions measure the same round trip to this one.
+        let proxy = wan::start(ANY_PORT, node.local_addr(), round_trip / 2, &self.tasks);
+        node.set_rtt_address(proxy.await?.to_string());
         Ok(Upstream::of_node(node))
     }
 

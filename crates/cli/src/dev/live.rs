@@ -1,6 +1,10 @@
 //! The status lines of `meridian dev`. They are redrawn in place on a terminal, and printed otherwise.
 
-use std::{convert::Infallible, io::{self, IsTerminal, Write}, time::Duration};
+use std::{
+    convert::Infallible,
+    io::{self, IsTerminal, Write},
+    time::Duration,
+};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::sleep;
@@ -55,13 +59,20 @@ impl Write for Live {
 
 /// `previous` holds the read and write counts from `seconds` ago.
 fn status_line(region: &Region, previous: &mut (u64, u64), seconds: u64) -> String {
-    let (etcd, engine) = (region.view().etcd().unwrap_or_default(), region.view().engine());
+    let (etcd, engine) = (
+        region.view().etcd().unwrap_or_default(),
+        region.view().engine(),
+    );
     let (reads, writes) = (etcd.reads_local + etcd.reads_home, etcd.writes);
     let (old_reads, old_writes) = std::mem::replace(previous, (reads, writes));
     let staleness = engine.staleness().map(|age| age.as_millis());
     format!(
         "{}: revision {}, staleness {}, {} reads/s, {} writes/s, {} connections",
-        region.name, engine.revision(), staleness.map_or("unknown".to_owned(), |ms| format!("{ms} ms")),
-        (reads - old_reads) / seconds, (writes - old_writes) / seconds, etcd.connections,
+        region.name,
+        engine.revision(),
+        staleness.map_or("unknown".to_owned(), |ms| format!("{ms} ms")),
+        (reads - old_reads) / seconds,
+        (writes - old_writes) / seconds,
+        etcd.connections,
     )
 }

@@ -2,7 +2,9 @@
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
-    path::PathBuf, sync::Arc, time::Duration,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
 };
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
@@ -10,7 +12,7 @@ use clap::Args;
 use meridian_conf::ZooKeeper;
 use meridian_engine::EngineConfig;
 use meridian_gateway_etcd::ApiConfig;
-use meridian_home::{embedded::{EmbeddedConfig, EmbeddedHome}};
+use meridian_home::embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_runtime::{
     TaskGroup, accept,
     admin::{self, Access, AdminServer, Listener},
@@ -19,7 +21,8 @@ use meridian_runtime::{
 use tokio::net::TcpListener;
 
 use crate::wire::{
-    ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView, Upstream, ZooKeeperPlan, named,
+    ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView, Upstream,
+    ZooKeeperPlan, named,
 };
 
 const READY_STALENESS: Duration = Duration::from_secs(10);
@@ -84,7 +87,9 @@ pub(super) struct Ports {
 impl RegionPorts {
     pub(super) fn open(&self) -> Result<[Ports; 3]> {
         let is_default = (self.us_listen, self.eu_listen) == (US, EU);
-        let ap = self.ap_listen.unwrap_or(if is_default { AP } else { loopback(0) });
+        let ap = self
+            .ap_listen
+            .unwrap_or(if is_default { AP } else { loopback(0) });
         Ok([
             self.bind("us", US, self.us_listen, self.us_admin, self.us_consul)?,
             self.bind("eu", EU, self.eu_listen, self.eu_admin, self.eu_consul)?,
@@ -93,7 +98,14 @@ impl RegionPorts {
     }
 
     /// A region whose etcd address is not the default uses free ports, so that two instances can run.
-    fn bind(&self, region: &str, default: SocketAddr, etcd: SocketAddr, admin: Option<SocketAddr>, consul: Option<SocketAddr>) -> Result<Ports> {
+    fn bind(
+        &self,
+        region: &str,
+        default: SocketAddr,
+        etcd: SocketAddr,
+        admin: Option<SocketAddr>,
+        consul: Option<SocketAddr>,
+    ) -> Result<Ports> {
         let offset = default.port() - US.port();
         let port = |in_us| if etcd == default { in_us + offset } else { 0 };
         let admin = admin.unwrap_or(loopback(port(2378)));
@@ -105,16 +117,25 @@ impl RegionPorts {
         let checked_flag = |name, address: SocketAddr| {
             let (is_allowed, fix) = match name {
                 "admin" => (false, "use 127.0.0.1"),
-                _ => (self.allow_plaintext, "use 127.0.0.1 or pass --allow-plaintext"),
+                _ => (
+                    self.allow_plaintext,
+                    "use 127.0.0.1 or pass --allow-plaintext",
+                ),
             };
-            ensure!(is_allowed || address.ip().to_canonical().is_loopback(), "--{region}-{name}: {address} is reachable from other machines and has no TLS; {fix}");
+            ensure!(
+                is_allowed || address.ip().to_canonical().is_loopback(),
+                "--{region}-{name}: {address} is reachable from other machines and has no TLS; {fix}"
+            );
             Ok(format!("--{region}-{name}"))
         };
         let bind = |name, at| named(&checked_flag(name, at)?, accept::bind(at)).map_err(Error::msg);
         let (etcd, admin) = (bind("listen", etcd)?, bind("admin", admin)?);
         let flag = checked_flag("consul", http)?;
         let consul = ConsulPorts::open(http, Some(dns), [&flag, &flag]).map_err(Error::msg)?;
-        let mut conf = ZooKeeper { commands: vec!["*".to_owned()], ..ZooKeeper::default() };
+        let mut conf = ZooKeeper {
+            commands: vec!["*".to_owned()],
+            ..ZooKeeper::default()
+        };
         conf.listen = SocketAddr::new(etcd.local_addr()?.ip(), port(2181));
         let mut zookeeper = ZooKeeperPlan::open(&conf, "ZooKeeper port").or_else(|_| {
             // ZooKeeper itself may be running on this machine.
@@ -122,7 +143,12 @@ impl RegionPorts {
             ZooKeeperPlan::open(&conf, "ZooKeeper port").map_err(Error::msg)
         })?;
         zookeeper.config.super_digest = self.zookeeper_super_digest.clone();
-        Ok(Ports { etcd, admin, consul, zookeeper })
+        Ok(Ports {
+            etcd,
+            admin,
+            consul,
+            zookeeper,
+        })
     }
 }
 

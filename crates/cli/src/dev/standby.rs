@@ -1,15 +1,12 @@
 //! The standby of `meridian dev`. It starts as a copy of the embedded home, so it needs no bootstrap.
 
-use std::{
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use meridian_home::Home;
 use meridian_mirror::{MirrorConfig, MirrorMode};
 use meridian_runtime::TaskGroup;
 
-use crate::wire::{MirrorEnds, MirrorPlan, MirrorView, Verification, Upstream, source, standby_of};
+use crate::wire::{MirrorEnds, MirrorPlan, MirrorView, Upstream, Verification, source, standby_of};
 
 const LEASE_HOLD: Duration = Duration::from_secs(3600);
 

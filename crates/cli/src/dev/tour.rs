@@ -115,7 +115,10 @@ async fn switchover(world: &World, writer: &Writer) -> Result<()> {
     wait_settled(world, EU, &[US, AP]).await?;
     let stats = writer.next_write().await?;
     let seen = watch.count_consecutive(stats.written).await?;
-    show(&format!("   ap   {} writes, {} refused; the longest took {:.0?}", stats.written, stats.refused, stats.longest));
+    show(&format!(
+        "   ap   {} writes, {} refused; the longest took {:.0?}",
+        stats.written, stats.refused, stats.longest
+    ));
     show(&format!(
         "   us   watch received {seen} of them in order, without a gap or an error"
     ));
@@ -147,9 +150,7 @@ async fn cut_and_fail_over(world: &mut World, writer: &Writer) -> Result<u64> {
 }
 
 async fn return_of_old_home(world: &mut World, lost: u64) -> Result<()> {
-    show(
-        "\n4. eu returns, steps down before it serves a request, and lists its lost writes",
-    );
+    show("\n4. eu returns, steps down before it serves a request, and lists its lost writes");
     world.start_hub(EU).await?;
     wait_for_stage(world, EU, "following").await?;
     let client = world.sites[EU].gateway_client()?;
@@ -178,7 +179,11 @@ async fn rebuild(world: &mut World) -> Result<()> {
 }
 
 async fn all_equal(world: &World, written: u64) -> Result<()> {
-    let at = world.sites[AP].cluster_client()?.read_index().await?.revision;
+    let at = world.sites[AP]
+        .cluster_client()?
+        .read_index()
+        .await?
+        .revision;
     let mut all = Vec::new();
     for site in &world.sites {
         wait_for_revision(site, at).await?;
@@ -231,17 +236,16 @@ async fn wait_settled(world: &World, home: usize, others: &[usize]) -> Result<()
 }
 
 async fn wait_for_stage(world: &World, site: usize, stage: &str) -> Result<()> {
-    wait_until(&world.sites[site], stage, |status| {
-        status["stage"] == stage
-    })
-    .await
+    wait_until(&world.sites[site], stage, |status| status["stage"] == stage).await
 }
 
 async fn wait_until(site: &world::Site, what: &str, holds: impl Fn(&Value) -> bool) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         let result = fetch::get(&site.admin, "/move.json").await;
-        let status = result.ok().and_then(|text| serde_json::from_str(&text).ok());
+        let status = result
+            .ok()
+            .and_then(|text| serde_json::from_str(&text).ok());
         let status: Value = status.unwrap_or_default();
         if holds(&status) {
             return Ok(());

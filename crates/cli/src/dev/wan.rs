@@ -2,10 +2,20 @@
 //!
 //! It preserves their order, and drops them only if they are too large or a queue is full.
 
-use std::{collections::HashMap, io, net::{IpAddr, Ipv4Addr, SocketAddr}, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use meridian_runtime::TaskGroup;
-use tokio::{net::UdpSocket, sync::mpsc, time::{Instant, sleep_until, timeout}};
+use tokio::{
+    net::UdpSocket,
+    sync::mpsc,
+    time::{Instant, sleep_until, timeout},
+};
 
 pub(super) const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
@@ -21,7 +31,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 type Datagram = (Instant, Vec<u8>);
 
 /// Forwards from `listen` to `target` until `tasks` stop. Returns the bound address.
-pub(super) async fn start(listen: SocketAddr, target: SocketAddr, delay: Duration, tasks: &TaskGroup) -> io::Result<SocketAddr> {
+pub(super) async fn start(
+    listen: SocketAddr,
+    target: SocketAddr,
+    delay: Duration,
+    tasks: &TaskGroup,
+) -> io::Result<SocketAddr> {
     let front = Arc::new(UdpSocket::bind(listen).await?);
     let (address, group, stop) = (front.local_addr()?, tasks.clone(), tasks.token());
     tasks.spawn_permanent("wan", async move {
@@ -44,7 +59,13 @@ pub(super) async fn start(listen: SocketAddr, target: SocketAddr, delay: Duratio
 }
 
 /// Each client has its own socket towards the target, so that responses can be routed back.
-async fn serve_client(front: Arc<UdpSocket>, client: SocketAddr, target: SocketAddr, outbound: mpsc::Receiver<Datagram>, delay: Duration) -> io::Result<()> {
+async fn serve_client(
+    front: Arc<UdpSocket>,
+    client: SocketAddr,
+    target: SocketAddr,
+    outbound: mpsc::Receiver<Datagram>,
+    delay: Duration,
+) -> io::Result<()> {
     let back = UdpSocket::bind(ANY_PORT).await?;
     let (queue, inbound) = mpsc::channel(QUEUE_DATAGRAMS_MAX);
     let responses = async {
@@ -84,16 +105,25 @@ mod tests {
         let (tasks, delay) = (TaskGroup::root("test"), Duration::from_millis(40));
         let client = UdpSocket::bind(ANY_PORT).await.unwrap();
         let server = UdpSocket::bind(ANY_PORT).await.unwrap();
-        let mut to = start(ANY_PORT, server.local_addr().unwrap(), delay, &tasks).await.unwrap();
+        let mut to = start(ANY_PORT, server.local_addr().unwrap(), delay, &tasks)
+            .await
+            .unwrap();
         for (sender, receiver) in [(&client, &server), (&server, &client)] {
             let sent = Instant::now();
-            sender.send_to(&[99; DATAGRAM_BYTES_MAX + 1], to).await.unwrap();
+            sender
+                .send_to(&[99; DATAGRAM_BYTES_MAX + 1], to)
+                .await
+                .unwrap();
             for n in 0..20 {
                 sender.send_to(&[n], to).await.unwrap();
             }
             for n in 0..20 {
                 let mut buffer = [0];
-                to = timeout(IDLE_TIMEOUT, receiver.recv_from(&mut buffer)).await.unwrap().unwrap().1;
+                to = timeout(IDLE_TIMEOUT, receiver.recv_from(&mut buffer))
+                    .await
+                    .unwrap()
+                    .unwrap()
+                    .1;
                 assert!(buffer == [n] && sent.elapsed() >= delay);
             }
         }

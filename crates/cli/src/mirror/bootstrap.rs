@@ -8,10 +8,15 @@ use anyhow::{Context, Result};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_conf::{Cluster, Conf};
-use meridian_mirror::bootstrap::{Commands, Bootstrapped, Fetch, LocalMembers, Member, Plan, Progress, BootstrapOptions};
+use meridian_mirror::bootstrap::{
+    BootstrapOptions, Bootstrapped, Commands, Fetch, LocalMembers, Member, Plan, Progress,
+};
 use meridian_runtime::TaskGroup;
 
-use crate::{command::{Exit, show, with_config}, wire::HomeClient};
+use crate::{
+    command::{Exit, show, with_config},
+    wire::HomeClient,
+};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -130,7 +135,11 @@ pub(crate) async fn run(
     let done = plan.run(client.snapshots.as_ref(), &display).await;
     display.0.finish_and_clear();
     let done = done?;
-    show(&describe_result(&done, &options.config, target.endpoints_key));
+    show(&describe_result(
+        &done,
+        &options.config,
+        target.endpoints_key,
+    ));
     if let Some(warning) = done.warning(&client.home).await {
         show(&format!("warning: {warning}"));
     }
@@ -141,7 +150,9 @@ fn bootstrap_options(options: &Options, target: &Target) -> BootstrapOptions {
     let name = format!("meridian-{}.snapshot.db", target.name);
     let parent_dir = options.data_dir.as_ref().and_then(|dir| dir.parent());
     let named = options.snapshot.as_ref().or(options.to.as_ref());
-    let file = named.cloned().unwrap_or_else(|| parent_dir.unwrap_or(Path::new("")).join(name));
+    let file = named
+        .cloned()
+        .unwrap_or_else(|| parent_dir.unwrap_or(Path::new("")).join(name));
     BootstrapOptions {
         file,
         hold: target.hold,
@@ -241,7 +252,10 @@ fn member_commands(commands: &[Commands]) -> Vec<String> {
         let all = member.restore.iter().chain([&member.start]);
         lines.extend(all.map(|command| format!("  {command}")));
     }
-    if commands.iter().any(|commands| commands.start.contains(".crt")) {
+    if commands
+        .iter()
+        .any(|commands| commands.start.contains(".crt"))
+    {
         lines.push("replace the .crt and .key placeholders with each member's files".to_owned());
     }
     lines

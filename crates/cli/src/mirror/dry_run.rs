@@ -4,16 +4,26 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use meridian_conf::Conf;
-use meridian_mirror::{MirrorMode, Source, bootstrap, logical::{self, DryRun}};
+use meridian_mirror::{
+    MirrorMode, Source, bootstrap,
+    logical::{self, DryRun},
+};
 use meridian_runtime::TaskGroup;
 
-use crate::{command::{Exit, show}, wire::{self, HomeClient}};
+use crate::{
+    command::{Exit, show},
+    wire::{self, HomeClient},
+};
 
 pub(crate) async fn show_start(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let mirror = conf.roles.mirror();
     let mirror = mirror.context("--dry-run needs a configuration with a [mirror] section")?;
     let home = HomeClient::open(conf, tasks)?.home;
-    let source = Source { log: Arc::new(home.clone()), home, trust: wire::trust(conf)? };
+    let source = Source {
+        log: Arc::new(home.clone()),
+        home,
+        trust: wire::trust(conf)?,
+    };
     let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
     if let MirrorMode::Logical(config) = wire::mirror_config(mirror)?.mode {
         let report = logical::dry_run(config, source, standby).await;
@@ -23,11 +33,17 @@ pub(crate) async fn show_start(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     }
     match bootstrap::check(&source, &standby).await {
         Ok(checked) => {
-            show(&format!("the standby is a copy of the home ({} keys compared). The mirror would \
-                 continue after revision {}; the home is at {}", checked.sampled, checked.revision, checked.home.revision));
+            show(&format!(
+                "the standby is a copy of the home ({} keys compared). The mirror would \
+                 continue after revision {}; the home is at {}",
+                checked.sampled, checked.revision, checked.home.revision
+            ));
             Ok(Exit::Success)
         }
-        Err(error) if error.needs_operator() => { show(&format!("the mirror would not start: {error}")); Ok(Exit::Failure) }
+        Err(error) if error.needs_operator() => {
+            show(&format!("the mirror would not start: {error}"));
+            Ok(Exit::Failure)
+        }
         Err(error) => Err(error.into()),
     }
 }
@@ -36,16 +52,24 @@ fn describe(report: &DryRun) -> String {
     let home = report.home_revision;
     let mut text = match (&report.refused, report.follows_from) {
         (Some(reason), _) => format!("the mirror would not start: {reason}"),
-        (None, Some(from)) => format!("the mirror would follow the log from revision {from}; the home is at \
-             {home}. Current differences:"),
+        (None, Some(from)) => format!(
+            "the mirror would follow the log from revision {from}; the home is at \
+             {home}. Current differences:"
+        ),
         (None, None) => format!("the mirror would first copy the home at revision {home}:"),
     };
     text += &format!("\n  {} keys are equal\n", report.equal);
-    for (keys, action) in [(&report.created, "created"), (&report.changed, "changed"), (&report.deleted, "DELETED")] {
+    for (keys, action) in [
+        (&report.created, "created"),
+        (&report.changed, "changed"),
+        (&report.deleted, "DELETED"),
+    ] {
         text += &format!("  {} keys would be {action}\n", keys.count);
         text.extend(keys.first.iter().map(|key| format!("    {key}\n")));
         let unlisted = keys.count - keys.first.len() as u64;
-        if unlisted > 0 { text += &format!("    and {unlisted} more\n"); }
+        if unlisted > 0 {
+            text += &format!("    and {unlisted} more\n");
+        }
     }
     text + &format!("  {} bytes would be written", report.bytes)
 }

@@ -6,8 +6,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "line", rename_all = "snake_case")]
 pub(crate) enum Line {
-    Ended { report: Box<Report> },
-    Failed { reason: String },
+    Ended {
+        report: Box<Report>,
+    },
+    Failed {
+        reason: String,
+    },
     #[serde(untagged)]
     Progress(Progress),
 }

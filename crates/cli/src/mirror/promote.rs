@@ -10,7 +10,11 @@ use meridian_mirror::promote::{self, Progress, PromoteOptions, Promoted, Step};
 use meridian_runtime::TaskGroup;
 
 use super::status::PATH;
-use crate::{command::{Exit, show, with_config}, status::fetch, wire};
+use crate::{
+    command::{Exit, show, with_config},
+    status::fetch,
+    wire,
+};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -27,10 +31,12 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    with_config(&options.config, async |conf, tasks| run(options, conf, tasks).await)
-    }
+    with_config(&options.config, async |conf, tasks| {
+        run(options, conf, tasks).await
+    })
+}
 
-    async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
+async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let Some(mirror) = conf.roles.mirror() else {
         let file = options.config.display();
         bail!("{file} has no [mirror] section. Use the file of the node that ran the mirror");
@@ -41,20 +47,23 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
         ..PromoteOptions::default()
     };
     let admin = fetch::AdminClient::default().or_configured(&conf.admin)?;
-        match fetch::get(&admin, PATH).await {
-            Ok(_) => bail!("the mirror is still running at {admin}. Stop it and run this again"),
-            Err(error) if fetch::is_inconclusive(&error) => bail!(
-                "the node at {admin} does not respond and may still run the mirror. Stop it \
+    match fetch::get(&admin, PATH).await {
+        Ok(_) => bail!("the mirror is still running at {admin}. Stop it and run this again"),
+        Err(error) if fetch::is_inconclusive(&error) => bail!(
+            "the node at {admin} does not respond and may still run the mirror. Stop it \
                  and run this again: {error:#}"
-            ),
-            Err(_) => {}
-        }
-        let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
-        let style = ProgressStyle::with_template("{msg} {bar:30} {pos}/{len}")?;
-        let bar = ProgressBar::new(0).with_style(style);
-        let promoted = promote::run(&standby.cluster, &promotion, &|progress| draw(&bar, progress)).await;
-        bar.finish_and_clear();
-        show(&describe(&promoted?));
+        ),
+        Err(_) => {}
+    }
+    let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+    let style = ProgressStyle::with_template("{msg} {bar:30} {pos}/{len}")?;
+    let bar = ProgressBar::new(0).with_style(style);
+    let promoted = promote::run(&standby.cluster, &promotion, &|progress| {
+        draw(&bar, progress)
+    })
+    .await;
+    bar.finish_and_clear();
+    show(&describe(&promoted?));
     Ok(Exit::Success)
 }
 
@@ -72,8 +81,12 @@ fn draw(bar: &ProgressBar, progress: Progress) {
 fn describe(promoted: &Promoted) -> String {
     let Promoted { leases, keys, .. } = promoted;
     let mut text = format!("promoted: restored the TTLs of {leases} leases with {keys} keys");
-    if let count @ 1.. = promoted.keys_skipped { text += &format!("\nskipped {count} keys that clients wrote during the promotion"); }
-    if let count @ 1.. = promoted.leases_skipped { text += &format!("\nskipped {count} leases that the mirror did not grant"); }
+    if let count @ 1.. = promoted.keys_skipped {
+        text += &format!("\nskipped {count} keys that clients wrote during the promotion");
+    }
+    if let count @ 1.. = promoted.leases_skipped {
+        text += &format!("\nskipped {count} leases that the mirror did not grant");
+    }
     if promoted.topology_removed {
         text += "\ndeleted the topology record (meridian/v1/topology). Restart this \
              cluster's hubs and every gateway that used the former home";

@@ -12,7 +12,10 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_mirror::status::MirrorStatus;
 
-use crate::{command::{Exit, block_on, show}, status::fetch};
+use crate::{
+    command::{Exit, block_on, show},
+    status::fetch,
+};
 
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -97,7 +100,8 @@ async fn watch(options: &Options, first: String) -> Result<Exit> {
 }
 
 fn live_display() -> ProgressBar {
-    let style = ProgressStyle::with_template("the template is valid").expect("a template without fields");
+    let style =
+        ProgressStyle::with_template("the template is valid").expect("a template without fields");
     let bar = ProgressBar::new_spinner().with_style(style);
     bar.set_draw_target(indicatif::ProgressDrawTarget::stdout());
     bar

@@ -6,11 +6,18 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_conf::Conf;
-use meridian_mirror::{status::{Mode, StatusTracker}, verify::{AuthComparison, HashComparison, Progress, Report}};
+use meridian_mirror::{
+    status::{Mode, StatusTracker},
+    verify::{AuthComparison, HashComparison, Progress, Report},
+};
 use meridian_runtime::TaskGroup;
 
 use super::{lines::Line, status::PATH};
-use crate::{command::{Exit, block_on, read_config, show}, status::fetch, wire::{self, HomeClient, NO_HASHKV, Verification, VerifyRequest}};
+use crate::{
+    command::{Exit, block_on, read_config, show},
+    status::fetch,
+    wire::{self, HomeClient, NO_HASHKV, Verification, VerifyRequest},
+};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -58,7 +65,9 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     block_on(async |tasks| {
         let verifying = async {
             match &conf {
-                Some(conf) => verify_from_config(&options.admin, conf, request, &mut printer, tasks).await,
+                Some(conf) => {
+                    verify_from_config(&options.admin, conf, request, &mut printer, tasks).await
+                }
                 None => verify_on_node(&options.admin, request, &mut printer).await,
             }
         };
@@ -70,7 +79,11 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     printer.finish()
 }
 
-async fn verify_on_node(admin: &fetch::AdminClient, request: VerifyRequest, printer: &mut Printer) -> Result<()> {
+async fn verify_on_node(
+    admin: &fetch::AdminClient,
+    request: VerifyRequest,
+    printer: &mut Printer,
+) -> Result<()> {
     let path = format!("/mirror/verify?{}", request.query());
     fetch::lines(admin, &path, &mut |line| printer.print(line)).await
 }
@@ -79,12 +92,11 @@ async fn verify_from_config(
     admin: &fetch::AdminClient,
     conf: &Conf,
     request: VerifyRequest,
-    printer: &mut Printer, tasks: &TaskGroup,
+    printer: &mut Printer,
+    tasks: &TaskGroup,
 ) -> Result<()> {
     if conf.roles.mirror().is_none() && conf.roles.moving().is_none() {
-        bail!(
-            "this configuration has no [mirror] or [move] section. Use the standby node's file"
-        );
+        bail!("this configuration has no [mirror] or [move] section. Use the standby node's file");
     }
     let admin = admin.or_configured(&conf.admin)?;
     if fetch::get(&admin, PATH).await.is_ok() {
@@ -102,7 +114,8 @@ async fn verify_from_config(
 fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Result<Verification> {
     let HomeClient { home, .. } = HomeClient::open(conf, tasks)?;
     if let Some(mirror) = conf.roles.mirror() {
-        let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+        let standby =
+            wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
         let at_home = (conf.roles.home(), wire::home_login(conf)?);
         return Verification::new(mirror, at_home, &home, &standby);
     }
@@ -114,13 +127,22 @@ fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Resul
 }
 
 /// Prints progress and reports, and determines the exit code.
-struct Printer { bar: ProgressBar, json: bool, continuous: bool,
+struct Printer {
+    bar: ProgressBar,
+    json: bool,
+    continuous: bool,
     /// Whether every report so far found the clusters equal, or why there is no report.
-    all_equal: Result<bool, String> }
+    all_equal: Result<bool, String>,
+}
 
 impl Printer {
     fn new(json: bool, continuous: bool) -> Self {
-        Self { bar: ProgressBar::new_spinner(), json, continuous, all_equal: Err("the verification was interrupted".to_owned()) }
+        Self {
+            bar: ProgressBar::new_spinner(),
+            json,
+            continuous,
+            all_equal: Err("the verification was interrupted".to_owned()),
+        }
     }
 
     fn print(&mut self, line: &str) -> Result<()> {
@@ -128,11 +150,22 @@ impl Printer {
             // A newer node can send lines that this release does not know.
             Err(_) => return Ok(()),
             Ok(Line::Progress(progress)) => return self.draw(progress),
-            Ok(Line::Failed { reason }) if self.continuous => format!("verification failed: {reason}"),
-            Ok(Line::Failed { reason }) => { self.all_equal = Err(reason); return Ok(()); }
+            Ok(Line::Failed { reason }) if self.continuous => {
+                format!("verification failed: {reason}")
+            }
+            Ok(Line::Failed { reason }) => {
+                self.all_equal = Err(reason);
+                return Ok(());
+            }
             Ok(Line::Ended { report }) => {
                 self.all_equal = Ok(report.is_proven() && self.all_equal != Ok(false));
-                if self.json { serde_json::to_string(&report)? } else if self.continuous && report.is_proven() { report.result() } else { describe(&report) }
+                if self.json {
+                    serde_json::to_string(&report)?
+                } else if self.continuous && report.is_proven() {
+                    report.result()
+                } else {
+                    describe(&report)
+                }
             }
         };
         self.bar.finish_and_clear();
@@ -169,48 +202,75 @@ impl Printer {
                 "the {side} compacted revision {revision}; starting over"
             )),
             Progress::Hash { step } => self.bar.println(format!("HashKV: {step}")),
-            }
-            Ok(())
+        }
+        Ok(())
     }
 
     fn finish(self) -> Result<Exit> {
         self.bar.finish_and_clear();
-        match self.all_equal { Ok(true) => Ok(Exit::Success), Ok(false) => Ok(Exit::Failure), Err(reason) => bail!("{reason}") }
+        match self.all_equal {
+            Ok(true) => Ok(Exit::Success),
+            Ok(false) => Ok(Exit::Failure),
+            Err(reason) => bail!("{reason}"),
+        }
     }
 }
 
 fn describe(report: &Report) -> String {
-    let mut lines = vec![report.result(),
-        format!("home     {} keys at revision {}, sha256 {}", report.home_keys, report.home_revision, report.home_digest),
-        format!("standby  {} keys at revision {}, sha256 {}", report.standby_keys, report.standby_revision, report.standby_digest)];
+    let mut lines = vec![
+        report.result(),
+        format!(
+            "home     {} keys at revision {}, sha256 {}",
+            report.home_keys, report.home_revision, report.home_digest
+        ),
+        format!(
+            "standby  {} keys at revision {}, sha256 {}",
+            report.standby_keys, report.standby_revision, report.standby_digest
+        ),
+    ];
     lines.extend(report.differences.iter().map(indented));
     let unlisted = report.counts.keys - report.differences.len() as u64;
-    if unlisted > 0 { lines.push(format!("  and {unlisted} more keys")); }
+    if unlisted > 0 {
+        lines.push(format!("  and {unlisted} more keys"));
+    }
     match &report.auth {
         AuthComparison::NotCompared => {}
-        AuthComparison::Compared { home_users, drift, .. } if drift.is_empty() => lines.push(format!("users and roles are the same ({home_users} users); passwords cannot be \
-             compared")),
+        AuthComparison::Compared {
+            home_users, drift, ..
+        } if drift.is_empty() => lines.push(format!(
+            "users and roles are the same ({home_users} users); passwords cannot be \
+             compared"
+        )),
         AuthComparison::Compared { drift, .. } => {
             lines.push("users and roles differ. They are not mirrored; fix them manually:".into());
             lines.extend(drift.iter().map(indented));
         }
-        AuthComparison::Unread { side, reason } => lines.push(format!("cannot read the {side}'s users and roles: {reason}")),
+        AuthComparison::Unread { side, reason } => lines.push(format!(
+            "cannot read the {side}'s users and roles: {reason}"
+        )),
     }
     if let HashComparison::Compared(hashes) = &report.hashkv {
         for m in &hashes.members {
             let side = m.side.to_string();
-            lines.push(format!("  {side:<8} member {:<16} etcd {:<8} hash {} (compacted at {})", m.member, m.version, m.hash, m.compact_revision));
+            lines.push(format!(
+                "  {side:<8} member {:<16} etcd {:<8} hash {} (compacted at {})",
+                m.member, m.version, m.hash, m.compact_revision
+            ));
         }
         lines.extend(hashes.unreachable.iter().map(|e| format!("  no hash: {e}")));
         lines.push("to check this with etcdctl, before the next compaction:".into());
         lines.extend(hashes.commands.iter().map(indented));
     }
-    if let count @ 1.. = report.restarts { lines.push(format!("started over {count} times because of compactions")); }
+    if let count @ 1.. = report.restarts {
+        lines.push(format!("started over {count} times because of compactions"));
+    }
     lines.push(format!("took {:.1} s", report.seconds));
     lines.join("\n")
 }
 
-fn indented(line: impl std::fmt::Display) -> String { format!("  {line}") }
+fn indented(line: impl std::fmt::Display) -> String {
+    format!("  {line}")
+}
 
 #[cfg(test)]
 mod tests {
@@ -230,7 +290,10 @@ mod tests {
         let different = Line::ended(&Ok(report)).text();
         let progress = r#"{"line":"compared","keys":3,"differences":0}"#;
         let failed = r#"{"line":"failed","reason":"down"}"#;
-        assert_eq!(exit_after(&["{\"line\":\"new\"}", &equal]), Ok(Exit::Success));
+        assert_eq!(
+            exit_after(&["{\"line\":\"new\"}", &equal]),
+            Ok(Exit::Success)
+        );
         assert_eq!(exit_after(&[&different, &equal]), Ok(Exit::Failure));
         assert_eq!(exit_after(&[progress, failed]), Err("down".to_owned()));
         assert!(exit_after(&[progress]).is_err());

@@ -6,10 +6,16 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
 use meridian_conf::Conf;
-use meridian_mirror::{drill::{self, DrillConfig, Progress, Record}, promote::PromoteOptions};
+use meridian_mirror::{
+    drill::{self, DrillConfig, Progress, Record},
+    promote::PromoteOptions,
+};
 use meridian_runtime::TaskGroup;
 
-use crate::{command::{Exit, show}, wire};
+use crate::{
+    command::{Exit, show},
+    wire,
+};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -48,10 +54,18 @@ pub(crate) struct Options {
 
 pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let (standby, mut promote, file) = if let Some(mirror) = conf.roles.mirror() {
-        let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
-        let promote = PromoteOptions { logical: wire::part(mirror)?, ..PromoteOptions::default() };
+        let standby =
+            wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+        let promote = PromoteOptions {
+            logical: wire::part(mirror)?,
+            ..PromoteOptions::default()
+        };
         let file = mirror.drill_record.clone();
-        (standby, promote, file.ok_or("mirror.drill_record is not set"))
+        (
+            standby,
+            promote,
+            file.ok_or("mirror.drill_record is not set"),
+        )
     } else if let (Some(local), Some(site)) = (wire::of_site(conf, tasks)?, conf.roles.moving()) {
         let (trust, region) = (wire::trust(conf)?, &conf.node.region);
         let promote = drill::site_options(&local.cluster, &trust, region, &site.state_dir).await?;
@@ -90,7 +104,9 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
         false => show(&summary(&record)),
     }
     match file {
-        Ok(path) => record.save(&path).with_context(|| format!("cannot write {}", path.display()))?,
+        Ok(path) => record
+            .save(&path)
+            .with_context(|| format!("cannot write {}", path.display()))?,
         Err(_) if options.json => {}
         Err(reason) => show(&format!("The result was not saved: {reason}.")),
     }

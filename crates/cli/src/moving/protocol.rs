@@ -4,7 +4,9 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
-use meridian_mirror::site::{Blob, Loss, LostRevision, LostTailError, MoveRequest, Progress, SiteHandle};
+use meridian_mirror::site::{
+    Blob, Loss, LostRevision, LostTailError, MoveRequest, Progress, SiteHandle,
+};
 use meridian_runtime::TaskGroup;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -62,7 +64,9 @@ impl FromStr for Query {
         let (mut switchover, mut failover) = (Switchover::default(), Failover::default());
         for part in parts {
             match part.split_once('=') {
-                Some(("to", region)) => (switchover.to, failover.to) = (region.into(), region.into()),
+                Some(("to", region)) => {
+                    (switchover.to, failover.to) = (region.into(), region.into())
+                }
                 Some(("max_pause", time)) => {
                     let time = humantime::parse_duration(time);
                     switchover.max_pause = Some(time.map_err(|error| format!("{part}: {error}"))?);
@@ -79,7 +83,9 @@ impl FromStr for Query {
             "switchover" => Ok(Self::Switchover(switchover)),
             "failover" => Ok(Self::Failover(failover)),
             "lost-tail" => Ok(Self::LostTail),
-            other => Err(format!("{other:?} is not switchover, failover or lost-tail")),
+            other => Err(format!(
+                "{other:?} is not switchover, failover or lost-tail"
+            )),
         }
     }
 }
@@ -92,7 +98,10 @@ impl fmt::Display for Query {
                 if let Some(pause) = args.max_pause {
                     write!(f, "&max_pause={}ms", pause.as_millis())?;
                 }
-                [("allow_direct_writes", args.allow_direct_writes), ("dry_run", args.dry_run)]
+                [
+                    ("allow_direct_writes", args.allow_direct_writes),
+                    ("dry_run", args.dry_run),
+                ]
             }
             Self::Failover(args) => {
                 write!(f, "failover&to={}", args.to)?;
@@ -111,14 +120,16 @@ impl fmt::Display for Query {
 fn parse_loss(text: &str) -> Result<Loss, String> {
     let time = |text| humantime::parse_duration(text).ok();
     let count = |text: &str| {
-    let number = text.strip_suffix("revs").or(text.strip_suffix("rev"))?;
-    number.trim().parse().ok()
+        let number = text.strip_suffix("revs").or(text.strip_suffix("rev"))?;
+        number.trim().parse().ok()
     };
     let both = |first, second| Some(Loss::Both(count(first)?, time(second)?));
     let loss = match text.split_once(',') {
         _ if text == "any" => Some(Loss::Any),
         Some((first, second)) => both(first, second).or(both(second, first)),
-        None => count(text).map(Loss::Revisions).or(time(text).map(Loss::Age)),
+        None => count(text)
+            .map(Loss::Revisions)
+            .or(time(text).map(Loss::Age)),
     };
     loss.ok_or("expected revisions (1000revs), a time (30s), both (1000revs,30s) or any".into())
 }
@@ -138,7 +149,10 @@ fn format_loss(loss: Loss) -> String {
 pub(crate) enum Line {
     Lost(LostRevision),
     /// The lost tail is complete.
-    End { revisions: u64, keys: u64 },
+    End {
+        revisions: u64,
+        keys: u64,
+    },
     #[serde(untagged)]
     Progress(Progress),
 }
@@ -160,13 +174,24 @@ impl Line {
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Progress(Progress::Step(step)) => write!(f, "{:>7} ms  {}", step.elapsed_ms, step.text),
-            Self::Progress(Progress::Done { text, pause_ms, elapsed_ms, .. }) => {
+            Self::Progress(Progress::Step(step)) => {
+                write!(f, "{:>7} ms  {}", step.elapsed_ms, step.text)
+            }
+            Self::Progress(Progress::Done {
+                text,
+                pause_ms,
+                elapsed_ms,
+                ..
+            }) => {
                 write!(f, "{elapsed_ms:>7} ms  {text}")?;
                 pause_ms.map_or(Ok(()), |ms| write!(f, "; writes waited {ms} ms"))
             }
-            Self::Progress(Progress::Failed { why, what_to_do, .. }) => write!(f, "{why}. {what_to_do}"),
-            Self::End { revisions, keys } => write!(f, "{revisions} revisions are lost, with {keys} keys"),
+            Self::Progress(Progress::Failed {
+                why, what_to_do, ..
+            }) => write!(f, "{why}. {what_to_do}"),
+            Self::End { revisions, keys } => {
+                write!(f, "{revisions} revisions are lost, with {keys} keys")
+            }
             Self::Lost(lost) => {
                 write!(f, "revision {}", lost.revision)?;
                 lost.keys.iter().try_for_each(|change| {
@@ -192,24 +217,36 @@ fn quoted(Blob(bytes): &Blob) -> String {
 }
 
 /// Handles a query at a site's hub, and returns the lines of the response.
-pub(crate) fn serve(query: &str, site: &SiteHandle, tasks: &TaskGroup) -> Result<mpsc::Receiver<String>, String> {
+pub(crate) fn serve(
+    query: &str,
+    site: &SiteHandle,
+    tasks: &TaskGroup,
+) -> Result<mpsc::Receiver<String>, String> {
     let (output, lines) = mpsc::channel(LINES_MAX);
     let mut progress = match query.parse()? {
         Query::Switchover(args) => {
-            let request = MoveRequest::Switchover { to: args.to, max_pause: args.max_pause, allow_direct_writes: args.allow_direct_writes };
+            let request = MoveRequest::Switchover {
+                to: args.to,
+                max_pause: args.max_pause,
+                allow_direct_writes: args.allow_direct_writes,
+            };
             site.begin(request, args.dry_run)
         }
         Query::Failover(args) => {
             let (here, to) = (site.status().region, args.to);
             if to != here {
-                return Err(format!("this hub is in {here}. Point --admin at {to}'s hub"));
+                return Err(format!(
+                    "this hub is in {here}. Point --admin at {to}'s hub"
+                ));
             }
             let (accept_loss, force) = (args.accept_loss, args.force);
             site.begin(MoveRequest::Failover { accept_loss, force }, args.dry_run)
         }
         Query::LostTail => {
             let (task, stop) = (send_lost_tail(site.clone(), output), tasks.token());
-            tasks.spawn("lost-tail", async move { stop.run_until_cancelled(task).await; });
+            tasks.spawn("lost-tail", async move {
+                stop.run_until_cancelled(task).await;
+            });
             return Ok(lines);
         }
     };
@@ -227,7 +264,9 @@ async fn send_lost_tail(site: SiteHandle, output: mpsc::Sender<String>) {
     let (mut revisions, mut keys) = (0, 0);
     let list = async {
         let mut tail = site.lost_tail().await?;
-        while !output.is_closed() && let Some(page) = tail.next().await? {
+        while !output.is_closed()
+            && let Some(page) = tail.next().await?
+        {
             for lost in page {
                 revisions += 1;
                 keys += lost.keys.len() as u64;
@@ -238,7 +277,11 @@ async fn send_lost_tail(site: SiteHandle, output: mpsc::Sender<String>) {
     };
     let last = match list.await {
         Ok(()) | Err(LostTailError::NotDiverged) => Line::End { revisions, keys },
-        Err(error) => Line::Progress(Progress::Failed { why: format!("the list is incomplete: {error}"), what_to_do: error.fix().to_owned(), elapsed_ms: 0 }),
+        Err(error) => Line::Progress(Progress::Failed {
+            why: format!("the list is incomplete: {error}"),
+            what_to_do: error.fix().to_owned(),
+            elapsed_ms: 0,
+        }),
     };
     let _ = output.send(last.to_json()).await;
 }
@@ -249,10 +292,20 @@ mod tests {
 
     #[test]
     fn queries_round_trip_and_invalid_ones_are_rejected() {
-        for text in ["switchover&to=eu&max_pause=700ms&allow_direct_writes&dry_run", "failover&to=eu&accept_loss=7revs,30ms&force", "failover&to=eu&accept_loss=any&dry_run", "lost-tail"] {
+        for text in [
+            "switchover&to=eu&max_pause=700ms&allow_direct_writes&dry_run",
+            "failover&to=eu&accept_loss=7revs,30ms&force",
+            "failover&to=eu&accept_loss=any&dry_run",
+            "lost-tail",
+        ] {
             assert_eq!(text.parse::<Query>().unwrap().to_string(), text);
         }
-        for text in ["", "failover", "failover&to=eu&dryrun", "failover&to=eu&accept_loss=7"] {
+        for text in [
+            "",
+            "failover",
+            "failover&to=eu&dryrun",
+            "failover&to=eu&accept_loss=7",
+        ] {
             assert!(text.parse::<Query>().is_err(), "{text}");
         }
     }
@@ -264,10 +317,16 @@ mod tests {
                 r#"{"line":"lost","revision":7,"time_unix":null,"keys":[{"key":"k","old":null,"new":{"base64":"/w=="},"overwritten":false}]}"#,
                 "revision 7\n    \"k\": (absent) -> base64:/w==",
             ),
-            (r#"{"line":"step","step":"fence","text":"x","elapsed_ms":1}"#, "      1 ms  x"),
+            (
+                r#"{"line":"step","step":"fence","text":"x","elapsed_ms":1}"#,
+                "      1 ms  x",
+            ),
         ] {
             let line: Line = serde_json::from_str(json).unwrap();
-            assert_eq!((line.to_json().trim_end(), &*line.to_string()), (json, text));
+            assert_eq!(
+                (line.to_json().trim_end(), &*line.to_string()),
+                (json, text)
+            );
         }
     }
 }

@@ -8,7 +8,10 @@ use meridian_conf::{Conf, Roles};
 use meridian_mirror::site::Repair;
 use meridian_runtime::TaskGroup;
 
-use crate::{command::{Exit, show}, wire};
+use crate::{
+    command::{Exit, show},
+    wire,
+};
 
 #[derive(Args)]
 #[command(after_help = "\

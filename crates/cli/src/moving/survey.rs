@@ -11,7 +11,8 @@ use clap::Args;
 use futures_util::future::join_all;
 use indicatif::HumanBytes;
 use meridian_conf::Endpoint;
-use meridian_home::{ReadIndex, 
+use meridian_home::{
+    ReadIndex,
     cluster::Cluster,
     remote::{RemoteConfig, RemoteHome, RemoteTls},
 };
@@ -93,11 +94,23 @@ pub(super) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     let urls = &options.endpoints;
     let clients = urls.chunks(1).map(|url| connect(options, url, tasks));
     let clients: Vec<Cluster> = clients.collect::<Result<_>>()?;
-    let probes = urls.iter().zip(&clients).map(|(url, client)| members::probe(url.to_string(), client));
+    let probes = urls
+        .iter()
+        .zip(&clients)
+        .map(|(url, client)| members::probe(url.to_string(), client));
     let (probes, standby) = tokio::join!(join_all(probes), standby_revision(options, tasks));
     let standby_revision = *standby.as_ref().unwrap_or(&None);
     let (verdict, newest) = members::evaluate(&probes, standby_revision)?;
-    let mut report = Report { probes: &probes, newest, verdict, standby_revision, standby_error: standby.err().map(|error| format!("{error:#}")), changed: None, rebuild: None, takeover: None };
+    let mut report = Report {
+        probes: &probes,
+        newest,
+        verdict,
+        standby_revision,
+        standby_error: standby.err().map(|error| format!("{error:#}")),
+        changed: None,
+        rebuild: None,
+        takeover: None,
+    };
     let mut exit = Exit::Success;
     if let Verdict::Lost(loss) = &report.verdict {
         exit = Exit::Failure;
@@ -119,7 +132,10 @@ pub(super) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
 async fn changed_since(member: &Cluster, revision: Revision) -> Result<Changed, String> {
     let page = with_timeout(member.changed_since(revision, KEYS_SHOWN)).await?;
     let keys = page.records.iter().map(|record| record.key());
-    Ok(Changed { keys: keys.map(|key| key.escape_ascii().to_string()).collect(), more: page.more })
+    Ok(Changed {
+        keys: keys.map(|key| key.escape_ascii().to_string()).collect(),
+        more: page.more,
+    })
 }
 
 async fn standby_revision(options: &Options, tasks: &TaskGroup) -> Result<Option<i64>> {
@@ -127,7 +143,14 @@ async fn standby_revision(options: &Options, tasks: &TaskGroup) -> Result<Option
         Some(..1) => bail!("--standby-revision must be at least 1"),
         None if !options.standby.is_empty() => {
             let standby = connect(options, &options.standby, tasks)?;
-            Ok(Some(standby.home().read_index(ReadIndex::Anonymous).await?.revision.get()))
+            Ok(Some(
+                standby
+                    .home()
+                    .read_index(ReadIndex::Anonymous)
+                    .await?
+                    .revision
+                    .get(),
+            ))
         }
         given => Ok(given),
     }
@@ -161,7 +184,11 @@ impl fmt::Display for Report<'_> {
         writeln!(f, "{url} has the newest data, at revision {revision}.")?;
         for lag in &loss.behind {
             let (url, revisions) = (&self.probes[lag.index].endpoint, lag.revisions);
-            writeln!(f, "{url} is {} entries and {revisions} revisions behind.", lag.entries)?;
+            writeln!(
+                f,
+                "{url} is {} entries and {revisions} revisions behind.",
+                lag.entries
+            )?;
         }
         if let Some(error) = &self.standby_error {
             writeln!(f, "The standby's revision is unknown: {error}")?;
@@ -196,8 +223,17 @@ impl fmt::Display for Report<'_> {
 fn describe_member(state: &MemberState) -> String {
     format!(
         "{} {}, etcd {}: revision {}, committed {}, applied {}, term {}, {}, last known leader {}{}",
-        if state.is_learner { "learner" } else { "member" },
-        state.member_id, state.version, state.revision, state.committed, state.applied, state.raft_term,
+        if state.is_learner {
+            "learner"
+        } else {
+            "member"
+        },
+        state.member_id,
+        state.version,
+        state.revision,
+        state.committed,
+        state.applied,
+        state.raft_term,
         HumanBytes(state.db_bytes.unsigned_abs()),
         state.leader.as_deref().unwrap_or("none"),
         String::from_iter(state.errors.iter().map(|error| format!("; {error}"))),
@@ -211,6 +247,8 @@ fn describe_quorum(loss: &QuorumLoss) -> String {
     } else if up < quorum {
         format!("No quorum: {up} of {voters} voters responded, {quorum} are needed.")
     } else {
-        format!("No leader, although {up} of {voters} voters responded. Check the network between them first.")
+        format!(
+            "No leader, although {up} of {voters} voters responded. Check the network between them first."
+        )
     }
 }

@@ -137,7 +137,11 @@ impl Authority {
 
     /// Issues a node certificate with a new key.
     pub(super) fn issue(&self, subject: &Subject) -> Result<Issued> {
-        let Subject { node, privilege, days } = subject;
+        let Subject {
+            node,
+            privilege,
+            days,
+        } = subject;
         let key = new_key()?;
         let mut params = params(&node.to_string(), *days)?;
         let uri = format!("meridian://{}/{}", node.region, node.name);

@@ -141,7 +141,10 @@ fn refuse_existing(paths: impl IntoIterator<Item = PathBuf>, existing: Existing)
     if conflicts.is_empty() || existing == Existing::Replace {
         return Ok(());
     }
-    bail!("files exist: {}; --force overwrites them", conflicts.join(", "))
+    bail!(
+        "files exist: {}; --force overwrites them",
+        conflicts.join(", ")
+    )
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -163,7 +166,9 @@ fn write_pair(cert: &Path, key: &Path, issued: &Issued, existing: Existing) -> R
 
 fn write(path: &Path, text: &str, mode: u32, existing: Existing) -> Result<()> {
     let write = || -> io::Result<fs::File> {
-        let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(path.parent().unwrap_or(path))?;
+        let mut file = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(mode))
+            .tempfile_in(path.parent().unwrap_or(path))?;
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
         Ok(match existing {

@@ -1,12 +1,6 @@
 //! Checks issued certificates with rustls' own verifiers.
 
-use std::{
-    fs,
-    os::unix::fs::PermissionsExt,
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, sync::Arc, time::Duration};
 
 use rustls::{
     RootCertStore,
@@ -166,9 +160,7 @@ fn files_are_overwritten_only_with_force() {
     assert!(text.contains("--force overwrites"), "{text}");
     assert!(ca.issue(&hub(), Existing::Keep).is_err());
     assert_eq!(read(), before);
-    assert!(
-        !dir.path().join("eu").exists(),
-    );
+    assert!(!dir.path().join("eu").exists(),);
 
     init(Init {
         dir: dir.path().to_owned(),

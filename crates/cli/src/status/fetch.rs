@@ -1,14 +1,21 @@
 //! Requests to an admin port: reads a document, or starts an action and streams its output.
 
-use std::{fmt, net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr}, path::{Path, PathBuf}, str::FromStr, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::{Path, PathBuf},
+    str::FromStr,
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
+use clap::Args;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
-use clap::Args;
 use meridian_conf::{Admin, AdminAddress, Endpoint, HostPort, Scheme};
 use meridian_runtime::{
     admin::{local, read_tokens},

@@ -20,7 +20,9 @@ fn fill(object: &Value, template: &str) -> Option<String> {
             Value::Null => return None,
             Value::String(value) => value.clone(),
             value if field.contains("bytes") => bytes(value.as_f64()?),
-            value if field.ends_with("_seconds") => humantime::format_duration(Duration::from_secs(value.as_u64()?)).to_string(),
+            value if field.ends_with("_seconds") => {
+                humantime::format_duration(Duration::from_secs(value.as_u64()?)).to_string()
+            }
             value if value.is_f64() => format!("{:.2}", value.as_f64()?),
             value => value.to_string(),
         };
@@ -60,7 +62,10 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 /// Formats `/status.json`. Returns `None` for any other document.
 pub(super) fn page(status: &Value) -> Option<String> {
     let mut page = Page(Vec::new());
-    page.row("node", fill(status, "{node} (meridian {version}, up {uptime_seconds})")?);
+    page.row(
+        "node",
+        fill(status, "{node} (meridian {version}, up {uptime_seconds})")?,
+    );
     page.row("region", fill(status, "{region}"));
     page.row("role", fill_any(status, &["{role}", ", {mode}"]));
     let ready = status["problems"].get(0).map_or("yes", |_| "DEGRADED");
@@ -69,7 +74,10 @@ pub(super) fn page(status: &Value) -> Option<String> {
         page.row("PROBLEM", problem.as_str().map(str::to_owned));
     }
     let rejected = "WARNING: {count} records ignored, the last {last}";
-    page.row("topology", fill(&status["rejected_topology_records"], rejected));
+    page.row(
+        "topology",
+        fill(&status["rejected_topology_records"], rejected),
+    );
     if status["listen"].is_string() {
         page.gateway(status);
     }
@@ -102,7 +110,10 @@ impl Page {
         row("epoch", "{epoch}");
         row("revision", "{revision}");
         row("staleness", "{staleness_ms}");
-        row("replica", "{keys} keys, {replica_bytes}, history from revision {history_from}");
+        row(
+            "replica",
+            "{keys} keys, {replica_bytes}, history from revision {history_from}",
+        );
         row("listen", "{listen}");
         row("connections", "{connections}");
         row("watchers", "{watchers} on {watch_streams} streams");
@@ -137,13 +148,17 @@ impl Page {
             Some(1) => (Some("1 gateway reads".to_owned()), "its"),
             Some(count) => (Some(format!("{count} gateways read")), "their"),
         };
-        let cause = format!(" directly from the hub, because {their} region's delegate is unreachable");
+        let cause =
+            format!(" directly from the hub, because {their} region's delegate is unreachable");
         self.row("", readers.map(|readers| readers + &cause));
         let compression = "{compression_ratio} ({raw_bytes} to {coded_bytes})";
         self.row("compression", fill(link, compression));
         let window = ["{window_bytes}", ", from revision {window_first}"];
         self.row("window", fill_any(link, &window));
-        self.row("snapshot", fill(&link["snapshot"], "{keys_done} of {keys_total} keys"));
+        self.row(
+            "snapshot",
+            fill(&link["snapshot"], "{keys_done} of {keys_total} keys"),
+        );
     }
 
     fn peers(&mut self, link: &Value) {
@@ -151,16 +166,21 @@ impl Page {
             let kind = if peer["wan"] == true { "WAN" } else { "LAN" };
             let (rtt, spread) = ("  rtt {rtt_ms}", " (min {rtt_min_ms}, jitter {jitter_ms})");
             let traffic = "  {bytes_received} in, {bytes_sent} out";
-            self.0.push(fill_any(peer, &["  {peer}  ", kind, rtt, spread, traffic]));
+            self.0
+                .push(fill_any(peer, &["  {peer}  ", kind, rtt, spread, traffic]));
         }
         for region in items(&link["regions"]) {
             let delegate = fill_or(region, "delegate {delegate} (term {term})", "NO DELEGATE");
-            self.0.push(fill_or(region, "  region {region}: ", "") + &delegate);
+            self.0
+                .push(fill_or(region, "  region {region}: ", "") + &delegate);
             for node in items(&region["nodes"]) {
                 let parts = ["    {name}  at revision {position}", ", log from {source}"];
                 let mut line = fill_any(node, &parts);
                 if let (Some(at), Some(head)) = (node["mirrored"].as_u64(), link["head"].as_u64()) {
-                    line += &format!("; its mirror is at {at}, {} behind", head.saturating_sub(at));
+                    line += &format!(
+                        "; its mirror is at {at}, {} behind",
+                        head.saturating_sub(at)
+                    );
                 }
                 self.0.push(line);
             }
@@ -183,14 +203,24 @@ impl Page {
                 true => ("  healthy", ""),
                 false => ("  NOT HEALTHY", ": {last_error}"),
             };
-            self.0.push(fill_any(endpoint, &["  {url}", "  {version}", health, error, "; WARNING: {warning}"]));
+            self.0.push(fill_any(
+                endpoint,
+                &[
+                    "  {url}",
+                    "  {version}",
+                    health,
+                    error,
+                    "; WARNING: {warning}",
+                ],
+            ));
         }
     }
 }
 
 /// Formats `/status-all.json` with one row per node. Returns `None` for any other document.
 pub(super) fn table(all: &Value) -> Option<String> {
-    let header = "node,role,log from,revision,lag,staleness,rtt,wan in/out,lan in/out,ratio,mirror,ready";
+    let header =
+        "node,role,log from,revision,lag,staleness,rtt,wan in/out,lan in/out,ratio,mirror,ready";
     let mut rows = Vec::from_iter(all["nodes"].as_array()?.iter().map(cells));
     rows.sort();
     rows.insert(0, header.split(',').map(str::to_owned).collect());
@@ -223,14 +253,18 @@ fn cells(node: &Value) -> Vec<String> {
     };
     let source = items(&link["peers"]).find(|peer| peer["peer"] == *source);
     let mirror = match MirrorStatus::deserialize(&status["mirror"]) {
-        Ok(mirror) if mirror.state == State::Following => format!("{} behind", mirror.lag_revisions),
+        Ok(mirror) if mirror.state == State::Following => {
+            format!("{} behind", mirror.lag_revisions)
+        }
         Ok(mirror) => mirror_page::state_name(mirror.state).to_owned(),
         Err(_) => "-".to_owned(),
     };
     let problem = status["problems"][0].as_str();
     let ready = problem.map_or("yes".to_owned(), |problem| format!("DEGRADED: {problem}"));
     vec![
-        name, role, cell(link, "{source}"),
+        name,
+        role,
+        cell(link, "{source}"),
         fill_or(status, "{revision}", &cell(link, "{position}")),
         cell(link, "{lag_revisions}") + &fill_or(link, " ({lag_ms})", ""),
         cell(status, "{staleness_ms}"),
@@ -251,7 +285,7 @@ mod tests {
 
     #[test]
     fn page_shows_the_node_and_the_problems_of_its_home() {
-    let document = r#"{
+        let document = r#"{
         "version": "0.1.0", "role": "gateway", "uptime_seconds": 125, "not_ready": "too stale",
         "node": "gw-1", "region": "eu", "mode": "local", "epoch": 0, "revision": 42,
         "staleness_ms": 7, "home_has_leader": false, "home_error": "no connection",
@@ -262,7 +296,7 @@ mod tests {
         "keys": 3, "replica_bytes": 1572864, "history_from": 2, "watchers": 5,
         "watch_streams": 2, "connections": 4, "listen": "127.0.0.1:12379", "later": true
     }"#;
-    let expected = "\
+        let expected = "\
 node         gw-1 (meridian 0.1.0, up 2m 5s)
 region       eu
 role         gateway, local
@@ -296,7 +330,11 @@ home         etcd 3.4.23, NO LEADER: no connection
     #[test]
     fn page_shows_links() {
         let page = page(&hub()).unwrap();
-        for line in ["1 gateway reads directly from the hub", "  eu/a  WAN  rtt 80.20 ms\n", "  region eu: NO DELEGATE\n    a  at revision 45; its mirror is at 40, 5 behind"] {
+        for line in [
+            "1 gateway reads directly from the hub",
+            "  eu/a  WAN  rtt 80.20 ms\n",
+            "  region eu: NO DELEGATE\n    a  at revision 45; its mirror is at 40, 5 behind",
+        ] {
             assert!(page.contains(line), "{page}");
         }
     }

@@ -3,20 +3,33 @@
 use std::{fs, sync::Arc};
 
 use anyhow::{Context, Result, bail};
-use meridian_conf::{ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Replica, Roles, Scheme};
+use meridian_conf::{
+    ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Replica, Roles,
+    Scheme,
+};
 use meridian_delegate::{Congestion, LinkConfig, NodeName};
 use meridian_engine::{EngineConfig, auth::AuthConfig};
 use meridian_gateway_etcd::{ApiConfig, Peer};
-use meridian_home::{cluster::Credentials, remote::{RemoteConfig, RemoteTls}};
+use meridian_home::{
+    cluster::Credentials,
+    remote::{RemoteConfig, RemoteTls},
+};
 use meridian_keyspace::{KeyScope, WindowLimits};
 use meridian_revlog::topology::Trust;
-use meridian_runtime::{limits::{ClientLimits, Limit, Resource}, telemetry::Metrics, tls::{Identity, self}};
+use meridian_runtime::{
+    limits::{ClientLimits, Limit, Resource},
+    telemetry::Metrics,
+    tls::{self, Identity},
+};
 
 /// A larger file is probably the wrong one.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
 pub(super) fn node_name(conf: &Conf) -> NodeName {
-    NodeName { region: conf.node.region.clone(), name: conf.node.name.clone() }
+    NodeName {
+        region: conf.node.region.clone(),
+        name: conf.node.name.clone(),
+    }
 }
 
 pub(super) fn remote_config(cluster: &Cluster) -> Result<RemoteConfig> {

@@ -1,15 +1,31 @@
 //! Builds the Consul frontend from its configuration.
 
-use std::{net::{IpAddr, Ipv4Addr, SocketAddr}, sync::{Arc, Weak}, time::Duration};
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, anyhow};
 use meridian_conf::{Consul, ConsulChecks, ConsulQuery, ConsulZone, Roles, Secret, StaleRegions};
 use meridian_engine::{Derived, Engine, Reader};
-use meridian_gateway_consul::{CheckRules, FrontendConfig, FrontendHandle, Regions, RegionsConfig, Settings, StalePolicy, catalog::Catalog, dns::{DnsServer, Ports as DnsPorts, Resolvers, TlsPort, Ttls, Zone, ZoneConfig}, rtt::RttSource};
-use meridian_runtime::{TaskGroup, accept, limits::Limiter, tls::{Protocol, ReloadableServer}};
+use meridian_gateway_consul::{
+    CheckRules, FrontendConfig, FrontendHandle, Regions, RegionsConfig, Settings, StalePolicy,
+    catalog::Catalog,
+    dns::{DnsServer, Ports as DnsPorts, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
+    rtt::RttSource,
+};
+use meridian_runtime::{
+    TaskGroup, accept,
+    limits::Limiter,
+    tls::{Protocol, ReloadableServer},
+};
 use tokio::net::TcpListener;
 
-use super::{config::to_usize, listener::{named, self}};
+use super::{
+    config::to_usize,
+    listener::{self, named},
+};
 
 /// Consul's default timeout for a DNS recursor.
 const RECURSOR_TIMEOUT: Duration = Duration::from_secs(2);

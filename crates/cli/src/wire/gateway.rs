@@ -1,18 +1,42 @@
 //! Starts and stops an engine with its frontends, and reports their status.
 
-use std::{net::SocketAddr, sync::{Arc, atomic::{AtomicBool, Ordering}}, time::{Duration, Instant}};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result};
 use meridian_delegate::{LinkRole, LinkStatus, NodeDocument};
 use meridian_engine::{Engine, EngineConfig};
-use meridian_gateway_consul::{FrontendHandle as ConsulHandle, rtt::{NoRttSource, RttSource}};
+use meridian_gateway_consul::{
+    FrontendHandle as ConsulHandle,
+    rtt::{NoRttSource, RttSource},
+};
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendStatus};
 use meridian_mirror::status::MirrorStatus;
-use meridian_runtime::{TaskGroup, accept::Server, admin::{Readiness, Routes}, browser::BrowserPolicy, limits::{ClientLimits, Limiter}, telemetry::Metrics, tls::ReloadableServer};
+use meridian_runtime::{
+    TaskGroup,
+    accept::Server,
+    admin::{Readiness, Routes},
+    browser::BrowserPolicy,
+    limits::{ClientLimits, Limiter},
+    telemetry::Metrics,
+    tls::ReloadableServer,
+};
 use tokio::net::TcpListener;
 
+use super::{
+    COMPONENT_STOP_TIMEOUT, ConsulPlan, MirrorView, MoveView, Upstream,
+    consul::{ConsulFrontend, derived},
+    status::{self, ConsulReport, NodeStatus, all_ended, with_link_advice},
+    upstream::LinkRtt,
+    zookeeper::ZooKeeperPlan,
+};
 use crate::status::all::{AllNodes, NodeResponse};
-use super::{COMPONENT_STOP_TIMEOUT, ConsulPlan, MirrorView, MoveView, Upstream, consul::{ConsulFrontend, derived}, status::{ConsulReport, NodeStatus, all_ended, self, with_link_advice}, upstream::LinkRtt, zookeeper::ZooKeeperPlan};
 
 /// Enough retries for the replica to load.
 const DEMO_ATTEMPTS: u32 = 60;
@@ -92,7 +116,13 @@ impl Gateway {
             trust: upstream.trust(),
             ..engine
         };
-        let engine = Engine::start_with_derived(engine, upstream.home.clone(), upstream.log.clone(), derived, &core);
+        let engine = Engine::start_with_derived(
+            engine,
+            upstream.home.clone(),
+            upstream.log.clone(),
+            derived,
+            &core,
+        );
         let mut rtt: Arc<dyn RttSource> = Arc::new(NoRttSource);
         if let Some(links) = &upstream.links {
             links.clone().attach(&engine, &core);
@@ -107,7 +137,9 @@ impl Gateway {
         });
         let consul = consul.transpose()?;
         let view = GatewayView {
-            zookeeper: zookeeper.map(|plan| plan.start(&engine, &limiter, tasks)).transpose()?,
+            zookeeper: zookeeper
+                .map(|plan| plan.start(&engine, &limiter, tasks))
+                .transpose()?,
             limiter,
             engine,
             upstream,
@@ -269,7 +301,9 @@ impl GatewayView {
     /// Collects the status of all nodes, or only this one's if it has no links.
     async fn gather(&self) -> Result<String, String> {
         let nodes = match &self.upstream.links {
-            Some(links) => links.status_all().await?
+            Some(links) => links
+                .status_all()
+                .await?
                 .into_iter()
                 .map(|NodeDocument { node, document }| {
                     NodeResponse::new(node.region, node.name, document)
@@ -294,8 +328,17 @@ impl GatewayView {
         let link = self.upstream.status();
         let lacks_hub = link.is_some_and(|link| link.role != LinkRole::Hub && link.hub.is_none());
         let mut all = status::home_problems(&self.engine, lacks_hub);
-        all.extend(self.mirror_status().iter().flat_map(status::mirror_problems));
-        if let Some(members) = self.upstream.links.as_ref().and_then(|links| links.standby_members()) {
+        all.extend(
+            self.mirror_status()
+                .iter()
+                .flat_map(status::mirror_problems),
+        );
+        if let Some(members) = self
+            .upstream
+            .links
+            .as_ref()
+            .and_then(|links| links.standby_members())
+        {
             all.extend(status::member_problems("local etcd", &members));
         }
         all.extend(self.moving.iter().flat_map(|moving| moving.site.problems()));

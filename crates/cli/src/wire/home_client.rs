@@ -8,11 +8,20 @@ use async_trait::async_trait;
 use futures_util::StreamExt;
 use meridian_conf::{Conf, Link, Roles};
 use meridian_delegate::{NodeName, PeerClient, SpoolError, SpoolOffset};
-use meridian_home::{Home, cluster::{Cluster, Credentials}, remote::RemoteHome};
-use meridian_mirror::bootstrap::{DirectSnapshots, Download, DownloadError, ResumePoint, SnapshotSource};
+use meridian_home::{
+    Home,
+    cluster::{Cluster, Credentials},
+    remote::RemoteHome,
+};
+use meridian_mirror::bootstrap::{
+    DirectSnapshots, Download, DownloadError, ResumePoint, SnapshotSource,
+};
 use meridian_runtime::TaskGroup;
 
-use super::{config::{link_config, node_name, remote_config, self}, site::hubs_elsewhere};
+use super::{
+    config::{self, link_config, node_name, remote_config},
+    site::hubs_elsewhere,
+};
 
 pub(crate) struct HomeClient {
     pub(crate) home: Cluster,

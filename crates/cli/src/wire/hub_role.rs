@@ -45,7 +45,12 @@ pub(super) struct NoResponse;
 /// deliver the record too late: clients could already have seen the wrong cluster id.
 ///
 /// Pauses writes while the cluster does not respond, because it may no longer be the home.
-pub(super) fn set_initial_role(hub: &Arc<Hub>, region: &str, home: Cluster, first: Result<Option<Record>, NoResponse>, tasks: &TaskGroup
+pub(super) fn set_initial_role(
+    hub: &Arc<Hub>,
+    region: &str,
+    home: Cluster,
+    first: Result<Option<Record>, NoResponse>,
+    tasks: &TaskGroup,
 ) {
     let (hub, region) = (Arc::clone(hub), region.to_owned());
     let apply = move |hub: &Hub, stored: Option<Record>| {

@@ -2,8 +2,15 @@
 
 use std::{path::Path, sync::Arc};
 
-use meridian_conf::{Admin, AdminAddress, Advertise, Browsers, ClientAuth, Conf, Etcd, FilePair, ServerTls};
-use meridian_runtime::{accept::{BindError, self}, admin::{Access, Listener, local::Socket, self}, browser::BrowserPolicy, tls::{Identity, Protocol, ReloadableServer, Reloading, TlsError, self}};
+use meridian_conf::{
+    Admin, AdminAddress, Advertise, Browsers, ClientAuth, Conf, Etcd, FilePair, ServerTls,
+};
+use meridian_runtime::{
+    accept::{self, BindError},
+    admin::{self, Access, Listener, local::Socket},
+    browser::BrowserPolicy,
+    tls::{self, Identity, Protocol, ReloadableServer, Reloading, TlsError},
+};
 use tokio::net::TcpListener;
 
 pub(super) fn tls(

@@ -1,15 +1,29 @@
 //! Starts a node's mirror and serves its admin routes.
 
-use std::{path::{Path, PathBuf}, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::{Context, Result};
-use meridian_conf::{Cluster as ClusterConf, LogicalMirror, Mirror as MirrorConf, MirrorMode as ModeConf};
+use meridian_conf::{
+    Cluster as ClusterConf, LogicalMirror, Mirror as MirrorConf, MirrorMode as ModeConf,
+};
 use meridian_home::cluster::Credentials;
 use meridian_keyspace::Revision;
-use meridian_mirror::{Mirror, MirrorConfig, MirrorMode, drill::{Record, self}, logical::LogicalConfig, status::{MirrorStatus, State, metrics}};
+use meridian_mirror::{
+    Mirror, MirrorConfig, MirrorMode,
+    drill::{self, Record},
+    logical::LogicalConfig,
+    status::{MirrorStatus, State, metrics},
+};
 use meridian_runtime::{TaskGroup, admin::MirrorRoutes};
 
-use super::{MirrorEnds, Upstream, standby::{self, source, standby}, verification::{Verification, VerifyRequest}};
+use super::{
+    MirrorEnds, Upstream,
+    standby::{self, source, standby},
+    verification::{Verification, VerifyRequest},
+};
 
 pub(crate) struct MirrorPlan {
     pub(crate) config: MirrorConfig,
@@ -125,15 +139,16 @@ impl MirrorView {
         let runtime = tokio::runtime::Handle::current();
         MirrorRoutes {
             status: Box::new(move || {
-                serde_json::to_string_pretty(&view.status())
-                    .expect("all map keys are strings")
+                serde_json::to_string_pretty(&view.status()).expect("all map keys are strings")
             }),
             verify: Box::new(move |query| {
                 let options: VerifyRequest = query.parse()?;
                 // Spawn on the main runtime, not on the admin thread's.
                 let _entered = runtime.enter();
                 let status = verifier.mirror.tracker();
-                Ok(verifier.verification.start(options, status, &verifier.tasks))
+                Ok(verifier
+                    .verification
+                    .start(options, status, &verifier.tasks))
             }),
         }
     }
@@ -143,7 +158,8 @@ pub(crate) fn mirror_config(mirror: &MirrorConf) -> Result<MirrorConfig> {
     let MirrorConf {
         name,
         lease_hold,
-        mode, ..
+        mode,
+        ..
     } = mirror;
     let mode = match mode {
         ModeConf::Parity => MirrorMode::Parity,

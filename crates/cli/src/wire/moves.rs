@@ -1,13 +1,25 @@
 //! A site's admin routes and metrics. A move continues even if its client disconnects.
 
-use std::{path::{Path, PathBuf}, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use meridian_mirror::{site::{SiteHandle, SiteStatus, Stage}, status::{MirrorStatus, Mode, State, StatusTracker, metrics as mirror_metrics}};
-use meridian_runtime::{TaskGroup, admin::{Lines, MirrorRoutes, MoveRoutes}};
+use meridian_mirror::{
+    site::{SiteHandle, SiteStatus, Stage},
+    status::{MirrorStatus, Mode, State, StatusTracker, metrics as mirror_metrics},
+};
+use meridian_runtime::{
+    TaskGroup,
+    admin::{Lines, MirrorRoutes, MoveRoutes},
+};
 use metrics::{describe_gauge, gauge};
 
+use super::{
+    mirror,
+    verification::{Verification, VerifyRequest},
+};
 use crate::moving::protocol;
-use super::{mirror, verification::{Verification, VerifyRequest}};
 
 pub(crate) const NO_HASHKV: &str = "--hashkv is not supported on a site, because it leaves a guard key that prevents the home from becoming a standby again. Omit it to compare all keys";
 
@@ -67,11 +79,11 @@ impl MoveView {
         let runtime = tokio::runtime::Handle::current();
         MirrorRoutes {
             status: Box::new(move || {
-                let status = view.site
+                let status = view
+                    .site
                     .standby_status()
                     .unwrap_or_else(|| idle(&view.site.status().region));
-                serde_json::to_string_pretty(&status)
-                    .expect("all map keys are strings")
+                serde_json::to_string_pretty(&status).expect("all map keys are strings")
             }),
             verify: Box::new(move |query| {
                 let _entered = runtime.enter();

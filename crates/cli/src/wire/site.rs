@@ -6,22 +6,37 @@
 mod log;
 mod sole_hub;
 
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::{Duration, Instant}};
+use std::{
+    collections::BTreeSet,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use meridian_conf::{Conf, Move};
 use meridian_delegate::{Hub, HubConfig, LinkStatus, Node, NodeConfig, WritePause};
-use meridian_home::{DirectWrite, Home, HomeStatus, cluster::{Cluster, Credentials}, remote::RemoteHome};
+use meridian_home::{
+    DirectWrite, Home, HomeStatus,
+    cluster::{Cluster, Credentials},
+    remote::RemoteHome,
+};
 use meridian_keyspace::Revision;
-use meridian_mirror::{Source, Standby, site::{Fitness, SiteConfig, SiteHandle, SiteHub, WritePause as SitePause}};
+use meridian_mirror::{
+    Source, Standby,
+    site::{Fitness, SiteConfig, SiteHandle, SiteHub, WritePause as SitePause},
+};
 use meridian_revlog::topology::{Role, Topology, Trust};
 use meridian_runtime::TaskGroup;
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
 use self::log::{HomeLocation, SiteLog};
-use super::{hub_role, standby, upstream::{Links, Side, Upstream}};
+use super::{
+    hub_role, standby,
+    upstream::{Links, Side, Upstream},
+};
 
 /// The hub and the node of a site.
 pub(crate) struct Site {
@@ -83,7 +98,11 @@ impl Site {
     }
 
     /// Starts the driver, which runs the mirror and performs moves.
-    pub(super) fn start_driver(self: &Arc<Self>, conf: &Conf, tasks: &TaskGroup) -> Result<SiteHandle> {
+    pub(super) fn start_driver(
+        self: &Arc<Self>,
+        conf: &Conf,
+        tasks: &TaskGroup,
+    ) -> Result<SiteHandle> {
         let (home, moving) = (conf.roles.home(), conf.roles.moving());
         let (Some(home), Some(moving)) = (home, moving) else {
             anyhow::bail!("a site has [home] and [move]");
@@ -100,7 +119,11 @@ impl Site {
 
     pub(super) fn upstream(self: &Arc<Self>) -> Upstream {
         let log = SiteLog::new(self.hub.log(), self.node.log(), self.location.subscribe());
-        Upstream { home: self.hub.home(), log: Arc::new(log), links: Some(self.clone()) }
+        Upstream {
+            home: self.hub.home(),
+            log: Arc::new(log),
+            links: Some(self.clone()),
+        }
     }
 
     fn leads(&self) -> bool {
@@ -144,7 +167,11 @@ impl Links for Site {
     }
 
     fn active(&self) -> Side<'_> {
-        if self.leads() { Side::Hub(&self.hub) } else { Side::Node(&self.node) }
+        if self.leads() {
+            Side::Hub(&self.hub)
+        } else {
+            Side::Node(&self.node)
+        }
     }
 
     fn newest_topology(&self) -> watch::Receiver<Option<Topology>> {

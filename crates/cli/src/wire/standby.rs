@@ -4,11 +4,22 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use meridian_conf::{Cluster as ClusterConf, Conf, Mirror as MirrorConf, MirrorMode, MirrorRule};
-use meridian_home::{Home, cluster::{Cluster, Credentials}, remote::{PeerPort, RemoteConfig, RemoteHome}};
-use meridian_mirror::{Source, Standby, logical::{Rule, Rules}, promote::LogicalScope};
+use meridian_home::{
+    Home,
+    cluster::{Cluster, Credentials},
+    remote::{PeerPort, RemoteConfig, RemoteHome},
+};
+use meridian_mirror::{
+    Source, Standby,
+    logical::{Rule, Rules},
+    promote::LogicalScope,
+};
 use meridian_runtime::TaskGroup;
 
-use super::{Upstream, config::{remote_config, remote_tls, self}};
+use super::{
+    Upstream,
+    config::{self, remote_config, remote_tls},
+};
 
 /// Requests to a member arrive in order only on a single connection.
 const LANE_CONNECTIONS: usize = 1;

@@ -10,7 +10,10 @@ use meridian_engine::{Engine, EngineStatus};
 use meridian_gateway_consul::FrontendStatus as ConsulStatus;
 use meridian_gateway_etcd::FrontendStatus;
 use meridian_home::HomeStatus;
-use meridian_mirror::{site::Fitness, status::{MirrorStatus, State, VerifyVerdict}};
+use meridian_mirror::{
+    site::Fitness,
+    status::{MirrorStatus, State, VerifyVerdict},
+};
 use meridian_revlog::topology::{Phase, RejectedRecords};
 use meridian_runtime::StopReport;
 use serde::Serialize;
@@ -84,10 +87,20 @@ pub(super) fn with_link_advice(why: String, link: Option<&LinkStatus>) -> String
 pub(crate) fn all_ended(component: &str, report: &StopReport) -> bool {
     let StopReport { aborted, stuck } = report;
     if !aborted.is_empty() {
-        tracing::warn!(component, count = aborted.len(), tasks = first(aborted), "tasks aborted at the deadline");
+        tracing::warn!(
+            component,
+            count = aborted.len(),
+            tasks = first(aborted),
+            "tasks aborted at the deadline"
+        );
     }
     if !stuck.is_empty() {
-        tracing::error!(component, count = stuck.len(), tasks = first(stuck), "tasks did not stop");
+        tracing::error!(
+            component,
+            count = stuck.len(),
+            tasks = first(stuck),
+            "tasks did not stop"
+        );
     }
     stuck.is_empty()
 }
@@ -129,7 +142,10 @@ pub(super) fn member_problems(role: &str, cluster: &HomeStatus) -> Vec<String> {
 pub(super) fn mirror_problems(mirror: &MirrorStatus) -> Vec<String> {
     let mut problems = Vec::new();
     if mirror.state != State::Following {
-        problems.push(format!("mirror {}", describe_state(mirror.state, &mirror.reason)));
+        problems.push(format!(
+            "mirror {}",
+            describe_state(mirror.state, &mirror.reason)
+        ));
     }
     if let Some(verified) = &mirror.last_verify
         && verified.verdict == VerifyVerdict::Different

@@ -9,7 +9,10 @@ use meridian_gateway_consul::rtt::{RttSource, RttTarget};
 use meridian_gateway_etcd::Peer;
 use meridian_home::{Home, HomeStatus};
 use meridian_keyspace::{Fingerprint, SharedKeyspace};
-use meridian_revlog::{Epoch, Log, topology::{Topology, Trust}};
+use meridian_revlog::{
+    Epoch, Log,
+    topology::{Topology, Trust},
+};
 use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
 
@@ -57,25 +60,39 @@ pub(crate) enum Side<'a> {
 
 impl Upstream {
     pub(crate) fn direct(home: Arc<impl Home + Log>) -> Self {
-        Self { log: home.clone(), home, links: None }
+        Self {
+            log: home.clone(),
+            home,
+            links: None,
+        }
     }
 
     pub(crate) fn of_hub(hub: Arc<Hub>) -> Self {
         tracing::info!(listen = %hub.local_addr(), "hub started");
-        Self { home: hub.home(), log: hub.log(), links: Some(hub) }
+        Self {
+            home: hub.home(),
+            log: hub.log(),
+            links: Some(hub),
+        }
     }
 
     pub(crate) fn of_node(node: Node) -> Self {
         tracing::info!(listen = %node.local_addr(), "connecting to a hub");
-        Self { home: node.home(), log: node.log(), links: Some(Arc::new(node)) }
+        Self {
+            home: node.home(),
+            log: node.log(),
+            links: Some(Arc::new(node)),
+        }
     }
 
     /// The verifier of topology records.
     pub(crate) fn trust(&self) -> Trust {
-        self.links.as_ref().map_or_else(Trust::without_ca, |links| match links.active() {
-            Side::Hub(hub) => hub.trust().clone(),
-            Side::Node(node) => node.trust().clone(),
-        })
+        self.links
+            .as_ref()
+            .map_or_else(Trust::without_ca, |links| match links.active() {
+                Side::Hub(hub) => hub.trust().clone(),
+                Side::Node(node) => node.trust().clone(),
+            })
     }
 
     pub(super) fn status(&self) -> Option<LinkStatus> {
@@ -87,12 +104,20 @@ impl dyn Links {
     /// Serves other nodes from the engine's replica, and passes topology records in both directions.
     pub(super) fn attach(self: Arc<Self>, engine: &Arc<Engine>, tasks: &TaskGroup) {
         let replica = Arc::new(EngineReplica(Arc::clone(engine)));
-        self.for_each(|hub| hub.set_replica(replica.clone()), |node| node.set_replica(replica.clone()));
-        let (mut received, mut logged, mut replaced) = (self.newest_topology(), engine.topology(), engine.home_replaced());
+        self.for_each(
+            |hub| hub.set_replica(replica.clone()),
+            |node| node.set_replica(replica.clone()),
+        );
+        let (mut received, mut logged, mut replaced) = (
+            self.newest_topology(),
+            engine.topology(),
+            engine.home_replaced(),
+        );
         received.mark_changed();
         logged.mark_changed();
         let (engine, stop) = (Arc::clone(engine), tasks.token());
-        let newest = |records: &mut watch::Receiver<Option<Topology>>| records.borrow_and_update().clone();
+        let newest =
+            |records: &mut watch::Receiver<Option<Topology>>| records.borrow_and_update().clone();
         tasks.spawn("topology", async move {
             loop {
                 tokio::select! {
@@ -111,17 +136,26 @@ impl dyn Links {
 
     /// Sets the status document that other nodes can request.
     pub(super) fn set_status(&self, status: Arc<dyn Fn() -> String + Send + Sync>) {
-        self.for_each(|hub| hub.set_status(status.clone()), |node| node.set_status(status.clone()));
+        self.for_each(
+            |hub| hub.set_status(status.clone()),
+            |node| node.set_status(status.clone()),
+        );
     }
 
     /// Reports the position of this process's mirror to the home's hub.
-    pub(super) fn set_mirror(&self, position: Arc<dyn Fn() -> meridian_keyspace::Revision + Send + Sync>) {
+    pub(super) fn set_mirror(
+        &self,
+        position: Arc<dyn Fn() -> meridian_keyspace::Revision + Send + Sync>,
+    ) {
         self.for_each(|_| {}, |node| node.set_mirror(position.clone()));
     }
 
     /// Advertises this process's etcd client URLs to the gateways of its region.
     pub(super) fn advertise_gateway(&self, urls: &[String]) {
-        self.for_each(|hub| hub.advertise_gateway(urls), |node| node.advertise_gateway(urls));
+        self.for_each(
+            |hub| hub.advertise_gateway(urls),
+            |node| node.advertise_gateway(urls),
+        );
     }
 
     pub(super) fn region_gateways(&self) -> Vec<Peer> {
@@ -129,7 +163,13 @@ impl dyn Links {
             Side::Hub(hub) => hub.region_gateways(),
             Side::Node(node) => node.region_gateways(),
         };
-        gateways.into_iter().map(|gateway| Peer { name: gateway.name, urls: gateway.urls }).collect()
+        gateways
+            .into_iter()
+            .map(|gateway| Peer {
+                name: gateway.name,
+                urls: gateway.urls,
+            })
+            .collect()
     }
 
     /// Collects the status of all nodes through the home's hub.

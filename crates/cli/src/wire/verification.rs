@@ -2,18 +2,30 @@
 //!
 //! It stops when the client disconnects. A slow client may miss progress lines, but not the result.
 
-use std::{ops::ControlFlow, str::FromStr, sync::Arc, time::{Duration, Instant}};
+use std::{
+    ops::ControlFlow,
+    str::FromStr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::Result;
 use meridian_conf::{Cluster as ClusterConf, Mirror as MirrorConf, MirrorMode};
-use meridian_home::{cluster::{Cluster, Credentials}, remote::{RemoteConfig, RemoteHome}};
-use meridian_mirror::{Standby, status::StatusTracker, verify::{HashMembers, Options, Progress, Report, Subject, VerifyError, self}};
+use meridian_home::{
+    cluster::{Cluster, Credentials},
+    remote::{RemoteConfig, RemoteHome},
+};
+use meridian_mirror::{
+    Standby,
+    status::StatusTracker,
+    verify::{self, HashMembers, Options, Progress, Report, Subject, VerifyError},
+};
 use meridian_runtime::{TaskGroup, admin::Lines};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::{mirror::lines::Line, wire};
 use super::{COMPONENT_STOP_TIMEOUT, MirrorEnds, config::remote_config};
+use crate::{mirror::lines::Line, wire};
 
 const LINES_MAX: usize = 64;
 
@@ -54,7 +66,11 @@ impl FromStr for VerifyRequest {
             match word {
                 "hashkv" => request.hashkv = true,
                 "continuous" => request.continuous = true,
-                other => return Err(format!("unknown option {other:?}; use hashkv or continuous")),
+                other => {
+                    return Err(format!(
+                        "unknown option {other:?}; use hashkv or continuous"
+                    ));
+                }
             }
         }
         match request {
@@ -117,7 +133,12 @@ impl Verification {
         }
     }
 
-    pub(crate) fn start(&self, request: VerifyRequest, status: &StatusTracker, tasks: &TaskGroup) -> Lines {
+    pub(crate) fn start(
+        &self,
+        request: VerifyRequest,
+        status: &StatusTracker,
+        tasks: &TaskGroup,
+    ) -> Lines {
         let (sender, lines) = mpsc::channel(LINES_MAX);
         let (verification, status) = (self.clone(), status.clone());
         let (token, group) = (tasks.token(), tasks.child("verification"));
@@ -166,7 +187,15 @@ impl Verification {
                 Err(_) => ControlFlow::Break(()),
             }
         };
-        verify::continuous(home, standby, &options, CONTINUOUS_INTERVAL, &watcher, on_result).await;
+        verify::continuous(
+            home,
+            standby,
+            &options,
+            CONTINUOUS_INTERVAL,
+            &watcher,
+            on_result,
+        )
+        .await;
     }
 
     fn options(&self, request: VerifyRequest, tasks: &TaskGroup) -> Result<Options> {
@@ -274,10 +303,7 @@ mod tests {
         let both = "hashkv&continuous".parse::<VerifyRequest>().unwrap_err();
         assert!(both.contains("cannot be continuous"), "{both}");
         let other = "hash".parse::<VerifyRequest>().unwrap_err();
-        assert!(
-            other.contains("unknown option"),
-            "{other}"
-        );
+        assert!(other.contains("unknown option"), "{other}");
     }
 
     #[test]

@@ -7,7 +7,12 @@ use meridian_conf::{Conf, ZooKeeper};
 use meridian_engine::{Derived, Engine};
 use meridian_gateway_zookeeper::{Config, State, serve};
 use meridian_keyspace::KeyScope;
-use meridian_runtime::{TaskGroup, accept::{Server, self}, limits::Limiter, tls::Protocol};
+use meridian_runtime::{
+    TaskGroup,
+    accept::{self, Server},
+    limits::Limiter,
+    tls::Protocol,
+};
 use tokio::net::TcpListener;
 
 use super::{config, listener};
@@ -24,10 +29,15 @@ impl ZooKeeperPlan {
     /// `listen_key` names the setting or flag of the client port in errors.
     pub(crate) fn open(conf: &ZooKeeper, listen_key: &str) -> Result<Self, String> {
         let bind = |key, address| accept::bind(address).map_err(|error| format!("{key}: {error}"));
-        let tls = |protocol| listener::tls(conf.tls.as_ref(), protocol).map_err(|error| error.to_string());
+        let tls = |protocol| {
+            listener::tls(conf.tls.as_ref(), protocol).map_err(|error| error.to_string())
+        };
         Ok(Self {
             listener: bind(listen_key, conf.listen)?,
-            http: conf.http.map(|address| bind("gateway.zookeeper.http", address)).transpose()?,
+            http: conf
+                .http
+                .map(|address| bind("gateway.zookeeper.http", address))
+                .transpose()?,
             config: Config {
                 tls: tls(Protocol::Raw)?,
                 http_tls: tls(Protocol::Http1)?,
@@ -46,10 +56,26 @@ impl ZooKeeperPlan {
         self.state.clone()
     }
 
-    pub(super) fn start(self, engine: &Arc<Engine>, limiter: &Arc<Limiter>, tasks: &TaskGroup) -> Result<(Server, SocketAddr)> {
+    pub(super) fn start(
+        self,
+        engine: &Arc<Engine>,
+        limiter: &Arc<Limiter>,
+        tasks: &TaskGroup,
+    ) -> Result<(Server, SocketAddr)> {
         let listen = self.listener.local_addr()?;
         tracing::info!(%listen, "serving ZooKeeper clients");
-        Ok((serve(self.config, self.listener, self.http, Arc::clone(engine), self.state, limiter, tasks)?, listen))
+        Ok((
+            serve(
+                self.config,
+                self.listener,
+                self.http,
+                Arc::clone(engine),
+                self.state,
+                limiter,
+                tasks,
+            )?,
+            listen,
+        ))
     }
 }
 
@@ -59,12 +85,21 @@ pub(super) fn configured(conf: &Conf) -> Option<&ZooKeeper> {
 
 /// Returns the problems with the frontend's files, its etcd user and the node's key prefixes.
 pub(super) fn problems(conf: &Conf, scope: &KeyScope) -> Vec<String> {
-    let Some(zookeeper) = configured(conf) else { return Vec::new() };
-    let mut problems = Vec::from_iter(config::login_problem("gateway.zookeeper", zookeeper.login.as_ref()));
+    let Some(zookeeper) = configured(conf) else {
+        return Vec::new();
+    };
+    let mut problems = Vec::from_iter(config::login_problem(
+        "gateway.zookeeper",
+        zookeeper.login.as_ref(),
+    ));
     if let Err(error) = listener::tls(zookeeper.tls.as_ref(), Protocol::Raw) {
         problems.push(format!("gateway.zookeeper.tls: {error}"));
     }
-    let node_user = conf.roles.home().and_then(|home| home.login.as_ref()).map(|login| &login.user);
+    let node_user = conf
+        .roles
+        .home()
+        .and_then(|home| home.login.as_ref())
+        .map(|login| &login.user);
     if node_user.is_some_and(|user| zookeeper.login.as_ref().is_none_or(|own| own.user == *user)) {
         problems.push("gateway.zookeeper.user: ZooKeeper clients must not act as home.user; set a separate etcd user".to_owned());
     }

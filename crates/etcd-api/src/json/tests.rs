@@ -468,10 +468,7 @@ fn errors_name_the_field() {
         error_for(Method::KvPut, r#"{"prev_kv":"true"}"#).field,
         "prev_kv"
     );
-    assert_eq!(
-        error_for(Method::KvPut, r#"{"lease":1.5}"#).field,
-        "lease"
-    );
+    assert_eq!(error_for(Method::KvPut, r#"{"lease":1.5}"#).field, "lease");
     assert_eq!(error_for(Method::KvPut, r#"{"key":"Zm9v""#).field, "");
     assert_eq!(error_for(Method::KvPut, "[]").field, "");
     assert_eq!(error_for(Method::KvPut, "7").field, "");

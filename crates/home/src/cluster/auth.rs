@@ -1,15 +1,29 @@
 //! Users, roles and token checks. With authentication enabled, managing users and roles needs the role
 //! `root`.
 
-use std::{collections::{BTreeMap, BTreeSet}, fmt, time::{Duration, Instant}};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::try_join_all;
-use meridian_etcd_api::{EtcdError, Method, authpb::{permission::Type, self}, etcdserverpb::{AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse, AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthUserGetRequest, AuthUserGetResponse, AuthUserListRequest, AuthUserListResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request}};
+use meridian_etcd_api::{
+    EtcdError, Method,
+    authpb::{self, permission::Type},
+    etcdserverpb::{
+        AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleGetRequest, AuthRoleGetResponse,
+        AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest,
+        AuthRoleListResponse, AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse,
+        AuthUserGetRequest, AuthUserGetResponse, AuthUserListRequest, AuthUserListResponse,
+        RangeRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request,
+    },
+};
 use prost::Message;
 use tonic::{Code, metadata::AsciiMetadataValue};
 
-use crate::{Call, CallError, Home, Outcome, Reply, ResponseHeader};
 use super::{Cluster, ReadRange, decode};
+use crate::{Call, CallError, Home, Outcome, Reply, ResponseHeader};
 
 /// Users or roles that are read concurrently.
 const CONCURRENT_CALLS: usize = 64;
@@ -107,10 +121,7 @@ impl Cluster {
     }
 
     /// Returns a role's permissions, or `None` if it does not exist. Linearizable.
-    pub async fn role(
-        &self,
-        role: &str,
-    ) -> Result<Option<BTreeSet<Permission>>, CallError> {
+    pub async fn role(&self, role: &str) -> Result<Option<BTreeSet<Permission>>, CallError> {
         let request = AuthRoleGetRequest { role: role.into() };
         let response = self.call(Method::AuthRoleGet, &request).await;
         let role: Option<AuthRoleGetResponse> = ignore_error(response, EtcdError::ROLE_NOT_FOUND)?;
@@ -259,8 +270,8 @@ impl TokenCheck<'_> {
     }
 
     async fn call(self, method: Method, request: impl Message) -> Result<Reply, CallError> {
-        let token = AsciiMetadataValue::try_from(self.token)
-            .map_err(|_| EtcdError::INVALID_AUTH_TOKEN)?;
+        let token =
+            AsciiMetadataValue::try_from(self.token).map_err(|_| EtcdError::INVALID_AUTH_TOKEN)?;
         let mut call = Call::new(method, request.encode_to_vec().into());
         call.metadata.insert("token", token);
         call.deadline = Some(Instant::now() + TIMEOUT);

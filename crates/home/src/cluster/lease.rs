@@ -2,12 +2,26 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_etcd_api::{EtcdError, Method, etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, compare::TargetUnion, request_op::Request, response_op}};
+use meridian_etcd_api::{
+    EtcdError, Method,
+    etcdserverpb::{
+        LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesRequest, LeaseLeasesResponse,
+        LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+        PutRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, compare::TargetUnion,
+        request_op::Request, response_op,
+    },
+};
 use meridian_keyspace::{LeaseId, Revision};
 use tonic::Code;
 
-use crate::{CallError, Outcome, ResponseHeader, StreamCall, keepalive::{Renewal, self}};
-use super::{Cluster, write::{delete_op, equals, inner, modified_at, operation, put_op}};
+use super::{
+    Cluster,
+    write::{delete_op, equals, inner, modified_at, operation, put_op},
+};
+use crate::{
+    CallError, Outcome, ResponseHeader, StreamCall,
+    keepalive::{self, Renewal},
+};
 
 /// Each key has its own nested transaction. The marker, 63 groups, 63 keys and one put add up to etcd's
 /// default `--max-txn-ops` of 128.
@@ -40,7 +54,11 @@ impl Cluster {
         if granted.error.is_empty() {
             return Ok(granted.ttl);
         }
-        Err(CallError::new(Code::Unknown, granted.error, Outcome::Rejected))
+        Err(CallError::new(
+            Code::Unknown,
+            granted.error,
+            Outcome::Rejected,
+        ))
     }
 
     /// Returns the leader's view of a lease, or `None` if it does not exist.
@@ -100,11 +118,18 @@ impl Cluster {
             let mut replies = self.home().stream(call).await?.messages;
             let mut renewals = Vec::with_capacity(ids.len());
             while renewals.len() < ids.len() {
-                renewals.push(keepalive::renewal(&replies.next().await.ok_or_else(CallError::connection_lost)??)?);
+                renewals.push(keepalive::renewal(
+                    &replies
+                        .next()
+                        .await
+                        .ok_or_else(CallError::connection_lost)??,
+                )?);
             }
             Ok(renewals)
         };
-        renew.await.inspect_err(|error| _ = self.refresh_token(error))
+        renew
+            .await
+            .inspect_err(|error| _ = self.refresh_token(error))
     }
 }
 
@@ -187,7 +212,10 @@ pub struct LeaseMoveResult {
 impl Cluster {
     /// Moves keys in one revision. Returns `None` if the marker's condition fails, so a retry is safe. Fails
     /// without changing anything if a new lease does not exist.
-    pub async fn move_leases(&self, moved: &LeaseMove) -> Result<Option<LeaseMoveResult>, CallError> {
+    pub async fn move_leases(
+        &self,
+        moved: &LeaseMove,
+    ) -> Result<Option<LeaseMoveResult>, CallError> {
         let response: TxnResponse = self.call(Method::KvTxn, &move_request(moved)).await?;
         Ok(response.succeeded.then(|| LeaseMoveResult {
             header: ResponseHeader::from_etcd(response.header),
@@ -200,12 +228,29 @@ fn move_request(moved: &LeaseMove) -> TxnRequest {
     let bytes = Bytes::copy_from_slice;
     let put = |key, value| put_op(&bytes(key), &bytes(value), LeaseId::NONE);
     let (guard, marker) = match &moved.marker {
-        MoveMarker::Put { key, value } => (equals(&bytes(key), TargetUnion::CreateRevision(0)), put(key, value)),
-        MoveMarker::Replace { key, value, written } => (modified_at(&bytes(key), *written), put(key, value)),
-        MoveMarker::Remove { key, written } => (modified_at(&bytes(key), *written), delete_op(&bytes(key), &Bytes::new())),
+        MoveMarker::Put { key, value } => (
+            equals(&bytes(key), TargetUnion::CreateRevision(0)),
+            put(key, value),
+        ),
+        MoveMarker::Replace {
+            key,
+            value,
+            written,
+        } => (modified_at(&bytes(key), *written), put(key, value)),
+        MoveMarker::Remove { key, written } => (
+            modified_at(&bytes(key), *written),
+            delete_op(&bytes(key), &Bytes::new()),
+        ),
     };
-    let groups = moved.changes.chunks(MOVE_GROUP_KEYS).map(|group| inner(group.iter().map(move_key).collect()));
-    TxnRequest { compare: vec![guard], success: std::iter::once(marker).chain(groups).collect(), failure: Vec::new() }
+    let groups = moved
+        .changes
+        .chunks(MOVE_GROUP_KEYS)
+        .map(|group| inner(group.iter().map(move_key).collect()));
+    TxnRequest {
+        compare: vec![guard],
+        success: std::iter::once(marker).chain(groups).collect(),
+        failure: Vec::new(),
+    }
 }
 
 fn move_key(change: &LeaseChange) -> RequestOp {
@@ -214,9 +259,18 @@ fn move_key(change: &LeaseChange) -> RequestOp {
         KeyCondition::HasLease(lease) => equals(&key, TargetUnion::Lease(lease.get())),
         KeyCondition::ModifiedAt(revision) => modified_at(&key, revision),
     };
-    let put = PutRequest { key, lease: change.lease.get(), ignore_value: true, ..PutRequest::default() };
+    let put = PutRequest {
+        key,
+        lease: change.lease.get(),
+        ignore_value: true,
+        ..PutRequest::default()
+    };
     let success = vec![operation(Request::RequestPut(put))];
-    operation(Request::RequestTxn(TxnRequest { compare: vec![guard], success, failure: Vec::new() }))
+    operation(Request::RequestTxn(TxnRequest {
+        compare: vec![guard],
+        success,
+        failure: Vec::new(),
+    }))
 }
 
 fn keys_moved(group: &ResponseOp) -> usize {

@@ -1,10 +1,16 @@
 //! Logs in to etcd and caches the token.
 
-use std::{fmt, sync::atomic::{AtomicBool, Ordering}};
+use std::{
+    fmt,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use meridian_etcd_api::{EtcdError, Method, etcdserverpb as pb};
 use tokio::sync::Mutex;
-use tonic::{Code, metadata::{AsciiMetadataValue, MetadataMap}};
+use tonic::{
+    Code,
+    metadata::{AsciiMetadataValue, MetadataMap},
+};
 
 use crate::{Call, CallError, Outcome, Reply, call::decode};
 
@@ -32,13 +38,21 @@ pub(crate) struct Login {
 
 impl Login {
     pub(crate) fn new(credentials: Credentials) -> Self {
-        Self { credentials, token: Mutex::new(None), is_stale: AtomicBool::new(false) }
+        Self {
+            credentials,
+            token: Mutex::new(None),
+            is_stale: AtomicBool::new(false),
+        }
     }
 
     /// Returns true, and makes the next call log in again, if `error` rejects the token. That happens when it
     /// expires, when the member restarts, or when authentication is enabled after the login.
     pub(crate) fn discard_rejected_token(&self, error: &CallError) -> bool {
-        let known = [EtcdError::INVALID_AUTH_TOKEN, EtcdError::AUTH_OLD_REVISION, EtcdError::USER_EMPTY];
+        let known = [
+            EtcdError::INVALID_AUTH_TOKEN,
+            EtcdError::AUTH_OLD_REVISION,
+            EtcdError::USER_EMPTY,
+        ];
         let is_rejected = (error.outcome, error.code) == (Outcome::Rejected, Code::Unauthenticated)
             || known.into_iter().any(|known| error.is(known));
         self.is_stale.fetch_or(is_rejected, Ordering::Release);
@@ -57,13 +71,25 @@ impl Login {
             *token = None;
         }
         if token.is_none() {
-            let Credentials { user: name, password } = self.credentials.clone();
-            let call = Call::encode(Method::AuthAuthenticate, &pb::AuthenticateRequest { name, password });
+            let Credentials {
+                user: name,
+                password,
+            } = self.credentials.clone();
+            let call = Call::encode(
+                Method::AuthAuthenticate,
+                &pb::AuthenticateRequest { name, password },
+            );
             let response: pb::AuthenticateResponse = match unary(call).await {
                 Err(error) if error.is(EtcdError::AUTH_NOT_ENABLED) => return Ok(()),
                 reply => decode(reply?.message)?,
             };
-            let invalid = |_| CallError::new(Code::Internal, "etcd returned an invalid token", Outcome::Rejected);
+            let invalid = |_| {
+                CallError::new(
+                    Code::Internal,
+                    "etcd returned an invalid token",
+                    Outcome::Rejected,
+                )
+            };
             *token = Some(response.token.parse().map_err(invalid)?);
         }
         if let Some(token) = &*token {

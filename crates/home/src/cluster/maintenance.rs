@@ -4,14 +4,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_etcd_api::{Method, etcdserverpb::{CompactionRequest, CompactionResponse, HashKvRequest, HashKvResponse, Member, MemberListRequest, MemberListResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse}};
+use meridian_etcd_api::{
+    Method,
+    etcdserverpb::{
+        CompactionRequest, CompactionResponse, HashKvRequest, HashKvResponse, Member,
+        MemberListRequest, MemberListResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
+        StatusResponse,
+    },
+};
 use meridian_keyspace::Revision;
 use prost::Message;
 use tokio::time::timeout;
 use tonic::{Code, metadata::MetadataMap};
 
-use crate::{Call, CallError, Outcome, Replies, ResponseHeader, StreamCall};
 use super::{Cluster, decode};
+use crate::{Call, CallError, Outcome, Replies, ResponseHeader, StreamCall};
 
 /// Maximum time to wait for the next 32 KiB of a snapshot.
 const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(30);
@@ -96,7 +103,12 @@ impl SnapshotDownload {
         let Some(message) = message else {
             return Ok(None);
         };
-        let SnapshotResponse { remaining_bytes, blob, version, .. } = decode(message?)?;
+        let SnapshotResponse {
+            remaining_bytes,
+            blob,
+            version,
+            ..
+        } = decode(message?)?;
         Ok(Some(SnapshotPart {
             bytes: blob,
             remaining: remaining_bytes,
@@ -131,7 +143,10 @@ impl Cluster {
 
     /// Like [`Cluster::status`], with a client's credentials.
     pub async fn status_as(&self, metadata: MetadataMap) -> Result<MemberStatus, CallError> {
-        let call = Call { metadata, ..Call::encode(Method::MaintenanceStatus, &StatusRequest {}) };
+        let call = Call {
+            metadata,
+            ..Call::encode(Method::MaintenanceStatus, &StatusRequest {})
+        };
         let reply = self.home().unary(call).await?;
         Ok(MemberStatus::of(decode(reply.message)?))
     }
@@ -178,7 +193,9 @@ impl Cluster {
     pub async fn snapshot(&self) -> Result<SnapshotDownload, CallError> {
         let opened = self.snapshot_as(self.login_metadata().await?).await?;
         match &opened.first {
-            Some(Err(error)) if self.refresh_token(error) => self.snapshot_as(self.login_metadata().await?).await,
+            Some(Err(error)) if self.refresh_token(error) => {
+                self.snapshot_as(self.login_metadata().await?).await
+            }
             _ => Ok(opened),
         }
     }
@@ -199,7 +216,10 @@ impl Cluster {
 
 async fn with_timeout<T>(next: impl Future<Output = T>) -> Result<T, CallError> {
     timeout(SNAPSHOT_PART_TIMEOUT, next).await.map_err(|_| {
-        let message = format!("the snapshot stalled for {} s", SNAPSHOT_PART_TIMEOUT.as_secs());
+        let message = format!(
+            "the snapshot stalled for {} s",
+            SNAPSHOT_PART_TIMEOUT.as_secs()
+        );
         CallError::new(Code::DeadlineExceeded, message, Outcome::Unknown)
     })
 }

@@ -2,12 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_etcd_api::{EtcdError, Method, etcdserverpb::{AuthStatusRequest, AuthStatusResponse}};
+use meridian_etcd_api::{
+    EtcdError, Method,
+    etcdserverpb::{AuthStatusRequest, AuthStatusResponse},
+};
 use tokio::sync::Mutex;
 use tonic::Code;
 
-use crate::{CallError, Outcome, ResponseHeader, api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange}};
 use super::{Access, AuthInventory, Cluster, TokenCheck};
+use crate::{
+    CallError, Outcome, ResponseHeader,
+    api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange},
+};
 
 /// Attempts to read users and roles without a concurrent change.
 const READ_ATTEMPTS: usize = 4;

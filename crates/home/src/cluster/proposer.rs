@@ -3,12 +3,22 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_etcd_api::{Method, etcdserverpb::{AuthStatusRequest, AuthStatusResponse}, raftpb::{InternalRaftRequest, RequestHeader}};
+use meridian_etcd_api::{
+    Method,
+    etcdserverpb::{AuthStatusRequest, AuthStatusResponse},
+    raftpb::{InternalRaftRequest, RequestHeader},
+};
 use prost::Message;
 use tonic::Code;
 
-use crate::{CallError, ResponseHeader, transport::{peer_port::{PeerPort, PeerPortError}, url::EndpointUrl}};
 use super::{Cluster, Step, write};
+use crate::{
+    CallError, ResponseHeader,
+    transport::{
+        peer_port::{PeerPort, PeerPortError},
+        url::EndpointUrl,
+    },
+};
 
 /// Why raft proposals cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +58,11 @@ impl Cluster {
     pub async fn proposer(&self, member: ResponseHeader) -> Result<Proposer, ProposerError> {
         let port = self.peer_port.clone().ok_or(ProposerError::NoPort)?;
         let header = self.proposal_header().await?;
-        Ok(Proposer { port, member, header })
+        Ok(Proposer {
+            port,
+            member,
+            header,
+        })
     }
 
     async fn proposal_header(&self) -> Result<RequestHeader, ProposerError> {

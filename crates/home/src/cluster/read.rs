@@ -4,14 +4,18 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use meridian_etcd_api::{EtcdError, Method, etcdserverpb::{RangeRequest, RangeResponse}, mvccpb::KeyValue};
+use meridian_etcd_api::{
+    EtcdError, Method,
+    etcdserverpb::{RangeRequest, RangeResponse},
+    mvccpb::KeyValue,
+};
 use meridian_keyspace::{Commit, KeyRange, KeySpan, LeaseId, Record, Revision, record::Fields};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::{CallError, Outcome, ResponseHeader, WatchError, paging::PageCursor};
 use super::Cluster;
+use crate::{CallError, Outcome, ResponseHeader, WatchError, paging::PageCursor};
 
 const PAGE_KEYS_MAX: i64 = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
@@ -120,7 +124,14 @@ impl Cluster {
 
     /// Counts the keys in a range.
     pub async fn count(&self, range: &KeyRange, at: Option<Revision>) -> Result<i64, CallError> {
-        let request = RangeRequest { count_only: true, ..RangeRead { at, ..RangeRead::of(range.clone()) }.request() };
+        let request = RangeRequest {
+            count_only: true,
+            ..RangeRead {
+                at,
+                ..RangeRead::of(range.clone())
+            }
+            .request()
+        };
         let response: RangeResponse = self.call(Method::KvRange, &request).await?;
         Ok(response.count)
     }
@@ -171,7 +182,11 @@ pub struct KeyScan {
 impl Cluster {
     /// Starts a scan of `range` at revision `at`.
     pub fn scan(&self, range: &KeyRange, at: Revision) -> KeyScan {
-        KeyScan { cluster: self.clone(), cursor: PageCursor::new(range.span(), PAGE_BYTES, PAGE_KEYS_MAX), at }
+        KeyScan {
+            cluster: self.clone(),
+            cursor: PageCursor::new(range.span(), PAGE_BYTES, PAGE_KEYS_MAX),
+            at,
+        }
     }
 }
 
@@ -186,13 +201,26 @@ impl Log for Cluster {
         let pages = stream::try_unfold(self.scan(&all, revision), |mut scan| async {
             Ok(scan.next_page().await?.map(|page| (page, scan)))
         });
-        Ok(LogSnapshot { revision, keys_total, pages: pages.boxed() })
+        Ok(LogSnapshot {
+            revision,
+            keys_total,
+            pages: pages.boxed(),
+        })
     }
 
     async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
         let changes = self.home.watch_range(KeySpan::ALL.to_owned(), from).await?;
-        let commits = changes.map_ok(|progress| progress.changes.iter().map(Commit::from).collect::<Vec<_>>());
-        Ok(commits.try_filter(|commits| std::future::ready(!commits.is_empty())).err_into().boxed())
+        let commits = changes.map_ok(|progress| {
+            progress
+                .changes
+                .iter()
+                .map(Commit::from)
+                .collect::<Vec<_>>()
+        });
+        Ok(commits
+            .try_filter(|commits| std::future::ready(!commits.is_empty()))
+            .err_into()
+            .boxed())
     }
 }
 
@@ -200,7 +228,14 @@ impl KeyScan {
     /// Returns the next non-empty page of about 1 MiB, or `None` at the end. Can be retried after an error.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Record>>, CallError> {
         while let Some((range, limit)) = self.cursor.next_page() {
-            let page = self.cluster.range(RangeRead { at: Some(self.at), limit, ..RangeRead::of(range) }).await?;
+            let page = self
+                .cluster
+                .range(RangeRead {
+                    at: Some(self.at),
+                    limit,
+                    ..RangeRead::of(range)
+                })
+                .await?;
             self.cursor.advance(&page.records, page.count, page.more);
             if !page.records.is_empty() {
                 return Ok(Some(page.records));
@@ -219,7 +254,11 @@ impl Cluster {
         let result = timeout(COMPACTED_TIMEOUT, self.find_compacted_revision()).await;
         result.unwrap_or_else(|_| {
             let message = "reading the compacted revision timed out";
-            Err(CallError::new(Code::Unavailable, message, Outcome::Rejected))
+            Err(CallError::new(
+                Code::Unavailable,
+                message,
+                Outcome::Rejected,
+            ))
         })
     }
 
@@ -239,14 +278,24 @@ impl Cluster {
         let watch = async {
             let mut changes = self.home.watch_range(key, FIRST_REVISION).await?;
             // etcd confirms a watch before it checks the start revision.
-            while changes.next().await.ok_or_else(CallError::connection_lost)??.complete_to < FIRST_REVISION {}
+            while changes
+                .next()
+                .await
+                .ok_or_else(CallError::connection_lost)??
+                .complete_to
+                < FIRST_REVISION
+            {}
             Ok(())
         };
         match watch.await {
             Ok(()) => Ok(Revision::ZERO),
-            Err(WatchError::Compacted { compacted: Revision::ZERO }) => {
-                Err(CallError::new(Code::Internal, "etcd did not report its compacted revision", Outcome::Rejected))
-            }
+            Err(WatchError::Compacted {
+                compacted: Revision::ZERO,
+            }) => Err(CallError::new(
+                Code::Internal,
+                "etcd did not report its compacted revision",
+                Outcome::Rejected,
+            )),
             Err(WatchError::Compacted { compacted }) => Ok(compacted),
             Err(WatchError::Call(error)) => Err(error),
         }
@@ -259,8 +308,8 @@ mod tests {
     use meridian_etcd_api::etcdserverpb as pb;
     use meridian_runtime::TaskGroup;
 
-    use crate::embedded::{EmbeddedConfig, EmbeddedHome};
     use super::*;
+    use crate::embedded::{EmbeddedConfig, EmbeddedHome};
 
     async fn put(cluster: &Cluster, times: usize) {
         for _ in 0..times {

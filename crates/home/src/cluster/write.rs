@@ -6,11 +6,19 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use meridian_etcd_api::{Method, etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, compare::{CompareResult, CompareTarget, TargetUnion}, request_op::Request, response_op::Response}};
+use meridian_etcd_api::{
+    Method,
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        request_op::Request,
+        response_op::Response,
+    },
+};
 use meridian_keyspace::{LeaseId, Record, Revision};
 
-use crate::{CallError, ResponseHeader};
 use super::{Cluster, read::record};
+use crate::{CallError, ResponseHeader};
 
 /// etcd's default `--max-txn-ops`. It limits the sum of the widths along each path through nested
 /// transactions.
@@ -27,7 +35,8 @@ const THREE_LEVEL_WIDTH: usize = 43;
 const THREE_LEVEL_TOP_WIDTH: usize = TXN_OPS - 2 * THREE_LEVEL_WIDTH;
 
 /// Maximum number of operations in a [`CheckpointedWrite`] or [`Step`] with etcd's default flags.
-pub const WRITE_OPS_MAX: usize = (THREE_LEVEL_TOP_WIDTH - 1) * THREE_LEVEL_WIDTH * THREE_LEVEL_WIDTH;
+pub const WRITE_OPS_MAX: usize =
+    (THREE_LEVEL_TOP_WIDTH - 1) * THREE_LEVEL_WIDTH * THREE_LEVEL_WIDTH;
 
 /// Approximate encoded size of an operation without its key and value.
 pub const WRITE_OP_BYTES: usize = 32;
@@ -108,13 +117,21 @@ pub enum CheckpointResult {
 
 impl Cluster {
     /// Commits the writes if the checkpoint is unchanged.
-    pub async fn write_checkpointed(&self, write_checkpointed: &CheckpointedWrite) -> Result<CheckpointResult, CallError> {
-        let response: TxnResponse = self.call(Method::KvTxn, &checkpointed_request(write_checkpointed)).await?;
+    pub async fn write_checkpointed(
+        &self,
+        write_checkpointed: &CheckpointedWrite,
+    ) -> Result<CheckpointResult, CallError> {
+        let response: TxnResponse = self
+            .call(Method::KvTxn, &checkpointed_request(write_checkpointed))
+            .await?;
         let header = ResponseHeader::from_etcd(response.header);
         if response.succeeded {
             return Ok(CheckpointResult::Committed(header));
         }
-        let found = response.responses.first().and_then(|op| op.response.as_ref());
+        let found = response
+            .responses
+            .first()
+            .and_then(|op| op.response.as_ref());
         let found = match found {
             Some(Response::ResponseRange(range)) => range.kvs.first().map(record).transpose()?,
             _ => None,
@@ -201,12 +218,21 @@ fn leaf(op: &WriteOp) -> RequestOp {
 
 pub(super) fn put_op(key: &Bytes, value: &Bytes, lease: LeaseId) -> RequestOp {
     let (key, value) = (key.clone(), value.clone());
-    operation(Request::RequestPut(PutRequest { key, value, lease: lease.get(), ..Default::default() }))
+    operation(Request::RequestPut(PutRequest {
+        key,
+        value,
+        lease: lease.get(),
+        ..Default::default()
+    }))
 }
 
 pub(super) fn delete_op(key: &Bytes, end: &Bytes) -> RequestOp {
     let (key, range_end) = (key.clone(), end.clone());
-    operation(Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }))
+    operation(Request::RequestDeleteRange(DeleteRangeRequest {
+        key,
+        range_end,
+        prev_kv: false,
+    }))
 }
 
 pub(super) fn equals(key: &Bytes, value: TargetUnion) -> Compare {
@@ -217,7 +243,13 @@ pub(super) fn equals(key: &Bytes, value: TargetUnion) -> Compare {
         TargetUnion::Value(_) => CompareTarget::Value,
         TargetUnion::Lease(_) => CompareTarget::Lease,
     };
-    Compare { result: CompareResult::Equal.into(), target: target.into(), key: key.clone(), target_union: Some(value), range_end: Bytes::new() }
+    Compare {
+        result: CompareResult::Equal.into(),
+        target: target.into(),
+        key: key.clone(),
+        target_union: Some(value),
+        range_end: Bytes::new(),
+    }
 }
 
 pub(super) fn modified_at(key: &Bytes, revision: Revision) -> Compare {
@@ -270,7 +302,11 @@ impl Cluster {
         let request = TxnRequest {
             compare: guards.iter().map(compare).collect(),
             // Nest only if necessary: etcd subtracts the number of guards from a nested transaction's limit.
-            success: if ops.len() <= TRANSACT_MAX { leaves(ops) } else { operations(ops) },
+            success: if ops.len() <= TRANSACT_MAX {
+                leaves(ops)
+            } else {
+                operations(ops)
+            },
             failure: Vec::new(),
         };
         let response: TxnResponse = self.call(Method::KvTxn, &request).await?;
@@ -352,7 +388,10 @@ fn compares(expect: &ExpectedKey) -> impl Iterator<Item = Compare> {
     let revision = TargetUnion::ModRevision(expect.mod_revision.get());
     let version = expect.version.map(TargetUnion::Version);
     let value = expect.value.clone().map(TargetUnion::Value);
-    [Some(revision), version, value].into_iter().flatten().map(|value| equals(&expect.key, value))
+    [Some(revision), version, value]
+        .into_iter()
+        .flatten()
+        .map(|value| equals(&expect.key, value))
 }
 
 fn taken(response: &TxnResponse) -> Option<usize> {
@@ -438,7 +477,10 @@ mod tests {
 
     #[test]
     fn write_ops_max_is_tight() {
-        assert!(!is_within(&checkpointed_request(&write(WRITE_OPS_MAX + 1)), TXN_OPS));
+        assert!(!is_within(
+            &checkpointed_request(&write(WRITE_OPS_MAX + 1)),
+            TXN_OPS
+        ));
     }
 
     #[test]

@@ -5,10 +5,17 @@
 //! A log row has each record's length (4 bytes, little-endian) and `KeyValue`. A base row has the record's
 //! index within its revision (4 bytes, little-endian) and its `KeyValue`.
 
-use std::{fs, path::{Path, PathBuf}, sync::Arc};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use meridian_keyspace::{Change, Commit, LeaseId, Record, Revision};
-use redb::{Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use redb::{
+    Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition,
+    WriteTransaction,
+};
 
 use crate::ResponseHeader;
 
@@ -56,7 +63,9 @@ pub enum OpenError {
     #[error("{0} is in use by another process; stop it or choose another directory")]
     Locked(PathBuf),
     /// Another release wrote the file.
-    #[error("{0} has the unsupported format {1}; use the release that wrote it or choose another directory")]
+    #[error(
+        "{0} has the unsupported format {1}; use the release that wrote it or choose another directory"
+    )]
     Format(PathBuf, i64),
     /// The file is damaged.
     #[error("{0} cannot be read: {1}; restore it from a copy or choose another directory")]
@@ -121,10 +130,7 @@ impl Disk {
         Ok(())
     }
 
-    pub(super) fn log_commits(
-        &self,
-        visit: &mut dyn FnMut(Commit),
-    ) -> Result<(), redb::Error> {
+    pub(super) fn log_commits(&self, visit: &mut dyn FnMut(Commit)) -> Result<(), redb::Error> {
         let transaction = self.database.begin_read()?;
         for row in transaction.open_table(LOG)?.iter()? {
             let (revision, bytes) = row?;
@@ -180,7 +186,9 @@ impl Disk {
         let (mut log, mut base) = (transaction.open_table(LOG)?, transaction.open_table(BASE)?);
         while revision < last && removed < COMPACTION_STEP_BYTES {
             revision += 1;
-            let row = log.remove(revision)?.ok_or_else(|| corrupted("gap in the log"))?;
+            let row = log
+                .remove(revision)?
+                .ok_or_else(|| corrupted("gap in the log"))?;
             removed += log_bytes(row.value().len());
             for (sub_revision, record) in (0..).zip(decode_commit(revision, row.value())?.records) {
                 let key = record.key();
@@ -208,13 +216,22 @@ impl Disk {
         let unwritable = |error| OpenError::Directory(dir.to_owned(), error);
         let damaged = |error| OpenError::Storage(path.clone(), Box::new(error));
         fs::create_dir_all(dir).map_err(unwritable)?;
-        let database = Builder::new().set_cache_size(CACHE_BYTES).create(&path).map_err(|error| match error {
-            DatabaseError::DatabaseAlreadyOpen => OpenError::Locked(path.clone()),
-            DatabaseError::Storage(redb::StorageError::Io(error)) if error.kind() != std::io::ErrorKind::InvalidData => unwritable(error),
-            other => damaged(other.into()),
-        })?;
+        let database = Builder::new()
+            .set_cache_size(CACHE_BYTES)
+            .create(&path)
+            .map_err(|error| match error {
+                DatabaseError::DatabaseAlreadyOpen => OpenError::Locked(path.clone()),
+                DatabaseError::Storage(redb::StorageError::Io(error))
+                    if error.kind() != std::io::ErrorKind::InvalidData =>
+                {
+                    unwritable(error)
+                }
+                other => damaged(other.into()),
+            })?;
         // The directory entry must survive a power failure too.
-        fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(unwritable)?;
+        fs::File::open(dir)
+            .and_then(|dir| dir.sync_all())
+            .map_err(unwritable)?;
         recover(database, path.clone()).map_err(damaged)?
     }
 }
@@ -273,29 +290,29 @@ pub(super) struct Recovered {
 fn recover(database: Database, path: PathBuf) -> Result<Result<Recovered, OpenError>, redb::Error> {
     let transaction = database.begin_write()?;
     let mut table = transaction.open_table(META)?;
-        let mut number = |name: &str, initial: i64| -> Result<i64, redb::Error> {
-            if let Some(found) = table.get(name)? {
-                return Ok(found.value());
-            }
-            table.insert(name, initial)?;
-            Ok(initial)
-        };
-        let format = number(META_FORMAT, FORMAT)?;
+    let mut number = |name: &str, initial: i64| -> Result<i64, redb::Error> {
+        if let Some(found) = table.get(name)? {
+            return Ok(found.value());
+        }
+        table.insert(name, initial)?;
+        Ok(initial)
+    };
+    let format = number(META_FORMAT, FORMAT)?;
     if format != FORMAT {
         return Ok(Err(OpenError::Format(path, format)));
     }
-        // A new etcd's first leader has term 2.
-        let term = number(META_TERM, 1)? + 1;
+    // A new etcd's first leader has term 2.
+    let term = number(META_TERM, 1)? + 1;
     let identity = ResponseHeader {
-            cluster_id: number(META_CLUSTER, fastrand::i64(1..))? as u64,
-            member_id: number(META_MEMBER, fastrand::i64(1..))? as u64,
-            raft_term: term as u64,
+        cluster_id: number(META_CLUSTER, fastrand::i64(1..))? as u64,
+        member_id: number(META_MEMBER, fastrand::i64(1..))? as u64,
+        raft_term: term as u64,
         revision: Revision::ZERO,
-        };
-        let index = number(META_INDEX, 0)? as u64;
-        let base = number(META_BASE, FIRST_REVISION)?;
-        let compacted = number(META_COMPACTED, NEVER_COMPACTED)?;
-        table.insert(META_TERM, term)?;
+    };
+    let index = number(META_INDEX, 0)? as u64;
+    let base = number(META_BASE, FIRST_REVISION)?;
+    let compacted = number(META_COMPACTED, NEVER_COMPACTED)?;
+    table.insert(META_TERM, term)?;
     drop(table);
     let mut bytes = 0;
     for row in transaction.open_table(LOG)?.iter()? {
@@ -311,8 +328,19 @@ fn recover(database: Database, path: PathBuf) -> Result<Result<Recovered, OpenEr
         leases.push((id.value(), ttl.value()));
     }
     transaction.commit()?;
-    let disk = Disk { database, path, base, compacted, stored_bytes: bytes };
-    Ok(Ok(Recovered { disk, identity, index, leases }))
+    let disk = Disk {
+        database,
+        path,
+        base,
+        compacted,
+        stored_bytes: bytes,
+    };
+    Ok(Ok(Recovered {
+        disk,
+        identity,
+        index,
+        leases,
+    }))
 }
 
 /// Copies the home in `from` to `to` atomically and gives it new ids, like `etcdutl snapshot restore`. Neither
@@ -379,11 +407,16 @@ fn encode_base(sub_revision: u32, record: &Record) -> Vec<u8> {
 
 fn decode_base(bytes: &[u8]) -> Result<(u32, Record), redb::Error> {
     let (sub_revision, record) = split_u32(bytes)?;
-    Ok((sub_revision, Record::from_encoded(record).map_err(corrupted)?))
+    Ok((
+        sub_revision,
+        Record::from_encoded(record).map_err(corrupted)?,
+    ))
 }
 
 fn split_u32(bytes: &[u8]) -> Result<(u32, &[u8]), redb::Error> {
-    let (number, rest) = bytes.split_first_chunk::<4>().ok_or_else(|| corrupted("truncated row"))?;
+    let (number, rest) = bytes
+        .split_first_chunk::<4>()
+        .ok_or_else(|| corrupted("truncated row"))?;
     Ok((u32::from_le_bytes(*number), rest))
 }
 

@@ -8,11 +8,20 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use futures_util::stream::try_unfold;
 use meridian_etcd_api::{EtcdError, convert, etcdserverpb as pb, v3electionpb as epb, v3lockpb};
-use meridian_keyspace::{Change, KeyRange, LeaseId, RangeQuery, Record, Revision, SortOrder, SortTarget, txn::{Compare, CompareResult, CompareTarget, DeleteOp, Op, OpResult, PutOp, RangeOp, Txn, check}};
+use meridian_keyspace::{
+    Change, KeyRange, LeaseId, RangeQuery, Record, Revision, SortOrder, SortTarget,
+    txn::{
+        Compare, CompareResult, CompareTarget, DeleteOp, Op, OpResult, PutOp, RangeOp, Txn, check,
+    },
+};
 use tokio::sync::oneshot;
 
+use super::{
+    history, kv, lease,
+    node::{self, Node, TXN_OPS_MAX, check_size, decode, encode},
+    state::AppliedTxn,
+};
 use crate::{CallError, Replies};
-use super::{history, kv, lease, node::{Node, TXN_OPS_MAX, check_size, decode, encode, self}, state::AppliedTxn};
 
 /// etcd's TTL for a caller without a lease.
 const SESSION_TTL_SECS: i64 = 60;
@@ -123,9 +132,7 @@ pub(super) async fn unlock(node: &Node, message: Bytes) -> Result<Bytes, CallErr
         key: request.key,
         ..Default::default()
     };
-    let deleted = kv::delete(node, &delete)
-        .await
-        .map_err(node::hide_code)?;
+    let deleted = kv::delete(node, &delete).await.map_err(node::hide_code)?;
     Ok(encode(&v3lockpb::UnlockResponse {
         header: deleted.header,
     }))
@@ -134,7 +141,9 @@ pub(super) async fn unlock(node: &Node, message: Bytes) -> Result<Bytes, CallErr
 /// Renews the caller's lease, or grants one.
 async fn session(node: &Node, lease: i64) -> Result<LeaseId, CallError> {
     if lease == 0 {
-        let granted = node.write(1, |state| state.grant(LeaseId::NONE, SESSION_TTL_SECS)).await;
+        let granted = node
+            .write(1, |state| state.grant(LeaseId::NONE, SESSION_TTL_SECS))
+            .await;
         return Ok(granted.map_err(node::hide_code)?.0);
     }
     let lease = LeaseId::new(lease);
@@ -178,7 +187,9 @@ impl Candidate {
         node.tasks.spawn("enter queue", async move {
             let _ = entered.send(entering.await);
         });
-        candidate.await.map_err(|_| CallError::etcd(crate::EtcdError::STOPPED, crate::Outcome::Unknown))?
+        candidate
+            .await
+            .map_err(|_| CallError::etcd(crate::EtcdError::STOPPED, crate::Outcome::Unknown))?
     }
 
     async fn enter_now(
@@ -284,7 +295,9 @@ async fn holder(node: &Node, prefix: &KeyRange) -> Result<Option<Record>, CallEr
 
 async fn first(node: &Node, query: RangeQuery<'_>) -> Result<Option<Record>, CallError> {
     let mut found = None;
-    kv::scan(node, query, |record| found = Some(record.clone())).await.map_err(node::hide_code)?;
+    kv::scan(node, query, |record| found = Some(record.clone()))
+        .await
+        .map_err(node::hide_code)?;
     Ok(found)
 }
 
@@ -329,7 +342,9 @@ async fn run(node: &Node, txn: Txn) -> Result<AppliedTxn, CallError> {
     check(&txn, TXN_OPS_MAX).map_err(|refused| node::hide_code(EtcdError::from(refused)))?;
     let bytes = txn.success.iter().map(payload).sum();
     check_size(bytes).map_err(node::hide_code)?;
-    node.write(bytes, move |state| state.transact(&txn)).await.map_err(node::hide_code)
+    node.write(bytes, move |state| state.transact(&txn))
+        .await
+        .map_err(node::hide_code)
 }
 
 fn payload(op: &Op) -> usize {
@@ -447,7 +462,8 @@ impl Observer {
                 if event.record.is_tombstone() {
                     return ObserverState::Unknown;
                 }
-                self.pending.push_back((change.revision, event.record.clone()));
+                self.pending
+                    .push_back((change.revision, event.record.clone()));
             }
         }
         ObserverState::Leader(key, history::last_revision(changes).next())

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
 use meridian_keyspace::{Commit, Record, Revision};
 
-use crate::ResponseHeader;
 use super::disk::Disk;
+use crate::ResponseHeader;
 
 const TABLE: &[u8] = b"key";
 
@@ -37,10 +37,19 @@ pub(super) fn hash_kv(
     } else {
         revision
     };
-    let mut history = History { compacted, until: hash_revision, ..History::default() };
+    let mut history = History {
+        compacted,
+        until: hash_revision,
+        ..History::default()
+    };
     disk.base_records(&mut |sub_revision, record| history.put(sub_revision, record))?;
     disk.log_commits(&mut |commit| history.commit(commit))?;
-    Ok(Ok(pb::HashKvResponse { header: header.to_etcd(), hash: history.hash(), compact_revision: compacted, hash_revision }))
+    Ok(Ok(pb::HashKvResponse {
+        header: header.to_etcd(),
+        hash: history.hash(),
+        compact_revision: compacted,
+        hash_revision,
+    }))
 }
 
 #[derive(Default)]

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
-use meridian_keyspace::{Change, Commit, Event, KeyRange, KeySpan, RangeQuery, Revision, shared::Step};
+use meridian_keyspace::{
+    Change, Commit, Event, KeyRange, KeySpan, RangeQuery, Revision, shared::Step,
+};
 use meridian_revlog::{Commits, LogError, LogSnapshot};
 
-use crate::{RangeChanges, RangeProgress, WatchError};
 use super::{disk::FIRST_REVISION, state::CommittedState};
+use crate::{RangeChanges, RangeProgress, WatchError};
 
 /// Limits of one batch, which holds the read lock for about 100 microseconds.
 const BATCH_CHANGES: usize = 256;
@@ -27,7 +29,10 @@ impl From<Compacted> for WatchError {
 }
 
 /// Returns the next batch of changes starting at `from`, which may be empty.
-pub(super) fn available(committed: &CommittedState, from: Revision) -> Result<Vec<Arc<Change>>, Compacted> {
+pub(super) fn available(
+    committed: &CommittedState,
+    from: Revision,
+) -> Result<Vec<Arc<Change>>, Compacted> {
     committed.keyspace.read(|keyspace| {
         let compacted = keyspace.compacted();
         let from_change = from.max(Revision::new(FIRST_REVISION).next());
@@ -48,7 +53,10 @@ pub(super) fn available(committed: &CommittedState, from: Revision) -> Result<Ve
 }
 
 /// Like [`available`], but waits for a change.
-pub(super) async fn next(committed: &CommittedState, from: Revision) -> Result<Vec<Arc<Change>>, Compacted> {
+pub(super) async fn next(
+    committed: &CommittedState,
+    from: Revision,
+) -> Result<Vec<Arc<Change>>, Compacted> {
     loop {
         let changes = available(committed, from)?;
         if !changes.is_empty() {
@@ -61,14 +69,22 @@ pub(super) async fn next(committed: &CommittedState, from: Revision) -> Result<V
 }
 
 pub(super) fn follow(committed: &Arc<CommittedState>, from: Revision) -> Result<Commits, LogError> {
-    let commits = batches(committed, from)?.map_ok(|batch| batch.iter().map(|change| Commit::from(&**change)).collect());
+    let commits = batches(committed, from)?
+        .map_ok(|batch| batch.iter().map(|change| Commit::from(&**change)).collect());
     Ok(commits.err_into().boxed())
 }
 
-pub(super) fn watch_range(committed: &Arc<CommittedState>, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+pub(super) fn watch_range(
+    committed: &Arc<CommittedState>,
+    range: KeyRange,
+    from: Revision,
+) -> Result<RangeChanges, WatchError> {
     let changes = batches(committed, from)?.map_ok(move |batch| RangeProgress {
         complete_to: last_revision(&batch),
-        changes: batch.iter().filter_map(|change| filter_change(change, &range)).collect(),
+        changes: batch
+            .iter()
+            .filter_map(|change| filter_change(change, &range))
+            .collect(),
     });
     Ok(changes.boxed())
 }
@@ -78,11 +94,14 @@ fn batches(
     from: Revision,
 ) -> Result<impl Stream<Item = Result<Vec<Arc<Change>>, WatchError>> + use<>, WatchError> {
     available(committed, from)?;
-    Ok(stream::try_unfold((Arc::clone(committed), from), |(committed, from)| async move {
-        let batch = next(&committed, from).await?;
-        let from = last_revision(&batch).next();
-        Ok(Some((batch, (committed, from))))
-    }))
+    Ok(stream::try_unfold(
+        (Arc::clone(committed), from),
+        |(committed, from)| async move {
+            let batch = next(&committed, from).await?;
+            let from = last_revision(&batch).next();
+            Ok(Some((batch, (committed, from))))
+        },
+    ))
 }
 
 pub(super) fn last_revision(batch: &[Arc<Change>]) -> Revision {
@@ -103,8 +122,13 @@ fn filter_change(change: &Change, range: &KeyRange) -> Option<Change> {
 }
 
 pub(super) fn snapshot(committed: &CommittedState) -> Result<LogSnapshot, LogError> {
-    let (revision, keys) = committed.keyspace.read(|keyspace| (keyspace.revision(), keyspace.len()));
-    let scan = committed.keyspace.scan(RangeQuery { revision: Some(revision), ..RangeQuery::of(KeySpan::ALL) });
+    let (revision, keys) = committed
+        .keyspace
+        .read(|keyspace| (keyspace.revision(), keyspace.len()));
+    let scan = committed.keyspace.scan(RangeQuery {
+        revision: Some(revision),
+        ..RangeQuery::of(KeySpan::ALL)
+    });
     let scan = scan.map_err(|error| LogError::Unavailable(error.to_string()))?;
     let pages = stream::unfold(Some(scan), |scan| async move {
         let (mut scan, mut records) = (scan?, Vec::new());
@@ -113,5 +137,9 @@ pub(super) fn snapshot(committed: &CommittedState) -> Result<LogSnapshot, LogErr
         Some((records, (step == Step::More).then_some(scan)))
     });
     let pages = pages.filter(|records| std::future::ready(!records.is_empty()));
-    Ok(LogSnapshot { revision, keys_total: keys as u64, pages: pages.map(Ok).boxed() })
+    Ok(LogSnapshot {
+        revision,
+        keys_total: keys as u64,
+        pages: pages.map(Ok).boxed(),
+    })
 }

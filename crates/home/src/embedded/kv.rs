@@ -5,23 +5,43 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream;
 use meridian_etcd_api::{EtcdError, convert, etcdserverpb as pb, mvccpb};
-use meridian_keyspace::{RangeQuery, RangeSummary, Record, Revision, shared::Step, txn::{Op, OpResult, self}};
+use meridian_keyspace::{
+    RangeQuery, RangeSummary, Record, Revision,
+    shared::Step,
+    txn::{self, Op, OpResult},
+};
 use prost::Message;
 use tonic::Code;
 
+use super::{
+    node::{Node, TXN_OPS_MAX, check_size, decode, encode},
+    state::single_op,
+};
 use crate::{CallError, Outcome, Replies};
-use super::{node::{Node, TXN_OPS_MAX, check_size, decode, encode}, state::single_op};
 
 pub(super) async fn range(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::RangeRequest = decode(message)?;
     let mut kvs = Vec::new();
     let collect = |record: &Record| kvs.push(convert::key_value(record, request.keys_only));
-    let RangeSummary { current, count, more } = scan(node, convert::range_query(&request)?, collect).await?;
-    Ok(encode(&pb::RangeResponse { header: node.header_at(current), kvs, more, count }))
+    let RangeSummary {
+        current,
+        count,
+        more,
+    } = scan(node, convert::range_query(&request)?, collect).await?;
+    Ok(encode(&pb::RangeResponse {
+        header: node.header_at(current),
+        kvs,
+        more,
+        count,
+    }))
 }
 
 /// Visits the results of `query`, and yields to other tasks between chunks.
-pub(super) async fn scan(node: &Node, query: RangeQuery<'_>, mut visit: impl FnMut(&Record)) -> Result<RangeSummary, EtcdError> {
+pub(super) async fn scan(
+    node: &Node,
+    query: RangeQuery<'_>,
+    mut visit: impl FnMut(&Record),
+) -> Result<RangeSummary, EtcdError> {
     let mut scan = node.committed.keyspace.scan(query)?;
     loop {
         if let Step::Done(summary) = scan.step(&mut visit) {
@@ -33,8 +53,11 @@ pub(super) async fn scan(node: &Node, query: RangeQuery<'_>, mut visit: impl FnM
 
 pub(super) async fn put(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::PutRequest = decode(message)?;
-    let (response, header) = execute_single(node, convert::put_op(&request), request.encoded_len()).await?;
-    let OpResult::Put { previous, .. } = response else { unreachable!("the operation is a put") };
+    let (response, header) =
+        execute_single(node, convert::put_op(&request), request.encoded_len()).await?;
+    let OpResult::Put { previous, .. } = response else {
+        unreachable!("the operation is a put")
+    };
     let prev_kv = previous.map(|record| convert::key_value(&record, false));
     Ok(encode(&pb::PutResponse { header, prev_kv }))
 }
@@ -48,8 +71,14 @@ pub(super) async fn delete(
     node: &Node,
     request: &pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, CallError> {
-    let (response, header) = execute_single(node, convert::delete_op(request), request.encoded_len()).await?;
-    let OpResult::Delete { deleted, previous, .. } = response else { unreachable!("the operation is a delete") };
+    let (response, header) =
+        execute_single(node, convert::delete_op(request), request.encoded_len()).await?;
+    let OpResult::Delete {
+        deleted, previous, ..
+    } = response
+    else {
+        unreachable!("the operation is a delete")
+    };
     let prev_kvs = previous
         .iter()
         .map(|record| convert::key_value(record, false))
@@ -69,7 +98,9 @@ async fn execute_single(
     let mut txn = single_op(op);
     txn::check(&txn, TXN_OPS_MAX).map_err(EtcdError::from)?;
     check_size(encoded)?;
-    let mut done = node.write(encoded, move |state| state.single(txn.success.remove(0))).await?;
+    let mut done = node
+        .write(encoded, move |state| state.single(txn.success.remove(0)))
+        .await?;
     let response = done.response.results.remove(0);
     Ok((response, node.header_at(done.revision)))
 }
@@ -79,14 +110,23 @@ pub(super) async fn txn(node: &Node, message: Bytes) -> Result<Bytes, CallError>
     let txn = convert::txn(&request);
     txn::check(&txn, TXN_OPS_MAX).map_err(EtcdError::from)?;
     let (response, revision) = if txn.is_read_only() {
-        let (response, revision) = node.committed.keyspace.read(|keyspace| (keyspace.evaluate(&txn), keyspace.revision()));
+        let (response, revision) = node
+            .committed
+            .keyspace
+            .read(|keyspace| (keyspace.evaluate(&txn), keyspace.revision()));
         (response.map_err(EtcdError::from)?, revision)
     } else {
         check_size(request.encoded_len())?;
-        let done = node.write(request.encoded_len(), move |state| state.transact(&txn)).await?;
+        let done = node
+            .write(request.encoded_len(), move |state| state.transact(&txn))
+            .await?;
         (done.response, done.revision)
     };
-    Ok(encode(&convert::txn_response(&request, response, node.header_at(revision))))
+    Ok(encode(&convert::txn_response(
+        &request,
+        response,
+        node.header_at(revision),
+    )))
 }
 
 pub(super) async fn compact(node: &Node, message: Bytes) -> Result<Bytes, CallError> {

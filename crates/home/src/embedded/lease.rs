@@ -8,17 +8,27 @@ use meridian_etcd_api::etcdserverpb as pb;
 use meridian_keyspace::LeaseId;
 use tokio::time::sleep_until;
 
-use crate::{CallError, Replies, StreamCall};
 use super::node::{Node, decode, encode};
+use crate::{CallError, Replies, StreamCall};
 
 /// Maximum number of leases revoked in one job.
 const EXPIRY_BATCH: usize = 512;
 
 pub(super) async fn grant(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::LeaseGrantRequest = decode(message)?;
-    let grant = node.write(1, move |state| Ok((state.grant(LeaseId::new(request.id), request.ttl)?, state.revision())));
+    let grant = node.write(1, move |state| {
+        Ok((
+            state.grant(LeaseId::new(request.id), request.ttl)?,
+            state.revision(),
+        ))
+    });
     let ((id, ttl), revision) = grant.await?;
-    Ok(encode(&pb::LeaseGrantResponse { header: node.header_at(revision), id: id.get(), ttl, error: String::new() }))
+    Ok(encode(&pb::LeaseGrantResponse {
+        header: node.header_at(revision),
+        id: id.get(),
+        ttl,
+        error: String::new(),
+    }))
 }
 
 pub(super) async fn revoke(node: &Node, message: Bytes) -> Result<Bytes, CallError> {

@@ -6,8 +6,11 @@ use bytes::Bytes;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
 use meridian_keyspace::Revision;
 
+use super::{
+    hash,
+    node::{self, Node, decode, encode},
+};
 use crate::CallError;
-use super::{hash, node::{Node, decode, encode, self}};
 
 /// The etcd release that this node imitates. Clients enable features based on it.
 pub(super) const COMPATIBLE_VERSION: &str = "3.6.16";
@@ -64,13 +67,19 @@ pub(super) async fn defragment(node: &Node, message: Bytes) -> Result<Bytes, Cal
 
 pub(super) async fn hash(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::HashRequest {} = decode(message)?;
-    let (hash, header) = node.with_disk(|disk, header| Ok(Ok((disk.checksum()?, header.to_etcd())))).await?;
+    let (hash, header) = node
+        .with_disk(|disk, header| Ok(Ok((disk.checksum()?, header.to_etcd()))))
+        .await?;
     Ok(encode(&pb::HashResponse { header, hash }))
 }
 
 pub(super) async fn hash_kv(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::HashKvRequest { revision } = decode(message)?;
-    Ok(encode(&node.with_disk(move |disk, header| hash::hash_kv(disk, revision, header)).await?))
+    Ok(encode(
+        &node
+            .with_disk(move |disk, header| hash::hash_kv(disk, revision, header))
+            .await?,
+    ))
 }
 
 pub(super) fn move_leader(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
@@ -111,5 +120,9 @@ pub(super) fn member_list(node: &Node, message: Bytes) -> Result<Bytes, CallErro
 
 /// Returns `error` for a request about this node, and etcd's error for any other member.
 pub(super) fn member_error(node: &Node, id: u64, error: CallError) -> CallError {
-    if id == node.committed.identity.member_id { error } else { EtcdError::MEMBER_NOT_FOUND.into() }
+    if id == node.committed.identity.member_id {
+        error
+    } else {
+        EtcdError::MEMBER_NOT_FOUND.into()
+    }
 }

@@ -10,8 +10,12 @@ use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::Code;
 
+use super::{
+    disk::Disk,
+    state::{CommittedState, PendingState},
+    writer::{Job, Responder, Writer},
+};
 use crate::{CallError, Outcome, ResponseHeader};
-use super::{disk::Disk, state::{CommittedState, PendingState}, writer::{Job, Responder, Writer}};
 
 /// etcd's default for `--max-request-bytes`.
 pub(super) const REQUEST_BYTES_MAX: usize = 3 << 19;
@@ -55,7 +59,9 @@ impl Node {
     /// Gives `work` exclusive access to the file, with all earlier changes in it.
     pub(super) async fn with_disk<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Disk, ResponseHeader) -> Result<Result<T, EtcdError>, redb::Error> + Send + 'static,
+        work: impl FnOnce(&mut Disk, ResponseHeader) -> Result<Result<T, EtcdError>, redb::Error>
+        + Send
+        + 'static,
     ) -> Result<T, CallError> {
         let job = |writer: &mut Writer, reply| {
             writer.flush()?;
@@ -67,7 +73,11 @@ impl Node {
     }
 
     /// Returns the current revision. With `physical`, waits until the history is deleted from the file.
-    pub(super) async fn compact(&self, revision: i64, physical: bool) -> Result<Revision, CallError> {
+    pub(super) async fn compact(
+        &self,
+        revision: i64,
+        physical: bool,
+    ) -> Result<Revision, CallError> {
         let job = move |writer: &mut Writer, reply| {
             match writer.pending.compact(revision) {
                 Ok(_) if physical => writer.compactions.push((revision, reply)),
@@ -84,13 +94,20 @@ impl Node {
         job: impl FnOnce(&mut Writer, Responder<T>) -> Result<(), redb::Error> + Send + 'static,
     ) -> Result<T, CallError> {
         let (reply, result) = oneshot::channel();
-        let permit = Arc::clone(&self.queue_bytes).acquire_many_owned(bytes.clamp(1, QUEUE_BYTES) as u32).await;
+        let permit = Arc::clone(&self.queue_bytes)
+            .acquire_many_owned(bytes.clamp(1, QUEUE_BYTES) as u32)
+            .await;
         let job: Job = Box::new(move |writer| {
             drop(permit);
             job(writer, reply)
         });
-        self.jobs.send(job).await.map_err(|_| CallError::etcd(EtcdError::STOPPED, Outcome::NotSent))?;
-        Ok(result.await.map_err(|_| CallError::etcd(EtcdError::STOPPED, Outcome::Unknown))??)
+        self.jobs
+            .send(job)
+            .await
+            .map_err(|_| CallError::etcd(EtcdError::STOPPED, Outcome::NotSent))?;
+        Ok(result
+            .await
+            .map_err(|_| CallError::etcd(EtcdError::STOPPED, Outcome::Unknown))??)
     }
 
     pub(super) fn header(&self) -> Option<pb::ResponseHeader> {
@@ -109,7 +126,11 @@ pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, CallErro
             "grpc: received message larger than max ({} vs. {MESSAGE_BYTES_MAX})",
             message.len()
         );
-        return Err(CallError::new(Code::ResourceExhausted, text, Outcome::Rejected));
+        return Err(CallError::new(
+            Code::ResourceExhausted,
+            text,
+            Outcome::Rejected,
+        ));
     }
     M::decode(message).map_err(|error| {
         let text = format!("grpc: error unmarshalling request: {error}");
@@ -131,7 +152,11 @@ pub(super) fn check_size(encoded: usize) -> Result<(), EtcdError> {
 /// Drops the gRPC code of a rejection, as etcd's Lock and Election services do.
 pub(super) fn hide_code(error: impl Into<CallError>) -> CallError {
     let error = error.into();
-    if error.outcome == Outcome::Rejected { unknown(&error.message) } else { error }
+    if error.outcome == Outcome::Rejected {
+        unknown(&error.message)
+    } else {
+        error
+    }
 }
 
 pub(super) fn unknown(text: &str) -> CallError {

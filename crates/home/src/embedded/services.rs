@@ -7,8 +7,13 @@ use futures_util::StreamExt;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
 use tonic::Code;
 
+use super::{
+    election, kv, lease,
+    maintenance::{self, member_error},
+    node::{Node, decode, encode, unsupported},
+    watch,
+};
 use crate::{CallError, Method, Outcome, Replies, StreamCall};
-use super::{election, kv, lease, maintenance::{member_error, self}, node::{Node, decode, encode, unsupported}, watch};
 
 pub(super) async fn unary(
     node: &Arc<Node>,
@@ -27,12 +32,22 @@ pub(super) async fn unary(
         Method::LeaseTimeToLive => lease::time_to_live(node, message),
         Method::LeaseLeases => lease::leases(node, message),
         Method::ClusterMemberAdd => Err(fixed()),
-        Method::ClusterMemberRemove => Err(member_error(node, decode::<pb::MemberRemoveRequest>(message)?.id, fixed())),
-        Method::ClusterMemberUpdate => Err(member_error(node, decode::<pb::MemberUpdateRequest>(message)?.id, fixed())),
+        Method::ClusterMemberRemove => Err(member_error(
+            node,
+            decode::<pb::MemberRemoveRequest>(message)?.id,
+            fixed(),
+        )),
+        Method::ClusterMemberUpdate => Err(member_error(
+            node,
+            decode::<pb::MemberUpdateRequest>(message)?.id,
+            fixed(),
+        )),
         Method::ClusterMemberList => maintenance::member_list(node, message),
-        Method::ClusterMemberPromote => {
-            Err(member_error(node, decode::<pb::MemberPromoteRequest>(message)?.id, EtcdError::MEMBER_NOT_LEARNER.into()))
-        }
+        Method::ClusterMemberPromote => Err(member_error(
+            node,
+            decode::<pb::MemberPromoteRequest>(message)?.id,
+            EtcdError::MEMBER_NOT_LEARNER.into(),
+        )),
         Method::MaintenanceAlarm => maintenance::alarm(node, message),
         Method::MaintenanceStatus => maintenance::status(node, message),
         Method::MaintenanceDefragment => maintenance::defragment(node, message).await,
@@ -40,8 +55,14 @@ pub(super) async fn unary(
         Method::MaintenanceHashKv => maintenance::hash_kv(node, message).await,
         Method::MaintenanceMoveLeader => maintenance::move_leader(node, message),
         Method::MaintenanceDowngrade => maintenance::downgrade(message),
-        Method::AuthStatus => Ok(encode(&pb::AuthStatusResponse { header: node.header(), enabled: false, auth_revision: 1 })),
-        Method::AuthDisable => Ok(encode(&pb::AuthDisableResponse { header: node.header() })),
+        Method::AuthStatus => Ok(encode(&pb::AuthStatusResponse {
+            header: node.header(),
+            enabled: false,
+            auth_revision: 1,
+        })),
+        Method::AuthDisable => Ok(encode(&pb::AuthDisableResponse {
+            header: node.header(),
+        })),
         Method::AuthAuthenticate => Err(EtcdError::AUTH_NOT_ENABLED.into()),
         Method::AuthEnable
         | Method::AuthUserAdd
@@ -56,7 +77,9 @@ pub(super) async fn unary(
         | Method::AuthRoleList
         | Method::AuthRoleDelete
         | Method::AuthRoleGrantPermission
-        | Method::AuthRoleRevokePermission => Err(unsupported("users, roles and permissions are not supported")),
+        | Method::AuthRoleRevokePermission => Err(unsupported(
+            "users, roles and permissions are not supported",
+        )),
         Method::LockLock => election::lock(node, message).await,
         Method::LockUnlock => election::unlock(node, message).await,
         Method::ElectionCampaign => election::campaign(node, message).await,
@@ -77,7 +100,9 @@ pub(super) async fn stream(node: &Arc<Node>, mut call: StreamCall) -> Result<Rep
         Method::Watch => Ok(watch::open(node, call)),
         Method::LeaseKeepAlive => Ok(lease::keep_alive(node, call)),
         Method::KvRangeStream => kv::range_stream(node, single_request(&mut call).await?),
-        Method::MaintenanceSnapshot => Err(unsupported("it has no etcd snapshot; copy its directory while it is stopped")),
+        Method::MaintenanceSnapshot => Err(unsupported(
+            "it has no etcd snapshot; copy its directory while it is stopped",
+        )),
         Method::ElectionObserve => election::observe(node, single_request(&mut call).await?),
         _ => Err(wrong_call_type(method)),
     }
@@ -94,6 +119,9 @@ async fn single_request(call: &mut StreamCall) -> Result<Bytes, CallError> {
 }
 
 fn wrong_call_type(method: Method) -> CallError {
-    let text = format!("{}: mismatch between unary and streaming call", method.path());
+    let text = format!(
+        "{}: mismatch between unary and streaming call",
+        method.path()
+    );
     CallError::new(Code::Internal, text, Outcome::Rejected)
 }

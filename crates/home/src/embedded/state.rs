@@ -1,15 +1,25 @@
 //! The keyspace and leases in memory: the durable state that readers see, and the writer's pending state.
 
-use std::{sync::{Arc, atomic::{AtomicU64, Ordering}}, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use meridian_etcd_api::EtcdError;
-use meridian_keyspace::{Change, Commit, KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, lease::Leases, txn::{DeleteOp, Op, Txn}};
+use meridian_keyspace::{
+    Change, Commit, KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace,
+    lease::Leases,
+    txn::{DeleteOp, Op, Txn},
+};
 use meridian_runtime::Level;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use crate::ResponseHeader;
 use super::disk::Mutation;
+use crate::ResponseHeader;
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -74,7 +84,10 @@ impl CommittedState {
     }
 
     pub(super) fn header_at(&self, revision: Revision) -> ResponseHeader {
-        ResponseHeader { revision, ..self.identity }
+        ResponseHeader {
+            revision,
+            ..self.identity
+        }
     }
 
     /// Applies mutations that have become durable.
@@ -185,7 +198,10 @@ impl PendingState {
         if let Some(change) = change {
             self.record(change);
         }
-        Ok(AppliedTxn { response, revision: self.revision() })
+        Ok(AppliedTxn {
+            response,
+            revision: self.revision(),
+        })
     }
 
     pub(super) fn compact(&mut self, revision: i64) -> Result<Revision, EtcdError> {
@@ -202,7 +218,11 @@ impl PendingState {
     }
 
     /// Grants a lease and returns its id and TTL. An id of zero selects an unused one.
-    pub(super) fn grant(&mut self, id: LeaseId, ttl_secs: i64) -> Result<(LeaseId, i64), EtcdError> {
+    pub(super) fn grant(
+        &mut self,
+        id: LeaseId,
+        ttl_secs: i64,
+    ) -> Result<(LeaseId, i64), EtcdError> {
         if ttl_secs > TTL_SECS_MAX {
             return Err(EtcdError::LEASE_TTL_TOO_LARGE);
         }

@@ -15,8 +15,8 @@ use meridian_runtime::TaskGroup;
 use prost::Message;
 use tempfile::TempDir;
 
-use crate::{Call, CallError, Home, Method, Outcome, StreamCall};
 use super::{EmbeddedConfig, EmbeddedHome};
+use crate::{Call, CallError, Home, Method, Outcome, StreamCall};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

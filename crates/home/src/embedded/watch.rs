@@ -3,7 +3,11 @@
 //! Reading the responses drives the stream, so a slow client delays only itself. Requests are processed only
 //! while nothing waits to be sent, which limits the outbox to one batch of history.
 
-use std::{collections::{BTreeMap, VecDeque}, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_core::stream::BoxStream;
@@ -14,8 +18,11 @@ use pb::watch_request::RequestUnion;
 use prost::Message;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
+use super::{
+    history::{self, Compacted},
+    node::{MESSAGE_BYTES_MAX, Node, decode, encode},
+};
 use crate::{CallError, Replies, StreamCall};
-use super::{history::{Compacted, self}, node::{MESSAGE_BYTES_MAX, Node, decode, encode}};
 
 /// etcd's default for `--watch-progress-notify-interval`.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
@@ -34,7 +41,9 @@ const OUTBOX_MESSAGES: usize = 1024;
 
 pub(super) fn open(node: &Arc<Node>, call: StreamCall) -> Replies {
     let stream = WatchStream::new(Arc::clone(node), call.requests);
-    Replies::new(try_unfold(stream, |mut stream| async { Ok(Some((stream.next().await?, stream))) }))
+    Replies::new(try_unfold(stream, |mut stream| async {
+        Ok(Some((stream.next().await?, stream)))
+    }))
 }
 
 struct WatchStream {
@@ -401,10 +410,7 @@ impl Watcher {
 }
 
 /// Splits a response between events into parts below `bytes_max`.
-pub(super) fn fragments(
-    response: pb::WatchResponse,
-    bytes_max: usize,
-) -> Vec<pb::WatchResponse> {
+pub(super) fn fragments(response: pb::WatchResponse, bytes_max: usize) -> Vec<pb::WatchResponse> {
     let pb::WatchResponse { events, .. } = response;
     let bare = pb::WatchResponse {
         events: Vec::new(),

@@ -10,7 +10,10 @@ use meridian_runtime::TaskGroup;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::{disk::Disk, state::{CommittedState, PendingState}};
+use super::{
+    disk::Disk,
+    state::{CommittedState, PendingState},
+};
 
 const QUEUE_JOBS: usize = 4096;
 
@@ -29,9 +32,20 @@ pub(super) struct Writer {
     replies: Vec<Box<dyn FnOnce() + Send>>,
 }
 
-pub(super) fn start(pending: PendingState, disk: Disk, committed: Arc<CommittedState>, tasks: &TaskGroup) -> mpsc::Sender<Job> {
+pub(super) fn start(
+    pending: PendingState,
+    disk: Disk,
+    committed: Arc<CommittedState>,
+    tasks: &TaskGroup,
+) -> mpsc::Sender<Job> {
     let (sender, jobs) = mpsc::channel(QUEUE_JOBS);
-    let writer = Writer { pending, disk, committed, compactions: Vec::new(), replies: Vec::new() };
+    let writer = Writer {
+        pending,
+        disk,
+        committed,
+        compactions: Vec::new(),
+        replies: Vec::new(),
+    };
     writer.publish_sizes();
     tasks.spawn_permanent("writer", run(writer, jobs, tasks.token()));
     sender
@@ -51,9 +65,13 @@ async fn run(mut writer: Writer, mut jobs: mpsc::Receiver<Job>, stop: Cancellati
             }
             () = async {}, if writer.disk.is_compacting() => {}
         }
-        writer = match tokio::task::spawn_blocking(move || writer.process(batch).map(|()| writer)).await {
+        writer = match tokio::task::spawn_blocking(move || writer.process(batch).map(|()| writer))
+            .await
+        {
             Ok(Ok(writer)) => writer,
-            Ok(Err(error)) => return tracing::error!(%error, "disk write of the embedded home failed; stopping"),
+            Ok(Err(error)) => {
+                return tracing::error!(%error, "disk write of the embedded home failed; stopping");
+            }
             Err(error) => std::panic::resume_unwind(error.into_panic()),
         };
     }
@@ -61,7 +79,11 @@ async fn run(mut writer: Writer, mut jobs: mpsc::Receiver<Job>, stop: Cancellati
 
 impl Writer {
     /// Sends `result` once the current batch is durable.
-    pub(super) fn defer_reply<T: Send + 'static>(&mut self, reply: Responder<T>, result: Result<T, EtcdError>) {
+    pub(super) fn defer_reply<T: Send + 'static>(
+        &mut self,
+        reply: Responder<T>,
+        result: Result<T, EtcdError>,
+    ) {
         self.replies.push(Box::new(move || _ = reply.send(result)));
     }
 
@@ -72,7 +94,8 @@ impl Writer {
             let index = self.committed.index.load(Ordering::Acquire) + mutations.len() as u64;
             self.disk.commit(&mutations, index)?;
             metrics::counter!("meridian_embedded_home_commits_total").increment(1);
-            metrics::counter!("meridian_embedded_home_steps_total").increment(mutations.len() as u64);
+            metrics::counter!("meridian_embedded_home_steps_total")
+                .increment(mutations.len() as u64);
             self.committed.publish(&mutations, index);
         }
         self.publish_sizes();
@@ -87,7 +110,10 @@ impl Writer {
             self.disk.compact_step()?;
             self.publish_sizes();
         }
-        for (_, reply) in self.compactions.extract_if(.., |(revision, _)| self.disk.is_compacted_to(*revision)) {
+        for (_, reply) in self
+            .compactions
+            .extract_if(.., |(revision, _)| self.disk.is_compacted_to(*revision))
+        {
             let _ = reply.send(Ok(self.pending.revision()));
         }
         Ok(())

@@ -3,7 +3,12 @@
 //! A call that was certainly not sent is retried until its deadline. A unary call without side effects is
 //! also retried a few times after `UNAVAILABLE`. An open stream is never reopened here.
 
-use std::{pin::Pin, sync::Arc, task::{Context, Poll}, time::{Duration, Instant}};
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use futures_core::{Stream, stream::BoxStream};
@@ -15,8 +20,21 @@ use parking_lot::Mutex;
 use tokio::time::timeout_at;
 use tonic::{Code, metadata::MetadataMap};
 
-use crate::{Call, CallError, Outcome, Replies, Reply, StreamCall, transport::{dial::Driver, grpc, timeouts::{EJECTION_TIMEOUT, LONG_CALL_TIMEOUT, READ_ATTEMPTS_MAX, RETRY_BACKOFF, SLOW_CALL_TIMEOUT}}};
-use super::{metrics, pool::{Endpoint, Pool, Route, Target}};
+use super::{
+    metrics,
+    pool::{Endpoint, Pool, Route, Target},
+};
+use crate::{
+    Call, CallError, Outcome, Replies, Reply, StreamCall,
+    transport::{
+        dial::Driver,
+        grpc,
+        timeouts::{
+            EJECTION_TIMEOUT, LONG_CALL_TIMEOUT, READ_ATTEMPTS_MAX, RETRY_BACKOFF,
+            SLOW_CALL_TIMEOUT,
+        },
+    },
+};
 
 /// Receive window of a client's watch of old history: 20 MB/s at a round trip of 100 ms.
 const CLIENT_WATCH_WINDOW_BYTES: u32 = 2 << 20;
@@ -72,7 +90,9 @@ impl Deadlines {
 
     fn unreachable(&self) -> CallError {
         match self.client {
-            Some(client) if client <= Instant::now() => CallError::deadline_exceeded(Outcome::NotSent),
+            Some(client) if client <= Instant::now() => {
+                CallError::deadline_exceeded(Outcome::NotSent)
+            }
             _ => CallError::no_connection(),
         }
     }
@@ -131,15 +151,25 @@ async fn defragment(pool: &Pool, call: Call, call_timeout: Duration) -> Result<R
     last.ok_or_else(CallError::no_connection)
 }
 
-async fn send_with_retries(pool: &Pool, call: Call, call_timeout: Duration) -> Result<Reply, CallError> {
+async fn send_with_retries(
+    pool: &Pool,
+    call: Call,
+    call_timeout: Duration,
+) -> Result<Reply, CallError> {
     let deadlines = Deadlines::of(&call, call_timeout);
     let method = call.method;
-    let route = if method == Method::MaintenanceMoveLeader { Route::Leader } else { Route::RoundRobin };
+    let route = if method == Method::MaintenanceMoveLeader {
+        Route::Leader
+    } else {
+        Route::RoundRobin
+    };
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
     let mut failed_at: Option<Arc<Endpoint>> = None;
     let mut sent = 0;
     loop {
-        let target = pool.choose(route, failed_at.as_ref(), deadlines.connect_by).await;
+        let target = pool
+            .choose(route, failed_at.as_ref(), deadlines.connect_by)
+            .await;
         let target = target.ok_or_else(|| deadlines.unreachable())?;
         let error = match send(&target, &call, &deadlines).await {
             Ok(reply) => return Ok(reply),
@@ -168,9 +198,7 @@ async fn send(target: &Target, call: &Call, deadlines: &Deadlines) -> Result<Rep
             Ok(outcome) => outcome,
             Err(_) => {
                 if is_ordinary && started.elapsed() >= SLOW_CALL_TIMEOUT {
-                    target
-                        .endpoint
-                        .eject(EJECTION_TIMEOUT, "a call timed out");
+                    target.endpoint.eject(EJECTION_TIMEOUT, "a call timed out");
                 }
                 return Err(deadlines.timed_out());
             }
@@ -182,7 +210,9 @@ async fn send(target: &Target, call: &Call, deadlines: &Deadlines) -> Result<Rep
 pub(super) fn eject_if_unhealthy(endpoint: &Endpoint, (error, cause): grpc::Failure) -> CallError {
     match cause {
         Some(cause) => endpoint.eject(RETRY_BACKOFF.1, cause.to_string()),
-        None if grpc::is_member_unhealthy(&error) => endpoint.eject(EJECTION_TIMEOUT, &*error.message),
+        None if grpc::is_member_unhealthy(&error) => {
+            endpoint.eject(EJECTION_TIMEOUT, &*error.message)
+        }
         None => {}
     }
     error
@@ -263,7 +293,10 @@ async fn try_open(
                 if method == Method::Watch {
                     dialer.stream_window = CLIENT_WATCH_WINDOW_BYTES;
                 }
-                let (connection, driver) = dialer.dial().await.map_err(|_| CallError::no_connection())?;
+                let (connection, driver) = dialer
+                    .dial()
+                    .await
+                    .map_err(|_| CallError::no_connection())?;
                 (connection.client, driver)
             }
             Pace::Node => (target.connection.client, Box::pin(std::future::pending())),
@@ -283,8 +316,12 @@ async fn try_open(
         let error = match opened {
             Ok((metadata, replies)) => {
                 let endpoint = target.endpoint;
-                let messages = replies.map_err(move |status| eject_if_unhealthy(&endpoint, grpc::call_error(status)));
-                return Ok(Replies { metadata, messages: messages.boxed() });
+                let messages = replies
+                    .map_err(move |status| eject_if_unhealthy(&endpoint, grpc::call_error(status)));
+                return Ok(Replies {
+                    metadata,
+                    messages: messages.boxed(),
+                });
             }
             Err(failure) => eject_if_unhealthy(&target.endpoint, failure),
         };

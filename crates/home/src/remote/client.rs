@@ -3,21 +3,44 @@
 //! Only [`NodeClient`] uses the node's token. Clients' calls and the probes for authentication never carry
 //! it.
 
-use std::{sync::Arc, time::{Duration, Instant}};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_etcd_api::{Method, etcdserverpb::{RangeRequest, self as pb}};
+use meridian_etcd_api::{
+    Method,
+    etcdserverpb::{self as pb, RangeRequest},
+};
 use meridian_keyspace::{Fingerprint, KeySpan, Revision};
 use meridian_revlog::{LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 use prost::Message;
 use tokio::{sync::mpsc, time::timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, metadata::{MetadataMap, MetadataValue}};
+use tonic::{
+    Code,
+    metadata::{MetadataMap, MetadataValue},
+};
 
-use crate::{Call, CallError, Outcome, ResponseHeader, cluster::{Credentials, Login, RangePage, RangeRead, is_compacted, is_future}, paging::PageCursor, transport::{grpc, timeouts::{EJECTION_TIMEOUT, PAGE_TIMEOUT, READ_INDEX_ATTEMPT_TIMEOUT, READ_INDEX_TIMEOUT}}};
-use super::{calls::{eject_if_unhealthy, self}, decode, metrics, pool::{Endpoint, Pool, Route, Target}};
+use super::{
+    calls::{self, eject_if_unhealthy},
+    decode, metrics,
+    pool::{Endpoint, Pool, Route, Target},
+};
+use crate::{
+    Call, CallError, Outcome, ResponseHeader,
+    cluster::{Credentials, Login, RangePage, RangeRead, is_compacted, is_future},
+    paging::PageCursor,
+    transport::{
+        grpc,
+        timeouts::{
+            EJECTION_TIMEOUT, PAGE_TIMEOUT, READ_INDEX_ATTEMPT_TIMEOUT, READ_INDEX_TIMEOUT,
+        },
+    },
+};
 
 /// How long a revision must stay missing before it counts as lost. A member that was paused may
 /// serve an old revision for up to an election timeout (etcd issue 20418).
@@ -80,13 +103,19 @@ impl NodeClient {
 
     /// Returns true if `error` rejects the token, so that a retry will log in again.
     pub(super) fn refresh_token(&self, error: &CallError) -> bool {
-        self.login.as_ref().is_some_and(|login| login.discard_rejected_token(error))
+        self.login
+            .as_ref()
+            .is_some_and(|login| login.discard_rejected_token(error))
     }
 
     async fn range(&self, request: &RangeRequest, limit: Duration) -> Result<RangePage, CallError> {
         let deadline = Some(Instant::now() + limit);
         let send = || async {
-            let call = Call { metadata: self.metadata().await?, deadline, ..Call::encode(Method::KvRange, request) };
+            let call = Call {
+                metadata: self.metadata().await?,
+                deadline,
+                ..Call::encode(Method::KvRange, request)
+            };
             calls::unary(&self.pool, call, self.call_timeout).await
         };
         let reply = match send().await {
@@ -120,7 +149,10 @@ impl NodeClient {
         if self.login.is_none() {
             return read_index(&self.pool).await;
         }
-        Ok(self.range(&lowest_key_count(), READ_INDEX_TIMEOUT).await?.header)
+        Ok(self
+            .range(&lowest_key_count(), READ_INDEX_TIMEOUT)
+            .await?
+            .header)
     }
 }
 
@@ -149,7 +181,9 @@ async fn try_read_index(pool: &Pool, deadline: Instant) -> Result<ResponseHeader
         };
         match read_index_at(&target, message.clone(), deadline).await {
             Ok(header) => return Ok(header),
-            Err(error) if error.is_auth_required() || Instant::now() >= deadline => return Err(error),
+            Err(error) if error.is_auth_required() || Instant::now() >= deadline => {
+                return Err(error);
+            }
             Err(error) => failed = Some((target.endpoint, error)),
         }
         tokio::time::sleep(READ_INDEX_RETRY_DELAY.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
@@ -166,26 +200,53 @@ pub(super) fn lowest_key_count() -> pb::RangeRequest {
     }
 }
 
-async fn read_index_at(target: &Target, message: Bytes, deadline: Instant) -> Result<ResponseHeader, CallError> {
+async fn read_index_at(
+    target: &Target,
+    message: Bytes,
+    deadline: Instant,
+) -> Result<ResponseHeader, CallError> {
     let deadline = deadline.min(Instant::now() + READ_INDEX_ATTEMPT_TIMEOUT);
-    let call = Call { metadata: with_leader(), ..Call::new(Method::KvRange, message) };
-    let Ok(result) = timeout_at(deadline.into(), grpc::unary(&target.connection.client, call)).await else {
-        target.endpoint.eject(EJECTION_TIMEOUT, "a read index timed out");
+    let call = Call {
+        metadata: with_leader(),
+        ..Call::new(Method::KvRange, message)
+    };
+    let Ok(result) = timeout_at(
+        deadline.into(),
+        grpc::unary(&target.connection.client, call),
+    )
+    .await
+    else {
+        target
+            .endpoint
+            .eject(EJECTION_TIMEOUT, "a read index timed out");
         return Err(grpc::timed_out());
     };
     let reply = result.map_err(|failure| eject_if_unhealthy(&target.endpoint, failure))?;
-    Ok(decode::range_page(&reply.message).map_err(malformed)?.header)
+    Ok(decode::range_page(&reply.message)
+        .map_err(malformed)?
+        .header)
 }
 
 /// etcd 3.4 has no AuthStatus, so there a read without credentials decides.
 pub(super) async fn auth_enabled(pool: &Pool, call_timeout: Duration) -> Result<bool, CallError> {
-    let call = Call { metadata: with_leader(), ..Call::encode(Method::AuthStatus, &pb::AuthStatusRequest {}) };
+    let call = Call {
+        metadata: with_leader(),
+        ..Call::encode(Method::AuthStatus, &pb::AuthStatusRequest {})
+    };
     let enabled = match calls::unary(pool, call, call_timeout).await {
-        Ok(reply) => Ok(pb::AuthStatusResponse::decode(reply.message).map_err(malformed)?.enabled),
+        Ok(reply) => Ok(pb::AuthStatusResponse::decode(reply.message)
+            .map_err(malformed)?
+            .enabled),
         Err(error) if error.code == Code::Unimplemented => read_index(pool).await.map(|_| false),
         Err(error) => Err(error),
     };
-    enabled.or_else(|error| if error.is_auth_required() { Ok(true) } else { Err(error) })
+    enabled.or_else(|error| {
+        if error.is_auth_required() {
+            Ok(true)
+        } else {
+            Err(error)
+        }
+    })
 }
 
 pub(super) fn malformed(what: impl ToString) -> CallError {
@@ -193,18 +254,31 @@ pub(super) fn malformed(what: impl ToString) -> CallError {
 }
 
 /// Reads all keys at the revision of the first page. A task fetches one page ahead of the reader.
-pub(super) async fn snapshot(client: &NodeClient, tasks: &TaskGroup) -> Result<LogSnapshot, LogError> {
+pub(super) async fn snapshot(
+    client: &NodeClient,
+    tasks: &TaskGroup,
+) -> Result<LogSnapshot, LogError> {
     client.read_index().await?;
     let mut cursor = PageCursor::new(KeySpan::ALL, PAGE_BYTES, PAGE_KEYS_MAX);
-    let first = next_page(client, &mut cursor, None).await.expect("a scan of all keys has a page")?;
+    let first = next_page(client, &mut cursor, None)
+        .await
+        .expect("a scan of all keys has a page")?;
     // The first page's range is the whole keyspace.
-    let (revision, keys_total) = (first.header.revision, u64::try_from(first.count).unwrap_or(0));
+    let (revision, keys_total) = (
+        first.header.revision,
+        u64::try_from(first.count).unwrap_or(0),
+    );
     let (client, (sender, pages)) = (client.clone(), mpsc::channel(1));
     tasks.spawn("home-snapshot", async move {
         let mut next = Some(Ok(first));
         while let Some(page) = next {
-            let (failed, records) = (page.is_err(), page.map(|page| page.records).map_err(LogError::from));
-            if !records.as_ref().is_ok_and(Vec::is_empty) && (sender.send(records).await.is_err() || failed) {
+            let (failed, records) = (
+                page.is_err(),
+                page.map(|page| page.records).map_err(LogError::from),
+            );
+            if !records.as_ref().is_ok_and(Vec::is_empty)
+                && (sender.send(records).await.is_err() || failed)
+            {
                 return;
             }
             next = tokio::select! {
@@ -213,12 +287,27 @@ pub(super) async fn snapshot(client: &NodeClient, tasks: &TaskGroup) -> Result<L
             };
         }
     });
-    Ok(LogSnapshot { revision, keys_total, pages: ReceiverStream::new(pages).boxed() })
+    Ok(LogSnapshot {
+        revision,
+        keys_total,
+        pages: ReceiverStream::new(pages).boxed(),
+    })
 }
 
-async fn next_page(client: &NodeClient, cursor: &mut PageCursor, at: Option<Revision>) -> Option<Result<RangePage, CallError>> {
+async fn next_page(
+    client: &NodeClient,
+    cursor: &mut PageCursor,
+    at: Option<Revision>,
+) -> Option<Result<RangePage, CallError>> {
     let (range, limit) = cursor.next_page()?;
-    let request = RangeRead { at, limit, ..RangeRead::of(range) }.request();
-    let page = client.range(&request, PAGE_TIMEOUT.max(client.call_timeout)).await;
+    let request = RangeRead {
+        at,
+        limit,
+        ..RangeRead::of(range)
+    }
+    .request();
+    let page = client
+        .range(&request, PAGE_TIMEOUT.max(client.call_timeout))
+        .await;
     Some(page.inspect(|page| cursor.advance(&page.records, page.count, page.more)))
 }

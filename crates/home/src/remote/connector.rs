@@ -8,8 +8,21 @@ use meridian_runtime::Backoff;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use crate::{Call, Outcome, transport::{dial::Connection, grpc::{Client, self}, timeouts::{DIAL_BACKOFF, EJECTION_TIMEOUT, HEALTH_CHECK_FAILURES_MAX, HEALTH_CHECK_INTERVAL, HEALTH_CHECK_TIMEOUT}}};
-use super::{metrics::{OpenConnection, self}, pool::{Endpoint, Pool}};
+use super::{
+    metrics::{self, OpenConnection},
+    pool::{Endpoint, Pool},
+};
+use crate::{
+    Call, Outcome,
+    transport::{
+        dial::Connection,
+        grpc::{self, Client},
+        timeouts::{
+            DIAL_BACKOFF, EJECTION_TIMEOUT, HEALTH_CHECK_FAILURES_MAX, HEALTH_CHECK_INTERVAL,
+            HEALTH_CHECK_TIMEOUT,
+        },
+    },
+};
 
 pub(super) struct Connector {
     pub(super) pool: Arc<Pool>,
@@ -66,15 +79,20 @@ impl Connector {
     async fn check_health(&self, client: &Client) -> Result<(), String> {
         let call = Call::new(Method::MaintenanceStatus, Bytes::new());
         match timeout(HEALTH_CHECK_TIMEOUT, grpc::unary(client, call)).await {
-            Err(_) => Err(format!("no status within {} s", HEALTH_CHECK_TIMEOUT.as_secs())),
+            Err(_) => Err(format!(
+                "no status within {} s",
+                HEALTH_CHECK_TIMEOUT.as_secs()
+            )),
             Ok(Ok(reply)) => self.record_status(&reply.message),
             Ok(Err((error, None))) if error.outcome == Outcome::Rejected => {
-                self.endpoint.set_error(format!("status request rejected: {error}"));
+                self.endpoint
+                    .set_error(format!("status request rejected: {error}"));
                 Ok(())
             }
-            Ok(Err((error, transport_error))) => {
-                Err(transport_error.map_or_else(|| error.to_string(), |transport_error| transport_error.to_string()))
-            }
+            Ok(Err((error, transport_error))) => Err(transport_error.map_or_else(
+                || error.to_string(),
+                |transport_error| transport_error.to_string(),
+            )),
         }
     }
 
@@ -87,10 +105,13 @@ impl Connector {
         self.endpoint
             .set_leader(status.leader != 0 && status.leader == member);
         if status.leader == 0 {
-            self.endpoint.eject(EJECTION_TIMEOUT, "the member has no leader");
-        } else if status.is_learner {
             self.endpoint
-                .eject(EJECTION_TIMEOUT, "the member is a learner, which serves no calls");
+                .eject(EJECTION_TIMEOUT, "the member has no leader");
+        } else if status.is_learner {
+            self.endpoint.eject(
+                EJECTION_TIMEOUT,
+                "the member is a learner, which serves no calls",
+            );
         }
         Ok(())
     }

@@ -1,6 +1,9 @@
 //! Decodes range and watch responses directly into [`Record`]s, without intermediate `KeyValue`s.
 
-use meridian_etcd_api::{etcdserverpb, fields::{Fields, MalformedField, Value}};
+use meridian_etcd_api::{
+    etcdserverpb,
+    fields::{Fields, MalformedField, Value},
+};
 use meridian_keyspace::{Event, Record, Revision};
 use prost::Message;
 
@@ -95,14 +98,18 @@ fn read_record(bytes: &[u8]) -> Result<Record, Malformed> {
 }
 
 fn read_header(bytes: &[u8]) -> Result<ResponseHeader, Malformed> {
-    let header = etcdserverpb::ResponseHeader::decode(bytes).map_err(|e| Malformed(format!("header: {e}")))?;
+    let header = etcdserverpb::ResponseHeader::decode(bytes)
+        .map_err(|e| Malformed(format!("header: {e}")))?;
     Ok(ResponseHeader::from_etcd(Some(header)))
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use meridian_etcd_api::{etcdserverpb::{RangeResponse, WatchResponse}, mvccpb::{Event, KeyValue}};
+    use meridian_etcd_api::{
+        etcdserverpb::{RangeResponse, WatchResponse},
+        mvccpb::{Event, KeyValue},
+    };
 
     use super::*;
 

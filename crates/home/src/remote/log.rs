@@ -15,8 +15,11 @@ use meridian_runtime::TaskGroup;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tonic::Code;
 
+use super::{
+    client::NodeClient,
+    watch::{HomeWatch, WatchKind, is_too_large},
+};
 use crate::{CallError, Outcome, WatchError};
-use super::{client::NodeClient, watch::{HomeWatch, WatchKind, is_too_large}};
 
 /// How many revisions a single watch reads after a segment has exceeded the memory budget.
 const SINGLE_WATCH_REVISIONS: i64 = 16 * SEGMENT_REVISIONS;
@@ -35,7 +38,8 @@ const BUDGET_BYTES: usize = 64 << 20;
 
 /// Minimum, initial and maximum reservation per segment: 32, 8 and 2 segments in parallel. More is better,
 /// because etcd rereads the history up to its newest revision in every round.
-const SEGMENT_BYTES: (usize, usize, usize) = (BUDGET_BYTES / 32, BUDGET_BYTES / 8, BUDGET_BYTES / 2);
+const SEGMENT_BYTES: (usize, usize, usize) =
+    (BUDGET_BYTES / 32, BUDGET_BYTES / 8, BUDGET_BYTES / 2);
 
 /// A segment reserves this multiple of the previous one's size, or half the multiple if it is large.
 const MARGIN: usize = 4;
@@ -43,8 +47,17 @@ const MARGIN: usize = 4;
 /// After an overflow, the minimum reservation shrinks by this fraction with each segment.
 const FLOOR_DECAY: usize = 16;
 
-pub(super) async fn follow(client: &NodeClient, tasks: &TaskGroup, from: Revision) -> Result<Commits, LogError> {
-    let reader = LogReader { client: client.clone(), tasks: tasks.clone(), expected: from, single_watch_until: None };
+pub(super) async fn follow(
+    client: &NodeClient,
+    tasks: &TaskGroup,
+    from: Revision,
+) -> Result<Commits, LogError> {
+    let reader = LogReader {
+        client: client.clone(),
+        tasks: tasks.clone(),
+        expected: from,
+        single_watch_until: None,
+    };
     let source = reader.open().await?;
     let commits = stream::try_unfold((reader, source), |(mut reader, mut source)| async {
         Ok(Some((reader.next(&mut source).await?, (reader, source))))
@@ -67,7 +80,11 @@ enum Source {
 impl LogReader {
     async fn next(&mut self, source: &mut Source) -> Result<Vec<Commit>, WatchError> {
         loop {
-            if self.single_watch_until.take_if(|until| self.expected >= *until).is_some() {
+            if self
+                .single_watch_until
+                .take_if(|until| self.expected >= *until)
+                .is_some()
+            {
                 *source = self.open().await?;
             }
             let commits = match source {
@@ -76,7 +93,8 @@ impl LogReader {
                     // If an error persists, the single watch returns it.
                     end => {
                         if matches!(&end, Some(Err(error)) if is_too_large(error)) {
-                            self.single_watch_until = Some(Revision::new(self.expected.get() + SINGLE_WATCH_REVISIONS));
+                            self.single_watch_until =
+                                Some(Revision::new(self.expected.get() + SINGLE_WATCH_REVISIONS));
                         }
                         *source = Source::Single(buffer(self.watch().await?, &self.tasks));
                         continue;
@@ -100,7 +118,9 @@ impl LogReader {
 
     async fn open(&self) -> Result<Source, WatchError> {
         let watch = self.watch().await?;
-        if self.single_watch_until.is_some() || watch.head.get() - self.expected.get() < CATCH_UP_REVISIONS_MIN {
+        if self.single_watch_until.is_some()
+            || watch.head.get() - self.expected.get() < CATCH_UP_REVISIONS_MIN
+        {
             return Ok(Source::Single(buffer(watch, &self.tasks)));
         }
         Ok(Source::Parallel(Box::new(CatchUp {
@@ -114,7 +134,14 @@ impl LogReader {
     }
 
     async fn watch(&self) -> Result<HomeWatch, WatchError> {
-        HomeWatch::open(&self.client, WatchKind::Log { response_bytes_max: usize::MAX }, self.expected).await
+        HomeWatch::open(
+            &self.client,
+            WatchKind::Log {
+                response_bytes_max: usize::MAX,
+            },
+            self.expected,
+        )
+        .await
     }
 }
 
@@ -123,26 +150,43 @@ type BufferedWatch = mpsc::Receiver<(Result<Vec<Commit>, WatchError>, OwnedSemap
 /// Reads `watch` into a buffer. Closes it when the buffer is full or the receiver is dropped.
 fn buffer(mut watch: HomeWatch, tasks: &TaskGroup) -> BufferedWatch {
     let (sender, receiver) = mpsc::channel(BUFFER_BATCHES);
-    let (stop, budget) = (tasks.token(), Arc::new(Semaphore::new(BUFFER_BYTES as usize)));
+    let (stop, budget) = (
+        tasks.token(),
+        Arc::new(Semaphore::new(BUFFER_BYTES as usize)),
+    );
     let read = async move {
         loop {
             let batch = tokio::select! {
                 batch = watch.next_commits() => batch,
                 () = sender.closed() => return,
             };
-            let (bytes, failed) = (batch.as_deref().map_or(0, encoded_bytes).min(BUFFER_BYTES as usize), batch.is_err());
-            let Ok(permit) = budget.clone().try_acquire_many_owned(bytes as u32) else { return };
+            let (bytes, failed) = (
+                batch
+                    .as_deref()
+                    .map_or(0, encoded_bytes)
+                    .min(BUFFER_BYTES as usize),
+                batch.is_err(),
+            );
+            let Ok(permit) = budget.clone().try_acquire_many_owned(bytes as u32) else {
+                return;
+            };
             if sender.try_send((batch, permit)).is_err() || failed {
                 return;
             }
         }
     };
-    tasks.spawn("home-watch", async move { _ = stop.run_until_cancelled(read).await });
+    tasks.spawn("home-watch", async move {
+        _ = stop.run_until_cancelled(read).await
+    });
     receiver
 }
 
 fn encoded_bytes(commits: &[Commit]) -> usize {
-    commits.iter().flat_map(|commit| &commit.records).map(|record| record.encoded().len()).sum()
+    commits
+        .iter()
+        .flat_map(|commit| &commit.records)
+        .map(|record| record.encoded().len())
+        .sum()
 }
 
 /// Reads segments in parallel and returns them in order.
@@ -233,11 +277,23 @@ async fn segment(
     (from, end): (Revision, Revision),
     bytes_max: usize,
 ) -> Result<Segment, WatchError> {
-    let mut watch = HomeWatch::open(&client, WatchKind::Log { response_bytes_max: bytes_max }, from).await?;
+    let mut watch = HomeWatch::open(
+        &client,
+        WatchKind::Log {
+            response_bytes_max: bytes_max,
+        },
+        from,
+    )
+    .await?;
     let (mut commits, mut bytes) = (Vec::<Commit>::new(), 0);
     while commits.last().is_none_or(|last| last.revision.next() < end) {
         if bytes > bytes_max {
-            return Err(CallError::new(Code::OutOfRange, "log segment too large", Outcome::Rejected).into());
+            return Err(CallError::new(
+                Code::OutOfRange,
+                "log segment too large",
+                Outcome::Rejected,
+            )
+            .into());
         }
         let mut batch = watch.next_commits().await?;
         batch.retain(|commit| commit.revision < end);
@@ -275,7 +331,9 @@ impl MemoryBudget {
 
     fn release(&mut self, reserved: usize, bytes: usize) {
         self.reserved -= reserved;
-        let per_segment = (bytes * MARGIN).min(SEGMENT_BYTES.1).max(bytes * MARGIN / 2);
+        let per_segment = (bytes * MARGIN)
+            .min(SEGMENT_BYTES.1)
+            .max(bytes * MARGIN / 2);
         self.per_segment = per_segment.clamp(self.floor, SEGMENT_BYTES.2);
         self.floor = (self.floor - self.floor / FLOOR_DECAY).max(SEGMENT_BYTES.0);
     }
@@ -346,7 +404,10 @@ mod tests {
             concurrency.push(fill(&mut budget, &mut in_flight));
             budget.release(in_flight.pop_front().unwrap(), 0);
         }
-        assert!(concurrency.is_sorted() && concurrency[8] < 12, "{concurrency:?}");
+        assert!(
+            concurrency.is_sorted() && concurrency[8] < 12,
+            "{concurrency:?}"
+        );
         assert_eq!(concurrency.last(), Some(&32));
     }
 }

@@ -17,10 +17,7 @@ const READ_INDEX_SECONDS: &str = "meridian_home_read_index_seconds";
 
 pub(super) fn describe() {
     describe_counter!(CALLS, "Calls to the home by method and outcome");
-    describe_counter!(
-        RESENDS,
-        "Retried calls to the home, by method"
-    );
+    describe_counter!(RESENDS, "Retried calls to the home, by method");
     describe_counter!(OPENED, "Connections to the home that became usable");
     describe_counter!(CLOSED, "Connections to the home that were usable and ended");
     describe_counter!(

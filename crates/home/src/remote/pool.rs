@@ -2,13 +2,25 @@
 //!
 //! An ejected endpoint receives calls only if no healthy one is connected.
 
-use std::{sync::{Arc, atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering}}, time::{Duration, Instant}};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout_at};
 
-use crate::{EndpointStatus, transport::{dial::{Connection, Dialer}, url::EndpointUrl}};
-use super::version::{Version, self};
+use super::version::{self, Version};
+use crate::{
+    EndpointStatus,
+    transport::{
+        dial::{Connection, Dialer},
+        url::EndpointUrl,
+    },
+};
 
 pub(super) struct Pool {
     endpoints: Vec<Arc<Endpoint>>,
@@ -67,7 +79,10 @@ impl Pool {
             if let Some(target) = self.try_choose(route, avoid) {
                 return Some(target);
             }
-            timeout_at(deadline.into(), connected.changed()).await.ok()?.ok()?;
+            timeout_at(deadline.into(), connected.changed())
+                .await
+                .ok()?
+                .ok()?;
         }
     }
 
@@ -78,7 +93,9 @@ impl Pool {
             Route::Leader => self.endpoints.iter().position(|e| e.is_leader()),
         };
         let first = preferred.unwrap_or_else(|| self.round.fetch_add(1, Ordering::Relaxed));
-        let (index, connection) = self.first_healthy(first, avoid).or_else(|| self.least_bad(avoid))?;
+        let (index, connection) = self
+            .first_healthy(first, avoid)
+            .or_else(|| self.least_bad(avoid))?;
         if route == Route::Sticky {
             self.for_streams.store(index, Ordering::Relaxed);
         }
@@ -88,7 +105,11 @@ impl Pool {
         })
     }
 
-    fn first_healthy(&self, first: usize, avoid: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
+    fn first_healthy(
+        &self,
+        first: usize,
+        avoid: Option<&Arc<Endpoint>>,
+    ) -> Option<(usize, Connection)> {
         let count = self.endpoints.len();
         (0..count)
             .map(|i| first.wrapping_add(i) % count)
@@ -105,8 +126,17 @@ impl Pool {
 
     /// Returns the connected endpoint whose ejection ends first.
     fn least_bad(&self, avoid: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
-        let connected = self.endpoints.iter().enumerate().filter_map(|(index, e)| Some((index, e.connection()?)));
-        connected.min_by_key(|(index, _)| (is(&self.endpoints[*index], avoid), self.endpoints[*index].ejected_for()))
+        let connected = self
+            .endpoints
+            .iter()
+            .enumerate()
+            .filter_map(|(index, e)| Some((index, e.connection()?)));
+        connected.min_by_key(|(index, _)| {
+            (
+                is(&self.endpoints[*index], avoid),
+                self.endpoints[*index].ejected_for(),
+            )
+        })
     }
 }
 
@@ -180,7 +210,8 @@ impl Endpoint {
     /// Makes new calls avoid this endpoint for `time`.
     pub(super) fn eject(&self, time: Duration, reason: impl Into<String>) {
         let until = self.created.elapsed() + time;
-        self.ejected_until.fetch_max(millis(until), Ordering::Relaxed);
+        self.ejected_until
+            .fetch_max(millis(until), Ordering::Relaxed);
         self.set_error(reason);
     }
 
@@ -196,7 +227,8 @@ impl Endpoint {
 
     /// Stores the errors from the member's status response.
     pub(super) fn set_alarms(&self, errors: &[String]) {
-        self.state.lock().alarms = (!errors.is_empty()).then(|| errors.join("; ").trim().to_owned());
+        self.state.lock().alarms =
+            (!errors.is_empty()).then(|| errors.join("; ").trim().to_owned());
     }
 
     pub(super) fn is_leader(&self) -> bool {
@@ -220,9 +252,7 @@ impl Endpoint {
         let parsed: Option<Version> = text.parse().ok();
         state.warning = match parsed {
             Some(version) => version::warning(version),
-            None => Some(format!(
-                "unrecognized etcd version {text:?}"
-            )),
+            None => Some(format!("unrecognized etcd version {text:?}")),
         };
         if let Some(warning) = &state.warning {
             tracing::warn!(endpoint = %self.url(), "{warning}");
@@ -234,7 +264,8 @@ impl Endpoint {
 
     pub(super) fn version(&self) -> Option<(Version, String)> {
         let state = self.state.lock();
-        state.version
+        state
+            .version
             .as_ref()
             .and_then(|(text, parsed)| parsed.map(|v| (v, text.clone())))
     }

@@ -9,9 +9,9 @@ use futures_util::{StreamExt, stream};
 use meridian_etcd_api::{EtcdError, Method};
 use tonic::{Code, metadata::MetadataMap};
 
-use crate::{Outcome, ReadIndex, transport::timeouts::READ_ATTEMPTS_MAX};
 use self::member::{Behavior, GoAway, GoAwayProxy, Member};
 use super::*;
+use crate::{Outcome, ReadIndex, transport::timeouts::READ_ATTEMPTS_MAX};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -132,7 +132,10 @@ async fn an_unavailable_read_is_repeated_a_bounded_number_of_times() {
     let home = TestHome::of([member.url()]).await;
     let error = home.call(Method::KvRange).await.unwrap_err();
     let text = EtcdError::LEADER_CHANGED.message();
-    assert_eq!(summary(&error), (Code::Unavailable, text, Outcome::Rejected));
+    assert_eq!(
+        summary(&error),
+        (Code::Unavailable, text, Outcome::Rejected)
+    );
     assert_eq!(member.calls(), READ_ATTEMPTS_MAX as usize);
     home.stop().await;
 }
@@ -143,7 +146,10 @@ async fn unavailable_write_is_not_retried() {
     let home = TestHome::of([member.url()]).await;
     let error = home.call(Method::KvTxn).await.unwrap_err();
     let text = EtcdError::NO_LEADER.message();
-    assert_eq!(summary(&error), (Code::Unavailable, text, Outcome::Rejected));
+    assert_eq!(
+        summary(&error),
+        (Code::Unavailable, text, Outcome::Rejected)
+    );
     assert_eq!(member.calls(), 1);
     home.stop().await;
 }
@@ -251,7 +257,10 @@ async fn non_grpc_response_reports_the_http_status() {
     let member = Member::start(Behavior::Http503).await;
     let home = TestHome::of([member.url()]).await;
     let error = home.call(Method::KvPut).await.unwrap_err();
-    assert_eq!((error.code, error.outcome), (Code::Unavailable, Outcome::Unknown));
+    assert_eq!(
+        (error.code, error.outcome),
+        (Code::Unavailable, Outcome::Unknown)
+    );
     assert!(error.message.contains("HTTP 503"), "{error}");
     home.stop().await;
 }

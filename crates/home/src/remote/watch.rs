@@ -6,14 +6,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use meridian_etcd_api::{EtcdError, Method, etcdserverpb::{self as pb, watch_request::RequestUnion}};
+use meridian_etcd_api::{
+    EtcdError, Method,
+    etcdserverpb::{self as pb, watch_request::RequestUnion},
+};
 use meridian_keyspace::{Change, Commit, Event, KeyRange, KeySpan, Revision};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
-use crate::{CallError, Outcome, RangeChanges, RangeProgress, Replies, StreamCall, WatchError, transport::{grpc, timeouts::WATCH_OPEN_TIMEOUT}};
-use super::{calls::{Pace, self}, client::{LOWEST_KEY, NodeClient, malformed}, decode::{WatchBatch, self}, version};
+use super::{
+    calls::{self, Pace},
+    client::{LOWEST_KEY, NodeClient, malformed},
+    decode::{self, WatchBatch},
+    version,
+};
+use crate::{
+    CallError, Outcome, RangeChanges, RangeProgress, Replies, StreamCall, WatchError,
+    transport::{grpc, timeouts::WATCH_OPEN_TIMEOUT},
+};
 
 /// Short, because a client's watch waits for progress before it moves to the replica.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -42,9 +53,17 @@ pub(super) struct HomeWatch {
 
 impl HomeWatch {
     /// Opens a watch and waits for etcd's confirmation.
-    pub(super) async fn open(client: &NodeClient, kind: WatchKind<'_>, from: Revision) -> Result<Self, WatchError> {
+    pub(super) async fn open(
+        client: &NodeClient,
+        kind: WatchKind<'_>,
+        from: Revision,
+    ) -> Result<Self, WatchError> {
         let open = || async {
-            let opened = timeout(WATCH_OPEN_TIMEOUT + client.call_timeout, Self::open_once(client, kind, from)).await;
+            let opened = timeout(
+                WATCH_OPEN_TIMEOUT + client.call_timeout,
+                Self::open_once(client, kind, from),
+            )
+            .await;
             opened.unwrap_or_else(|_| Err(grpc::timed_out().into()))
         };
         match open().await {
@@ -53,7 +72,11 @@ impl HomeWatch {
         }
     }
 
-    async fn open_once(client: &NodeClient, kind: WatchKind<'_>, from: Revision) -> Result<Self, WatchError> {
+    async fn open_once(
+        client: &NodeClient,
+        kind: WatchKind<'_>,
+        from: Revision,
+    ) -> Result<Self, WatchError> {
         let all = KeySpan::ALL.to_owned();
         let (range, bytes_max, pace, expected) = match kind {
             WatchKind::Log { response_bytes_max } => (&all, response_bytes_max, Pace::Node, from),
@@ -62,28 +85,50 @@ impl HomeWatch {
             WatchKind::Range(range) => (range, usize::MAX, Pace::Client, from),
         };
         let (key, range_end) = range.to_wire();
-        let create = stream::iter([request(RequestUnion::CreateRequest(pb::WatchCreateRequest {
-            key: Bytes::copy_from_slice(key.max(LOWEST_KEY)),
-            range_end: Bytes::copy_from_slice(range_end),
-            start_revision: from.get(),
-            prev_kv: !matches!(kind, WatchKind::Log { .. }),
-            ..Default::default()
-        }))]);
+        let create = stream::iter([request(RequestUnion::CreateRequest(
+            pb::WatchCreateRequest {
+                key: Bytes::copy_from_slice(key.max(LOWEST_KEY)),
+                range_end: Bytes::copy_from_slice(range_end),
+                start_revision: from.get(),
+                prev_kv: !matches!(kind, WatchKind::Log { .. }),
+                ..Default::default()
+            },
+        ))]);
         let progress = stream::repeat(()).then(|()| async {
             sleep(PROGRESS_INTERVAL).await;
             request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
         });
         let is_range = matches!(kind, WatchKind::Range(_));
-        let requests = if is_range { create.chain(progress).boxed() } else { create.chain(stream::pending()).boxed() };
-        let call = StreamCall { method: Method::Watch, metadata: client.metadata().await?, requests };
-        let mut replies = calls::open_within(&client.pool, call, client.call_timeout, bytes_max, pace).await?;
+        let requests = if is_range {
+            create.chain(progress).boxed()
+        } else {
+            create.chain(stream::pending()).boxed()
+        };
+        let call = StreamCall {
+            method: Method::Watch,
+            metadata: client.metadata().await?,
+            requests,
+        };
+        let mut replies =
+            calls::open_within(&client.pool, call, client.call_timeout, bytes_max, pace).await?;
         let first = receive(&mut replies).await?;
-        let sequencer = Sequencer { expected, allows_gaps: is_range };
-        Ok(Self { replies, sequencer, head: first.header.revision, first: Some(first) })
+        let sequencer = Sequencer {
+            expected,
+            allows_gaps: is_range,
+        };
+        Ok(Self {
+            replies,
+            sequencer,
+            head: first.header.revision,
+            first: Some(first),
+        })
     }
 
     /// Returns the new revisions in the next response, if any. Cancel-safe.
-    async fn next<T>(&mut self, convert: fn(Event) -> T) -> Result<Vec<(Revision, Vec<T>)>, WatchError> {
+    async fn next<T>(
+        &mut self,
+        convert: fn(Event) -> T,
+    ) -> Result<Vec<(Revision, Vec<T>)>, WatchError> {
         let batch = match self.first.take() {
             Some(first) => first,
             None => receive(&mut self.replies).await?,
@@ -96,7 +141,10 @@ impl HomeWatch {
 
     pub(super) async fn next_commits(&mut self) -> Result<Vec<Commit>, WatchError> {
         let groups = self.next(|event| event.record).await?;
-        Ok(groups.into_iter().map(|(revision, records)| Commit { revision, records }).collect())
+        Ok(groups
+            .into_iter()
+            .map(|(revision, records)| Commit { revision, records })
+            .collect())
     }
 
     /// Waits for the confirmation, for new events or for progress.
@@ -106,10 +154,18 @@ impl HomeWatch {
             let groups = self.next(|event| event).await?;
             if is_confirmation || self.sequencer.expected > before {
                 let changes = groups.into_iter().filter_map(|(revision, mut events)| {
-                    events.retain(|event| self.sequencer.allows_gaps || range.contains(event.record.key()));
-                    (!events.is_empty()).then(|| Change { revision, events: events.into() })
+                    events.retain(|event| {
+                        self.sequencer.allows_gaps || range.contains(event.record.key())
+                    });
+                    (!events.is_empty()).then(|| Change {
+                        revision,
+                        events: events.into(),
+                    })
                 });
-                return Ok(RangeProgress { changes: changes.collect(), complete_to: self.sequencer.expected.previous() });
+                return Ok(RangeProgress {
+                    changes: changes.collect(),
+                    complete_to: self.sequencer.expected.previous(),
+                });
             }
         }
     }
@@ -123,7 +179,11 @@ struct Sequencer {
 
 impl Sequencer {
     /// Groups events by revision. Drops the revisions that etcd repeats (its issues 15271 and 20221).
-    fn group<T>(&mut self, events: Vec<Event>, convert: fn(Event) -> T) -> Result<Vec<(Revision, Vec<T>)>, WatchError> {
+    fn group<T>(
+        &mut self,
+        events: Vec<Event>,
+        convert: fn(Event) -> T,
+    ) -> Result<Vec<(Revision, Vec<T>)>, WatchError> {
         let mut groups: Vec<(Revision, Vec<T>)> = Vec::new();
         for event in events {
             let revision = event.record.mod_revision();
@@ -131,7 +191,10 @@ impl Sequencer {
                 Some((last, group)) if *last == revision => group.push(convert(event)),
                 _ if revision < self.expected => {}
                 _ if revision > self.expected && !self.allows_gaps => {
-                    let text = format!("the home's watch skipped from {} to {revision}", self.expected);
+                    let text = format!(
+                        "the home's watch skipped from {} to {revision}",
+                        self.expected
+                    );
                     return Err(CallError::new(Code::DataLoss, text, Outcome::Rejected).into());
                 }
                 _ => {
@@ -165,9 +228,18 @@ async fn open_range(
     range: KeyRange,
     from: Revision,
 ) -> Result<RangeChanges, WatchError> {
-    let mut versions = client.pool.endpoints().iter().map(|endpoint| endpoint.version());
-    let is_trusted = versions.all(|known| known.is_some_and(|(known, _)| version::progress_is_trusted(known)));
-    let kind = if is_trusted { WatchKind::Range(&range) } else { WatchKind::AllKeys };
+    let mut versions = client
+        .pool
+        .endpoints()
+        .iter()
+        .map(|endpoint| endpoint.version());
+    let is_trusted =
+        versions.all(|known| known.is_some_and(|(known, _)| version::progress_is_trusted(known)));
+    let kind = if is_trusted {
+        WatchKind::Range(&range)
+    } else {
+        WatchKind::AllKeys
+    };
     let watch = HomeWatch::open(client, kind, from).await?;
     let changes = stream::try_unfold((watch, range), |(mut watch, range)| async {
         Ok(Some((watch.next_progress(&range).await?, (watch, range))))
@@ -178,7 +250,11 @@ async fn open_range(
 async fn receive(replies: &mut Replies) -> Result<WatchBatch, WatchError> {
     let message = replies.messages.next().await.ok_or_else(ended)??;
     let batch = decode::watch_batch(&message).map_err(malformed)?;
-    if batch.canceled { Err(canceled(&batch)) } else { Ok(batch) }
+    if batch.canceled {
+        Err(canceled(&batch))
+    } else {
+        Ok(batch)
+    }
 }
 
 pub(super) fn is_too_large(error: &WatchError) -> bool {
@@ -186,7 +262,11 @@ pub(super) fn is_too_large(error: &WatchError) -> bool {
 }
 
 fn request(union: RequestUnion) -> Bytes {
-    pb::WatchRequest { request_union: Some(union) }.encode_to_vec().into()
+    pb::WatchRequest {
+        request_union: Some(union),
+    }
+    .encode_to_vec()
+    .into()
 }
 
 fn canceled(batch: &WatchBatch) -> WatchError {
@@ -212,7 +292,11 @@ fn without_status(reason: &str) -> &str {
 }
 
 fn ended() -> CallError {
-    CallError::new(Code::Unavailable, "the home ended the watch", Outcome::Rejected)
+    CallError::new(
+        Code::Unavailable,
+        "the home ended the watch",
+        Outcome::Rejected,
+    )
 }
 
 #[cfg(test)]
@@ -235,15 +319,18 @@ mod tests {
         let WatchError::Call(error) = canceled(&no_leader) else {
             panic!("not a call error")
         };
-        assert_eq!((error.code, error.outcome), (Code::Unavailable, Outcome::Rejected));
+        assert_eq!(
+            (error.code, error.outcome),
+            (Code::Unavailable, Outcome::Rejected)
+        );
     }
 
     /// Otherwise the node would keep an expired token forever, and the log would stop.
     #[test]
     fn rejected_token_is_recognized_in_a_cancel_reason() {
         let refused = WatchBatch {
-            cancel_reason: "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
-                .into(),
+            cancel_reason:
+                "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token".into(),
             ..WatchBatch::default()
         };
         let WatchError::Call(error) = canceled(&refused) else {
@@ -255,7 +342,10 @@ mod tests {
 
     /// Groups `batches` for a watch from revision 5, and formats each group as `revision:events`.
     fn follow(batches: &[&[(&str, i64)]]) -> Result<Vec<String>, WatchError> {
-        let mut sequencer = Sequencer { expected: Revision::new(5), allows_gaps: false };
+        let mut sequencer = Sequencer {
+            expected: Revision::new(5),
+            allows_gaps: false,
+        };
         let event = |(key, revision): &(&str, i64)| Event {
             record: meridian_keyspace::Record::tombstone(key.as_bytes(), Revision::new(*revision)),
             previous: None,

@@ -2,15 +2,22 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use hyper::{client::conn::http2, rt::{Read, Write}};
+use hyper::{
+    client::conn::http2,
+    rt::{Read, Write},
+};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use meridian_runtime::tls::{Identity, ReloadableClient, TlsError, self};
+use meridian_runtime::tls::{self, Identity, ReloadableClient, TlsError};
 use rustls_pki_types::ServerName;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 
-use super::{grpc::{Channel, Client}, timeouts::{DIAL_TIMEOUT, PING_INTERVAL, PING_TIMEOUT}, url::{EndpointUrl, Scheme, UrlError}};
+use super::{
+    grpc::{Channel, Client},
+    timeouts::{DIAL_TIMEOUT, PING_INTERVAL, PING_TIMEOUT},
+    url::{EndpointUrl, Scheme, UrlError},
+};
 
 /// Covers the bandwidth-delay product of 1 Gbit/s at 120 ms.
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
@@ -82,20 +89,39 @@ pub(crate) type Socket = Either<TcpStream, TlsStream<TcpStream>>;
 pub(crate) type Driver = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
 
 /// Creates a dialer for each endpoint. Reads the TLS files only if an endpoint uses `https`.
-pub(crate) fn dialers(endpoints: &[String], files: Option<RemoteTls>, forwards_clients: bool) -> Result<Vec<Dialer>, RemoteConfigError> {
+pub(crate) fn dialers(
+    endpoints: &[String],
+    files: Option<RemoteTls>,
+    forwards_clients: bool,
+) -> Result<Vec<Dialer>, RemoteConfigError> {
     if endpoints.is_empty() {
         return Err(RemoteConfigError::NoEndpoints);
     }
     let urls = endpoints.iter().map(|text| text.parse());
     let urls = urls.collect::<Result<Vec<EndpointUrl>, UrlError>>()?;
     let RemoteTls { ca, identity } = files.unwrap_or_default();
-    let load = if forwards_clients { tls::anonymous_client_config } else { tls::client_config };
+    let load = if forwards_clients {
+        tls::anonymous_client_config
+    } else {
+        tls::client_config
+    };
     let is_https = |url: &EndpointUrl| url.scheme() == Scheme::Https;
-    let config = urls.iter().any(is_https).then(|| load(ca.as_deref(), identity)).transpose()?.map(Arc::new);
+    let config = urls
+        .iter()
+        .any(is_https)
+        .then(|| load(ca.as_deref(), identity))
+        .transpose()?
+        .map(Arc::new);
     let dialer = |url: EndpointUrl| {
-        let name = is_https(&url).then(|| ServerName::try_from(url.host().to_owned())).transpose();
+        let name = is_https(&url)
+            .then(|| ServerName::try_from(url.host().to_owned()))
+            .transpose();
         let name = name.map_err(|_| RemoteConfigError::ServerName(url.clone()))?;
-        Ok(Dialer { url, stream_window: STREAM_WINDOW_BYTES, tls: config.clone().zip(name) })
+        Ok(Dialer {
+            url,
+            stream_window: STREAM_WINDOW_BYTES,
+            tls: config.clone().zip(name),
+        })
     };
     urls.into_iter().map(dialer).collect()
 }
@@ -128,7 +154,10 @@ impl Dialer {
         tls.map(Either::Right).map_err(DialError::Tls)
     }
 
-    async fn handshake(&self, io: impl Read + Write + Unpin + Send + 'static) -> Result<(Connection, Driver), DialError> {
+    async fn handshake(
+        &self,
+        io: impl Read + Write + Unpin + Send + 'static,
+    ) -> Result<(Connection, Driver), DialError> {
         // etcd limits pings, which rules out the adaptive window and keepalives while idle.
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())

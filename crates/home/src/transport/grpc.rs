@@ -1,6 +1,12 @@
 //! gRPC calls on one HTTP/2 connection, without retries.
 
-use std::{error::Error as _, future::Future, pin::Pin, task::{Context, Poll, ready}, time::Instant};
+use std::{
+    error::Error as _,
+    future::Future,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Instant,
+};
 
 use bytes::{Buf, BufMut, Bytes};
 use futures_core::Stream;
@@ -8,7 +14,13 @@ use http::{Request, Response, StatusCode, header::CONTENT_TYPE};
 use http_body::{Body, Frame, SizeHint};
 use hyper::{body::Incoming, client::conn::http2::SendRequest};
 use meridian_etcd_api::{EtcdError, Method};
-use tonic::{Code, Status, client::Grpc, codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder, Streaming}, codegen::http::uri::PathAndQuery, metadata::{MetadataMap, MetadataValue}};
+use tonic::{
+    Code, Status,
+    client::Grpc,
+    codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder, Streaming},
+    codegen::http::uri::PathAndQuery,
+    metadata::{MetadataMap, MetadataValue},
+};
 use tower_service::Service;
 
 use crate::{Call, CallError, Outcome, Reply};
@@ -118,7 +130,12 @@ pub(crate) type Failure = (CallError, Option<TransportError>);
 
 /// Sends a unary call once. The deadline is passed to etcd, but not enforced here.
 pub(crate) async fn unary(client: &Client, call: Call) -> Result<Reply, Failure> {
-    let Call { method, metadata, message, deadline } = call;
+    let Call {
+        method,
+        metadata,
+        message,
+        deadline,
+    } = call;
     let mut request = request(metadata, message);
     if let Some(deadline) = deadline {
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -188,7 +205,9 @@ impl TransportError {
         match self {
             Self::NotSent(_) => CallError::no_connection(),
             Self::Lost(_) => CallError::connection_lost(),
-            Self::NotGrpc(_) => CallError::new(Code::Unavailable, self.to_string(), Outcome::Unknown),
+            Self::NotGrpc(_) => {
+                CallError::new(Code::Unavailable, self.to_string(), Outcome::Unknown)
+            }
         }
     }
 }
@@ -203,7 +222,10 @@ pub(crate) fn call_error(status: Status) -> (CallError, Option<TransportError>) 
         .source()
         .and_then(|source| source.downcast_ref::<TransportError>())
     {
-        Some(transport_error) => (transport_error.to_call_error(), Some(transport_error.clone())),
+        Some(transport_error) => (
+            transport_error.to_call_error(),
+            Some(transport_error.clone()),
+        ),
         None => (CallError::rejected(status), None),
     }
 }

@@ -8,15 +8,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1::{SendRequest, self};
+use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use meridian_etcd_api::raftpb::{Entry, Message, MessageType};
 use meridian_runtime::TaskGroup;
 use prost::Message as _;
-use tokio::{sync::Mutex, time::{Instant, timeout}};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
 
+use super::{
+    dial::{Dialer, RemoteConfigError, RemoteTls, dialers},
+    timeouts::{PEER_DIAL_TIMEOUT, PEER_IDLE_TIMEOUT, PROPOSAL_TIMEOUT},
+    url::EndpointUrl,
+};
 use crate::ResponseHeader;
-use super::{dial::{Dialer, RemoteConfigError, RemoteTls, dialers}, timeouts::{PEER_DIAL_TIMEOUT, PEER_IDLE_TIMEOUT, PROPOSAL_TIMEOUT}, url::EndpointUrl};
 
 const PATH: &str = "/raft";
 
@@ -82,7 +89,11 @@ impl PeerPort {
     }
 
     /// Proposes entries in order. Not cancel-safe: a dropped call may have delivered them.
-    pub(crate) async fn propose(&self, member: &ResponseHeader, data: Vec<Bytes>) -> Result<(), PeerPortError> {
+    pub(crate) async fn propose(
+        &self,
+        member: &ResponseHeader,
+        data: Vec<Bytes>,
+    ) -> Result<(), PeerPortError> {
         let message = Message {
             r#type: MessageType::MsgProp.into(),
             to: member.member_id,
@@ -121,7 +132,9 @@ impl PeerPort {
         let opened = opened
             .map_err(|_| unreachable("connection timed out"))?
             .map_err(unreachable)?;
-        let (sender, connection) = http1::handshake(TokioIo::new(opened)).await.map_err(unreachable)?;
+        let (sender, connection) = http1::handshake(TokioIo::new(opened))
+            .await
+            .map_err(unreachable)?;
         let stop = self.tasks.token();
         self.tasks.spawn("connection", async move {
             stop.run_until_cancelled(connection).await;

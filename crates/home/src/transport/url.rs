@@ -32,7 +32,6 @@ pub struct UrlError {
 }
 
 impl EndpointUrl {
-
     /// The protocol.
     pub fn scheme(&self) -> Scheme {
         self.scheme
@@ -50,7 +49,11 @@ impl EndpointUrl {
 
     pub(crate) fn authority(&self) -> String {
         let Self { host, port, .. } = self;
-        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+        if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        }
     }
 
     pub(crate) fn origin(&self) -> Uri {

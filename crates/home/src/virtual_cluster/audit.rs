@@ -2,9 +2,16 @@
 //!
 //! A successful write costs one atomic operation. Unmatched revisions are sampled into bounded queues.
 
-use std::{collections::VecDeque, sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed}, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
+    time::Duration,
+};
 
-use meridian_etcd_api::{Method, fields::{Fields, header_revision}};
+use meridian_etcd_api::{
+    Method,
+    fields::{Fields, header_revision},
+};
 use meridian_keyspace::{Commit, Record, Revision};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};

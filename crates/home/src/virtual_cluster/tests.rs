@@ -1,12 +1,21 @@
 //! Header rewriting with real messages, unusual encodings and hostile bytes.
 
-use meridian_etcd_api::{etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion}, mvccpb::KeyValue};
+use meridian_etcd_api::{
+    etcdserverpb::{
+        PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
+        WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+    },
+    mvccpb::KeyValue,
+};
 use meridian_runtime::TaskGroup;
 use proptest::prelude::*;
 use prost::Message;
 
-use crate::{ReadIndex, embedded::{EmbeddedConfig, EmbeddedHome}};
 use super::*;
+use crate::{
+    ReadIndex,
+    embedded::{EmbeddedConfig, EmbeddedHome},
+};
 
 const VIRTUAL: u64 = 0xfeed_5eed_0dd5_ca1e;
 
@@ -145,7 +154,10 @@ async fn calls_streams_and_read_indices_carry_the_id_from_when_it_is_set() {
     assert_eq!(response.header.unwrap().cluster_id, VIRTUAL);
     assert_eq!(watched(&mut replies).await, VIRTUAL);
     let observed = home.read_index(ReadIndex::Anonymous).await.unwrap();
-    assert_eq!((observed.cluster_id, observed.member_id), (VIRTUAL, own.member_id));
+    assert_eq!(
+        (observed.cluster_id, observed.member_id),
+        (VIRTUAL, own.member_id)
+    );
     let read = RangeRequest {
         key: b"a".to_vec().into(),
         ..RangeRequest::default()

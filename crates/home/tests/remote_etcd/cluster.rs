@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_revlog::Log;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_etcd_api::etcdserverpb as pb;
 use meridian_home::{Call, Home, Method, Outcome, ReadIndex};
 use meridian_keyspace::Revision;
+use meridian_revlog::Log;
 use prost::Message;
 use tokio::time::timeout;
 
@@ -121,7 +121,11 @@ async fn read_index_times_out_without_quorum() {
         etcd.kill(0);
         etcd.kill(1);
         let started = Instant::now();
-        let error = home.home.read_index(ReadIndex::Anonymous).await.unwrap_err();
+        let error = home
+            .home
+            .read_index(ReadIndex::Anonymous)
+            .await
+            .unwrap_err();
         assert_eq!(error.code, tonic::Code::Unavailable, "{error}");
         // Below the general call timeout of 10 s.
         assert!(started.elapsed() < Duration::from_secs(9));

@@ -1,18 +1,26 @@
 //! A `RemoteHome` that is connected to a test cluster.
 
-use std::{sync::Arc, time::{Duration, Instant}};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb as pb;
-use meridian_home::{Call, CallError, Home, Method, ReadIndex, remote::{RemoteConfig, RemoteHome, RemoteTls}};
+use meridian_home::{
+    Call, CallError, Home, Method, ReadIndex,
+    remote::{RemoteConfig, RemoteHome, RemoteTls},
+};
 use meridian_runtime::TaskGroup;
-use prost::Message;
 use meridian_testkit::{Etcd, EtcdConfig, Release};
+use prost::Message;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn start(release: &'static Release, members: usize) -> Etcd {
-    Etcd::start(&EtcdConfig::new(release, members)).await.unwrap()
+    Etcd::start(&EtcdConfig::new(release, members))
+        .await
+        .unwrap()
 }
 
 pub(super) struct TestHome {

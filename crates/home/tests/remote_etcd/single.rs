@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use meridian_revlog::{Commits, Log, LogError};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
-use meridian_home::{Call, Home, Method, Outcome, RangeChanges, ReadIndex, cluster::{Cluster, Credentials, ProposerError}, remote::{PeerPort, RemoteConfig, RemoteHome}};
+use meridian_home::{
+    Call, Home, Method, Outcome, RangeChanges, ReadIndex,
+    cluster::{Cluster, Credentials, ProposerError},
+    remote::{PeerPort, RemoteConfig, RemoteHome},
+};
 use meridian_keyspace::{Commit, KeyRange, Revision};
+use meridian_revlog::{Commits, Log, LogError};
 use meridian_runtime::TaskGroup;
 use prost::Message;
 use tokio::time::timeout;
@@ -251,7 +255,12 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     home.unary(call).await.unwrap();
     assert_eq!(next(&mut commits, 1).await[0].revision, before.next());
     // Clients' calls and anonymous probes do not.
-    assert!(home.read_index(ReadIndex::Anonymous).await.unwrap_err().is_auth_required());
+    assert!(
+        home.read_index(ReadIndex::Anonymous)
+            .await
+            .unwrap_err()
+            .is_auth_required()
+    );
     assert!(home.auth_enabled().await.unwrap());
     let message = Bytes::from(put("by", "nobody").encode_to_vec());
     assert!(home.unary(Call::new(Method::KvPut, message)).await.is_err());
@@ -259,7 +268,10 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     let port = PeerPort::new("http://127.0.0.1:1", None, &tasks).unwrap();
     let nobody = Cluster::new(home.clone(), None).with_peer_port(port.clone());
     let refused = nobody.proposer(header).await.err();
-    assert!(matches!(refused, Some(ProposerError::NoUser)), "{refused:?}");
+    assert!(
+        matches!(refused, Some(ProposerError::NoUser)),
+        "{refused:?}"
+    );
     let named = cluster.with_peer_port(port).proposer(header).await.err();
     assert!(
         matches!(named, None | Some(ProposerError::NoUserRevision)),
@@ -374,7 +386,10 @@ async fn check_idle_readers(home: &TestHome, first: i64, value: &str) {
         if n % 3 == 0 {
             home.home.read_index(ReadIndex::Anonymous).await.unwrap();
         }
-        last = home.put(&format!("meanwhile-{n}"), &value.repeat(10)).await.unwrap();
+        last = home
+            .put(&format!("meanwhile-{n}"), &value.repeat(10))
+            .await
+            .unwrap();
     }
     for (mut commits, mut all) in readers {
         while all.last().unwrap().revision.get() < last {

@@ -2,7 +2,10 @@
 
 use std::{fs, path::Path, time::Instant};
 
-use meridian_home::{Home, ReadIndex, remote::{RemoteConfig, RemoteHome, RemoteTls}};
+use meridian_home::{
+    Home, ReadIndex,
+    remote::{RemoteConfig, RemoteHome, RemoteTls},
+};
 use meridian_keyspace::Revision;
 use meridian_runtime::{TaskGroup, tls::Identity};
 use meridian_testkit::{Etcd, EtcdConfig, EtcdTls, Release};
@@ -45,9 +48,16 @@ async fn mutual_tls_works() {
         let server = issue(dir.path(), &authority, "server");
         let client = issue(dir.path(), &authority, "client");
         let ca = dir.path().join("ca.crt");
-        let [server, test] = [&server, &client].map(|files| meridian_testkit::Identity { cert: files.cert.clone(), key: files.key.clone() });
+        let [server, test] = [&server, &client].map(|files| meridian_testkit::Identity {
+            cert: files.cert.clone(),
+            key: files.key.clone(),
+        });
         let mut config = EtcdConfig::new(release, 1);
-        config.tls = Some(EtcdTls { ca: ca.clone(), server, client: test });
+        config.tls = Some(EtcdTls {
+            ca: ca.clone(),
+            server,
+            client: test,
+        });
         let etcd = Etcd::start(&config).await.unwrap();
         let tls = RemoteTls {
             ca: Some(ca.clone()),
@@ -56,7 +66,11 @@ async fn mutual_tls_works() {
         let home = TestHome::with_tls(&etcd, Some(tls)).await;
         let revision = home.put("a", "1").await.unwrap();
         assert_eq!(
-            home.home.read_index(ReadIndex::Anonymous).await.unwrap().revision,
+            home.home
+                .read_index(ReadIndex::Anonymous)
+                .await
+                .unwrap()
+                .revision,
             Revision::new(revision)
         );
         home.stop().await;

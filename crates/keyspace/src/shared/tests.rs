@@ -25,10 +25,16 @@ struct CheckedScan<'q> {
 impl CheckedScan<'_> {
     /// Reads one chunk and returns whether the scan is complete.
     fn step(&mut self) -> bool {
-        match self.scan.step(&mut |record| self.records.push(record.clone())) {
+        match self
+            .scan
+            .step(&mut |record| self.records.push(record.clone()))
+        {
             Step::More => false,
             Step::Done(summary) => {
-                assert_eq!((&self.records, summary), (&self.expected.0, self.expected.1));
+                assert_eq!(
+                    (&self.records, summary),
+                    (&self.expected.0, self.expected.1)
+                );
                 true
             }
         }

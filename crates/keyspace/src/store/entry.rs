@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use crate::{Record, Revision};
 use super::block::Keyed;
+use crate::{Record, Revision};
 
 /// The latest version is stored inline, because nearly all reads need it. It may be a tombstone.
 #[derive(Debug)]

@@ -1,6 +1,9 @@
 //! The most recent changes, oldest first and without gaps.
 
-use std::{collections::{HashSet, VecDeque}, sync::Arc};
+use std::{
+    collections::{HashSet, VecDeque},
+    sync::Arc,
+};
 
 use crate::{Change, Event, Revision};
 

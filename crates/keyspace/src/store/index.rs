@@ -2,8 +2,11 @@
 //!
 //! Each node counts its live keys, so a range can be counted without visiting every key.
 
+use super::{
+    block::{Block, Keyed},
+    entry::{Entry, Undone},
+};
 use crate::{KeySpan, Record, Revision, SpanEnd};
-use super::{block::{Block, Keyed}, entry::{Entry, Undone}};
 
 /// Memory overhead of a version: its reference count and the allocator's rounding.
 const VERSION_BYTES: usize = 32;
@@ -398,9 +401,9 @@ impl Leaf {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
     use super::*;
     use crate::record::Fields;
+    use proptest::prelude::*;
 
     fn put(key: &[u8], revision: Revision) -> Record {
         Record::new(Fields {
@@ -428,7 +431,8 @@ mod tests {
                     assert!(entry.key() > &last[..] || last.is_empty());
                     assert!(entry.key() >= &*leaf.low);
                     assert!(
-                        entry.latest().mod_revision() <= leaf.newest && leaf.newest <= branch.newest
+                        entry.latest().mod_revision() <= leaf.newest
+                            && leaf.newest <= branch.newest
                     );
                     assert!(
                         index

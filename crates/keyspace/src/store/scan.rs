@@ -4,8 +4,8 @@
 
 use std::ops::Range;
 
-use crate::{KeySpan, RangeQuery, RangeSummary, Record, Revision, SpanEnd};
 use super::index::{Index, Leaf, Position};
+use crate::{KeySpan, RangeQuery, RangeSummary, Record, Revision, SpanEnd};
 
 /// The work that one step may do.
 #[derive(Clone, Copy, Debug)]
@@ -47,11 +47,26 @@ pub(crate) struct RangeScan<'q> {
 
 impl<'q> RangeScan<'q> {
     pub(super) fn new(query: RangeQuery<'q>, current: Revision) -> Self {
-        Self { query, excluded: None, at: query.revision.unwrap_or(current), current, after: None, read_limit: query.read_limit(), taken: 0, count: 0, collected: query.needs_sorting().then(Vec::new) }
+        Self {
+            query,
+            excluded: None,
+            at: query.revision.unwrap_or(current),
+            current,
+            after: None,
+            read_limit: query.read_limit(),
+            taken: 0,
+            count: 0,
+            collected: query.needs_sorting().then(Vec::new),
+        }
     }
 
     /// Continues until the budget is spent. Returns whether the scan is complete.
-    pub(super) fn advance(&mut self, index: &Index, budget: &mut Budget, sink: &mut dyn FnMut(&Record)) -> bool {
+    pub(super) fn advance(
+        &mut self,
+        index: &Index,
+        budget: &mut Budget,
+        sink: &mut dyn FnMut(&Record),
+    ) -> bool {
         if matches!(self.query.span.end, SpanEnd::Single) {
             let found = index
                 .get(self.query.span.start)
@@ -107,8 +122,13 @@ impl<'q> RangeScan<'q> {
             let Some(branch) = index.branches().get(position.branch) else {
                 break;
             };
-            let covers_branch = position.leaf == 0 && position.entry == 0 && position.branch < end.branch;
-            let next_branch = Position { branch: position.branch + 1, leaf: 0, entry: 0 };
+            let covers_branch =
+                position.leaf == 0 && position.entry == 0 && position.branch < end.branch;
+            let next_branch = Position {
+                branch: position.branch + 1,
+                leaf: 0,
+                entry: 0,
+            };
             if covers_branch && self.only_counts() && branch.newest <= self.at {
                 let last = branch.items().last().and_then(last_record);
                 self.skip(branch.live, last, budget);

@@ -20,14 +20,13 @@ pub(super) fn rev(number: i64) -> Revision {
 pub(super) fn apply(keyspace: &mut Keyspace, revisions: &[&str]) {
     for text in revisions {
         let revision = keyspace.revision().next();
-        let records =
-            text
-                .split(' ')
-                .map(|op| match (op.strip_prefix('-'), op.split_once('=')) {
-                    (Some(key), _) => Record::tombstone(key.as_bytes(), revision),
-                    (None, Some((key, value))) => successor(keyspace, key, value, revision),
-                    (None, None) => panic!("neither put nor delete: {op}"),
-                });
+        let records = text
+            .split(' ')
+            .map(|op| match (op.strip_prefix('-'), op.split_once('=')) {
+                (Some(key), _) => Record::tombstone(key.as_bytes(), revision),
+                (None, Some((key, value))) => successor(keyspace, key, value, revision),
+                (None, None) => panic!("neither put nor delete: {op}"),
+            });
         let records = records.collect();
         keyspace.apply(Commit { revision, records }).unwrap();
     }

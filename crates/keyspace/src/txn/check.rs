@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::{KeyRange, KeySpan, SpanEnd};
 use super::types::{DeleteOp, InvalidTxn, Op, PutOp, Txn};
+use crate::{KeyRange, KeySpan, SpanEnd};
 
 /// Validates a transaction and returns the error that etcd would report first.
 ///

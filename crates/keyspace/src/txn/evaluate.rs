@@ -2,8 +2,14 @@
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-use crate::{Change, Commit, KeySpan, Keyspace, LeaseId, RangeQuery, RangeSummary, ReadError, Record, Revision, SpanEnd, record::Fields};
-use super::types::{Compare, CompareResult, CompareTarget, DeleteOp, InvalidTxn, Op, OpResult, PutOp, RangeOp, Txn, TxnError, TxnResult};
+use super::types::{
+    Compare, CompareResult, CompareTarget, DeleteOp, InvalidTxn, Op, OpResult, PutOp, RangeOp, Txn,
+    TxnError, TxnResult,
+};
+use crate::{
+    Change, Commit, KeySpan, Keyspace, LeaseId, RangeQuery, RangeSummary, ReadError, Record,
+    Revision, SpanEnd, record::Fields,
+};
 
 type LeaseExists<'a> = &'a dyn Fn(LeaseId) -> bool;
 
@@ -14,7 +20,11 @@ impl Keyspace {
     }
 
     /// Runs a transaction that has passed [`check`](super::check()). Returns the change, if any.
-    pub fn transact(&mut self, txn: &Txn, lease_exists: LeaseExists<'_>) -> Result<(TxnResult, Option<Arc<Change>>), TxnError> {
+    pub fn transact(
+        &mut self,
+        txn: &Txn,
+        lease_exists: LeaseExists<'_>,
+    ) -> Result<(TxnResult, Option<Arc<Change>>), TxnError> {
         let mut staged = Staged::new(self, lease_exists);
         let result = staged.run(txn)?;
         let (revision, records) = (staged.revision(), staged.records);
@@ -36,12 +46,21 @@ struct Staged<'a> {
 
 impl<'a> Staged<'a> {
     fn new(base: &'a Keyspace, lease_exists: LeaseExists<'a>) -> Self {
-        Self { base, lease_exists, written: BTreeMap::new(), records: Vec::new() }
+        Self {
+            base,
+            lease_exists,
+            written: BTreeMap::new(),
+            records: Vec::new(),
+        }
     }
 
     fn run(&mut self, txn: &Txn) -> Result<TxnResult, TxnError> {
         let succeeded = txn.compare.iter().all(|compare| holds(self.base, compare));
-        let ops = if succeeded { &txn.success } else { &txn.failure };
+        let ops = if succeeded {
+            &txn.success
+        } else {
+            &txn.failure
+        };
         let results = ops.iter().map(|op| match op {
             Op::Range(op) => self.range(op),
             Op::Put(op) => self.put(op),
@@ -69,7 +88,11 @@ impl<'a> Staged<'a> {
             more = query.limit > 0 && records.len() > query.limit;
             records = query.sort(records);
         }
-        let summary = RangeSummary { current: self.revision(), count, more };
+        let summary = RangeSummary {
+            current: self.revision(),
+            count,
+            more,
+        };
         Ok(OpResult::Range { records, summary })
     }
 
@@ -87,11 +110,18 @@ impl<'a> Staged<'a> {
             Some(record) => record.fields(),
             // This transaction has deleted the key.
             None if must_exist => return Err(InvalidTxn::KeyNotFound.into()),
-            None => Fields { create_revision: revision, ..Fields::default() },
+            None => Fields {
+                create_revision: revision,
+                ..Fields::default()
+            },
         };
         self.write(Record::new(Fields {
             key: &op.key,
-            value: if op.ignore_value { old.value } else { &op.value },
+            value: if op.ignore_value {
+                old.value
+            } else {
+                &op.value
+            },
             lease: if op.ignore_lease { old.lease } else { op.lease },
             create_revision: old.create_revision,
             mod_revision: revision,
@@ -106,7 +136,11 @@ impl<'a> Staged<'a> {
         for record in &live {
             self.write(Record::tombstone(record.key(), self.base.revision().next()));
         }
-        OpResult::Delete { revision: self.revision(), deleted: live.len() as i64, previous: if op.prev_kv { live } else { Vec::new() } }
+        OpResult::Delete {
+            revision: self.revision(),
+            deleted: live.len() as i64,
+            previous: if op.prev_kv { live } else { Vec::new() },
+        }
     }
 
     fn write(&mut self, record: Record) {
@@ -153,7 +187,6 @@ impl<'a> Staged<'a> {
         live.retain(|record| !record.is_tombstone());
         live
     }
-
 }
 
 fn holds(keyspace: &Keyspace, compare: &Compare) -> bool {
@@ -180,7 +213,10 @@ fn satisfies(fields: Fields<'_>, compare: &Compare) -> bool {
 }
 
 /// etcd compares a negative revision with the compacted one, which is -1 before any compaction.
-fn resolve_revision(keyspace: &Keyspace, revision: Option<Revision>) -> Result<Option<Revision>, ReadError> {
+fn resolve_revision(
+    keyspace: &Keyspace,
+    revision: Option<Revision>,
+) -> Result<Option<Revision>, ReadError> {
     let compacted = keyspace.compacted();
     match revision.map_or(0, Revision::get) {
         0 => Ok(None),

@@ -99,7 +99,10 @@ fn show_all(records: &[Record]) -> String {
 
 fn show_result(result: &OpResult) -> String {
     match result {
-        OpResult::Range { records, summary: result } => {
+        OpResult::Range {
+            records,
+            summary: result,
+        } => {
             format!("[{}]@{}", show_all(records), result.current)
         }
         OpResult::Put { revision, previous } => format!(

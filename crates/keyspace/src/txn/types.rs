@@ -4,7 +4,10 @@
 
 use bytes::Bytes;
 
-use crate::{KeyRange, LeaseId, RangeQuery, RangeSummary, ReadError, Record, Revision, RevisionFilter, SortOrder, SortTarget};
+use crate::{
+    KeyRange, LeaseId, RangeQuery, RangeSummary, ReadError, Record, Revision, RevisionFilter,
+    SortOrder, SortTarget,
+};
 
 /// Runs `success` if all compares hold, and `failure` otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,11 +80,27 @@ pub struct RangeOp {
 impl RangeOp {
     /// Reads all of `range`, in key order.
     pub fn of(range: KeyRange) -> Self {
-        Self { range, revision: None, limit: 0, sort_target: SortTarget::Key, sort_order: SortOrder::None, filter: RevisionFilter::default(), count_only: false }
+        Self {
+            range,
+            revision: None,
+            limit: 0,
+            sort_target: SortTarget::Key,
+            sort_order: SortOrder::None,
+            filter: RevisionFilter::default(),
+            count_only: false,
+        }
     }
 
     pub fn query(&self) -> RangeQuery<'_> {
-        RangeQuery { span: self.range.span(), revision: self.revision, limit: self.limit, sort_target: self.sort_target, sort_order: self.sort_order, filter: self.filter, count_only: self.count_only }
+        RangeQuery {
+            span: self.range.span(),
+            revision: self.revision,
+            limit: self.limit,
+            sort_target: self.sort_target,
+            sort_order: self.sort_order,
+            filter: self.filter,
+            count_only: self.count_only,
+        }
     }
 }
 

@@ -319,7 +319,6 @@ mod tests {
     impl<Id: Copy + Ord> IntervalTree<Id> {
         /// Checks the order, balance and `furthest` of every node. Returns the number of nodes.
         pub(crate) fn check(&self) -> usize {
-
             let nodes = self.check_below(self.root);
             assert_eq!(nodes + self.free.len(), self.nodes.len());
             nodes

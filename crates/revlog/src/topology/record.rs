@@ -231,7 +231,9 @@ impl Topology {
         if !lossy && !next.is_multiple_of(EPOCHS_PER_SLOT) {
             return next;
         }
-        let block = (epoch / EPOCHS_PER_FAILOVER).saturating_add(1).saturating_mul(EPOCHS_PER_FAILOVER);
+        let block = (epoch / EPOCHS_PER_FAILOVER)
+            .saturating_add(1)
+            .saturating_mul(EPOCHS_PER_FAILOVER);
         block.saturating_add(self.slot(home) * EPOCHS_PER_SLOT)
     }
 
@@ -313,10 +315,14 @@ impl Topology {
         let last = self.succession.last().map_or(0, |last| last.epoch);
         let is_positive = |entry: &Succession| entry.epoch > 0 && entry.base > 0;
         match &self.phase {
-            _ if self.epoch == 0 || self.base <= 0 || !self.succession.iter().all(is_positive) => Some("an epoch or base is below 1"),
+            _ if self.epoch == 0 || self.base <= 0 || !self.succession.iter().all(is_positive) => {
+                Some("an epoch or base is below 1")
+            }
             _ if self.home.is_empty() => Some("the home is empty"),
             _ if self.succession.len() > SUCCESSION_MAX => Some("the succession is too long"),
-            _ if !self.succession.windows(2).all(increases) => Some("the succession is out of order"),
+            _ if !self.succession.windows(2).all(increases) => {
+                Some("the succession is out of order")
+            }
             _ if last > self.epoch => Some("the succession contains a future epoch"),
             Phase::Fenced { to, .. } | Phase::Handed { to, .. } if *to == self.home => {
                 Some("the target is already the home")
@@ -349,15 +355,26 @@ impl Topology {
     /// record's home, or `None` if the cluster has followed this epoch.
     pub fn divergence(&self, own: &Self) -> Option<Revision> {
         // Clusters that were set up separately use the same numbers for different epochs.
-        let pairs = self.succession.iter().flat_map(|a| own.succession.iter().map(move |b| (a, b)));
-        let conflicts = pairs.filter(|(a, b)| a.epoch == b.epoch && (a.base, &a.home) != (b.base, &b.home));
-        let conflict = conflicts.map(|(a, b)| Revision::new(a.base.min(b.base))).min();
+        let pairs = self
+            .succession
+            .iter()
+            .flat_map(|a| own.succession.iter().map(move |b| (a, b)));
+        let conflicts =
+            pairs.filter(|(a, b)| a.epoch == b.epoch && (a.base, &a.home) != (b.base, &b.home));
+        let conflict = conflicts
+            .map(|(a, b)| Revision::new(a.base.min(b.base)))
+            .min();
         if conflict.is_none() && own.bases().any(|(epoch, _)| epoch == self.epoch()) {
             return None;
         }
         let mut epochs = Epochs::new();
-        EpochStart::succession(own.bases()).chain(EpochStart::succession(self.bases())).for_each(|start| epochs.insert(start));
-        let older = Position { epoch: own.epoch().min(self.epoch()), revision: Revision::new(i64::MAX) };
+        EpochStart::succession(own.bases())
+            .chain(EpochStart::succession(self.bases()))
+            .for_each(|start| epochs.insert(start));
+        let older = Position {
+            epoch: own.epoch().min(self.epoch()),
+            revision: Revision::new(i64::MAX),
+        };
         match epochs.divergence(older, own.epoch().max(self.epoch())) {
             Some(Revision::ZERO) => self.bases().chain(own.bases()).map(|(_, base)| base).min(),
             base => base.into_iter().chain(conflict).min(),
@@ -508,7 +525,9 @@ mod tests {
         assert_eq!(at(&second, &third), None);
         let unrelated = Topology::first("ap", Revision::new(5), 7, BTreeMap::new());
         assert_eq!(at(&second, &unrelated), Some(1));
-        let distant = (300..340).fold(third, |record, base| record.successor("us", Revision::new(base), false));
+        let distant = (300..340).fold(third, |record, base| {
+            record.successor("us", Revision::new(base), false)
+        });
         assert_eq!(at(&distant, &second), Some(1));
     }
 
@@ -547,7 +566,10 @@ mod tests {
             let mut record = record();
             spoil(&mut record);
             let refused = Topology::parse(&record.to_bytes());
-            assert!(matches!(refused, Err(TopologyError::Invalid(_))), "{record:?}");
+            assert!(
+                matches!(refused, Err(TopologyError::Invalid(_))),
+                "{record:?}"
+            );
         }
     }
 
@@ -557,7 +579,9 @@ mod tests {
             assert!(Topology::parse(&GOLDEN[..at]).is_err());
             for byte in *b"09-\"{[,x\xff" {
                 for rest in [at, at + 1] {
-                    if let Ok(record) = Topology::parse(&[&GOLDEN[..at], &[byte], &GOLDEN[rest..]].concat()) {
+                    if let Ok(record) =
+                        Topology::parse(&[&GOLDEN[..at], &[byte], &GOLDEN[rest..]].concat())
+                    {
                         assert_eq!(Topology::parse(&record.to_bytes()).unwrap(), record);
                     }
                 }

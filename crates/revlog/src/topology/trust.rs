@@ -10,7 +10,10 @@ use meridian_keyspace::Record;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{Topology, TopologyError, record::{KeyVersion, Signature}};
+use super::{
+    Topology, TopologyError,
+    record::{KeyVersion, Signature},
+};
 
 /// The highest epoch or turn. Neither counter can overflow from here.
 pub const EPOCH_MAX: u64 = 1 << 48;

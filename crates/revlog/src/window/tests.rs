@@ -3,8 +3,11 @@
 use meridian_keyspace::Commit;
 use proptest::prelude::*;
 
-use crate::{Decoder, Encoder, EncoderConfig, sample::{commit, commits, config, encoder, group, rev}};
 use super::*;
+use crate::{
+    Decoder, Encoder, EncoderConfig,
+    sample::{commit, commits, config, encoder, group, rev},
+};
 
 const PLENTY: usize = 1 << 20;
 
@@ -186,7 +189,10 @@ fn abandoned_group_is_evicted() {
     let mut before = window.seek(rev(85), None).unwrap();
     read(&window, &mut inside);
     push_all(&mut window, &group(3, 95..=103, 3));
-    assert_eq!(window.read(&mut inside, 1, &mut Vec::new()), Err(CursorEvicted));
+    assert_eq!(
+        window.read(&mut inside, 1, &mut Vec::new()),
+        Err(CursorEvicted)
+    );
     let first = rev(80);
     assert_eq!(window.seek(rev(65), None), Err(SeekError::Before { first }));
     assert_eq!(read(&window, &mut before).last().unwrap().last(), rev(103));
@@ -274,7 +280,10 @@ fn empty_window_seeks_only_to_the_next_revision() {
     push_all(&mut window, &batches);
     assert_eq!(read(&window, &mut cursor), batches);
     window.position(at(9));
-    assert_eq!(window.read(&mut cursor, 1, &mut Vec::new()), Err(CursorEvicted));
+    assert_eq!(
+        window.read(&mut cursor, 1, &mut Vec::new()),
+        Err(CursorEvicted)
+    );
 }
 
 #[test]
@@ -292,7 +301,10 @@ fn eviction_invalidates_only_unfinished_cursors() {
     push_all(&mut window, &groups[1]);
     push_all(&mut window, &groups[2][..1]);
     assert_eq!(window.bytes(), bytes(&groups[1]) + bytes(&groups[2][..1]));
-    assert_eq!(window.read(&mut slow, 1, &mut Vec::new()), Err(CursorEvicted));
+    assert_eq!(
+        window.read(&mut slow, 1, &mut Vec::new()),
+        Err(CursorEvicted)
+    );
     assert_eq!(
         read(&window, &mut quick),
         [&groups[1][..], &groups[2][..1]].concat()
@@ -422,7 +434,10 @@ impl World {
                 ..config(codec)
             };
             let encoder = Encoder::new(config, GroupId::new(number << 32 | number << 8));
-            Source { encoder, expected: 31 }
+            Source {
+                encoder,
+                expected: 31,
+            }
         };
         let mut window = Window::new(limit_bytes);
         window.position(at(30));
@@ -460,7 +475,9 @@ impl World {
                 self.sources[source].encoder.restart();
                 self.sources[source].expected = (before + 1 - back).max(1);
             }
-            Step::Join(back) => self.subscribers.extend(Subscriber::join(&self.window, before - back)),
+            Step::Join(back) => self
+                .subscribers
+                .extend(Subscriber::join(&self.window, before - back)),
             Step::Read(subscriber, bytes) => {
                 if let Some(subscriber) = self.subscribers.get_mut(subscriber) {
                     subscriber.read(&self.window, bytes);

@@ -32,8 +32,11 @@ struct OpenConnection {
 }
 
 /// Serves the connections that `accept` returns, until the future is dropped.
-pub(super) async fn listen<S, A, F>(accept: impl Fn() -> A, tasks: &TaskGroup, serve: impl Fn(S, Option<IpAddr>, Streaming) -> F)
-where
+pub(super) async fn listen<S, A, F>(
+    accept: impl Fn() -> A,
+    tasks: &TaskGroup,
+    serve: impl Fn(S, Option<IpAddr>, Streaming) -> F,
+) where
     A: Future<Output = io::Result<(S, Option<IpAddr>)>>,
     F: Future<Output = ()> + Send + 'static,
 {

@@ -365,11 +365,7 @@ impl Buf for Chunk {
 }
 
 impl<B: ResponseBody> MeteredBody<B> {
-    fn wrap(
-        mut response: Response<B>,
-        usage: Usage,
-        version: Version,
-    ) -> Response<Self> {
+    fn wrap(mut response: Response<B>, usage: Usage, version: Version) -> Response<Self> {
         let mut usage = Some(usage);
         if version == Version::HTTP_2 && response.body().is_end_stream() {
             attach_to_headers(response.headers_mut(), usage.take());

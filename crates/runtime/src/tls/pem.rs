@@ -91,7 +91,8 @@ fn malformed(error: &pem::Error) -> String {
 
 fn contents(path: &Path) -> Result<Vec<u8>, TlsError> {
     const REMEDY: &str = "check the path and the file's permissions";
-    let unreadable = |e: std::io::Error| TlsError::new(path, format!("cannot be read ({e})"), REMEDY);
+    let unreadable =
+        |e: std::io::Error| TlsError::new(path, format!("cannot be read ({e})"), REMEDY);
     let bytes = std::fs::metadata(path).map_err(unreadable)?.len();
     if bytes > FILE_BYTES_MAX {
         let problem = format!("has {bytes} bytes, more than the {FILE_BYTES_MAX} allowed");

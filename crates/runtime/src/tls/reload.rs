@@ -105,7 +105,11 @@ impl<T> Shared<T> {
             Ok(value) => {
                 state.value = Arc::new(value);
                 state.expiries = read_expiries(&self.files);
-                let files: Vec<_> = self.files.iter().map(|file| file.to_string_lossy()).collect();
+                let files: Vec<_> = self
+                    .files
+                    .iter()
+                    .map(|file| file.to_string_lossy())
+                    .collect();
                 tracing::info!(files = files.join(","), "credential files reloaded");
             }
             Err(error) => {

@@ -83,7 +83,11 @@ async fn a_server_with_a_client_authority_admits_only_its_clients() {
     let known = client_config(Some(&ca), Some(issue(&dir, &issuer, "client"))).unwrap();
     assert!(handshake(server.current(), known.current()).await.is_ok());
     let anonymous = client_config(Some(&ca), None).unwrap();
-    assert!(handshake(server.current(), anonymous.current()).await.is_err());
+    assert!(
+        handshake(server.current(), anonymous.current())
+            .await
+            .is_err()
+    );
 }
 
 #[tokio::test]

@@ -12,8 +12,14 @@ const APT_TIMEOUT: Duration = Duration::from_mins(10);
 const POLICY: &str = "#!/bin/sh\n# Created by Meridian's `cargo xtask setup`. Delete it if setup is not running.\nexit 101\n";
 
 pub(super) fn install(packages: &[&str]) -> Result<()> {
-    ensure!(process::on_path("apt-get").is_some(), "apt-get is not available");
-    ensure!(rustix::process::geteuid().is_root(), "apt-get requires root");
+    ensure!(
+        process::on_path("apt-get").is_some(),
+        "apt-get is not available"
+    );
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "apt-get requires root"
+    );
     let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
     without_services(Path::new("/usr/sbin/policy-rc.d"), || {
         // On a new machine, the package lists are often missing or outdated.
@@ -23,15 +29,24 @@ pub(super) fn install(packages: &[&str]) -> Result<()> {
 
 fn apt_get(args: &[&str]) -> Result<()> {
     let mut command = Command::new("apt-get");
-    command.env("DEBIAN_FRONTEND", "noninteractive").args(["-qq", "-o", "DPkg::Lock::Timeout=120"]);
+    command
+        .env("DEBIAN_FRONTEND", "noninteractive")
+        .args(["-qq", "-o", "DPkg::Lock::Timeout=120"]);
     process::run_within(command.args(args), APT_TIMEOUT, OnTimeout::Kill)
 }
 
 /// Runs `work` while `policy` forbids starting services. Never modifies a policy that the machine already has.
 fn without_services(policy: &Path, work: impl FnOnce() -> Result<()>) -> Result<()> {
     if policy.symlink_metadata().is_ok() && fs::read(policy)? != POLICY.as_bytes() {
-        let status = Command::new(policy).args(["etcd", "start"]).output()?.status;
-        ensure!(status.code() == Some(101), "{} allows services to start. Install the packages manually.", policy.display());
+        let status = Command::new(policy)
+            .args(["etcd", "start"])
+            .output()?
+            .status;
+        ensure!(
+            status.code() == Some(101),
+            "{} allows services to start. Install the packages manually.",
+            policy.display()
+        );
         return work();
     }
     fs::write(policy, POLICY)?;

@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use petgraph::{algo::tarjan_scc, graphmap::DiGraphMap};
-use syn::{Attribute, Meta, UseTree, Visibility, visit::{self, Visit}};
+use syn::{
+    Attribute, Meta, UseTree, Visibility,
+    visit::{self, Visit},
+};
 
 /// Ends the resolution of self-referring imports such as `use anyhow::anyhow`.
 const ALIAS_DEPTH_MAX: usize = 8;
@@ -29,7 +32,10 @@ pub(super) fn check(sources: &BTreeMap<String, String>) -> Result<Vec<String>> {
     for (path, text) in sources {
         if path.contains("/src/") && !path.contains("/tests") {
             let file = syn::parse_file(text).with_context(|| format!("cannot parse {path}"))?;
-            let name = path.trim_end_matches(".rs").trim_end_matches("/lib").trim_end_matches("/main");
+            let name = path
+                .trim_end_matches(".rs")
+                .trim_end_matches("/lib")
+                .trim_end_matches("/main");
             modules.entry(name).or_default().visit_file(&file);
         }
     }
@@ -37,13 +43,15 @@ pub(super) fn check(sources: &BTreeMap<String, String>) -> Result<Vec<String>> {
     for (&from, imports) in &modules {
         for path in &imports.paths {
             let to = resolve(&modules, from, path, 0);
-            if from != to && !from.starts_with(&format!("{to}/")) && !graph.contains_edge(from, to) {
+            if from != to && !from.starts_with(&format!("{to}/")) && !graph.contains_edge(from, to)
+            {
                 graph.add_edge(from, to, path.last().map_or("", String::as_str));
             }
         }
     }
     let describe = |files: Vec<&str>| {
-        let mut text = "import cycle: move what these files share into a file below them".to_owned();
+        let mut text =
+            "import cycle: move what these files share into a file below them".to_owned();
         for (from, to, name) in graph.all_edges() {
             if files.contains(&from) && files.contains(&to) {
                 text += &format!("\n  {from}.rs uses {name} from {to}.rs");
@@ -52,7 +60,10 @@ pub(super) fn check(sources: &BTreeMap<String, String>) -> Result<Vec<String>> {
         text
     };
     let groups = tarjan_scc(&graph).into_iter();
-    Ok(groups.filter(|files| files.len() > 1).map(describe).collect())
+    Ok(groups
+        .filter(|files| files.len() > 1)
+        .map(describe)
+        .collect())
 }
 
 /// Returns the module that defines `path`, or `module` itself for local and external names.
@@ -64,12 +75,18 @@ fn resolve<'a>(modules: &Modules<'a>, module: &'a str, path: &[String], depth: u
         "self" => Some(module),
         "super" => module.rsplit_once('/').map(|(parent, _)| parent),
         "crate" => module.find("/src").map(|at| &module[..at + "/src".len()]),
-        child => modules.get_key_value(format!("{module}/{child}").as_str()).map(|(name, _)| *name),
+        child => modules
+            .get_key_value(format!("{module}/{child}").as_str())
+            .map(|(name, _)| *name),
     };
-    let alias = modules.get(module).and_then(|imports| imports.aliases.get(first));
+    let alias = modules
+        .get(module)
+        .and_then(|imports| imports.aliases.get(first));
     match (next, alias) {
         (Some(next), _) => resolve(modules, next, rest, depth),
-        (None, Some(alias)) if depth < ALIAS_DEPTH_MAX => resolve(modules, module, &[alias, rest].concat(), depth + 1),
+        (None, Some(alias)) if depth < ALIAS_DEPTH_MAX => {
+            resolve(modules, module, &[alias, rest].concat(), depth + 1)
+        }
         (None, _) => module,
     }
 }
@@ -79,7 +96,12 @@ impl Imports {
         let join = |name: &syn::Ident| [prefix, &[name.to_string()]].concat();
         let (name, path) = match tree {
             UseTree::Path(path) => return self.add(&join(&path.ident), &path.tree, visibility),
-            UseTree::Group(group) => return group.items.iter().for_each(|tree| self.add(prefix, tree, visibility)),
+            UseTree::Group(group) => {
+                return group
+                    .items
+                    .iter()
+                    .for_each(|tree| self.add(prefix, tree, visibility));
+            }
             UseTree::Name(leaf) => (leaf.ident.to_string(), join(&leaf.ident)),
             UseTree::Rename(leaf) => (leaf.rename.to_string(), join(&leaf.ident)),
             UseTree::Glob(_) => ("*".to_owned(), prefix.to_vec()),
@@ -105,7 +127,11 @@ impl Visit<'_> for Imports {
     }
 
     fn visit_path(&mut self, path: &syn::Path) {
-        let names: Vec<_> = path.segments.iter().map(|segment| segment.ident.to_string()).collect();
+        let names: Vec<_> = path
+            .segments
+            .iter()
+            .map(|segment| segment.ident.to_string())
+            .collect();
         // A single lowercase name is usually a variable, which may be named like a module.
         if names.len() > 1 || names[0].starts_with(char::is_uppercase) {
             self.paths.push(names);
@@ -122,7 +148,12 @@ fn is_cfg_test(attribute: &Attribute) -> bool {
 mod tests {
     /// Counts the cycles in a crate where `a` imports `b`, `b` imports `b::c`, and `b::c` contains `code`.
     fn cycles(code: &str) -> usize {
-        let files = [("lib", "pub use a::A as Public;"), ("a", "use crate::b::B;"), ("b", "use self::c::C;"), ("b/c", code)];
+        let files = [
+            ("lib", "pub use a::A as Public;"),
+            ("a", "use crate::b::B;"),
+            ("b", "use self::c::C;"),
+            ("b/c", code),
+        ];
         let sources = files.map(|(name, text)| (format!("x/src/{name}.rs"), text.to_owned()));
         super::check(&sources.into()).unwrap().len()
     }

@@ -24,7 +24,10 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("delegate", "home keyspace revlog runtime"),
     ("mirror", "home keyspace revlog runtime"),
     ("engine", "home keyspace revlog runtime"),
-    ("gateway-etcd", "engine etcd-api home keyspace revlog runtime"),
+    (
+        "gateway-etcd",
+        "engine etcd-api home keyspace revlog runtime",
+    ),
     ("gateway-consul", "engine home keyspace revlog runtime"),
     ("gateway-zookeeper", "engine home keyspace revlog runtime"),
 ];
@@ -47,9 +50,13 @@ pub(super) fn check(workspace: &Workspace) -> Result<Vec<String>> {
         let path = &package.manifest_path;
         for dependency in &package.dependencies {
             let name = dependency.name.as_str();
-            let test_support = dependency.kind == DependencyKind::Development && matches!(name, "meridian-testkit" | "anyhow");
+            let test_support = dependency.kind == DependencyKind::Development
+                && matches!(name, "meridian-testkit" | "anyhow");
             if !test_support && !may_depend(package.name.trim_start_matches("meridian-"), name) {
-                problems.push(format!("{path}: must not depend on {name} (see {})", file!()));
+                problems.push(format!(
+                    "{path}: must not depend on {name} (see {})",
+                    file!()
+                ));
             }
         }
         for key in not_inherited(&toml::from_str(&fs::read_to_string(path)?)?) {
@@ -57,7 +64,13 @@ pub(super) fn check(workspace: &Workspace) -> Result<Vec<String>> {
         }
     }
     // Unlike Cargo.lock, `cargo tree` lists only what is actually built.
-    let tree = process::output(&mut workspace.cargo(["tree", "--locked", "--workspace", "--prefix", "none"]))?;
+    let tree = process::output(&mut workspace.cargo([
+        "tree",
+        "--locked",
+        "--workspace",
+        "--prefix",
+        "none",
+    ]))?;
     for name in BANNED {
         if tree.contains(&format!("\n{name} ")) {
             problems.push(format!("Cargo.lock: use aws-lc-rs instead of {name} (see `cargo tree --workspace -i {name}`)"));

@@ -189,7 +189,11 @@ impl Home for ScriptedHome {
         self.probes.fetch_add(1, Ordering::SeqCst);
         if self.denies.load(Ordering::SeqCst) {
             let error = EtcdError::USER_EMPTY;
-            return Err(CallError::new(error.code(), error.message(), Outcome::Rejected));
+            return Err(CallError::new(
+                error.code(),
+                error.message(),
+                Outcome::Rejected,
+            ));
         }
         let revision = Revision::new(self.revision.load(Ordering::SeqCst));
         let mut open = self.open.subscribe();
@@ -228,7 +232,12 @@ pub(super) struct Fixture {
     pub(super) pair: LinkPair,
 }
 
-pub(super) fn serve_all(port: &TestEndpoint, link: Link, home: Arc<dyn Home>, batcher: Arc<ReadIndexBatcher>) {
+pub(super) fn serve_all(
+    port: &TestEndpoint,
+    link: Link,
+    home: Arc<dyn Home>,
+    batcher: Arc<ReadIndexBatcher>,
+) {
     let tasks = port.tasks.clone();
     port.tasks.spawn("calls", async move {
         while let Some((kind, send, recv)) = link.accept().await {
@@ -282,7 +291,10 @@ impl Fixture {
         (LinkHome::new(links, &port.tasks), port)
     }
 
-    pub(super) async fn raw(&self, kind: StreamKind) -> (crate::link::SendStream, crate::link::RecvStream) {
+    pub(super) async fn raw(
+        &self,
+        kind: StreamKind,
+    ) -> (crate::link::SendStream, crate::link::RecvStream) {
         self.pair.link.open(kind).await.unwrap()
     }
 }
@@ -290,7 +302,12 @@ impl Fixture {
 pub(super) async fn connect(
     home: Arc<dyn Home>,
     window_bytes: u64,
-) -> (LinkPair, Arc<CurrentLinks>, Arc<LinkHome>, Arc<ReadIndexBatcher>) {
+) -> (
+    LinkPair,
+    Arc<CurrentLinks>,
+    Arc<LinkHome>,
+    Arc<ReadIndexBatcher>,
+) {
     let pair = LinkPair::with_window(window_bytes).await;
     let batcher = ReadIndexBatcher::for_hub(home.clone(), ReadIndex::Anonymous, &pair.hub.tasks);
     serve_all(&pair.hub, pair.accepted.clone(), home, batcher.clone());

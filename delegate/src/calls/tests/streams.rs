@@ -7,7 +7,7 @@ use meridian_home::{Replies, StreamCall, WatchError};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{*, fixture::FLOOD_BYTES};
+use super::{fixture::FLOOD_BYTES, *};
 
 fn call(
     method: Method,
@@ -80,7 +80,11 @@ async fn rejected_stream_returns_the_error() {
     let opened = fixture
         .home
         .stream(call(Method::MaintenanceSnapshot, stream::empty()));
-    let error = timeout(TIMEOUT, opened).await.unwrap().map(drop).unwrap_err();
+    let error = timeout(TIMEOUT, opened)
+        .await
+        .unwrap()
+        .map(drop)
+        .unwrap_err();
     assert_eq!(error.message, "etcdserver: user name already exists");
 }
 
@@ -121,7 +125,10 @@ async fn unread_streams_are_bounded_and_do_not_block_other_calls() {
     }
     let per_stream = (1 << 20) / FLOOD_BYTES + 2;
     let full = (1 << 20) / FLOOD_BYTES;
-    eventually("the credit is used up", || fixture.scripted.flooded.load(Ordering::SeqCst) >= STREAMS * full).await;
+    eventually("the credit is used up", || {
+        fixture.scripted.flooded.load(Ordering::SeqCst) >= STREAMS * full
+    })
+    .await;
     for _ in 0..20 {
         let read = Call::new(Method::KvRange, Bytes::from_static(b"passes"));
         timeout(TIMEOUT, fixture.home.unary(read))
@@ -134,10 +141,7 @@ async fn unread_streams_are_bounded_and_do_not_block_other_calls() {
             .unwrap();
     }
     let flooded = fixture.scripted.flooded.load(Ordering::SeqCst);
-    assert!(
-        flooded <= STREAMS * per_stream,
-        "{flooded} unread messages"
-    );
+    assert!(flooded <= STREAMS * per_stream, "{flooded} unread messages");
     // Reading resumes the stream.
     let mut messages = unread.pop().unwrap().messages;
     for _ in 0..3 * full {

@@ -10,7 +10,11 @@ use crate::testing::log::FakeCluster;
 
 fn record(epoch: u64, phase: Phase) -> Topology {
     let first = Topology::first("us", Revision::new(10), 7, BTreeMap::new());
-    Topology { epoch, phase, ..first }
+    Topology {
+        epoch,
+        phase,
+        ..first
+    }
 }
 
 fn fenced() -> Phase {
@@ -46,7 +50,13 @@ fn routes(admission: &Arc<Admission>) -> [&'static str; 4] {
         false => route(admission, CallClass::Reads),
     };
     assert_eq!(leases, expected, "lease lookups are never paused");
-    [CallClass::Reads, CallClass::Writes, CallClass::Waits, CallClass::Maintenance].map(|class| route(admission, class))
+    [
+        CallClass::Reads,
+        CallClass::Writes,
+        CallClass::Waits,
+        CallClass::Maintenance,
+    ]
+    .map(|class| route(admission, class))
 }
 
 #[test]
@@ -224,7 +234,10 @@ async fn call_waits_for_the_uplink_with_a_timeout() {
     tokio::task::yield_now().await;
     admission.set_role(&Role::Leading(record(3, Phase::Open)));
     let admitted = waiting.await.unwrap();
-    assert!(matches!(admitted, Ok(Route::Local(_))), "the hub was promoted");
+    assert!(
+        matches!(admitted, Ok(Route::Local(_))),
+        "the hub was promoted"
+    );
     admission.set_role(&Role::Standby(record(4, Phase::Open)));
     let refused = admission.admit(CallClass::Writes, 0, None).await;
     assert_eq!(refused.err().unwrap().outcome, Outcome::NotSent);

@@ -182,8 +182,16 @@ async fn move_retries_reads_and_fails_writes_as_unknown() {
 #[tokio::test]
 async fn no_response_is_returned_after_a_newer_epoch() {
     let fixture = Fixture::new();
-    let supersede = || fixture.home.admission.observe_epoch(meridian_revlog::Epoch::new(2));
-    let error = fixture.call_during(Method::KvPut, supersede).await.unwrap_err();
+    let supersede = || {
+        fixture
+            .home
+            .admission
+            .observe_epoch(meridian_revlog::Epoch::new(2))
+    };
+    let error = fixture
+        .call_during(Method::KvPut, supersede)
+        .await
+        .unwrap_err();
     assert_eq!(error.outcome, Outcome::Unknown);
     fixture.local.responding.send_replace(true);
     let deadline = Instant::now() + Duration::from_millis(50);
@@ -221,11 +229,35 @@ async fn paused_writes_go_to_the_next_leader() {
 #[tokio::test]
 async fn read_index_follows_the_home() {
     let fixture = Fixture::new();
-    assert_eq!(fixture.home.read_index(ReadIndex::Anonymous).await.unwrap().cluster_id, 4);
+    assert_eq!(
+        fixture
+            .home
+            .read_index(ReadIndex::Anonymous)
+            .await
+            .unwrap()
+            .cluster_id,
+        4
+    );
     fixture.demote();
-    assert_eq!(fixture.home.read_index(ReadIndex::Anonymous).await.unwrap().cluster_id, 5);
+    assert_eq!(
+        fixture
+            .home
+            .read_index(ReadIndex::Anonymous)
+            .await
+            .unwrap()
+            .cluster_id,
+        5
+    );
     fixture.promote();
-    assert_eq!(fixture.home.read_index(ReadIndex::Anonymous).await.unwrap().cluster_id, 4);
+    assert_eq!(
+        fixture
+            .home
+            .read_index(ReadIndex::Anonymous)
+            .await
+            .unwrap()
+            .cluster_id,
+        4
+    );
 }
 
 #[tokio::test]
@@ -337,7 +369,10 @@ async fn applied_index_is_reset_in_a_new_epoch() {
 #[tokio::test]
 async fn token_is_checked_again_after_auth_is_enabled() {
     let fixture = Fixture::new();
-    fixture.local.validates_tokens.store(false, Ordering::SeqCst);
+    fixture
+        .local
+        .validates_tokens
+        .store(false, Ordering::SeqCst);
     fixture.promote();
     assert!(put_with_old_token(&fixture).await.is_ok());
     fixture.local.validates_tokens.store(true, Ordering::SeqCst);
@@ -349,7 +384,10 @@ async fn token_is_checked_again_after_auth_is_enabled() {
 async fn a_switchover_does_not_wait_for_a_write_with_a_made_up_token() {
     for (epoch, token) in [(1, "x.900"), (1, ".900"), (2, ".900")] {
         let fixture = Fixture::new();
-        fixture.home.admission.set_role(&Role::Leading(record(epoch)));
+        fixture
+            .home
+            .admission
+            .set_role(&Role::Leading(record(epoch)));
         let put = |token: &str| {
             let mut call = Call::new(Method::KvPut, Bytes::new());
             call.metadata.insert("token", token.parse().unwrap());
@@ -361,6 +399,10 @@ async fn a_switchover_does_not_wait_for_a_write_with_a_made_up_token() {
         assert_eq!(fixture.local.calls(), before + 1, "a token is checked once");
         let mut stuck = put(token);
         assert!((&mut stuck).now_or_never().is_none());
-        assert_eq!(fixture.home.admission.pause_writes().in_flight(), 0, "{token}");
+        assert_eq!(
+            fixture.home.admission.pause_writes().in_flight(),
+            0,
+            "{token}"
+        );
     }
 }

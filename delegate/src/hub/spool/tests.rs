@@ -72,7 +72,11 @@ impl DatabaseHome {
 }
 
 fn broken() -> CallError {
-    CallError::new(tonic::Code::Unavailable, "connection lost", Outcome::Unknown)
+    CallError::new(
+        tonic::Code::Unavailable,
+        "connection lost",
+        Outcome::Unknown,
+    )
 }
 
 #[async_trait]
@@ -101,7 +105,11 @@ impl Home for DatabaseHome {
             let mut gate = gate.clone();
             async move {
                 gate.wait_for(|open| i < *open).await.unwrap();
-                if i < fail_after { Ok(part) } else { Err(broken()) }
+                if i < fail_after {
+                    Ok(part)
+                } else {
+                    Err(broken())
+                }
             }
         });
         Ok(Replies {
@@ -131,7 +139,10 @@ impl Fixture {
         let (authority, home) = (Authority::new(), DatabaseHome::new());
         let (me, dir) = (node("us", "hub-1"), tempfile::tempdir().unwrap());
         let hub = TestEndpoint::open(&authority.issue(&me, CertKind::Hub), &me);
-        let (endpoint, spool) = (hub.endpoint.clone(), Spool::start(home.clone(), dir.path().into(), &hub.tasks));
+        let (endpoint, spool) = (
+            hub.endpoint.clone(),
+            Spool::start(home.clone(), dir.path().into(), &hub.tasks),
+        );
         tokio::spawn(async move {
             while let Some(link) = endpoint.accept().await {
                 let spool = spool.clone();
@@ -142,7 +153,12 @@ impl Fixture {
                 });
             }
         });
-        Self { authority, home, hub, dir }
+        Self {
+            authority,
+            home,
+            hub,
+            dir,
+        }
     }
 
     fn client(&self) -> (Arc<PeerClient>, TaskGroup) {
@@ -156,8 +172,13 @@ impl Fixture {
     }
 }
 
-async fn download(client: &PeerClient, resume: Option<SpoolOffset>) -> Result<SpoolDownload, SpoolError> {
-    timeout(TIMEOUT, client.spool_as(resume, &MetadataMap::new())).await.unwrap()
+async fn download(
+    client: &PeerClient,
+    resume: Option<SpoolOffset>,
+) -> Result<SpoolDownload, SpoolError> {
+    timeout(TIMEOUT, client.spool_as(resume, &MetadataMap::new()))
+        .await
+        .unwrap()
 }
 
 /// Reads at least `bytes`, or to the end.
@@ -189,7 +210,10 @@ async fn interrupted_download_resumes_without_a_second_snapshot() {
     drop(client);
     tasks.stop(TIMEOUT).await;
     let ended = take(&mut first, usize::MAX).await;
-    assert!(matches!(ended, Err(SpoolError::Interrupted(_))), "the link is closed");
+    assert!(
+        matches!(ended, Err(SpoolError::Interrupted(_))),
+        "the link is closed"
+    );
     let (client, _tasks) = fixture.client();
     let resume = SpoolOffset {
         id: first.id,
@@ -228,7 +252,10 @@ async fn failed_snapshot_is_restarted() {
     let (client, _tasks) = fixture.client();
     let mut first = download(&client, None).await.unwrap();
     let cut = take(&mut first, usize::MAX).await;
-    assert!(matches!(cut, Err(SpoolError::Interrupted(_))), "truncation is an error");
+    assert!(
+        matches!(cut, Err(SpoolError::Interrupted(_))),
+        "truncation is an error"
+    );
     let resume = SpoolOffset {
         id: first.id,
         offset: 1 << 20,
@@ -269,7 +296,10 @@ async fn error_names_the_unusable_directory() {
     let Some(SpoolError::Rejected(reason)) = refused else {
         panic!("{refused:?}");
     };
-    assert!(reason.contains(fixture.dir.path().to_str().unwrap()), "{reason}");
+    assert!(
+        reason.contains(fixture.dir.path().to_str().unwrap()),
+        "{reason}"
+    );
 }
 
 #[tokio::test]

@@ -146,7 +146,10 @@ fn unknown_fields_and_values_are_tolerated() {
         None
     );
     let reply = LogReply::default();
-    assert_eq!(reply.into_result().unwrap_err().reason(), RejectReason::Unknown);
+    assert_eq!(
+        reply.into_result().unwrap_err().reason(),
+        RejectReason::Unknown
+    );
     let later = Rejection {
         reason: 99,
         compacted: 0,

@@ -184,7 +184,10 @@ fn hub_pause_does_not_time_out_nodes() {
     };
     assert_eq!(harness.on(heartbeats), NONE);
     assert_eq!(harness.on(Event::Tick), NONE);
-    assert_eq!(harness.advance(SECOND, &[("a", 5), ("b", 5), ("c", 5)]), NONE);
+    assert_eq!(
+        harness.advance(SECOND, &[("a", 5), ("b", 5), ("c", 5)]),
+        NONE
+    );
 }
 
 #[test]

@@ -165,7 +165,10 @@ fn next_leaders_are_dialled_in_advance() {
     let mut harness = Harness::new(2);
     harness.on(Event::Tick);
     harness.up(0);
-    assert_eq!(harness.on(Event::NextLeaders(vec![HubIndex(2)])), ["dial 2"]);
+    assert_eq!(
+        harness.on(Event::NextLeaders(vec![HubIndex(2)])),
+        ["dial 2"]
+    );
     // The hub does not lead yet. It is redialled after the move.
     assert_eq!(harness.on(Event::NotHome(HubIndex(2))), NONE);
     assert_eq!(harness.advance(500), NONE);

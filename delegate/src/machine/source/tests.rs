@@ -100,7 +100,10 @@ fn beat(name: &str, position: i64, received: u64) -> Event {
 fn member() -> Harness {
     let mut harness = Harness::new();
     assert_eq!(harness.on(Event::HubUp), NONE);
-    assert_eq!(harness.on(Event::Assigned(assignment(1, "d"))), ["connect d"]);
+    assert_eq!(
+        harness.on(Event::Assigned(assignment(1, "d"))),
+        ["connect d"]
+    );
     assert_eq!(
         harness.on(Event::DelegateUp(node("d"))),
         ["subscribe delegate eu/d"]
@@ -129,7 +132,10 @@ fn delegate_subscribes_at_the_hub_and_serves_members() {
 fn unassigned_node_subscribes_at_the_hub_after_a_timeout() {
     let mut harness = Harness::new();
     harness.on(Event::HubUp);
-    assert_eq!(harness.advance(1000, &[hub_beat(0)]), ["600: subscribe hub"]);
+    assert_eq!(
+        harness.advance(1000, &[hub_beat(0)]),
+        ["600: subscribe hub"]
+    );
 }
 
 #[test]
@@ -179,10 +185,16 @@ fn stalled_delegate_is_bypassed() {
 fn delegate_receiving_a_huge_revision_is_kept() {
     let mut harness = member();
     for received in 1..60 {
-        assert_eq!(harness.advance(50, &[hub_beat(9), beat("d", 5, received)]), NONE);
+        assert_eq!(
+            harness.advance(50, &[hub_beat(9), beat("d", 5, received)]),
+            NONE
+        );
     }
     // Now the delegate has the revision, but still sends nothing.
-    assert_eq!(harness.advance(600, &[hub_beat(9), beat("d", 6, 99)]).len(), 2);
+    assert_eq!(
+        harness.advance(600, &[hub_beat(9), beat("d", 6, 99)]).len(),
+        2
+    );
 }
 
 #[test]
@@ -201,13 +213,19 @@ fn slow_delegate_is_reported_but_kept() {
 #[test]
 fn idle_log_is_not_a_stall() {
     let mut harness = member();
-    assert_eq!(harness.advance(10_000, &[hub_beat(5), beat("d", 5, 0)]), NONE);
+    assert_eq!(
+        harness.advance(10_000, &[hub_beat(5), beat("d", 5, 0)]),
+        NONE
+    );
 }
 
 #[test]
 fn a_new_delegate_is_connected_before_the_former_is_left() {
     let mut harness = member();
-    assert_eq!(harness.on(Event::Assigned(assignment(2, "e"))), ["connect e"]);
+    assert_eq!(
+        harness.on(Event::Assigned(assignment(2, "e"))),
+        ["connect e"]
+    );
     assert_eq!(*harness.chooser.source(), of("d"));
     assert_eq!(
         harness.on(Event::DelegateUp(node("e"))),
@@ -227,7 +245,10 @@ fn terms_are_compared_only_within_one_hub_session() {
     assert_eq!(harness.on(Event::Assigned(assignment(0, "e"))), NONE);
     assert_eq!(harness.on(Event::HubDown), NONE);
     assert_eq!(harness.on(Event::HubUp), NONE);
-    assert_eq!(harness.on(Event::Assigned(assignment(0, "e"))), ["connect e"]);
+    assert_eq!(
+        harness.on(Event::Assigned(assignment(0, "e"))),
+        ["connect e"]
+    );
 }
 
 #[test]

@@ -175,7 +175,8 @@ impl Hub {
             | Msg::Chunk(_)
             | Msg::Positioned(..)
             | Msg::Batches(..) => {
-                io.violations.push("a hub received a message for nodes".to_owned());
+                io.violations
+                    .push("a hub received a message for nodes".to_owned());
             }
         }
     }

@@ -309,8 +309,9 @@ impl Net {
     }
 
     pub(crate) fn idle(&self, now: Duration, pid: Pid) -> Vec<ConnId> {
-        let is_idle =
-            |end: &End| end.pid == pid && end.is_open && now.saturating_sub(end.last_contact) >= IDLE_TIMEOUT;
+        let is_idle = |end: &End| {
+            end.pid == pid && end.is_open && now.saturating_sub(end.last_contact) >= IDLE_TIMEOUT
+        };
         self.conns
             .iter()
             .filter(|(_, conn)| conn.ends.iter().any(is_idle))

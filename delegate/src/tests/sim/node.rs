@@ -1,8 +1,6 @@
 //! A simulated node: the real state machines, window and decoder with a minimal driver.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_keyspace::Revision;
 use meridian_revlog::{Continuity, Decoder, PushError, Pushed, Verdict};
@@ -455,7 +453,9 @@ impl Node {
             Ok(()) => {}
             // The new stream continues a group that the previous stream has already ended.
             Err(BatchError::NotAligned) => self.end_in_use(io),
-            Err(BatchError::Fault(fault)) => io.violations.push(format!("{}: {INVALID_BATCH}: {fault}", self.name)),
+            Err(BatchError::Fault(fault)) => io
+                .violations
+                .push(format!("{}: {INVALID_BATCH}: {fault}", self.name)),
         }
         let revision = self.position();
         if revision > before {

@@ -320,7 +320,12 @@ impl Scenario {
             .collect()
     }
 
-    fn waiting(&self, target: Revision, fault: Option<Fault>, united: &BTreeSet<String>) -> Vec<Pid> {
+    fn waiting(
+        &self,
+        target: Revision,
+        fault: Option<Fault>,
+        united: &BTreeSet<String>,
+    ) -> Vec<Pid> {
         let is_faulty = |pid| matches!(fault, Some(Fault::SlowFollow(slow, _)) if slow == pid);
         let nodes = self
             .world

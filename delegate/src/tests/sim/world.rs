@@ -157,7 +157,11 @@ impl World {
         let name = self.processes[pid.0].name.clone();
         self.next_id += 1;
         let role = if self.is_hub(pid) {
-            let back = if self.layout.hub_starts_at_head { 0 } else { 50 };
+            let back = if self.layout.hub_starts_at_head {
+                0
+            } else {
+                50
+            };
             let revision = Revision::new(self.head.get() - back);
             let is_old =
                 matches!(self.layout.bug, Bug::OlderEpoch) && self.processes[pid.0].start > 0;
@@ -339,7 +343,9 @@ impl World {
             if let Role::Hub(hub) = role
                 && hub.next_revision() <= head
             {
-                for commits in crate::testing::log::commits(hub.next_revision().get()..=head.get()).chunks(8) {
+                for commits in
+                    crate::testing::log::commits(hub.next_revision().get()..=head.get()).chunks(8)
+                {
                     hub.committed(io, commits);
                 }
             }
@@ -415,7 +421,9 @@ impl World {
             next_id: &mut self.next_id,
         };
         act(&mut self.processes[pid.0].role, &mut io);
-        let Io { out, violations, .. } = io;
+        let Io {
+            out, violations, ..
+        } = io;
         self.violations.extend(violations);
         for out in out {
             match out {
@@ -475,8 +483,10 @@ impl World {
         for _ in 0..self.processes.len() {
             at = at.iter().flat_map(|pid| self.served_by(*pid)).collect();
             if at.contains(&from) {
-                self.violations
-                    .push(format!("{} is part of a subscription cycle", self.processes[from.0].name));
+                self.violations.push(format!(
+                    "{} is part of a subscription cycle",
+                    self.processes[from.0].name
+                ));
                 return;
             }
             if at.is_empty() {

@@ -1,6 +1,10 @@
 //! The reads under `/v1/agent/`: the services and checks of the client's machine, and the gateway's host.
 
-use std::{collections::BTreeMap, sync::Arc, time::{SystemTime, UNIX_EPOCH}};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use http::StatusCode;
 use meridian_engine::Level;
@@ -8,7 +12,12 @@ use meridian_keyspace::fnv1a;
 use meridian_runtime::telemetry::proc_bytes;
 use serde_json::{Value, json};
 
-use super::{blocking::ReadOptions, register::{NODE_MAINTENANCE, SERVICE_MAINTENANCE}, request::Request, response::Response};
+use super::{
+    blocking::ReadOptions,
+    register::{NODE_MAINTENANCE, SERVICE_MAINTENANCE},
+    request::Request,
+    response::Response,
+};
 use crate::{
     catalog::{NodeEntry, Topic},
     error::{Result, api_error, ensure},
@@ -54,24 +63,43 @@ impl Health {
 
 pub(super) async fn services(request: &Request) -> Result<Response> {
     let filter = request.filter(&schema::NODE_SERVICE)?;
-    let services = read_node(request, |entry| Vec::from_iter(nodes::services(entry).cloned())).await?;
-    let items = services.iter().map(|service| (&service.record.id, service_json(service)));
-    Ok(Response::json(&BTreeMap::from_iter(items.filter(|(_, item)| filter.matches(item)))))
+    let services = read_node(request, |entry| {
+        Vec::from_iter(nodes::services(entry).cloned())
+    })
+    .await?;
+    let items = services
+        .iter()
+        .map(|service| (&service.record.id, service_json(service)));
+    Ok(Response::json(&BTreeMap::from_iter(
+        items.filter(|(_, item)| filter.matches(item)),
+    )))
 }
 
 pub(super) async fn checks(request: &Request) -> Result<Response> {
-    let (filter, checks) = (request.filter(&schema::CHECK)?, registered_checks(request).await?);
-    let items = checks.iter().map(|check| (&check.record.check_id, CheckJson::new(check)));
-    Ok(Response::json(&BTreeMap::from_iter(items.filter(|(_, item)| filter.matches(item)))))
+    let (filter, checks) = (
+        request.filter(&schema::CHECK)?,
+        registered_checks(request).await?,
+    );
+    let items = checks
+        .iter()
+        .map(|check| (&check.record.check_id, CheckJson::new(check)));
+    Ok(Response::json(&BTreeMap::from_iter(
+        items.filter(|(_, item)| filter.matches(item)),
+    )))
 }
 
 /// Returns one service. Blocks while its content hash equals the `hash` parameter.
 pub(super) async fn service(request: &Request) -> Result<Response> {
     let (store, id, options) = (&request.store, &request.name, ReadOptions::new(request)?);
-    let waiter = store.catalog.waiter([Topic::Node(Lowercase::new(&store.region), Lowercase::new(&request.agent().name))]);
+    let waiter = store.catalog.waiter([Topic::Node(
+        Lowercase::new(&store.region),
+        Lowercase::new(&request.agent().name),
+    )]);
     loop {
         let service = read_node(request, |entry| entry.service(id).cloned()).await?;
-        let mut body = service_json(&*service.ok_or_else(|| api_error!(NOT_FOUND, "unknown service ID: {id}"))?);
+        let mut body = service_json(
+            &*service.ok_or_else(|| api_error!(NOT_FOUND, "unknown service ID: {id}"))?,
+        );
         let hash = format!("{:016x}", fnv1a(&to_json(&body)));
         if request.param("hash") != Some(&hash) || options.must_return() {
             body["ContentHash"] = json!(hash);
@@ -85,17 +113,37 @@ pub(super) async fn service(request: &Request) -> Result<Response> {
 pub(super) async fn health_by_id(request: &Request) -> Result<Response> {
     let (id, checks) = (&request.name, registered_checks(request).await?);
     let service = read_node(request, |entry| entry.service(id).cloned()).await?;
-    let (health, body) = service.map(|service| service_health(&service, &checks)).unzip();
-    let body = body.unwrap_or_else(|| json!({"AggregatedStatus": "critical", "Service": null, "Checks": null}));
-    Ok(health_response(request, health, &body, format!("ServiceId {id} not found")))
+    let (health, body) = service
+        .map(|service| service_health(&service, &checks))
+        .unzip();
+    let body = body.unwrap_or_else(
+        || json!({"AggregatedStatus": "critical", "Service": null, "Checks": null}),
+    );
+    Ok(health_response(
+        request,
+        health,
+        &body,
+        format!("ServiceId {id} not found"),
+    ))
 }
 
 pub(super) async fn health_by_name(request: &Request) -> Result<Response> {
     let (name, checks) = (&request.name, registered_checks(request).await?);
-    let mut services = read_node(request, |entry| Vec::from_iter(nodes::services(entry).cloned())).await?;
+    let mut services = read_node(request, |entry| {
+        Vec::from_iter(nodes::services(entry).cloned())
+    })
+    .await?;
     services.retain(|service| service.record.service.eq_ignore_ascii_case(name));
-    let (health, body): (Vec<_>, Vec<_>) = services.iter().map(|service| service_health(service, &checks)).unzip();
-    Ok(health_response(request, health.into_iter().max(), &body.into(), format!("ServiceName {name} Not Found")))
+    let (health, body): (Vec<_>, Vec<_>) = services
+        .iter()
+        .map(|service| service_health(service, &checks))
+        .unzip();
+    Ok(health_response(
+        request,
+        health.into_iter().max(),
+        &body.into(),
+        format!("ServiceName {name} Not Found"),
+    ))
 }
 
 pub(super) async fn version(_: &Request) -> Result<Response> {
@@ -115,11 +163,17 @@ pub(super) async fn host(_: &Request) -> Result<Response> {
 /// Returns the few gauges that Consul's clients look for.
 pub(super) async fn metrics(request: &Request) -> Result<Response> {
     let is_json = request.param("format") != Some("prometheus");
-    ensure!(is_json, NOT_IMPLEMENTED, "Prometheus metrics are on the admin port, at /metrics");
+    ensure!(
+        is_json,
+        NOT_IMPLEMENTED,
+        "Prometheus metrics are on the admin port, at /metrics"
+    );
     let prefix = format!("consul.{}", hostname());
     let gauge = |name: &str, value| json!({"Name": format!("{prefix}.{name}"), "Value": value, "Labels": {}});
     let memory = |field| proc_bytes("/proc/self/status", field).unwrap_or(0);
-    let (nodes, services) = request.store.local(|region| (region.nodes.len() as u64, region.services.len() as u64));
+    let (nodes, services) = request
+        .store
+        .local(|region| (region.nodes.len() as u64, region.services.len() as u64));
     let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     Ok(Response::json(&json!({
         "Timestamp": now.replace('T', " ").replace('Z', " +0000 UTC"),
@@ -135,7 +189,10 @@ pub(super) async fn metrics(request: &Request) -> Result<Response> {
 
 pub(super) async fn leave(_: &Request) -> Result<Response> {
     let fix = "stop the gateway, or remove the node with /v1/catalog/deregister";
-    Err(api_error!(NOT_IMPLEMENTED, "agent/leave is not supported: {fix}"))
+    Err(api_error!(
+        NOT_IMPLEMENTED,
+        "agent/leave is not supported: {fix}"
+    ))
 }
 
 /// Accepts a request that has no meaning without gossip or an agent configuration.
@@ -174,18 +231,36 @@ fn service_json(service: &Service) -> Value {
 }
 
 fn service_health(service: &Service, checks: &[Arc<Check>]) -> (Health, Value) {
-    let checks = checks.iter().map(Arc::as_ref).filter(|check| check.applies_to(&service.record.id));
-    let health = checks.clone().map(Health::of).fold(Health::Status(Status::Passing), Health::max);
+    let checks = checks
+        .iter()
+        .map(Arc::as_ref)
+        .filter(|check| check.applies_to(&service.record.id));
+    let health = checks
+        .clone()
+        .map(Health::of)
+        .fold(Health::Status(Status::Passing), Health::max);
     let checks = Vec::from_iter(checks.map(CheckJson::new));
-    (health, json!({"AggregatedStatus": health.as_str(), "Service": service_json(service), "Checks": checks}))
+    (
+        health,
+        json!({"AggregatedStatus": health.as_str(), "Service": service_json(service), "Checks": checks}),
+    )
 }
 
 /// Reports the health in the status code too. `None` means that the service does not exist.
-fn health_response(request: &Request, health: Option<Health>, body: &Value, not_found: String) -> Response {
+fn health_response(
+    request: &Request,
+    health: Option<Health>,
+    body: &Value,
+    not_found: String,
+) -> Response {
     let status = health.map_or(StatusCode::NOT_FOUND, Health::status);
     let accept = request.header("accept").unwrap_or_default();
-    let response = match request.param("format") == Some("text") || accept.starts_with("text/plain") {
-        true => Response::text(status, health.map_or(not_found, |health| health.as_str().to_owned())),
+    let response = match request.param("format") == Some("text") || accept.starts_with("text/plain")
+    {
+        true => Response::text(
+            status,
+            health.map_or(not_found, |health| health.as_str().to_owned()),
+        ),
         false => Response::json(body).with_status(status),
     };
     response.with_header("x-consul-reason", health.map_or("critical", Health::as_str))

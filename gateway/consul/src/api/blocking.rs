@@ -6,7 +6,12 @@ use meridian_engine::{Level, View};
 use tokio::time::Instant;
 
 use super::{request::Request, response::Response};
-use crate::{catalog::{Index, Topic, Waiter}, error::{Result, api_error, ensure}, go, store::Store};
+use crate::{
+    catalog::{Index, Topic, Waiter},
+    error::{Result, api_error, ensure},
+    go,
+    store::Store,
+};
 
 const WAIT_DEFAULT: Duration = Duration::from_secs(5 * 60);
 const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
@@ -36,19 +41,39 @@ impl<'a> ReadOptions<'a> {
 
     /// Uses `stale_default` if the request names no mode. Without it, such a request is linearizable.
     pub(super) fn with_default(request: &'a Request, stale_default: Option<Level>) -> Result<Self> {
-        let [index, wait, max_stale] = ["index", "wait", "max_stale"].map(|name| request.non_empty(name).unwrap_or("0"));
-        let positive = |text| go::parse_duration(text).map(|nanos| (nanos > 0).then(|| go::to_duration(nanos)));
-        let index = index.parse().map_err(|_| api_error!(BAD_REQUEST, "Invalid index"))?;
+        let [index, wait, max_stale] =
+            ["index", "wait", "max_stale"].map(|name| request.non_empty(name).unwrap_or("0"));
+        let positive = |text| {
+            go::parse_duration(text).map(|nanos| (nanos > 0).then(|| go::to_duration(nanos)))
+        };
+        let index = index
+            .parse()
+            .map_err(|_| api_error!(BAD_REQUEST, "Invalid index"))?;
         let wait = positive(wait).map_err(|_| api_error!(BAD_REQUEST, "Invalid wait time"))?;
         let wait = wait.unwrap_or(WAIT_DEFAULT).min(WAIT_MAX);
-        let max_stale = positive(max_stale).map_err(|_| api_error!(BAD_REQUEST, "Invalid max_stale value {max_stale:?}"))?;
-        let (stale, cached) = (request.has("stale") || max_stale.is_some(), request.has("cached"));
+        let max_stale = positive(max_stale)
+            .map_err(|_| api_error!(BAD_REQUEST, "Invalid max_stale value {max_stale:?}"))?;
+        let (stale, cached) = (
+            request.has("stale") || max_stale.is_some(),
+            request.has("cached"),
+        );
         let (level, consistency) = if request.has("consistent") {
-            ensure!(!stale, BAD_REQUEST, "Cannot specify ?stale with ?consistent, conflicting semantics.");
-            ensure!(!cached, BAD_REQUEST, "Cannot specify ?cached with ?consistent, conflicting semantics.");
+            ensure!(
+                !stale,
+                BAD_REQUEST,
+                "Cannot specify ?stale with ?consistent, conflicting semantics."
+            );
+            ensure!(
+                !cached,
+                BAD_REQUEST,
+                "Cannot specify ?cached with ?consistent, conflicting semantics."
+            );
             (Level::Linearizable, "consistent")
         } else if stale || cached {
-            (max_stale.map_or(Level::Serializable, Level::Bounded), "stale")
+            (
+                max_stale.map_or(Level::Serializable, Level::Bounded),
+                "stale",
+            )
         } else if let Some(level) = stale_default.filter(|_| !request.has("leader")) {
             (level, "stale")
         } else {
@@ -86,12 +111,17 @@ impl<'a> ReadOptions<'a> {
 
     pub(super) fn add_headers(&self, mut response: Response, view: &View, index: u64) -> Response {
         if self.cached {
-            response = response.with_header("x-cache", "HIT").with_header("age", "0");
+            response = response
+                .with_header("x-cache", "HIT")
+                .with_header("age", "0");
         }
         let last_contact = u64::try_from(self.last_contact(view).as_millis()).unwrap_or(u64::MAX);
         response
             .with_header("x-consul-lastcontact", last_contact)
-            .with_header("x-consul-knownleader", self.store.engine.has_leader().to_string())
+            .with_header(
+                "x-consul-knownleader",
+                self.store.engine.has_leader().to_string(),
+            )
             .with_header("x-consul-effective-consistency", self.consistency)
             .with_header("x-consul-index", index.max(1))
     }
@@ -99,12 +129,20 @@ impl<'a> ReadOptions<'a> {
 
 /// Runs a read that may block. `query` runs under the catalog's lock, and returns the data and its index.
 /// `render` runs once, without the lock.
-pub(super) async fn read<T>(request: &Request, topic: Topic, query: impl Fn(&Index) -> (T, u64), render: impl FnOnce(T) -> Response) -> Result<Response> {
+pub(super) async fn read<T>(
+    request: &Request,
+    topic: Topic,
+    query: impl Fn(&Index) -> (T, u64),
+    render: impl FnOnce(T) -> Response,
+) -> Result<Response> {
     let query = |index: &Index, _: &View| {
         let (data, index) = query(index);
         (Some(data), index)
     };
-    read_optional(request, topic, query, |data| data.map_or_else(Response::not_found, render)).await
+    read_optional(request, topic, query, |data| {
+        data.map_or_else(Response::not_found, render)
+    })
+    .await
 }
 
 /// Like [`read`], for data that may not exist. The query keeps blocking for as long as it is missing.
@@ -116,15 +154,23 @@ pub(super) async fn read_optional<T>(
 ) -> Result<Response> {
     let (store, options) = (&request.store, ReadOptions::new(request)?);
     let mut view = store.admit(options.level).await?;
-    let mut blocked = Blocked { known: options.index, missing: false, previous: None };
+    let mut blocked = Blocked {
+        known: options.index,
+        missing: false,
+        previous: None,
+    };
     loop {
-        let waiter = store.catalog.waiter(Vec::from_iter((options.index > 0).then(|| topic.clone())));
+        let waiter = store
+            .catalog
+            .waiter(Vec::from_iter((options.index > 0).then(|| topic.clone())));
         let (data, index) = store.catalog.read(|catalog| query(catalog, &view));
         // An empty KV listing has the index of the whole store, so every KV write changes it.
         let empty_listing = data.is_none() && matches!(topic, Topic::Prefix(_));
         if options.index == 0
             || blocked.has_changed(index, data.is_some() || empty_listing)
-            || store.catalog.read(|catalog| catalog.is_lost(options.index, index.max(1)))
+            || store
+                .catalog
+                .read(|catalog| catalog.is_lost(options.index, index.max(1)))
             || options.must_return()
         {
             return Ok(options.add_headers(render(data), &view, index));

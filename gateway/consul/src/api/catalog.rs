@@ -1,12 +1,19 @@
 //! `/v1/catalog/*` and `/v1/health/*`.
 
-use std::{collections::{BTreeMap, HashSet}, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
 
 use meridian_engine::Level;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{blocking::{read, read_optional}, request::Request, response::{Response, append_array}};
+use super::{
+    blocking::{read, read_optional},
+    request::Request,
+    response::{Response, append_array},
+};
 use crate::{
     catalog::{Index, Instance, Topic},
     decode::Mode,
@@ -17,7 +24,9 @@ use crate::{
     json::{CatalogServiceJson, CheckJson, NodeJson, ServiceJson},
     keys::Lowercase,
     lookup::sort_by_distance,
-    model::{Check, CheckRecord, Node, NodeRecord, Origin, ServiceRecord, Status, StringMap, or_default},
+    model::{
+        Check, CheckRecord, Node, NodeRecord, Origin, ServiceRecord, Status, StringMap, or_default,
+    },
     registration::NodeRef,
 };
 
@@ -64,9 +73,18 @@ struct Deregistration {
 pub(super) async fn register(request: &Request) -> Result<Response> {
     let body: Registration = request.json(Mode::Strict)?;
     ensure!(!body.node.is_empty(), "Must provide node");
-    ensure!(!body.address.is_empty() || body.skip_node_update, "Must provide address if SkipNodeUpdate is not set");
+    ensure!(
+        !body.address.is_empty() || body.skip_node_update,
+        "Must provide address if SkipNodeUpdate is not set"
+    );
     let region = request.region_from_body(&body.datacenter)?;
-    let record = NodeRecord { id: body.id.to_lowercase(), node: body.node, address: body.address, tagged_addresses: body.tagged_addresses, meta: body.node_meta };
+    let record = NodeRecord {
+        id: body.id.to_lowercase(),
+        node: body.node,
+        address: body.address,
+        tagged_addresses: body.tagged_addresses,
+        meta: body.node_meta,
+    };
     let node = NodeRef::new(&region, &record.node);
     let plan = |draft: &mut Draft| {
         if !body.skip_node_update || !draft.exists(&node.key()) {
@@ -105,7 +123,12 @@ pub(super) async fn datacenters(request: &Request) -> Result<Response> {
     let store = &request.store;
     store.admit(Level::Serializable).await?;
     let nearest = store.regions.nearest_to(&store.region);
-    let rank = |region: &str| nearest.iter().position(|other| **other == *region).unwrap_or(usize::MAX);
+    let rank = |region: &str| {
+        nearest
+            .iter()
+            .position(|other| **other == *region)
+            .unwrap_or(usize::MAX)
+    };
     let mut regions = Vec::from_iter(store.known_regions());
     regions.sort_by_cached_key(|region| (*region != store.region, rank(region)));
     Ok(Response::json(&regions))
@@ -113,25 +136,52 @@ pub(super) async fn datacenters(request: &Request) -> Result<Response> {
 
 /// Returns an empty result for cluster peers and ingress gateways, which Meridian does not have.
 pub(super) async fn empty(request: &Request) -> Result<Response> {
-    let body = match request.path.strip_prefix("/v1/catalog/").and_then(|path| path.split('/').next()) {
+    let body = match request
+        .path
+        .strip_prefix("/v1/catalog/")
+        .and_then(|path| path.split('/').next())
+    {
         Some("services") => json!({}),
         Some("node" | "node-services") => Value::Null,
         _ => json!([]),
     };
-    read(request, Topic::Regions, |index| (&body, index.floor), Response::json).await
+    read(
+        request,
+        Topic::Regions,
+        |index| (&body, index.floor),
+        Response::json,
+    )
+    .await
 }
 
 pub(super) async fn nodes(request: &Request) -> Result<Response> {
-    let (region, filter, has_meta) = (request.region()?, request.filter(&schema::NODE)?, meta_filter(request));
+    let (region, filter, has_meta) = (
+        request.region()?,
+        request.filter(&schema::NODE)?,
+        meta_filter(request),
+    );
     let query = |index: &Index| {
         let region = index.region(&region);
         let nodes = region.nodes.values().filter_map(|entry| entry.node.clone());
-        (Vec::from_iter(nodes.filter(|node| has_meta(node))), region.nodes_index.get())
+        (
+            Vec::from_iter(nodes.filter(|node| has_meta(node))),
+            region.nodes_index.get(),
+        )
     };
-    read(request, Topic::Nodes(Lowercase::new(&region)), query, |mut nodes| {
-        sort_near(request, &region, &mut nodes, |node| &node.record.node);
-        Response::list(nodes.iter().map(|node| NodeJson::new(node)).filter(|node| filter.matches(node)))
-    })
+    read(
+        request,
+        Topic::Nodes(Lowercase::new(&region)),
+        query,
+        |mut nodes| {
+            sort_near(request, &region, &mut nodes, |node| &node.record.node);
+            Response::list(
+                nodes
+                    .iter()
+                    .map(|node| NodeJson::new(node))
+                    .filter(|node| filter.matches(node)),
+            )
+        },
+    )
     .await
 }
 
@@ -141,12 +191,20 @@ pub(super) async fn node(request: &Request, shape: Shape) -> Result<Response> {
     let query = |index: &Index, _: &_| {
         let region = index.region(&region);
         let entry = region.node(name);
-        (entry.node.clone().map(|node| (node, Vec::from_iter(entry.services().cloned()))), region.node_index(name))
+        (
+            entry
+                .node
+                .clone()
+                .map(|node| (node, Vec::from_iter(entry.services().cloned()))),
+            region.node_index(name),
+        )
     };
     let topic = Topic::Node(Lowercase::new(&region), Lowercase::new(name));
     read_optional(request, topic, query, |found| {
         Response::json(&found.map(|(node, services)| {
-            let services = services.iter().map(|service| (&service.record.id, ServiceJson::new(service)));
+            let services = services
+                .iter()
+                .map(|service| (&service.record.id, ServiceJson::new(service)));
             let services = services.filter(|(_, service)| filter.matches(service));
             let services = match shape {
                 Shape::Map => json!(BTreeMap::from_iter(services)),
@@ -160,39 +218,56 @@ pub(super) async fn node(request: &Request, shape: Shape) -> Result<Response> {
 
 /// Lists the service names with the union of their instances' tags.
 pub(super) async fn services(request: &Request) -> Result<Response> {
-    let (region, filter, has_meta) = (request.region()?, request.filter(&schema::SERVICE_NODE)?, meta_filter(request));
+    let (region, filter, has_meta) = (
+        request.region()?,
+        request.filter(&schema::SERVICE_NODE)?,
+        meta_filter(request),
+    );
     let query = |index: &Index| {
         let region = index.region(&region);
-        let services = region.services.values().map(|entry| (entry.name.clone(), Arc::clone(&entry.instances)));
+        let services = region
+            .services
+            .values()
+            .map(|entry| (entry.name.clone(), Arc::clone(&entry.instances)));
         (Vec::from_iter(services), region.services_index.get())
     };
-    read(request, Topic::Services(Lowercase::new(&region)), query, |services| {
-        let mut tags = BTreeMap::<_, Vec<_>>::new();
-        for (name, instances) in &services {
-            let mut seen = HashSet::new();
-            for Instance { node, service, .. } in instances.iter().map(Arc::as_ref) {
-                if has_meta(node) && filter.matches(&CatalogServiceJson::new(node, service)) {
-                    let names: &mut Vec<&String> = tags.entry(name).or_default();
-                    names.extend(service.tags().iter().filter(|tag| seen.insert(*tag)));
+    read(
+        request,
+        Topic::Services(Lowercase::new(&region)),
+        query,
+        |services| {
+            let mut tags = BTreeMap::<_, Vec<_>>::new();
+            for (name, instances) in &services {
+                let mut seen = HashSet::new();
+                for Instance { node, service, .. } in instances.iter().map(Arc::as_ref) {
+                    if has_meta(node) && filter.matches(&CatalogServiceJson::new(node, service)) {
+                        let names: &mut Vec<&String> = tags.entry(name).or_default();
+                        names.extend(service.tags().iter().filter(|tag| seen.insert(*tag)));
+                    }
                 }
             }
-        }
-        Response::json(&tags)
-    })
+            Response::json(&tags)
+        },
+    )
     .await
 }
 
 pub(super) async fn service(request: &Request, endpoints: Endpoints) -> Result<Response> {
     let filter = request.filter(&schema::SERVICE_NODE)?;
     read_instances(request, endpoints, Status::Critical, |instances| {
-        let items = instances.iter().map(|instance| CatalogServiceJson::new(&instance.node, &instance.service));
+        let items = instances
+            .iter()
+            .map(|instance| CatalogServiceJson::new(&instance.node, &instance.service));
         Response::list(items.filter(|item| filter.matches(item)))
     })
     .await
 }
 
 pub(super) async fn service_health(request: &Request, endpoints: Endpoints) -> Result<Response> {
-    let worst = match go::parse_bool(or_default(request.param("passing").unwrap_or("false"), "true")) {
+    let worst = match go::parse_bool(or_default(
+        request.param("passing").unwrap_or("false"),
+        "true",
+    )) {
         Some(true) => Status::Passing,
         Some(false) => Status::Critical,
         None => return Err(api_error!(BAD_REQUEST, "Invalid value for ?passing")),
@@ -200,7 +275,13 @@ pub(super) async fn service_health(request: &Request, endpoints: Endpoints) -> R
     let filter = request.filter(&schema::HEALTH)?;
     read_instances(request, endpoints, worst, |instances| {
         let mut body = Vec::new();
-        append_array(&mut body, instances.iter().map(|instance| instance.json()).filter(|item| filter.matches_json(item)));
+        append_array(
+            &mut body,
+            instances
+                .iter()
+                .map(|instance| instance.json())
+                .filter(|item| filter.matches_json(item)),
+        );
         Response::raw_json(body)
     })
     .await
@@ -220,35 +301,62 @@ pub(super) async fn node_checks(request: &Request) -> Result<Response> {
     let (region, filter) = (request.region()?, request.filter(&schema::CHECK)?);
     let query = |index: &Index| {
         let region = index.region(&region);
-        (Vec::from_iter(region.node(name).checks().cloned()), region.node_index(name))
+        (
+            Vec::from_iter(region.node(name).checks().cloned()),
+            region.node_index(name),
+        )
     };
     let topic = Topic::Node(Lowercase::new(&region), Lowercase::new(name));
-    read(request, topic, query, |checks| check_list(checks.iter(), &filter)).await
-}
-
-pub(super) async fn checks_in_state(request: &Request) -> Result<Response> {
-    let state = request.required_name("check state")?;
-    let (region, filter, has_meta) = (request.region()?, request.filter(&schema::CHECK)?, meta_filter(request));
-    let any_node = !request.has("node-meta");
-    let query = |index: &Index| {
-        let region = index.region(&region);
-        let nodes = region.nodes.values().filter(|entry| any_node || entry.node.as_deref().is_some_and(&has_meta));
-        let checks = nodes.flat_map(|entry| entry.checks()).filter(|check| state == "any" || check.record.status.as_str() == state);
-        (Vec::from_iter(checks.cloned()), region.checks_index.get())
-    };
-    read(request, Topic::Checks(Lowercase::new(&region)), query, |mut checks| {
-        sort_near(request, &region, &mut checks, |check| &check.record.node);
+    read(request, topic, query, |checks| {
         check_list(checks.iter(), &filter)
     })
     .await
 }
 
+pub(super) async fn checks_in_state(request: &Request) -> Result<Response> {
+    let state = request.required_name("check state")?;
+    let (region, filter, has_meta) = (
+        request.region()?,
+        request.filter(&schema::CHECK)?,
+        meta_filter(request),
+    );
+    let any_node = !request.has("node-meta");
+    let query = |index: &Index| {
+        let region = index.region(&region);
+        let nodes = region
+            .nodes
+            .values()
+            .filter(|entry| any_node || entry.node.as_deref().is_some_and(&has_meta));
+        let checks = nodes
+            .flat_map(|entry| entry.checks())
+            .filter(|check| state == "any" || check.record.status.as_str() == state);
+        (Vec::from_iter(checks.cloned()), region.checks_index.get())
+    };
+    read(
+        request,
+        Topic::Checks(Lowercase::new(&region)),
+        query,
+        |mut checks| {
+            sort_near(request, &region, &mut checks, |check| &check.record.node);
+            check_list(checks.iter(), &filter)
+        },
+    )
+    .await
+}
+
 /// Reads a service's instances whose status is `worst` or better, and applies `tag`, `node-meta` and `near`.
-async fn read_instances(request: &Request, endpoints: Endpoints, worst: Status, render: impl FnOnce(&[&Arc<Instance>]) -> Response) -> Result<Response> {
+async fn read_instances(
+    request: &Request,
+    endpoints: Endpoints,
+    worst: Status,
+    render: impl FnOnce(&[&Arc<Instance>]) -> Response,
+) -> Result<Response> {
     let (name, region) = (request.required_name("service name")?, request.region()?);
     let topic = match endpoints {
         Endpoints::All => Topic::Service(Lowercase::new(&region), Lowercase::new(name)),
-        Endpoints::Connect if request.path.starts_with("/v1/health/") => Topic::Checks(Lowercase::new(&region)),
+        Endpoints::Connect if request.path.starts_with("/v1/health/") => {
+            Topic::Checks(Lowercase::new(&region))
+        }
         Endpoints::Connect => Topic::Services(Lowercase::new(&region)),
     };
     let follows_checks = matches!(topic, Topic::Checks(_));
@@ -258,27 +366,53 @@ async fn read_instances(request: &Request, endpoints: Endpoints, worst: Status, 
             Endpoints::All => region.instances(name),
             Endpoints::Connect => region.connect_instances(name),
         };
-        (instances, if follows_checks { index.max(region.checks_index.get()) } else { index })
+        (
+            instances,
+            if follows_checks {
+                index.max(region.checks_index.get())
+            } else {
+                index
+            },
+        )
     };
     read(request, topic, query, |instances| {
-        let (tags, has_meta) = (Vec::from_iter(request.params("tag").filter(|tag| !tag.is_empty())), meta_filter(request));
+        let (tags, has_meta) = (
+            Vec::from_iter(request.params("tag").filter(|tag| !tag.is_empty())),
+            meta_filter(request),
+        );
         let mut selected = Vec::from_iter(instances.iter().filter(|instance| {
-            instance.status <= worst && has_meta(&instance.node) && tags.iter().all(|tag| instance.service.has_tag(tag))
+            instance.status <= worst
+                && has_meta(&instance.node)
+                && tags.iter().all(|tag| instance.service.has_tag(tag))
         }));
-        sort_near(request, &region, &mut selected, |instance| &instance.node.record.node);
+        sort_near(request, &region, &mut selected, |instance| {
+            &instance.node.record.node
+        });
         render(&selected)
     })
     .await
 }
 
 fn check_list<'a>(checks: impl Iterator<Item = &'a Arc<Check>>, filter: &Filter) -> Response {
-    Response::list(checks.map(|check| CheckJson::new(check)).filter(|check| filter.matches(check)))
+    Response::list(
+        checks
+            .map(|check| CheckJson::new(check))
+            .filter(|check| filter.matches(check)),
+    )
 }
 
 /// Returns a predicate for the `node-meta=KEY:VALUE` parameters.
 fn meta_filter(request: &Request) -> impl Fn(&Node) -> bool {
-    let pairs = Vec::from_iter(request.params("node-meta").map(|pair| pair.split_once(':').unwrap_or((pair, ""))));
-    move |node| pairs.iter().all(|(key, value)| node.record.meta.get(*key).is_some_and(|own| own == value))
+    let pairs = Vec::from_iter(
+        request
+            .params("node-meta")
+            .map(|pair| pair.split_once(':').unwrap_or((pair, ""))),
+    );
+    move |node| {
+        pairs
+            .iter()
+            .all(|(key, value)| node.record.meta.get(*key).is_some_and(|own| own == value))
+    }
 }
 
 /// Applies the `near` parameter. `_agent` is the client's node, which exists only in this region.

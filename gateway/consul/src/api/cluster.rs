@@ -1,7 +1,10 @@
 //! The endpoints that describe a Consul cluster: members, servers and network coordinates. A region's gateways
 //! appear as its servers, and each gateway reports itself as the leader.
 
-use std::{collections::{BTreeMap, BTreeSet}, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use meridian_engine::Level;
 use serde::{Deserialize, Serialize};
@@ -71,20 +74,34 @@ pub(super) async fn agent_self(request: &Request) -> Result<Response> {
 
 /// Lists the region's machines or, with `wan`, the gateway machines of all regions.
 pub(super) async fn members(request: &Request) -> Result<Response> {
-    let invalid = |error| api_error!(BAD_REQUEST, "Failed to create boolean expression evaluator: {error}");
-    let (store, filter) = (&request.store, request.filter(&schema::MEMBER).map_err(invalid)?);
+    let invalid = |error| {
+        api_error!(
+            BAD_REQUEST,
+            "Failed to create boolean expression evaluator: {error}"
+        )
+    };
+    let (store, filter) = (
+        &request.store,
+        request.filter(&schema::MEMBER).map_err(invalid)?,
+    );
     store.admit(Level::Serializable).await?;
     let members = match request.non_empty("wan") {
         None => lan_members(store, &request.agent()),
         Some(_) => wan_members(store),
     };
-    Ok(Response::list(members.values().filter(|member| filter.matches(member))))
+    Ok(Response::list(
+        members.values().filter(|member| filter.matches(member)),
+    ))
 }
 
 fn lan_members(store: &Store, client: &Agent) -> BTreeMap<String, Value> {
     let mut members = BTreeMap::from([(client.name.clone(), agent_member(store, client))]);
     let machines: Vec<_> = store.local(|region| {
-        region.nodes.values().filter_map(|entry| entry.node.clone().zip(nodes::serf_health(entry).cloned())).collect()
+        region
+            .nodes
+            .values()
+            .filter_map(|entry| entry.node.clone().zip(nodes::serf_health(entry).cloned()))
+            .collect()
     });
     for (node, health) in machines {
         let record = &node.record;
@@ -101,8 +118,14 @@ fn lan_members(store: &Store, client: &Agent) -> BTreeMap<String, Value> {
 }
 
 fn wan_members(store: &Store) -> BTreeMap<String, Value> {
-    let (own, others) = (Agent::own(store).record(store), store.catalog.read(nodes::agents));
-    let nodes = others.iter().map(|node| (&node.record, &node.region)).chain([(&own, &store.region)]);
+    let (own, others) = (
+        Agent::own(store).record(store),
+        store.catalog.read(nodes::agents),
+    );
+    let nodes = others
+        .iter()
+        .map(|node| (&node.record, &node.region))
+        .chain([(&own, &store.region)]);
     BTreeMap::from_iter(nodes.map(|(node, region)| {
         let name = format!("{}.{region}", node.node);
         (name.clone(), member(&name, &node.address, region, &node.id))
@@ -129,7 +152,11 @@ fn member(name: &str, address: &str, region: &str, id: &str) -> Value {
 pub(super) async fn leader(request: &Request) -> Result<Response> {
     let store = &request.store;
     store.admit(Level::Serializable).await?;
-    let leader = if store.engine.has_leader() { &server_address(&store.config.address) } else { "" };
+    let leader = if store.engine.has_leader() {
+        &server_address(&store.config.address)
+    } else {
+        ""
+    };
     Ok(Response::json(&leader))
 }
 
@@ -147,14 +174,20 @@ pub(super) async fn raft_configuration(request: &Request) -> Result<Response> {
             "Leader": is_self && store.engine.has_leader(), "Voter": true, "ProtocolVersion": "3",
         })
     });
-    Ok(Response::json(&json!({"Servers": Vec::from_iter(servers), "Index": 0})))
+    Ok(Response::json(
+        &json!({"Servers": Vec::from_iter(servers), "Index": 0}),
+    ))
 }
 
 async fn servers(store: &Store) -> Result<BTreeSet<String>> {
     store.admit(Level::Serializable).await?;
     Ok(store.catalog.read(|index| {
-        let addresses = index.gateways(&store.region).flat_map(|(_, gateway)| gateway.http.parse::<SocketAddr>());
-        let hosts = addresses.map(|address| address.ip().to_string()).chain([store.config.address.clone()]);
+        let addresses = index
+            .gateways(&store.region)
+            .flat_map(|(_, gateway)| gateway.http.parse::<SocketAddr>());
+        let hosts = addresses
+            .map(|address| address.ip().to_string())
+            .chain([store.config.address.clone()]);
         hosts.map(|host| server_address(&host)).collect()
     }))
 }
@@ -181,19 +214,29 @@ pub(super) async fn coordinates(request: &Request, node: Option<Lowercase>) -> R
     let query = |index: &Index, _: &_| {
         let region = index.region(&region);
         let found = match &node {
-            Some(node) => region.coordinates.get(node).map(|coordinate| vec![coordinate.clone()]),
+            Some(node) => region
+                .coordinates
+                .get(node)
+                .map(|coordinate| vec![coordinate.clone()]),
             None => Some(region.coordinates.values().cloned().collect()),
         };
         (found, region.coordinates_index.get())
     };
     let topic = Topic::Coordinates(Lowercase::new(&region));
-    read_optional(request, topic, query, |found| found.map_or_else(Response::not_found, Response::list)).await
+    read_optional(request, topic, query, |found| {
+        found.map_or_else(Response::not_found, Response::list)
+    })
+    .await
 }
 
 pub(super) async fn update_coordinate(request: &Request) -> Result<Response> {
     let update: NodeCoordinate = request.json(Mode::Lenient)?;
     let region = request.region_from_body(&update.datacenter)?;
-    ensure!(update.coord.vec.len() == DIMENSIONS, BAD_REQUEST, "invalid coordinate");
+    ensure!(
+        update.coord.vec.len() == DIMENSIONS,
+        BAD_REQUEST,
+        "invalid coordinate"
+    );
     let plan = |draft: &mut Draft| {
         // Consul also ignores the coordinate of an unknown node.
         if draft.exists(&keys::node(&region, &update.node)) {

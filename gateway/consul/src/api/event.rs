@@ -39,7 +39,11 @@ struct Event {
 pub(super) async fn fire(request: &Request) -> Result<Response> {
     let (name, region) = (request.required_name("name")?, request.region()?);
     let fits = request.body.len() <= PAYLOAD_BYTES_MAX;
-    ensure!(fits, PAYLOAD_TOO_LARGE, "user event exceeds limit of {PAYLOAD_BYTES_MAX} bytes");
+    ensure!(
+        fits,
+        PAYLOAD_TOO_LARGE,
+        "user event exceeds limit of {PAYLOAD_BYTES_MAX} bytes"
+    );
     let text = |name| request.param(name).unwrap_or_default().to_owned();
     let event = Event {
         id: random_uuid(),
@@ -66,15 +70,24 @@ pub(super) async fn fire(request: &Request) -> Result<Response> {
 
 pub(super) async fn list(request: &Request) -> Result<Response> {
     let (region, options) = (request.region()?, ReadOptions::new(request)?);
-    let waiter = request.store.catalog.waiter([Topic::Events(Lowercase::new(&region))]);
+    let waiter = request
+        .store
+        .catalog
+        .waiter([Topic::Events(Lowercase::new(&region))]);
     loop {
         let keyspace = request.store.admit(Level::Serializable).await?.keyspace;
         let mut events = Vec::new();
         keys::scan(&keyspace, &keys::event(&region, ""), |record| {
             let time = Indexes::of(record).create;
-            events.extend(serde_json::from_slice(record.fields().value).map(|event| Event { time, ..event }));
+            events.extend(
+                serde_json::from_slice(record.fields().value).map(|event| Event { time, ..event }),
+            );
         });
-        events.retain(|event| request.non_empty("name").is_none_or(|name| event.name == name));
+        events.retain(|event| {
+            request
+                .non_empty("name")
+                .is_none_or(|name| event.name == name)
+        });
         events.sort_by_key(|event| event.time);
         let index = events.last().map_or(0, |newest| index_of(&newest.id));
         if options.index == 0 || (index != 0 && index != options.index) || options.must_return() {

@@ -55,18 +55,32 @@ pub(super) enum PutMode<'a> {
 }
 
 /// Writes an entry. Returns false if the condition of `mode` is not met.
-pub(super) fn put_entry(store: &Store, draft: &mut Draft, name: &str, value: &[u8], flags: u64, mode: PutMode<'_>) -> Result<bool> {
+pub(super) fn put_entry(
+    store: &Store,
+    draft: &mut Draft,
+    name: &str,
+    value: &[u8],
+    flags: u64,
+    mode: PutMode<'_>,
+) -> Result<bool> {
     let key = store.kv_key(name);
     let stored = draft.get(&key).unwrap_or_default();
-    let mut entry = Entry { flags, value, ..Entry::decode(&stored.value) };
+    let mut entry = Entry {
+        flags,
+        value,
+        ..Entry::decode(&stored.value)
+    };
     match mode {
         PutMode::Set => {}
         PutMode::Cas(index) if draft.has_index(&key, index) => {}
-        PutMode::Unlock(id) if !id.is_empty() && entry.session.eq_ignore_ascii_case(id) => entry.session = "",
+        PutMode::Unlock(id) if !id.is_empty() && entry.session.eq_ignore_ascii_case(id) => {
+            entry.session = ""
+        }
         PutMode::Cas(_) | PutMode::Unlock(_) => return Ok(false),
         PutMode::Lock(id) => {
             ensure!(!id.is_empty(), "missing session");
-            let session = sessions::live(store, draft, id).ok_or_else(|| api_error!("invalid session {id:?}"))?;
+            let session = sessions::live(store, draft, id)
+                .ok_or_else(|| api_error!("invalid session {id:?}"))?;
             if !entry.session.eq_ignore_ascii_case(id) {
                 if !entry.session.is_empty() || draft.exists(&keys::delay(name.as_bytes())) {
                     return Ok(false);
@@ -94,20 +108,28 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
     let key = request.store.kv_key(name);
     let query = |index: &Index, view: &View| {
         let mut stored = None;
-        view.keyspace.get_into(&key, |record| stored = record.map(StoredValue::of));
-        let index = stored.as_ref().map_or(index.kv.index, |stored| stored.indexes.modify);
+        view.keyspace
+            .get_into(&key, |record| stored = record.map(StoredValue::of));
+        let index = stored
+            .as_ref()
+            .map_or(index.kv.index, |stored| stored.indexes.modify);
         (stored, index)
     };
-    read_optional(request, Topic::Key(name.to_vec()), query, |stored| match stored {
-        None => Response::not_found(),
-        // The headers keep a browser from running the value as a page.
-        Some(StoredValue { value, .. }) if request.has("raw") => {
-            Response::new("text/plain", value.slice_ref(Entry::decode(&value).value))
-                .with_header("x-content-type-options", "nosniff")
-                .with_header("content-security-policy", "sandbox")
-        }
-        Some(stored) => Response::json(&[EntryJson::new(name, &stored)]),
-    })
+    read_optional(
+        request,
+        Topic::Key(name.to_vec()),
+        query,
+        |stored| match stored {
+            None => Response::not_found(),
+            // The headers keep a browser from running the value as a page.
+            Some(StoredValue { value, .. }) if request.has("raw") => {
+                Response::new("text/plain", value.slice_ref(Entry::decode(&value).value))
+                    .with_header("x-content-type-options", "nosniff")
+                    .with_header("content-security-policy", "sandbox")
+            }
+            Some(stored) => Response::json(&[EntryJson::new(name, &stored)]),
+        },
+    )
     .await
 }
 
@@ -115,8 +137,14 @@ async fn list(request: &Request) -> Result<Response> {
     let (store, prefix) = (&request.store, request.name.as_bytes());
     let query = |index: &Index, view: &View| {
         let mut records = Vec::new();
-        keys::scan(&view.keyspace, &store.kv_key(prefix), |record| records.push(record.clone()));
-        match records.iter().map(|record| record.mod_revision().get() as u64).max() {
+        keys::scan(&view.keyspace, &store.kv_key(prefix), |record| {
+            records.push(record.clone())
+        });
+        match records
+            .iter()
+            .map(|record| record.mod_revision().get() as u64)
+            .max()
+        {
             None => (None, index.kv.index),
             Some(_) if prefix.is_empty() => (Some(records), index.kv.index),
             Some(newest) => (Some(records), newest.max(index.kv.last_deletion(prefix))),
@@ -126,15 +154,23 @@ async fn list(request: &Request) -> Result<Response> {
         if records.is_none() && !(request.has("keys") && prefix.is_empty()) {
             return Response::not_found();
         }
-        let entries = records.iter().flatten().map(|record| (&record.key()[store.config.kv_prefix.len()..], record));
+        let entries = records
+            .iter()
+            .flatten()
+            .map(|record| (&record.key()[store.config.kv_prefix.len()..], record));
         if !request.has("keys") {
-            return Response::list(entries.map(|(name, record)| EntryJson::new(name, &StoredValue::of(record))));
+            return Response::list(
+                entries.map(|(name, record)| EntryJson::new(name, &StoredValue::of(record))),
+            );
         }
         // Consul accepts the misspelling, and clients use it.
-        let separator = request.non_empty("separator").or(request.non_empty("seperator"));
+        let separator = request
+            .non_empty("separator")
+            .or(request.non_empty("seperator"));
         let mut names = Vec::from_iter(entries.map(|(name, _)| {
             let name = String::from_utf8_lossy(name);
-            let end = separator.and_then(|s| Some(prefix.len() + name.get(prefix.len()..)?.find(s)? + s.len()));
+            let end = separator
+                .and_then(|s| Some(prefix.len() + name.get(prefix.len()..)?.find(s)? + s.len()));
             name[..end.unwrap_or(name.len())].to_owned()
         }));
         names.dedup();
@@ -147,14 +183,20 @@ pub(super) async fn put(request: &Request) -> Result<Response> {
     let (store, name) = (&request.store, request.required_name("key name")?);
     at_most_one(request, &["acquire", "cas", "release"])?;
     let flags = number(request, "flags")?.unwrap_or(0);
-    let mode = match (number(request, "cas")?, request.param("acquire"), request.param("release")) {
+    let mode = match (
+        number(request, "cas")?,
+        request.param("acquire"),
+        request.param("release"),
+    ) {
         (Some(index), _, _) => PutMode::Cas(index),
         (_, Some(session), _) => PutMode::Lock(session),
         (_, _, Some(session)) => PutMode::Unlock(session),
         _ => PutMode::Set,
     };
     request.check_size("kv_max_value_size")?;
-    let succeeded = store.write(|draft| put_entry(store, draft, name, &request.body, flags, mode)).await?;
+    let succeeded = store
+        .write(|draft| put_entry(store, draft, name, &request.body, flags, mode))
+        .await?;
     Ok(Response::json(&succeeded))
 }
 
@@ -176,12 +218,24 @@ pub(super) async fn delete(request: &Request) -> Result<Response> {
 }
 
 fn number(request: &Request, name: &'static str) -> Result<Option<u64>> {
-    let parse = |text: &str| text.parse().map_err(|_| api_error!("strconv.ParseUint: parsing {text:?}: invalid syntax"));
+    let parse = |text: &str| {
+        text.parse()
+            .map_err(|_| api_error!("strconv.ParseUint: parsing {text:?}: invalid syntax"))
+    };
     request.param(name).map(parse).transpose()
 }
 
 fn at_most_one(request: &Request, names: &[&'static str]) -> Result<()> {
-    let given = Vec::from_iter(names.iter().filter_map(|name| Some(format!("{name}={}", request.param(name)?))));
-    ensure!(given.len() < 2, BAD_REQUEST, "Conflicting flags: {}", given.join("&"));
+    let given = Vec::from_iter(
+        names
+            .iter()
+            .filter_map(|name| Some(format!("{name}={}", request.param(name)?))),
+    );
+    ensure!(
+        given.len() < 2,
+        BAD_REQUEST,
+        "Conflicting flags: {}",
+        given.join("&")
+    );
     Ok(())
 }

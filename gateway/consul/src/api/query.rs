@@ -6,7 +6,11 @@ use meridian_engine::{Level, View};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{blocking::{ReadOptions, read, read_optional}, request::Request, response::{Response, append_array}};
+use super::{
+    blocking::{ReadOptions, read, read_optional},
+    request::Request,
+    response::{Response, append_array},
+};
 use crate::{
     catalog::{Index, Topic},
     decode::Mode,
@@ -22,13 +26,29 @@ use crate::{
 };
 
 pub(super) async fn list(request: &Request) -> Result<Response> {
-    let query = |index: &Index| (Vec::from_iter(index.queries.all().cloned()), index.queries_index);
-    read(request, Topic::Queries, query, |queries| Response::list(queries.iter().map(Arc::as_ref))).await
+    let query = |index: &Index| {
+        (
+            Vec::from_iter(index.queries.all().cloned()),
+            index.queries_index,
+        )
+    };
+    read(request, Topic::Queries, query, |queries| {
+        Response::list(queries.iter().map(Arc::as_ref))
+    })
+    .await
 }
 
 pub(super) async fn get(request: &Request) -> Result<Response> {
-    ensure!(is_uuid(&request.name), "failed prepared query lookup: index error: UUID must be 36 characters");
-    let query = |index: &Index, _: &_| (index.queries.by_id(&request.name).cloned(), index.queries_index);
+    ensure!(
+        is_uuid(&request.name),
+        "failed prepared query lookup: index error: UUID must be 36 characters"
+    );
+    let query = |index: &Index, _: &_| {
+        (
+            index.queries.by_id(&request.name).cloned(),
+            index.queries_index,
+        )
+    };
     read_optional(request, Topic::Queries, query, |query| match query {
         Some(query) => Response::json(&[&*query]),
         None => api_error!(NOT_FOUND, "Query not found").into(),
@@ -38,9 +58,15 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
 
 pub(super) async fn create(request: &Request) -> Result<Response> {
     let definition: Definition = request.json(Mode::Strict)?;
-    ensure!(definition.id.is_empty(), "ID must be empty when creating a new prepared query");
+    ensure!(
+        definition.id.is_empty(),
+        "ID must be empty when creating a new prepared query"
+    );
     let definition = validate(definition, random_uuid())?;
-    request.store.write(|draft| put(&request.store, draft, &definition)).await?;
+    request
+        .store
+        .write(|draft| put(&request.store, draft, &definition))
+        .await?;
     Ok(Response::json(&json!({"ID": definition.id})))
 }
 
@@ -64,7 +90,9 @@ pub(super) async fn delete(request: &Request) -> Result<Response> {
 }
 
 fn validate(definition: Definition, id: String) -> Result<Definition> {
-    definition.validate().map_err(|error| api_error!("Invalid prepared query: {error}"))?;
+    definition
+        .validate()
+        .map_err(|error| api_error!("Invalid prepared query: {error}"))?;
     Ok(Definition { id, ..definition })
 }
 
@@ -72,18 +100,35 @@ fn validate(definition: Definition, id: String) -> Result<Definition> {
 fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> {
     let (id, name, session) = (&definition.id, &definition.name, &definition.session);
     if !session.is_empty() {
-        let session = sessions::live(store, draft, session).ok_or_else(|| api_error!("invalid session {session:?}"))?;
+        let session = sessions::live(store, draft, session)
+            .ok_or_else(|| api_error!("invalid session {session:?}"))?;
         sessions::count_lock(draft, &session);
     }
-    let is_other_query = |draft: &mut Draft, other: &str| !other.eq_ignore_ascii_case(id) && draft.exists(&keys::query(other));
-    ensure!(!is_uuid(name) || !is_other_query(draft, name), "name '{name}' aliases an existing query ID");
+    let is_other_query = |draft: &mut Draft, other: &str| {
+        !other.eq_ignore_ascii_case(id) && draft.exists(&keys::query(other))
+    };
+    ensure!(
+        !is_uuid(name) || !is_other_query(draft, name),
+        "name '{name}' aliases an existing query ID"
+    );
     if !name.is_empty() || definition.is_template() {
         // A query that ended with its session leaves its reservation behind. One that was written directly to
         // etcd has none.
-        let reserved = draft.get(&keys::query_name(name)).and_then(|stored| String::from_utf8(stored.value.into()).ok());
-        let indexed = store.catalog.read(|index| Some(index.queries.by_name(name)?.definition.id.clone()));
-        if reserved.iter().chain(&indexed).any(|owner| is_other_query(draft, owner)) {
-            ensure!(!name.is_empty(), "a query template with an empty name already exists");
+        let reserved = draft
+            .get(&keys::query_name(name))
+            .and_then(|stored| String::from_utf8(stored.value.into()).ok());
+        let indexed = store
+            .catalog
+            .read(|index| Some(index.queries.by_name(name)?.definition.id.clone()));
+        if reserved
+            .iter()
+            .chain(&indexed)
+            .any(|owner| is_other_query(draft, owner))
+        {
+            ensure!(
+                !name.is_empty(),
+                "a query template with an empty name already exists"
+            );
             return Err(api_error!("name '{name}' aliases an existing query name"));
         }
         draft.put(keys::query_name(name), id.clone().into());
@@ -95,7 +140,12 @@ fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> 
 /// Frees the name of a query, which must exist.
 fn release_name(draft: &mut Draft, id: &str, verb: &str) -> Result<()> {
     let missing = || api_error!("Cannot {verb} non-existent prepared query: '{id}'");
-    let key = keys::query_name(&draft.get_json::<Definition>(&keys::query(id)).ok_or_else(missing)?.name);
+    let key = keys::query_name(
+        &draft
+            .get_json::<Definition>(&keys::query(id))
+            .ok_or_else(missing)?
+            .name,
+    );
     if draft.get(&key).is_some_and(|stored| stored.value == id) {
         draft.delete(&key);
     }
@@ -126,9 +176,13 @@ impl Meta {
 pub(super) async fn execute(request: &Request) -> Result<Response> {
     let (store, region) = (&request.store, &request.region()?);
     let [limit, connect] = ["limit", "connect"].map(|name| request.non_empty(name).unwrap_or("0"));
-    let limit: isize = limit.parse().map_err(|_| api_error!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"))?;
+    let limit: isize = limit
+        .parse()
+        .map_err(|_| api_error!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"))?;
     let connect = go::parse_bool(connect).ok_or_else(|| {
-        api_error!("Error parsing 'connect' value: strconv.ParseBool: parsing {connect:?}: invalid syntax")
+        api_error!(
+            "Error parsing 'connect' value: strconv.ParseBool: parsing {connect:?}: invalid syntax"
+        )
     })?;
     let near = request.param("near").unwrap_or_default();
     let (options, view, mut query) = prepare(request).await?;
@@ -136,13 +190,29 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
     loop {
         let is_watchable = query.prepared.definition.meridian.watch;
         let blocks = is_watchable && options.index > 0;
-        let waiter = store.catalog.waiter(if blocks { topics(store, &query, region) } else { Vec::new() });
-        let needs_agent = or_default(near, &query.service().near) == "_agent" && *region == store.region;
+        let waiter = store.catalog.waiter(if blocks {
+            topics(store, &query, region)
+        } else {
+            Vec::new()
+        });
+        let needs_agent =
+            or_default(near, &query.service().near) == "_agent" && *region == store.region;
         let agent = needs_agent.then(|| request.agent().name);
-        let lookup = QueryOptions { region, agent: agent.as_deref(), near, source: Some(request.source()), limit: limit.max(0) as usize, connect };
+        let lookup = QueryOptions {
+            region,
+            agent: agent.as_deref(),
+            near,
+            source: Some(request.source()),
+            limit: limit.max(0) as usize,
+            connect,
+        };
         let result = lookup::execute(&store.catalog, &store.regions, &query, lookup);
         let index = if is_watchable { result.index } else { 1 };
-        if !blocks || *first_index.get_or_insert(index) != index || index > options.index || options.must_return() {
+        if !blocks
+            || *first_index.get_or_insert(index) != index
+            || index > options.index
+            || options.must_return()
+        {
             let response = render(&query, &result, &Meta::new(store, &options, &view));
             return Ok(options.add_headers(response, &view, index));
         }
@@ -176,7 +246,11 @@ async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, Resolved)>
     let options = ReadOptions::with_default(request, Some(Level::Serializable))?;
     let view = request.store.admit(options.level).await?;
     let mut query = resolve(request);
-    if query.is_err() && !["stale", "max_stale", "cached"].into_iter().any(|name| request.has(name)) {
+    if query.is_err()
+        && !["stale", "max_stale", "cached"]
+            .into_iter()
+            .any(|name| request.has(name))
+    {
         // Another gateway may have just created it.
         request.store.try_catch_up(Level::Linearizable).await;
         query = resolve(request);
@@ -185,35 +259,57 @@ async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, Resolved)>
 }
 
 fn resolve(request: &Request) -> Result<Resolved> {
-    request.store.catalog.read(|index| index.queries.resolve(&request.name)).map_err(|error| match error {
-        ResolveError::NotFound => api_error!(NOT_FOUND, "{error}"),
-        ResolveError::TemplateById | ResolveError::EmptyName => api_error!("{error}"),
-    })
+    request
+        .store
+        .catalog
+        .read(|index| index.queries.resolve(&request.name))
+        .map_err(|error| match error {
+            ResolveError::NotFound => api_error!(NOT_FOUND, "{error}"),
+            ResolveError::TemplateById | ResolveError::EmptyName => api_error!("{error}"),
+        })
 }
 
 fn topics(store: &Store, query: &Resolved, first: &str) -> Vec<Topic> {
-    let topic = |region: Arc<str>| Topic::Service(Lowercase::new(&region), Lowercase::new(&query.service().service));
-    lookup::candidate_regions(&store.regions, query, first).map(topic).chain([Topic::Queries]).collect()
+    let topic = |region: Arc<str>| {
+        Topic::Service(
+            Lowercase::new(&region),
+            Lowercase::new(&query.service().service),
+        )
+    };
+    lookup::candidate_regions(&store.regions, query, first)
+        .map(topic)
+        .chain([Topic::Queries])
+        .collect()
 }
 
 /// Builds the body by hand, to reuse the cached JSON of each instance.
 fn render(query: &Resolved, result: &QueryResult, meta: &Meta) -> Response {
     let instances = result.instances.iter().map(|instance| instance.json());
-    let (service, ttl) = (json!(query.service().service), json!(query.prepared.definition.dns.ttl));
+    let (service, ttl) = (
+        json!(query.service().service),
+        json!(query.prepared.definition.dns.ttl),
+    );
     let (region, failovers) = (json!(*result.region), result.failovers);
-    let mut body = Vec::with_capacity(512 + instances.clone().map(|json| json.len() + 1).sum::<usize>());
+    let mut body =
+        Vec::with_capacity(512 + instances.clone().map(|json| json.len() + 1).sum::<usize>());
     body.extend(format!(r#"{{"Service":{service},"Nodes":"#).as_bytes());
     append_array(&mut body, instances);
-    body.extend(format!(r#","DNS":{{"TTL":{ttl}}},"Datacenter":{region},"Failovers":{failovers},"#).as_bytes());
+    body.extend(
+        format!(r#","DNS":{{"TTL":{ttl}}},"Datacenter":{region},"Failovers":{failovers},"#)
+            .as_bytes(),
+    );
     body.extend(&to_json(meta)[1..]);
     let response = Response::raw_json(body);
     if result.stale_regions.is_empty() {
         return response;
     }
-    let stale = result.stale_regions.iter().map(|(region, outcome)| match outcome {
-        StaleOutcome::Empty => format!("{region};empty"),
-        StaleOutcome::Skipped(age) => format!("{region};skipped;age={}ms", age.as_millis()),
-        StaleOutcome::Served(age) => format!("{region};served;age={}ms", age.as_millis()),
-    });
+    let stale = result
+        .stale_regions
+        .iter()
+        .map(|(region, outcome)| match outcome {
+            StaleOutcome::Empty => format!("{region};empty"),
+            StaleOutcome::Skipped(age) => format!("{region};skipped;age={}ms", age.as_millis()),
+            StaleOutcome::Served(age) => format!("{region};served;age={}ms", age.as_millis()),
+        });
     response.with_header("x-meridian-regions", Vec::from_iter(stale).join(", "))
 }

@@ -13,7 +13,10 @@ use crate::{
     draft::Draft,
     error::{ApiError, Result, api_error, ensure},
     go,
-    model::{CheckDefinition, CheckRecord, Origin, ServiceAddress, ServiceRecord, Status, is_unspecified, or_default},
+    model::{
+        CheckDefinition, CheckRecord, Origin, ServiceAddress, ServiceRecord, Status,
+        is_unspecified, or_default,
+    },
     nodes::{Agent, SERF_HEALTH},
     registration::NodeRef,
 };
@@ -55,10 +58,18 @@ struct CheckRegistration {
 
 impl CheckRegistration {
     /// Validates the check, and binds it to the client's machine and to this gateway.
-    fn into_record(self, request: &Request, agent: &Agent, default_id: &str) -> Result<CheckRecord> {
+    fn into_record(
+        self,
+        request: &Request,
+        agent: &Agent,
+        default_id: &str,
+    ) -> Result<CheckRecord> {
         ensure!(
-            [&self.script, &self.docker_container_id, &self.os_service].into_iter().all(String::is_empty)
-                && self.script_args.is_empty() && self.args.is_empty(),
+            [&self.script, &self.docker_container_id, &self.os_service]
+                .into_iter()
+                .all(String::is_empty)
+                && self.script_args.is_empty()
+                && self.args.is_empty(),
             "Scripts are disabled on this agent from remote calls: a gateway cannot run script, Docker or OS \
              service checks on the client's machine. Use a TTL, HTTP, TCP, UDP, gRPC or H2PING check."
         );
@@ -75,15 +86,24 @@ impl CheckRegistration {
             kind: definition.kind().to_owned(),
             definition,
             origin: Origin::Agent,
-            runner: if agent.is_other_gateway() { String::new() } else { request.store.name.clone() },
+            runner: if agent.is_other_gateway() {
+                String::new()
+            } else {
+                request.store.name.clone()
+            },
             machine: agent.machine,
             ..CheckRecord::default()
         };
         if record.check_id.eq_ignore_ascii_case(SERF_HEALTH) {
             return Err(invalid("the ID serfHealth is reserved; choose another"));
         }
-        let access = request.checks.policy.access(agent.machine, agent.machine.is_none());
-        access.validate(&record).map_err(|problem| invalid(&problem))?;
+        let access = request
+            .checks
+            .policy
+            .access(agent.machine, agent.machine.is_none());
+        access
+            .validate(&record)
+            .map_err(|problem| invalid(&problem))?;
         Ok(record)
     }
 }
@@ -97,12 +117,23 @@ fn normalize(mut check: CheckDefinition) -> Result<CheckDefinition, &'static str
         ("alias", _, _) => return Err("TTL must be not be set for Alias checks"),
         ("", _, _) => return Err("TTL must be > 0 for TTL checks"),
         (_, 1.., _) => check.interval = check.interval.max(INTERVAL_MIN),
-        _ => return Err("Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks"),
+        _ => {
+            return Err(
+                "Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks",
+            );
+        }
     }
-    if check.failures_before_critical > 0 && check.failures_before_warning > check.failures_before_critical {
+    if check.failures_before_critical > 0
+        && check.failures_before_warning > check.failures_before_critical
+    {
         return Err("FailuresBeforeWarning can't be higher than FailuresBeforeCritical");
     }
-    for nanos in [&mut check.interval, &mut check.timeout, &mut check.ttl, &mut check.deregister_critical_service_after] {
+    for nanos in [
+        &mut check.interval,
+        &mut check.timeout,
+        &mut check.ttl,
+        &mut check.deregister_critical_service_after,
+    ] {
         *nanos = 0.max(*nanos);
     }
     Ok(check)
@@ -116,9 +147,14 @@ pub(super) async fn service(request: &Request) -> Result<Response> {
     let mut checks = Vec::new();
     for (mut check, number) in body.check.into_iter().chain(body.checks).zip(1..) {
         let suffix = if count > 1 { &format!(":{number}") } else { "" };
-        check.name = or_default(&check.name, &format!("Service '{}' check", service.service)).to_owned();
+        check.name =
+            or_default(&check.name, &format!("Service '{}' check", service.service)).to_owned();
         check.service_id = service.id.clone();
-        checks.push(check.into_record(request, &agent, &format!("service:{}{suffix}", service.id))?);
+        checks.push(check.into_record(
+            request,
+            &agent,
+            &format!("service:{}{suffix}", service.id),
+        )?);
     }
     let replace = matches!(request.param("replace-existing-checks"), Some("" | "true"));
     let node = store.node(&agent.name);
@@ -126,17 +162,25 @@ pub(super) async fn service(request: &Request) -> Result<Response> {
         agent.ensure_node(store, draft);
         node.put_service(draft, service.clone())?;
         for old in node.service_checks(draft, &store.catalog, &service.id) {
-            if replace && !checks.iter().any(|new| new.check_id.eq_ignore_ascii_case(&old.check_id)) {
+            if replace
+                && !checks
+                    .iter()
+                    .any(|new| new.check_id.eq_ignore_ascii_case(&old.check_id))
+            {
                 draft.delete(&node.check_key(&old.check_id));
             } else {
                 // Updates the check's copy of the service's name and tags.
                 node.put_check(draft, old)?;
             }
         }
-        checks.iter().try_for_each(|check| put_keeping_status(draft, node, check.clone()))
+        checks
+            .iter()
+            .try_for_each(|check| put_keeping_status(draft, node, check.clone()))
     };
     store.write(plan).await?;
-    checks.iter().for_each(|check| request.checks.registered(check));
+    checks
+        .iter()
+        .for_each(|check| request.checks.registered(check));
     Ok(Response::default())
 }
 
@@ -144,13 +188,29 @@ pub(super) async fn service(request: &Request) -> Result<Response> {
 fn complete_service(mut service: ServiceRecord, name: String) -> Result<ServiceRecord> {
     // Only the catalog API has these two fields.
     for (field, value) in [("Node", &service.node), ("Service", &service.service)] {
-        ensure!(value.is_empty(), BAD_REQUEST, "Request decode failed: json: unknown field {field:?}");
+        ensure!(
+            value.is_empty(),
+            BAD_REQUEST,
+            "Request decode failed: json: unknown field {field:?}"
+        );
     }
     ensure!(!name.is_empty(), BAD_REQUEST, "Missing service name");
-    ensure!(!is_unspecified(&service.address), BAD_REQUEST, "Invalid service address");
-    for (field, value) in service.connect.iter().filter_map(|connect| connect.as_object()).flatten() {
+    ensure!(
+        !is_unspecified(&service.address),
+        BAD_REQUEST,
+        "Invalid service address"
+    );
+    for (field, value) in service
+        .connect
+        .iter()
+        .filter_map(|connect| connect.as_object())
+        .flatten()
+    {
         ensure!(
-            value.is_null() || !field.replace('_', "").eq_ignore_ascii_case("SidecarService"),
+            value.is_null()
+                || !field
+                    .replace('_', "")
+                    .eq_ignore_ascii_case("SidecarService"),
             BAD_REQUEST,
             "Connect.SidecarService is not supported: Meridian has no service mesh. Remove the field, or \
              register the proxy as its own service with Kind \"connect-proxy\"."
@@ -159,9 +219,16 @@ fn complete_service(mut service: ServiceRecord, name: String) -> Result<ServiceR
     service.id = or_default(&service.id, &name).to_owned();
     service.service = name;
     if let Ok(ip) = service.address.parse::<IpAddr>() {
-        for tag in if ip.is_ipv4() { ["lan_ipv4", "wan_ipv4"] } else { ["lan_ipv6", "wan_ipv6"] } {
+        for tag in if ip.is_ipv4() {
+            ["lan_ipv4", "wan_ipv4"]
+        } else {
+            ["lan_ipv6", "wan_ipv6"]
+        } {
             let (address, port) = (service.address.clone(), service.port);
-            service.tagged_addresses.entry(tag.to_owned()).or_insert(ServiceAddress { address, port });
+            service
+                .tagged_addresses
+                .entry(tag.to_owned())
+                .or_insert(ServiceAddress { address, port });
         }
     }
     Ok(service)
@@ -194,8 +261,16 @@ pub(super) async fn check(request: &Request) -> Result<Response> {
 }
 
 pub(super) async fn deregister_service(request: &Request) -> Result<Response> {
-    let (store, agent, id) = (&request.store, request.agent(), request.required_name("service ID")?);
-    let plan = |draft: &mut Draft| match store.node(&agent.name).delete_agent_service(draft, &store.catalog, id) {
+    let (store, agent, id) = (
+        &request.store,
+        request.agent(),
+        request.required_name("service ID")?,
+    );
+    let plan = |draft: &mut Draft| match store.node(&agent.name).delete_agent_service(
+        draft,
+        &store.catalog,
+        id,
+    ) {
         true => Ok(Response::default()),
         false => Err(unknown("service", id)),
     };
@@ -205,7 +280,8 @@ pub(super) async fn deregister_service(request: &Request) -> Result<Response> {
 pub(super) async fn deregister_check(request: &Request) -> Result<Response> {
     let id = request.required_name("check ID")?;
     let key = request.store.node(&request.agent().name).check_key(id);
-    let plan = |draft: &mut Draft| match !id.eq_ignore_ascii_case(SERF_HEALTH) && draft.delete(&key) {
+    let plan = |draft: &mut Draft| match !id.eq_ignore_ascii_case(SERF_HEALTH) && draft.delete(&key)
+    {
         true => Ok(Response::default()),
         false => Err(unknown("check", id)),
     };
@@ -217,20 +293,33 @@ pub(super) async fn set_status(request: &Request, status: Status) -> Result<Resp
 }
 
 pub(super) async fn update_check(request: &Request) -> Result<Response> {
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Update {
-    status: String,
-    output: String,
-}
+    #[derive(Clone, Debug, Default, Deserialize)]
+    #[serde(default, rename_all = "PascalCase")]
+    struct Update {
+        status: String,
+        output: String,
+    }
     let Update { status, output } = request.json(Mode::Strict)?;
-    let status = Status::parse(&status).ok_or_else(|| api_error!(BAD_REQUEST, "Invalid check status: '{status}'"))?;
+    let status = Status::parse(&status)
+        .ok_or_else(|| api_error!(BAD_REQUEST, "Invalid check status: '{status}'"))?;
     heartbeat(request, status, &output).await
 }
 
 async fn heartbeat(request: &Request, status: Status, output: &str) -> Result<Response> {
-    let (store, agent, id) = (&request.store, request.agent(), request.required_name("check ID")?);
-    let check = store.find(|index| index.region(&store.region).node(&agent.name).stored(id).cloned()).await?;
+    let (store, agent, id) = (
+        &request.store,
+        request.agent(),
+        request.required_name("check ID")?,
+    );
+    let check = store
+        .find(|index| {
+            index
+                .region(&store.region)
+                .node(&agent.name)
+                .stored(id)
+                .cloned()
+        })
+        .await?;
     let check = check.ok_or_else(|| unknown("check", id))?;
     let has_ttl = check.record.definition.ttl != 0 && check.record.origin == Origin::Agent;
     ensure!(has_ttl, "CheckID {id:?} does not have associated TTL");
@@ -240,16 +329,30 @@ async fn heartbeat(request: &Request, status: Status, output: &str) -> Result<Re
 
 pub(super) async fn service_maintenance(request: &Request) -> Result<Response> {
     let id = request.required_name("service ID")?;
-    maintenance(request, "Service", &format!("{SERVICE_MAINTENANCE}{id}"), id).await
+    maintenance(
+        request,
+        "Service",
+        &format!("{SERVICE_MAINTENANCE}{id}"),
+        id,
+    )
+    .await
 }
 
 pub(super) async fn node_maintenance(request: &Request) -> Result<Response> {
     maintenance(request, "Node", NODE_MAINTENANCE, "").await
 }
 
-async fn maintenance(request: &Request, kind: &str, check_id: &str, service_id: &str) -> Result<Response> {
-    let enable = request.param("enable").ok_or_else(|| api_error!(BAD_REQUEST, "Missing value for enable"))?;
-    let enable = go::parse_bool(enable).ok_or_else(|| api_error!(BAD_REQUEST, "Invalid value for enable: {enable:?}"))?;
+async fn maintenance(
+    request: &Request,
+    kind: &str,
+    check_id: &str,
+    service_id: &str,
+) -> Result<Response> {
+    let enable = request
+        .param("enable")
+        .ok_or_else(|| api_error!(BAD_REQUEST, "Missing value for enable"))?;
+    let enable = go::parse_bool(enable)
+        .ok_or_else(|| api_error!(BAD_REQUEST, "Invalid value for enable: {enable:?}"))?;
     let default_reason = format!(
         "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message.",
         kind.to_lowercase()
@@ -258,7 +361,9 @@ async fn maintenance(request: &Request, kind: &str, check_id: &str, service_id: 
         check_id: check_id.to_owned(),
         name: format!("{kind} Maintenance Mode"),
         status: Status::Critical,
-        notes: request.non_empty("reason").map_or(default_reason, str::to_owned),
+        notes: request
+            .non_empty("reason")
+            .map_or(default_reason, str::to_owned),
         service_id: service_id.to_owned(),
         kind: "maintenance".to_owned(),
         ..CheckRecord::default()
@@ -281,5 +386,8 @@ async fn maintenance(request: &Request, kind: &str, check_id: &str, service_id: 
 }
 
 fn unknown(kind: &str, id: &str) -> ApiError {
-    api_error!(NOT_FOUND, "Unknown {kind} ID {id:?}. Ensure that the {kind} ID is passed, not the {kind} name.")
+    api_error!(
+        NOT_FOUND,
+        "Unknown {kind} ID {id:?}. Ensure that the {kind} ID is passed, not the {kind} name."
+    )
 }

@@ -35,14 +35,22 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn new(store: Arc<Store>, checks: Arc<Checks>, parts: Parts, body: Vec<u8>, peer: IpAddr) -> Result<Self> {
+    pub(super) fn new(
+        store: Arc<Store>,
+        checks: Arc<Checks>,
+        parts: Parts,
+        body: Vec<u8>,
+        peer: IpAddr,
+    ) -> Result<Self> {
         let query = parts.uri.query().unwrap_or_default();
         Ok(Self {
             store,
             checks,
             path: decode_path(parts.uri.path())?,
             name: String::new(),
-            params: url::form_urlencoded::parse(query.as_bytes()).into_owned().collect(),
+            params: url::form_urlencoded::parse(query.as_bytes())
+                .into_owned()
+                .collect(),
             method: parts.method,
             headers: parts.headers,
             body,
@@ -58,7 +66,9 @@ impl Request {
 
     /// Returns all values of a query parameter.
     pub(super) fn params(&self, name: &'static str) -> impl Iterator<Item = &str> {
-        self.params.iter().filter_map(move |(key, value)| (key == name).then_some(value.as_str()))
+        self.params
+            .iter()
+            .filter_map(move |(key, value)| (key == name).then_some(value.as_str()))
     }
 
     pub(super) fn param(&self, name: &'static str) -> Option<&str> {
@@ -78,7 +88,8 @@ impl Request {
     }
 
     pub(super) fn json<T: DeserializeOwned>(&self, mode: Mode) -> Result<T> {
-        decode::from_slice(&self.body, mode).map_err(|error| api_error!(BAD_REQUEST, "Request decode failed: {error}"))
+        decode::from_slice(&self.body, mode)
+            .map_err(|error| api_error!(BAD_REQUEST, "Request decode failed: {error}"))
     }
 
     /// Applies Consul's size limit to the body. `setting` is Consul's name for that limit.
@@ -94,7 +105,8 @@ impl Request {
     }
 
     pub(super) fn filter(&self, schema: &'static Schema) -> Result<Filter> {
-        self.non_empty("filter").map_or(Ok(Filter::default()), |text| Filter::new(text, schema))
+        self.non_empty("filter")
+            .map_or(Ok(Filter::default()), |text| Filter::new(text, schema))
     }
 
     pub(super) fn is_discovery(&self) -> bool {
@@ -110,18 +122,31 @@ impl Request {
     pub(super) fn region_from_body(&self, datacenter: &str) -> Result<String> {
         let param = self.non_empty("datacenter").or(self.non_empty("dc"));
         let region = or_default(datacenter, param.unwrap_or(&self.store.region)).to_lowercase();
-        ensure!(region == self.store.region || self.store.known_regions().contains(&region), "No path to datacenter");
+        ensure!(
+            region == self.store.region || self.store.known_regions().contains(&region),
+            "No path to datacenter"
+        );
         Ok(region)
     }
 
     /// Returns the client's machine.
     pub(super) fn agent(&self) -> Agent {
-        Agent::for_client(&self.store, self.machine(&self.store.config.trusted_proxies))
+        Agent::for_client(
+            &self.store,
+            self.machine(&self.store.config.trusted_proxies),
+        )
     }
 
     /// Returns the address that the client claims to have. Use it only to sort results.
     pub(super) fn source(&self) -> IpAddr {
-        let first_hop = || self.header("x-forwarded-for")?.split(',').next()?.trim().parse().ok();
+        let first_hop = || {
+            self.header("x-forwarded-for")?
+                .split(',')
+                .next()?
+                .trim()
+                .parse()
+                .ok()
+        };
         first_hop().unwrap_or(self.peer).to_canonical()
     }
 
@@ -150,9 +175,17 @@ impl Request {
 
 fn decode_path(path: &str) -> Result<String> {
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    let decoded = percent_decode_str(path).decode_utf8().ok().filter(|_| path.split('%').skip(1).all(is_escape));
-    let decoded = decoded.ok_or_else(|| api_error!(BAD_REQUEST, "Bad request: invalid escape in the URL path"))?;
-    ensure!(!decoded.contains(char::is_control), BAD_REQUEST, "Bad request: URL path contains non-printable characters");
+    let decoded = percent_decode_str(path)
+        .decode_utf8()
+        .ok()
+        .filter(|_| path.split('%').skip(1).all(is_escape));
+    let decoded = decoded
+        .ok_or_else(|| api_error!(BAD_REQUEST, "Bad request: invalid escape in the URL path"))?;
+    ensure!(
+        !decoded.contains(char::is_control),
+        BAD_REQUEST,
+        "Bad request: URL path contains non-printable characters"
+    );
     Ok(decoded.into_owned())
 }
 
@@ -162,7 +195,10 @@ mod tests {
 
     #[test]
     fn path_is_decoded_once_and_must_be_printable() {
-        assert_eq!(decode_path("/v1/kv/a%2Fb//c+d/%252f").unwrap(), "/v1/kv/a/b//c+d/%2f");
+        assert_eq!(
+            decode_path("/v1/kv/a%2Fb//c+d/%252f").unwrap(),
+            "/v1/kv/a/b//c+d/%2f"
+        );
         for path in ["/a%0ab", "/%ff", "/%zz", "/%2"] {
             assert_eq!(decode_path(path).unwrap_err().status, 400, "{path}");
         }

@@ -29,7 +29,8 @@ pub(super) struct Response(pub(super) http::Response<Bytes>);
 
 impl Response {
     pub(super) fn new(content_type: &'static str, body: impl Into<Bytes>) -> Self {
-        Self(http::Response::new(body.into())).with_header("content-type", HeaderValue::from_static(content_type))
+        Self(http::Response::new(body.into()))
+            .with_header("content-type", HeaderValue::from_static(content_type))
     }
 
     pub(super) fn json(value: &impl Serialize) -> Self {
@@ -58,7 +59,11 @@ impl Response {
     }
 
     /// Adds a header, unless the value is invalid.
-    pub(super) fn with_header(mut self, name: &'static str, value: impl TryInto<HeaderValue>) -> Self {
+    pub(super) fn with_header(
+        mut self,
+        name: &'static str,
+        value: impl TryInto<HeaderValue>,
+    ) -> Self {
         if let Ok(value) = value.try_into() {
             self.0.headers_mut().insert(name, value);
         }
@@ -67,8 +72,13 @@ impl Response {
 
     /// Indents a JSON body.
     pub(super) fn pretty(mut self) -> Self {
-        let mut writer = Serializer::with_formatter(Vec::new(), PrettyFormatter::with_indent(b"    "));
-        if self.0.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == JSON)
+        let mut writer =
+            Serializer::with_formatter(Vec::new(), PrettyFormatter::with_indent(b"    "));
+        if self
+            .0
+            .headers()
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|kind| kind == JSON)
             && let Ok(value) = serde_json::from_slice::<Value>(self.0.body())
             && value.serialize(&mut writer).is_ok()
         {
@@ -80,7 +90,10 @@ impl Response {
     /// Compresses the body if that is worthwhile.
     pub(super) async fn compressed(mut self) -> Self {
         let body = self.0.body_mut();
-        if body.len() >= GZIP_BYTES_MIN && let Some(compressed) = gzip(body).await && compressed.len() < body.len() {
+        if body.len() >= GZIP_BYTES_MIN
+            && let Some(compressed) = gzip(body).await
+            && compressed.len() < body.len()
+        {
             *body = compressed;
             return self.with_header("content-encoding", "gzip");
         }
@@ -110,10 +123,20 @@ pub(super) fn append_array<'a>(json: &mut Vec<u8>, items: impl Iterator<Item = &
 
 pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
     let accepts = |coding: &str| {
-        let lines = headers.get_all(header::ACCEPT_ENCODING).iter().flat_map(HeaderValue::to_str);
-        let mut entries = lines.flat_map(|line| line.split(',')).map(|entry| entry.split_once(';').unwrap_or((entry, "")));
+        let lines = headers
+            .get_all(header::ACCEPT_ENCODING)
+            .iter()
+            .flat_map(HeaderValue::to_str);
+        let mut entries = lines
+            .flat_map(|line| line.split(','))
+            .map(|entry| entry.split_once(';').unwrap_or((entry, "")));
         let (_, weight) = entries.find(|(name, _)| name.trim().eq_ignore_ascii_case(coding))?;
-        Some(weight.trim().strip_prefix("q=").is_none_or(|q| q.parse().is_ok_and(|q: f32| q > 0.0)))
+        Some(
+            weight
+                .trim()
+                .strip_prefix("q=")
+                .is_none_or(|q| q.parse().is_ok_and(|q: f32| q > 0.0)),
+        )
     };
     accepts("gzip").or_else(|| accepts("*")).unwrap_or(false)
 }
@@ -149,7 +172,9 @@ mod tests {
 
     #[test]
     fn accept_encoding_is_parsed() {
-        assert!(accepted(&["gzip"]) && accepted(&["deflate, GZIP;q=0.5"]) && accepted(&["br", "gzip"]));
+        assert!(
+            accepted(&["gzip"]) && accepted(&["deflate, GZIP;q=0.5"]) && accepted(&["br", "gzip"])
+        );
         assert!(accepted(&["*"]) && !accepted(&["*, gzip;q=0"]));
         assert!(!accepted(&[]) && !accepted(&["identity"]) && !accepted(&["gzip;q=0"]));
     }
@@ -157,12 +182,25 @@ mod tests {
     #[tokio::test]
     async fn only_large_compressible_bodies_are_compressed() {
         let noise = (0..GZIP_BYTES_MIN * 2).map(|_| fastrand::u8(..)).collect();
-        for (body, is_compressed) in [(vec![7; GZIP_BYTES_MIN - 1], false), (noise, false), (vec![7; CHUNK_BYTES + 1], true)] {
+        for (body, is_compressed) in [
+            (vec![7; GZIP_BYTES_MIN - 1], false),
+            (noise, false),
+            (vec![7; CHUNK_BYTES + 1], true),
+        ] {
             let Response(response) = Response::raw_json(body.clone()).compressed().await;
-            assert_eq!(response.headers().contains_key(header::CONTENT_ENCODING), is_compressed);
+            assert_eq!(
+                response.headers().contains_key(header::CONTENT_ENCODING),
+                is_compressed
+            );
             let mut decoded = Vec::new();
             let _ = flate2::read::GzDecoder::new(&response.body()[..]).read_to_end(&mut decoded);
-            assert!(body == if is_compressed { decoded } else { response.body().to_vec() });
+            assert!(
+                body == if is_compressed {
+                    decoded
+                } else {
+                    response.body().to_vec()
+                }
+            );
         }
     }
 }

@@ -6,7 +6,11 @@ use meridian_keyspace::LeaseId;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{blocking::{read, read_optional}, request::Request, response::Response};
+use super::{
+    blocking::{read, read_optional},
+    request::Request,
+    response::Response,
+};
 use crate::{
     catalog::{Index, Topic},
     decode::Mode,
@@ -46,10 +50,15 @@ struct ServiceCheck {
 
 impl CreateRequest {
     fn into_record(self, default_node: &str) -> Result<SessionRecord> {
-        let lock_delay = match self.lock_delay.map_or(Ok(LOCK_DELAY_DEFAULT), go::nanos::deserialize) {
+        let lock_delay = match self
+            .lock_delay
+            .map_or(Ok(LOCK_DELAY_DEFAULT), go::nanos::deserialize)
+        {
             // Consul reads a small number as seconds.
             Ok(seconds @ 1..1000) => seconds * SECOND,
-            result => result.map_err(|error| api_error!(BAD_REQUEST, "Request decode failed: {error}"))?,
+            result => {
+                result.map_err(|error| api_error!(BAD_REQUEST, "Request decode failed: {error}"))?
+            }
         };
         Ok(SessionRecord {
             id: random_uuid(),
@@ -62,8 +71,15 @@ impl CreateRequest {
                 other => return Err(api_error!("Invalid Behavior setting '{other}'")),
             },
             ttl: self.ttl,
-            node_checks: self.node_checks.or(self.checks).unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]),
-            service_checks: self.service_checks.into_iter().map(|check| check.id).collect(),
+            node_checks: self
+                .node_checks
+                .or(self.checks)
+                .unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]),
+            service_checks: self
+                .service_checks
+                .into_iter()
+                .map(|check| check.id)
+                .collect(),
             ..SessionRecord::default()
         })
     }
@@ -80,7 +96,11 @@ pub(super) async fn create(request: &Request) -> Result<Response> {
         Ok(0) => LeaseId::NONE,
         // Consul also waits for twice the TTL.
         Ok(ttl) if TTL_RANGE.contains(&ttl) => store.grant_lease(2 * go::to_duration(ttl)).await?,
-        Ok(ttl) => return Err(api_error!("Invalid Session TTL '{ttl}', must be between [10s=24h0m0s]")),
+        Ok(ttl) => {
+            return Err(api_error!(
+                "Invalid Session TTL '{ttl}', must be between [10s=24h0m0s]"
+            ));
+        }
         Err(error) => return Err(api_error!("Session TTL '{}' invalid: {error}", record.ttl)),
     };
     record.lease = lease.get();
@@ -91,8 +111,13 @@ pub(super) async fn create(request: &Request) -> Result<Response> {
         }
         node.require(draft)?;
         for id in record.node_checks.iter().chain(&record.service_checks) {
-            let check: CheckRecord = draft.get_json(&node.check_key(id)).ok_or_else(|| api_error!("Missing check '{id}' registration"))?;
-            ensure!(check.status != Status::Critical, "Check '{id}' is in critical state");
+            let check: CheckRecord = draft
+                .get_json(&node.check_key(id))
+                .ok_or_else(|| api_error!("Missing check '{id}' registration"))?;
+            ensure!(
+                check.status != Status::Critical,
+                "Check '{id}' is in critical state"
+            );
         }
         draft.put_json(keys::session(&region, &record.id), &record);
         if !lease.is_none() {
@@ -108,14 +133,22 @@ pub(super) async fn create(request: &Request) -> Result<Response> {
 }
 
 pub(super) async fn destroy(request: &Request) -> Result<Response> {
-    sessions::end(&request.store, request.required_name("session")?, EndReason::Destroyed).await?;
+    sessions::end(
+        &request.store,
+        request.required_name("session")?,
+        EndReason::Destroyed,
+    )
+    .await?;
     Ok(Response::json(&true))
 }
 
 pub(super) async fn renew(request: &Request) -> Result<Response> {
     let (store, id) = (&request.store, request.required_name("session")?);
     if let Some(session) = store.find(|index| find(index, id)).await?
-        && (session.record.lease == 0 || store.renew_lease(LeaseId::new(session.record.lease)).await?)
+        && (session.record.lease == 0
+            || store
+                .renew_lease(LeaseId::new(session.record.lease))
+                .await?)
     {
         return Ok(render([session]));
     }
@@ -128,7 +161,13 @@ pub(super) async fn info(request: &Request) -> Result<Response> {
         Some(session) => (Some(Arc::clone(&session)), session.indexes.modify),
         None => (None, index.region(&region).sessions_index.get()),
     };
-    read_optional(request, Topic::Sessions(Lowercase::new(&region)), query, render).await
+    read_optional(
+        request,
+        Topic::Sessions(Lowercase::new(&region)),
+        query,
+        render,
+    )
+    .await
 }
 
 pub(super) async fn list_for_node(request: &Request) -> Result<Response> {
@@ -138,15 +177,32 @@ pub(super) async fn list_for_node(request: &Request) -> Result<Response> {
 pub(super) async fn list(request: &Request, node: Option<&str>) -> Result<Response> {
     let region = request.region()?;
     let query = |index: &Index| {
-        let sessions = index.sessions.values().filter(|session| session.region == region && !session.record.ending);
-        let sessions = sessions.filter(|session| node.is_none_or(|node| node.eq_ignore_ascii_case(&session.record.node)));
-        (Vec::from_iter(sessions.cloned()), index.region(&region).sessions_index.get())
+        let sessions = index
+            .sessions
+            .values()
+            .filter(|session| session.region == region && !session.record.ending);
+        let sessions = sessions.filter(|session| {
+            node.is_none_or(|node| node.eq_ignore_ascii_case(&session.record.node))
+        });
+        (
+            Vec::from_iter(sessions.cloned()),
+            index.region(&region).sessions_index.get(),
+        )
     };
-    read(request, Topic::Sessions(Lowercase::new(&region)), query, render).await
+    read(
+        request,
+        Topic::Sessions(Lowercase::new(&region)),
+        query,
+        render,
+    )
+    .await
 }
 
 fn find(index: &Index, id: &str) -> Option<Arc<Session>> {
-    index.session(id).filter(|session| !session.record.ending).cloned()
+    index
+        .session(id)
+        .filter(|session| !session.record.ending)
+        .cloned()
 }
 
 fn render(sessions: impl IntoIterator<Item = Arc<Session>>) -> Response {

@@ -6,7 +6,12 @@ use meridian_runtime::limits::{self, ResponseKind};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use super::{blocking::ReadOptions, kv::{EntryJson, PutMode, delete_cas, put_entry}, request::Request, response::Response};
+use super::{
+    blocking::ReadOptions,
+    kv::{EntryJson, PutMode, delete_cas, put_entry},
+    request::Request,
+    response::Response,
+};
 use crate::{
     decode::{self, Mode},
     draft::{Draft, StoredValue},
@@ -74,24 +79,38 @@ struct Versioned<T: Default> {
 
 impl Op {
     fn is_read(&self) -> bool {
-    let verbs = [
-        self.kv.as_ref().map(|kv| kv.verb.as_str()),
-        self.node.as_ref().map(|op| op.verb.as_str()),
-        self.service.as_ref().map(|op| op.verb.as_str()),
-        self.check.as_ref().map(|op| op.verb.as_str()),
-    ];
-    let reads = |verb: &str| verb.starts_with("get") || verb.starts_with("check-");
-    verbs.into_iter().flatten().all(reads)
+        let verbs = [
+            self.kv.as_ref().map(|kv| kv.verb.as_str()),
+            self.node.as_ref().map(|op| op.verb.as_str()),
+            self.service.as_ref().map(|op| op.verb.as_str()),
+            self.check.as_ref().map(|op| op.verb.as_str()),
+        ];
+        let reads = |verb: &str| verb.starts_with("get") || verb.starts_with("check-");
+        verbs.into_iter().flatten().all(reads)
     }
 }
 
 pub(super) async fn execute(request: &Request) -> Result<Response> {
     let (store, region) = (&*request.store, &request.region()?);
     request.check_size("txn_max_req_len")?;
-    let ops: Vec<Op> = decode::from_slice(&request.body, Mode::Strict).map_err(|error| api_error!(BAD_REQUEST, "Failed to parse body: {error}"))?;
+    let ops: Vec<Op> = decode::from_slice(&request.body, Mode::Strict)
+        .map_err(|error| api_error!(BAD_REQUEST, "Failed to parse body: {error}"))?;
     let count = ops.len();
-    ensure!(count <= OPS_MAX, PAYLOAD_TOO_LARGE, "Transaction contains too many operations ({count} > {OPS_MAX})");
-    let run = |draft: &mut Draft| Transaction { store, draft, region, results: Vec::new(), bytes: 0 }.run(&ops);
+    ensure!(
+        count <= OPS_MAX,
+        PAYLOAD_TOO_LARGE,
+        "Transaction contains too many operations ({count} > {OPS_MAX})"
+    );
+    let run = |draft: &mut Draft| {
+        Transaction {
+            store,
+            draft,
+            region,
+            results: Vec::new(),
+            bytes: 0,
+        }
+        .run(&ops)
+    };
     if ops.iter().all(Op::is_read) {
         let options = ReadOptions::new(request)?;
         let view = store.admit(options.level).await?;
@@ -162,25 +181,51 @@ impl Transaction<'_> {
     }
 
     fn kv(&mut self, op: &KvOp) -> Result<()> {
-        let value = BASE64_STANDARD.decode(&op.value).map_err(|error| api_error!("failed to decode the value: {error}"))?;
+        let value = BASE64_STANDARD
+            .decode(&op.value)
+            .map_err(|error| api_error!("failed to decode the value: {error}"))?;
         let (store, name, verb) = (self.store, &op.key, op.verb.as_str());
         let key = store.kv_key(name);
         let mut put = |mode| put_entry(store, self.draft, name, &value, op.flags, mode);
         match verb {
             "set" => _ = put(PutMode::Set)?,
-            "cas" => ensure!(put(PutMode::Cas(op.index))?, "failed to set key {name:?}, index is stale"),
-            "lock" => ensure!(put(PutMode::Lock(&op.session))?, "failed to lock key {name:?}, lock is already held"),
-            "unlock" => ensure!(put(PutMode::Unlock(&op.session))?, "failed to unlock key {name:?}, lock isn't held, or is held by another session"),
+            "cas" => ensure!(
+                put(PutMode::Cas(op.index))?,
+                "failed to set key {name:?}, index is stale"
+            ),
+            "lock" => ensure!(
+                put(PutMode::Lock(&op.session))?,
+                "failed to lock key {name:?}, lock is already held"
+            ),
+            "unlock" => ensure!(
+                put(PutMode::Unlock(&op.session))?,
+                "failed to unlock key {name:?}, lock isn't held, or is held by another session"
+            ),
             "delete" => _ = self.draft.delete(&key),
-            "delete-cas" => ensure!(delete_cas(self.draft, &key, op.index), "failed to delete key {name:?}, index is stale"),
+            "delete-cas" => ensure!(
+                delete_cas(self.draft, &key, op.index),
+                "failed to delete key {name:?}, index is stale"
+            ),
             "get" => ensure!(self.draft.exists(&key), "key {name:?} doesn't exist"),
             "get-or-empty" => {}
             "check-not-exists" => ensure!(!self.draft.exists(&key), "key {name:?} exists"),
             "check-session" | "check-index" => {
-                let stored = self.draft.get(&key).ok_or_else(|| api_error!("failed to check key {name:?}, doesn't exist"))?;
-                let (session, index) = (Entry::decode(&stored.value).session, stored.indexes.modify);
-                ensure!(verb != "check-session" || session.eq_ignore_ascii_case(&op.session), "failed session check for key {name:?}, current session {session:?} != {:?}", op.session);
-                ensure!(verb != "check-index" || index == op.index, "failed index check for key {name:?}, current modify index {index} != {}", op.index);
+                let stored = self
+                    .draft
+                    .get(&key)
+                    .ok_or_else(|| api_error!("failed to check key {name:?}, doesn't exist"))?;
+                let (session, index) =
+                    (Entry::decode(&stored.value).session, stored.indexes.modify);
+                ensure!(
+                    verb != "check-session" || session.eq_ignore_ascii_case(&op.session),
+                    "failed session check for key {name:?}, current session {session:?} != {:?}",
+                    op.session
+                );
+                ensure!(
+                    verb != "check-index" || index == op.index,
+                    "failed index check for key {name:?}, current modify index {index} != {}",
+                    op.index
+                );
             }
             "get-tree" | "delete-tree" => {
                 for (key, stored) in self.draft.list(&key) {
@@ -193,16 +238,27 @@ impl Transaction<'_> {
             }
             _ => return Err(api_error!("unknown KV verb {verb:?}")),
         }
-        self.draft.get(&key).map_or(Ok(()), |stored| self.add_entry(verb, &key, &stored))
+        self.draft
+            .get(&key)
+            .map_or(Ok(()), |stored| self.add_entry(verb, &key, &stored))
     }
 
     fn node(&mut self, op: &NodeOp) -> Result<()> {
         let (record, index): (NodeRecord, _) = parse(&op.node)?;
         let node = NodeRef::new(self.region, &record.node);
-        match self.check_verb("Node", &op.verb, &node.key(), index, &format!("node {:?}", node.name))? {
+        match self.check_verb(
+            "Node",
+            &op.verb,
+            &node.key(),
+            index,
+            &format!("node {:?}", node.name),
+        )? {
             Verb::Get => {}
             Verb::Set => {
-                ensure!(!record.node.is_empty() && !record.address.is_empty(), "Must provide node and address");
+                ensure!(
+                    !record.node.is_empty() && !record.address.is_empty(),
+                    "Must provide node and address"
+                );
                 self.draft.put_json(node.key(), &record);
             }
             Verb::Delete => node.delete(self.draft),
@@ -212,22 +268,43 @@ impl Transaction<'_> {
 
     fn service(&mut self, op: &ServiceOp) -> Result<()> {
         let (record, index): (ServiceRecord, _) = parse(&op.service)?;
-        let (node, id) = (NodeRef::new(self.region, &op.node), or_default(&record.id, &record.service));
+        let (node, id) = (
+            NodeRef::new(self.region, &op.node),
+            or_default(&record.id, &record.service),
+        );
         let key = node.service_key(id);
-        match self.check_verb("Service", &op.verb, &key, index, &format!("service {id:?} on node {:?}", node.name))? {
+        match self.check_verb(
+            "Service",
+            &op.verb,
+            &key,
+            index,
+            &format!("service {id:?} on node {:?}", node.name),
+        )? {
             Verb::Get => {}
             Verb::Set => node.put_service(self.draft, record)?,
             Verb::Delete => node.delete_service(self.draft, id),
         }
-        self.add_record(&key, |service| json!({"Service": ServiceJson::new(service)}))
+        self.add_record(
+            &key,
+            |service| json!({"Service": ServiceJson::new(service)}),
+        )
     }
 
     fn check(&mut self, op: &CheckOp) -> Result<()> {
         let (mut record, index): (CheckRecord, _) = parse(&op.check)?;
         record.origin = Origin::Catalog;
-        let (node, id) = (NodeRef::new(self.region, &record.node), or_default(&record.check_id, &record.name));
+        let (node, id) = (
+            NodeRef::new(self.region, &record.node),
+            or_default(&record.check_id, &record.name),
+        );
         let key = node.check_key(id);
-        match self.check_verb("Check", &op.verb, &key, index, &format!("check {id:?} on node {:?}", node.name))? {
+        match self.check_verb(
+            "Check",
+            &op.verb,
+            &key,
+            index,
+            &format!("check {id:?} on node {:?}", node.name),
+        )? {
             Verb::Get => {}
             Verb::Set => node.put_check(self.draft, record.clone())?,
             Verb::Delete => _ = self.draft.delete(&key),
@@ -241,7 +318,14 @@ impl Transaction<'_> {
     }
 
     /// Parses a verb and checks its precondition. `kind` and `name` describe the record in errors.
-    fn check_verb(&mut self, kind: &str, verb: &str, key: &[u8], index: u64, name: &str) -> Result<Verb> {
+    fn check_verb(
+        &mut self,
+        kind: &str,
+        verb: &str,
+        key: &[u8],
+        index: u64,
+        name: &str,
+    ) -> Result<Verb> {
         let is_stale = !self.draft.has_index(key, index);
         match verb {
             "get" if !self.draft.exists(key) => Err(api_error!("{name} doesn't exist")),
@@ -263,11 +347,21 @@ impl Transaction<'_> {
     }
 
     /// Adds a record to the results, unless it was deleted.
-    fn add_record<T: DeserializeOwned>(&mut self, key: &[u8], render: fn(&Stored<T>) -> Value) -> Result<()> {
+    fn add_record<T: DeserializeOwned>(
+        &mut self,
+        key: &[u8],
+        render: fn(&Stored<T>) -> Value,
+    ) -> Result<()> {
         if let Some(stored) = self.draft.get(key) {
             self.reserve(key, &stored)?;
-            let record = stored.decode().ok_or_else(|| api_error!("the stored record is invalid"))?;
-            self.results.push(render(&Stored { region: self.region.to_owned(), record, indexes: stored.indexes }));
+            let record = stored
+                .decode()
+                .ok_or_else(|| api_error!("the stored record is invalid"))?;
+            self.results.push(render(&Stored {
+                region: self.region.to_owned(),
+                record,
+                indexes: stored.indexes,
+            }));
         }
         Ok(())
     }
@@ -280,6 +374,7 @@ impl Transaction<'_> {
 }
 
 fn parse<T: Default + DeserializeOwned>(json: &Value) -> Result<(T, u64)> {
-    let parsed: Versioned<T> = decode::from_value(json.clone(), Mode::Lenient).map_err(|error| api_error!("{error}"))?;
+    let parsed: Versioned<T> =
+        decode::from_value(json.clone(), Mode::Lenient).map_err(|error| api_error!("{error}"))?;
     Ok((parsed.record, parsed.modify_index))
 }

@@ -25,7 +25,10 @@ pub(crate) struct ChangeIndex {
 
 impl ChangeIndex {
     pub(crate) fn at(index: u64) -> Self {
-        Self { index, ahead: false }
+        Self {
+            index,
+            ahead: false,
+        }
     }
 
     /// Never zero, which would disable blocking for the client's next request.
@@ -98,7 +101,11 @@ impl Waiters {
         let waker = Arc::new(Notify::new());
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         for topic in &topics {
-            self.topics.lock().entry(topic.clone()).or_default().insert(id, Arc::clone(&waker));
+            self.topics
+                .lock()
+                .entry(topic.clone())
+                .or_default()
+                .insert(id, Arc::clone(&waker));
         }
         Waiter {
             waiters: self,
@@ -163,7 +170,9 @@ impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         for topic in &self.topics {
             let mut topics = self.waiters.topics.lock();
-            let Some(wakers) = topics.get_mut(topic) else { continue };
+            let Some(wakers) = topics.get_mut(topic) else {
+                continue;
+            };
             wakers.remove(&self.id);
             if wakers.is_empty() {
                 topics.remove(topic);

@@ -9,11 +9,18 @@ use std::{
 use meridian_keyspace::Record;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::{change::Topic, kv::KvIndex, region::{RegionIndex, set}};
+use super::{
+    change::Topic,
+    kv::KvIndex,
+    region::{RegionIndex, set},
+};
 use crate::{
     keys::{self, Lowercase},
     metrics,
-    model::{CheckRecord, GatewayRecord, Indexes, NodeRecord, ServiceRecord, Session, SessionRecord, Status, Stored},
+    model::{
+        CheckRecord, GatewayRecord, Indexes, NodeRecord, ServiceRecord, Session, SessionRecord,
+        Status, Stored,
+    },
     query::{Definition, QuerySet},
 };
 
@@ -63,13 +70,17 @@ pub(crate) struct Index {
 impl Index {
     /// Returns a region's records. An unknown region has none.
     pub(crate) fn region(&self, name: &str) -> &RegionIndex {
-        self.regions.get(&Lowercase::new(name)).unwrap_or(&self.empty_region)
+        self.regions
+            .get(&Lowercase::new(name))
+            .unwrap_or(&self.empty_region)
     }
 
     /// Returns the regions with a live gateway and then those with records. A name may repeat.
     pub(crate) fn region_names(&self) -> impl Iterator<Item = &str> {
         let with_gateway = self.gateways.keys().map(|(region, _)| region);
-        with_gateway.chain(self.regions.keys()).map(Lowercase::as_str)
+        with_gateway
+            .chain(self.regions.keys())
+            .map(Lowercase::as_str)
     }
 
     /// Returns whether any client has used the Consul API, at any gateway.
@@ -88,7 +99,10 @@ impl Index {
 
     /// Returns the names and records of a region's live gateways.
     pub(crate) fn gateways(&self, region: &str) -> impl Iterator<Item = (&str, &GatewayRecord)> {
-        let gateways = self.gateways.iter().filter(move |(key, _)| key.0.as_str() == region);
+        let gateways = self
+            .gateways
+            .iter()
+            .filter(move |(key, _)| key.0.as_str() == region);
         gateways.map(|((_, name), record)| (name.as_str(), record))
     }
 
@@ -98,7 +112,13 @@ impl Index {
     }
 
     /// Overrides the stored status of a check, or restores it if `result` is `None`.
-    pub(crate) fn set_local_result(&mut self, region: &str, node: &str, check: &str, result: Option<LocalResult>) {
+    pub(crate) fn set_local_result(
+        &mut self,
+        region: &str,
+        node: &str,
+        check: &str,
+        result: Option<LocalResult>,
+    ) {
         let path = [region, node, check].map(Lowercase::new);
         self.local_results.remove(&path);
         self.apply_local_result(path, result);
@@ -113,7 +133,9 @@ impl Index {
             self.touched.push(Topic::Key(key.to_vec()));
         } else if matches!(keys::kind(key), b"locks" | b"delay" | b"kv") {
             // Not indexed.
-        } else if !record.is_tombstone() && key.len() + record.fields().value.len() > keys::record_bytes_max(key) {
+        } else if !record.is_tombstone()
+            && key.len() + record.fields().value.len() > keys::record_bytes_max(key)
+        {
             self.reject(record, "the record is too large");
             self.apply_by_kind(&Record::tombstone(key, record.mod_revision()), revision);
         } else {
@@ -150,17 +172,24 @@ impl Index {
         let names = keys::names(record.key()).unwrap_or_default();
         let topic = match (keys::kind(record.key()), &names[..]) {
             (b"node", [region, name]) => {
-                let node = self.decode_in(region, record, |region, r: &NodeRecord| keys::node(region, &r.node));
+                let node = self.decode_in(region, record, |region, r: &NodeRecord| {
+                    keys::node(region, &r.node)
+                });
                 self.region_mut(region).set_node(name, node, revision);
                 Topic::Nodes(region.clone())
             }
             (b"service", [region, node, id]) => {
-                let service = self.decode_in(region, record, |region, r: &ServiceRecord| keys::service(region, &r.node, &r.id));
-                self.region_mut(region).set_service(node, id, service, revision);
+                let service = self.decode_in(region, record, |region, r: &ServiceRecord| {
+                    keys::service(region, &r.node, &r.id)
+                });
+                self.region_mut(region)
+                    .set_service(node, id, service, revision);
                 Topic::Services(region.clone())
             }
             (b"check", [region, node, id]) => {
-                let check = self.decode_in(region, record, |region, r: &CheckRecord| keys::check(region, &r.node, &r.check_id));
+                let check = self.decode_in(region, record, |region, r: &CheckRecord| {
+                    keys::check(region, &r.node, &r.check_id)
+                });
                 self.region_mut(region).set_check(node, id, check, revision);
                 if let Some((path, result)) = self.local_results.remove_entry(&names[..]) {
                     self.apply_local_result(path, Some(result));
@@ -168,19 +197,27 @@ impl Index {
                 Topic::Checks(region.clone())
             }
             (b"session", [region, id]) => {
-                let session = self.decode_in(region, record, |region, r: &SessionRecord| keys::session(region, &r.id));
+                let session = self.decode_in(region, record, |region, r: &SessionRecord| {
+                    keys::session(region, &r.id)
+                });
                 set(&mut self.sessions, id, session);
                 self.region_mut(region).sessions_index.changed_at(revision);
                 Topic::Sessions(region.clone())
             }
             (b"alive", [region, id]) => {
-                set(&mut self.session_leases, id, value.map(|_| record.fields().lease.get()));
+                set(
+                    &mut self.session_leases,
+                    id,
+                    value.map(|_| record.fields().lease.get()),
+                );
                 Topic::Sessions(region.clone())
             }
             (b"query", [id]) => {
                 let id = id.as_str().to_owned();
                 match self.decode(record, |query: &Definition| query.render("").is_ok()) {
-                    Some(query) => self.queries.insert(Definition { id, ..query }, Indexes::of(record)),
+                    Some(query) => self
+                        .queries
+                        .insert(Definition { id, ..query }, Indexes::of(record)),
                     None => self.queries.remove(&id),
                 }
                 self.queries_index = self.queries_index.max(revision);
@@ -195,7 +232,11 @@ impl Index {
             }
             (b"gateway", [region, name]) => {
                 let gateway = self.decode(record, |_: &GatewayRecord| true);
-                self.raise_floor(gateway.as_ref().map_or(0, |gateway| gateway.index_floor.min(revision)));
+                self.raise_floor(
+                    gateway
+                        .as_ref()
+                        .map_or(0, |gateway| gateway.index_floor.min(revision)),
+                );
                 set(&mut self.gateways, &(region.clone(), name.clone()), gateway);
                 Topic::Regions
             }
@@ -217,7 +258,11 @@ impl Index {
     }
 
     /// Returns `None` for a tombstone and for an invalid record.
-    fn decode<T: DeserializeOwned>(&mut self, record: &Record, is_valid: impl FnOnce(&T) -> bool) -> Option<T> {
+    fn decode<T: DeserializeOwned>(
+        &mut self,
+        record: &Record,
+        is_valid: impl FnOnce(&T) -> bool,
+    ) -> Option<T> {
         if record.is_tombstone() {
             return None;
         }
@@ -230,7 +275,12 @@ impl Index {
     }
 
     /// Decodes a region's record. The names in its value must lead to its key.
-    fn decode_in<T: DeserializeOwned>(&mut self, region: &Lowercase, record: &Record, key: fn(&str, &T) -> Vec<u8>) -> Option<Arc<Stored<T>>> {
+    fn decode_in<T: DeserializeOwned>(
+        &mut self,
+        region: &Lowercase,
+        record: &Record,
+        key: fn(&str, &T) -> Vec<u8>,
+    ) -> Option<Arc<Stored<T>>> {
         Some(Arc::new(Stored {
             record: self.decode(record, |value| key(region.as_str(), value) == record.key())?,
             region: region.as_str().to_owned(),
@@ -272,7 +322,12 @@ impl Index {
     /// Applies and keeps a local result, unless its check has changed or was deleted.
     fn apply_local_result(&mut self, path: CheckPath, result: Option<LocalResult>) {
         let [name, node, id] = &path;
-        let Some(stored) = self.region(name.as_str()).node(node.as_str()).stored(id.as_str()).cloned() else {
+        let Some(stored) = self
+            .region(name.as_str())
+            .node(node.as_str())
+            .stored(id.as_str())
+            .cloned()
+        else {
             return;
         };
         let result = result.filter(|result| stored.indexes.modify <= result.revision);
@@ -282,9 +337,13 @@ impl Index {
             Arc::new(check)
         });
         let revision = self.revision;
-        if self.region_mut(name).override_check(node, id, stored, local, revision) {
+        if self
+            .region_mut(name)
+            .override_check(node, id, stored, local, revision)
+        {
             self.touched.push(Topic::Checks(name.clone()));
         }
-        self.local_results.extend(result.map(|result| (path, result)));
+        self.local_results
+            .extend(result.map(|result| (path, result)));
     }
 }

@@ -25,13 +25,21 @@ pub(crate) struct KvIndex {
 
 impl KvIndex {
     pub(crate) fn locked_keys(&self, session: &str) -> impl Iterator<Item = &Vec<u8>> {
-        self.locked_keys.get(&Lowercase::new(session)).into_iter().flatten()
+        self.locked_keys
+            .get(&Lowercase::new(session))
+            .into_iter()
+            .flatten()
     }
 
     /// Returns an upper limit for the revision of the last deletion under a prefix.
     pub(crate) fn last_deletion(&self, prefix: &[u8]) -> u64 {
-        let found = self.deletions.iter().rfind(|(_, key)| key.starts_with(prefix));
-        found.map_or(0, |(revision, _)| *revision).max(self.deletions_floor)
+        let found = self
+            .deletions
+            .iter()
+            .rfind(|(_, key)| key.starts_with(prefix));
+        found
+            .map_or(0, |(revision, _)| *revision)
+            .max(self.deletions_floor)
     }
 
     pub(super) fn raise(&mut self, floor: u64) {
@@ -54,8 +62,12 @@ impl KvIndex {
         }
         let session = Entry::decode(record.fields().value).session;
         if !session.is_empty() {
-            self.locked_keys.entry(Lowercase::new(session)).or_default().insert(key.to_vec());
-            self.lock_holders.insert(key.to_vec(), Lowercase::new(session));
+            self.locked_keys
+                .entry(Lowercase::new(session))
+                .or_default()
+                .insert(key.to_vec());
+            self.lock_holders
+                .insert(key.to_vec(), Lowercase::new(session));
         }
     }
 
@@ -64,7 +76,9 @@ impl KvIndex {
             return self.raise(revision);
         }
         self.deletions.push_back((revision, key.to_vec()));
-        if self.deletions.len() > DELETIONS_MAX && let Some((oldest, _)) = self.deletions.pop_front() {
+        if self.deletions.len() > DELETIONS_MAX
+            && let Some((oldest, _)) = self.deletions.pop_front()
+        {
             self.raise(oldest);
         }
     }

@@ -36,18 +36,22 @@ impl Instance {
 
     /// Returns the instance as `/v1/health/service` shows it. The result is cached.
     pub(crate) fn json(&self) -> &[u8] {
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Entry<'a> {
-    node: NodeJson<'a>,
-    service: ServiceJson<'a>,
-    checks: Vec<CheckJson<'a>>,
-}
+        #[derive(Serialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Entry<'a> {
+            node: NodeJson<'a>,
+            service: ServiceJson<'a>,
+            checks: Vec<CheckJson<'a>>,
+        }
         self.json.get_or_init(|| {
             to_json(&Entry {
                 node: NodeJson::new(&self.node),
                 service: ServiceJson::new(&self.service),
-                checks: self.checks.iter().map(|check| CheckJson::new(check)).collect(),
+                checks: self
+                    .checks
+                    .iter()
+                    .map(|check| CheckJson::new(check))
+                    .collect(),
             })
         })
     }
@@ -84,11 +88,17 @@ impl NodeEntry {
 
     /// Returns a check as it is stored, without a local result.
     pub(crate) fn stored(&self, id: &str) -> Option<&Arc<Check>> {
-        self.overridden.get(&Lowercase::new(id)).or_else(|| self.check(id))
+        self.overridden
+            .get(&Lowercase::new(id))
+            .or_else(|| self.check(id))
     }
 
     fn instance(&self, service: &Arc<Service>) -> Option<Arc<Instance>> {
-        let mut checks: Box<[_]> = self.checks().filter(|check| check.applies_to(&service.record.id)).cloned().collect();
+        let mut checks: Box<[_]> = self
+            .checks()
+            .filter(|check| check.applies_to(&service.record.id))
+            .cloned()
+            .collect();
         checks.sort_by_key(|check| !check.is_node_check());
         let worst = checks.iter().map(|check| check.record.status).max();
         Some(Arc::new(Instance {
@@ -154,7 +164,10 @@ impl RegionIndex {
     }
 
     pub(crate) fn node_index(&self, name: &str) -> u64 {
-        self.nodes.get(&Lowercase::new(name)).map_or(self.nodes_index, |entry| entry.index).get()
+        self.nodes
+            .get(&Lowercase::new(name))
+            .map_or(self.nodes_index, |entry| entry.index)
+            .get()
     }
 
     /// Returns a service's instances and their index.
@@ -167,9 +180,15 @@ impl RegionIndex {
 
     /// Returns a service's Connect endpoints and their index. This is rare, so it scans all services.
     pub(crate) fn connect_instances(&self, service: &str) -> (Instances, u64) {
-        let all = self.services.values().flat_map(|entry| entry.instances.iter());
+        let all = self
+            .services
+            .values()
+            .flat_map(|entry| entry.instances.iter());
         let endpoints = all.filter(|instance| instance.service.is_connect_endpoint(service));
-        (Arc::new(endpoints.cloned().collect()), self.services_index.get())
+        (
+            Arc::new(endpoints.cloned().collect()),
+            self.services_index.get(),
+        )
     }
 
     pub(crate) fn node_at(&self, address: &str) -> Option<&Arc<Node>> {
@@ -177,18 +196,24 @@ impl RegionIndex {
     }
 
     pub(crate) fn nodes_at(&self, address: &str) -> impl Iterator<Item = &NodeEntry> {
-        self.at_address(address).map_while(|(id, entry)| id.is_none().then_some(entry))
+        self.at_address(address)
+            .map_while(|(id, entry)| id.is_none().then_some(entry))
     }
 
     /// Returns the first instance that was registered with this address.
     pub(crate) fn service_at(&self, address: &str) -> Option<&Arc<Service>> {
-        let mut complete = self.at_address(address).filter(|(_, entry)| entry.node.is_some());
+        let mut complete = self
+            .at_address(address)
+            .filter(|(_, entry)| entry.node.is_some());
         complete.find_map(|(id, entry)| entry.services.get(id?))
     }
 
     fn at_address(&self, address: &str) -> impl Iterator<Item = (Option<&Lowercase>, &NodeEntry)> {
         let first = (address.to_owned(), None, Lowercase::new(""));
-        let matching = self.addresses.range(first..).take_while(move |entry| entry.0 == address);
+        let matching = self
+            .addresses
+            .range(first..)
+            .take_while(move |entry| entry.0 == address);
         matching.filter_map(|(_, id, node)| Some((id.as_ref(), self.nodes.get(node)?)))
     }
 
@@ -196,39 +221,82 @@ impl RegionIndex {
         let (entry, dirty) = self.edit(name);
         let previous = std::mem::replace(&mut entry.node, node.clone());
         dirty.all = true;
-        self.move_address(name, None, [previous, node].map(|node| Some(node?.record.address.clone())));
+        self.move_address(
+            name,
+            None,
+            [previous, node].map(|node| Some(node?.record.address.clone())),
+        );
         self.nodes_index.changed_at(revision);
     }
 
-    pub(super) fn set_service(&mut self, node: &Lowercase, id: &Lowercase, service: Option<Arc<Service>>, revision: u64) {
+    pub(super) fn set_service(
+        &mut self,
+        node: &Lowercase,
+        id: &Lowercase,
+        service: Option<Arc<Service>>,
+        revision: u64,
+    ) {
         let (entry, dirty) = self.edit(node);
         let previous = set(&mut entry.services, id, service.clone());
-        let [old_name, name] = [&previous, &service].map(|service| Some(Lowercase::new(&service.as_ref()?.record.service)));
+        let [old_name, name] = [&previous, &service]
+            .map(|service| Some(Lowercase::new(&service.as_ref()?.record.service)));
         if old_name != name {
-            dirty.removed.extend(old_name.map(|name| (name, id.clone())));
+            dirty
+                .removed
+                .extend(old_name.map(|name| (name, id.clone())));
         }
         dirty.ids.insert(id.clone());
-        self.move_address(node, Some(id), [previous, service].map(|service| Some(service?.record.address.clone())));
+        self.move_address(
+            node,
+            Some(id),
+            [previous, service].map(|service| Some(service?.record.address.clone())),
+        );
         self.services_index.changed_at(revision);
     }
 
-    pub(super) fn set_check(&mut self, node: &Lowercase, id: &Lowercase, check: Option<Arc<Check>>, revision: u64) {
+    pub(super) fn set_check(
+        &mut self,
+        node: &Lowercase,
+        id: &Lowercase,
+        check: Option<Arc<Check>>,
+        revision: u64,
+    ) {
         let entry = self.nodes.entry(node.clone()).or_default();
         let was_overridden = entry.overridden.remove(id).is_some();
         let previous = set(&mut entry.checks, id, check.clone());
         // Clients do not see which gateway runs a check, so that alone moves no index.
-        let visible = |check: &Arc<Check>| CheckRecord { runner: String::new(), ..check.record.clone() };
-        if was_overridden || previous.is_none() || previous.as_ref().map(visible) != check.as_ref().map(visible) {
+        let visible = |check: &Arc<Check>| CheckRecord {
+            runner: String::new(),
+            ..check.record.clone()
+        };
+        if was_overridden
+            || previous.is_none()
+            || previous.as_ref().map(visible) != check.as_ref().map(visible)
+        {
             self.checks_index.changed_at(revision);
             let (_, dirty) = self.edit(node);
-            previous.iter().chain(&check).for_each(|check| dirty.add_check(check));
+            previous
+                .iter()
+                .chain(&check)
+                .for_each(|check| dirty.add_check(check));
         }
     }
 
     /// Serves the `local` version of a check, or else the `stored` one. Returns whether clients see a change.
-    pub(super) fn override_check(&mut self, node: &Lowercase, id: &Lowercase, stored: Arc<Check>, local: Option<Arc<Check>>, revision: u64) -> bool {
+    pub(super) fn override_check(
+        &mut self,
+        node: &Lowercase,
+        id: &Lowercase,
+        stored: Arc<Check>,
+        local: Option<Arc<Check>>,
+        revision: u64,
+    ) -> bool {
         let entry = self.nodes.entry(node.clone()).or_default();
-        set(&mut entry.overridden, id, local.is_some().then(|| Arc::clone(&stored)));
+        set(
+            &mut entry.overridden,
+            id,
+            local.is_some().then(|| Arc::clone(&stored)),
+        );
         let check = local.unwrap_or(stored);
         let previous = entry.checks.insert(id.clone(), Arc::clone(&check));
         let changed = previous.is_none_or(|previous| previous.record != check.record);
@@ -243,7 +311,14 @@ impl RegionIndex {
 
     /// Raises all indexes to at least `floor`.
     pub(super) fn raise(&mut self, floor: u64) {
-        let tables = [&mut self.nodes_index, &mut self.services_index, &mut self.checks_index, &mut self.sessions_index, &mut self.coordinates_index, &mut self.last_removal];
+        let tables = [
+            &mut self.nodes_index,
+            &mut self.services_index,
+            &mut self.checks_index,
+            &mut self.sessions_index,
+            &mut self.coordinates_index,
+            &mut self.last_removal,
+        ];
         let nodes = self.nodes.values_mut().map(|entry| &mut entry.index);
         let services = self.services.values_mut().map(|entry| &mut entry.index);
         for index in nodes.chain(services).chain(tables) {
@@ -263,10 +338,18 @@ impl RegionIndex {
             if dirty.all {
                 dirty.ids.extend(entry.services.keys().cloned());
             }
-            let mut changes: Vec<_> = dirty.removed.into_iter().map(|(name, id)| (name, id, None)).collect();
+            let mut changes: Vec<_> = dirty
+                .removed
+                .into_iter()
+                .map(|(name, id)| (name, id, None))
+                .collect();
             for id in dirty.ids {
                 if let Some(service) = entry.services.get(&id) {
-                    changes.push((Lowercase::new(&service.record.service), id, entry.instance(service)));
+                    changes.push((
+                        Lowercase::new(&service.record.service),
+                        id,
+                        entry.instance(service),
+                    ));
                 }
             }
             if entry.node.is_none() && entry.services.is_empty() && entry.checks.is_empty() {
@@ -276,7 +359,9 @@ impl RegionIndex {
             }
             for (name, id, instance) in changes {
                 match instance {
-                    Some(instance) => advance(&mut self.put_instance(&name, (node.clone(), id), instance).index),
+                    Some(instance) => {
+                        advance(&mut self.put_instance(&name, (node.clone(), id), instance).index)
+                    }
                     None => self.remove_instance(&name, &(node.clone(), id), revision),
                 }
                 touched.push(Topic::Service(region.clone(), name));
@@ -290,7 +375,12 @@ impl RegionIndex {
         (self.nodes.entry(node.clone()).or_default(), dirty)
     }
 
-    fn move_address(&mut self, node: &Lowercase, id: Option<&Lowercase>, [from, to]: [Option<String>; 2]) {
+    fn move_address(
+        &mut self,
+        node: &Lowercase,
+        id: Option<&Lowercase>,
+        [from, to]: [Option<String>; 2],
+    ) {
         if let Some(from) = from {
             self.addresses.remove(&(from, id.cloned(), node.clone()));
         }
@@ -299,13 +389,21 @@ impl RegionIndex {
         }
     }
 
-    fn put_instance(&mut self, name: &Lowercase, key: (Lowercase, Lowercase), instance: Arc<Instance>) -> &mut ServiceEntry {
-        let entry = self.services.entry(name.clone()).or_insert_with(|| ServiceEntry {
-            name: instance.service.record.service.clone(),
-            instances: Instances::default(),
-            keys: Vec::new(),
-            index: self.last_removal,
-        });
+    fn put_instance(
+        &mut self,
+        name: &Lowercase,
+        key: (Lowercase, Lowercase),
+        instance: Arc<Instance>,
+    ) -> &mut ServiceEntry {
+        let entry = self
+            .services
+            .entry(name.clone())
+            .or_insert_with(|| ServiceEntry {
+                name: instance.service.record.service.clone(),
+                instances: Instances::default(),
+                keys: Vec::new(),
+                index: self.last_removal,
+            });
         let instances = Arc::make_mut(&mut entry.instances);
         match entry.keys.binary_search(&key) {
             Ok(position) => instances[position] = instance,
@@ -318,7 +416,9 @@ impl RegionIndex {
     }
 
     fn remove_instance(&mut self, name: &Lowercase, key: &(Lowercase, Lowercase), revision: u64) {
-        if let Some(entry) = self.services.get_mut(name) && let Ok(position) = entry.keys.binary_search(key) {
+        if let Some(entry) = self.services.get_mut(name)
+            && let Ok(position) = entry.keys.binary_search(key)
+        {
             entry.keys.remove(position);
             Arc::make_mut(&mut entry.instances).remove(position);
             entry.index.changed_at(revision);
@@ -331,7 +431,11 @@ impl RegionIndex {
 }
 
 /// Inserts a value or, for `None`, removes the key. Returns the previous value.
-pub(super) fn set<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, key: &K, value: Option<V>) -> Option<V> {
+pub(super) fn set<K: Ord + Clone, V>(
+    map: &mut BTreeMap<K, V>,
+    key: &K,
+    value: Option<V>,
+) -> Option<V> {
     match value {
         Some(value) => map.insert(key.clone(), value),
         None => map.remove(key),

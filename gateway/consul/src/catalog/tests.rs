@@ -7,12 +7,15 @@ use crate::{model::Status, testing::Fixture};
 
 impl Fixture {
     fn statuses(&self, service: &str) -> Vec<Status> {
-        let (instances, _) = self.catalog.read(|index| index.region("us").instances(service));
+        let (instances, _) = self
+            .catalog
+            .read(|index| index.region("us").instances(service));
         instances.iter().map(|instance| instance.status).collect()
     }
 
     fn index(&self, service: &str) -> u64 {
-        self.catalog.read(|index| index.region("us").instances(service).1)
+        self.catalog
+            .read(|index| index.region("us").instances(service).1)
     }
 }
 
@@ -197,7 +200,12 @@ fn deleting_a_node_does_not_lower_its_index() {
 fn invalid_record_is_counted_and_skipped() {
     let fixture = Fixture::new();
     fixture.write(&[(keys::node("us", "n1"), Some(json!(3)))]);
-    assert_eq!(fixture.catalog.read(|index| (index.invalid_records, index.region("us").nodes.len())), (1, 0));
+    assert_eq!(
+        fixture
+            .catalog
+            .read(|index| (index.invalid_records, index.region("us").nodes.len())),
+        (1, 0)
+    );
 }
 
 #[test]
@@ -206,7 +214,8 @@ fn a_deleted_key_moves_the_index_of_its_prefixes() {
     fixture.write(&[(b"kv/a/b".to_vec(), Some(json!(1)))]);
     let gone = fixture.write(&[(b"kv/a/b".to_vec(), None)]);
     let later = fixture.write(&[(b"kv/c".to_vec(), None), (b"kv/d".to_vec(), Some(json!(1)))]);
-    let last_deletion = |prefix: &[u8]| fixture.catalog.read(|index| index.kv.last_deletion(prefix));
+    let last_deletion =
+        |prefix: &[u8]| fixture.catalog.read(|index| index.kv.last_deletion(prefix));
     assert_eq!((last_deletion(b"a/"), last_deletion(b"")), (gone, later));
 }
 

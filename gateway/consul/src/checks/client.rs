@@ -21,7 +21,12 @@ pub(super) type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::r
 
 /// Connects to the first permitted address of `target` that accepts. Uses TLS if ALPN protocols are given,
 /// even an empty list.
-pub(super) async fn connect(access: Access<'_>, definition: &CheckDefinition, target: &str, alpn: Option<&[&str]>) -> Result<Either<TcpStream, TlsStream<TcpStream>>> {
+pub(super) async fn connect(
+    access: Access<'_>,
+    definition: &CheckDefinition,
+    target: &str,
+    alpn: Option<&[&str]>,
+) -> Result<Either<TcpStream, TlsStream<TcpStream>>> {
     let addresses = access.resolve(target).await?;
     let stream = TcpStream::connect(&addresses[..]).await;
     let stream = stream.map_err(|error| format!("dial tcp {target}: {error}"))?;
@@ -32,18 +37,27 @@ pub(super) async fn connect(access: Access<'_>, definition: &CheckDefinition, ta
     config.alpn_protocols = alpn.iter().map(|&protocol| protocol.into()).collect();
     let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
     let name = or_default(&definition.tls_server_name, host.trim_matches(['[', ']']));
-    let name = ServerName::try_from(name.to_owned()).map_err(|_| format!("invalid server name {name:?}"))?;
-    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-    Ok(Either::Right(stream.map_err(|error| format!("tls: {error}"))?))
+    let name = ServerName::try_from(name.to_owned())
+        .map_err(|_| format!("invalid server name {name:?}"))?;
+    let stream = TlsConnector::from(Arc::new(config))
+        .connect(name, stream)
+        .await;
+    Ok(Either::Right(
+        stream.map_err(|error| format!("tls: {error}"))?,
+    ))
 }
 
 fn tls_config(skip_verify: bool) -> Result<ClientConfig> {
     // The system's CA bundle is too large to parse for every probe.
     static SYSTEM_TRUST: OnceLock<tls::ReloadableClient> = OnceLock::new();
     if skip_verify {
-        let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions()?;
+        let builder = ClientConfig::builder_with_provider(tls::provider())
+            .with_safe_default_protocol_versions()?;
         let verifier = Arc::new(AcceptAnyCertificate(tls::provider()));
-        return Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
+        return Ok(builder
+            .dangerous()
+            .with_custom_certificate_verifier(verifier)
+            .with_no_client_auth());
     }
     let trust = match SYSTEM_TRUST.get() {
         Some(trust) => trust,

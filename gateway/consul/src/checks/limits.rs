@@ -86,13 +86,13 @@ impl WriteBudget {
 mod tests {
     use super::*;
 
-#[test]
-fn greedy_nodes_leave_probe_slots_for_others() {
-    let slots = Slots::default();
-    let take_all = |node| std::iter::from_fn(|| slots.acquire(node)).collect::<Vec<_>>();
-    let held = ["a", "b", "c"].map(take_all);
-    assert_eq!(held.each_ref().map(Vec::len), [128, 64, 32]);
-    drop(held);
-    assert_eq!(take_all("a").len(), 128);
-}
+    #[test]
+    fn greedy_nodes_leave_probe_slots_for_others() {
+        let slots = Slots::default();
+        let take_all = |node| std::iter::from_fn(|| slots.acquire(node)).collect::<Vec<_>>();
+        let held = ["a", "b", "c"].map(take_all);
+        assert_eq!(held.each_ref().map(Vec::len), [128, 64, 32]);
+        drop(held);
+        assert_eq!(take_all("a").len(), 128);
+    }
 }

@@ -11,8 +11,14 @@ use meridian_runtime::browser::HEALTH_CHECK_HEADER;
 use prost::Message;
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::{client::{Result, connect}, policy::{Access, authority}};
-use crate::{go, model::{CheckDefinition, CheckRecord, Status, or_default}};
+use super::{
+    client::{Result, connect},
+    policy::{Access, authority},
+};
+use crate::{
+    go,
+    model::{CheckDefinition, CheckRecord, Status, or_default},
+};
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
@@ -76,14 +82,18 @@ pub(super) async fn probe(access: Access<'_>, record: &CheckRecord) -> ProbeResu
     };
     // The margin lets a UDP probe reach its own timeout, which counts as success.
     let mut result = match tokio::time::timeout(timeout + Duration::from_millis(250), run).await {
-        Ok(result) => result.unwrap_or_else(|error| ProbeResult::new(Status::Critical, error.to_string())),
+        Ok(result) => {
+            result.unwrap_or_else(|error| ProbeResult::new(Status::Critical, error.to_string()))
+        }
         Err(_) => ProbeResult::new(Status::Critical, format!("timed out after {timeout:?}")),
     };
     let limit = match definition.output_max_size {
         0 => OUTPUT_BYTES_MAX,
         some => (some as usize).min(OUTPUT_BYTES_MAX),
     };
-    result.output.truncate(result.output.floor_char_boundary(limit));
+    result
+        .output
+        .truncate(result.output.floor_char_boundary(limit));
     result
 }
 
@@ -93,18 +103,34 @@ pub(super) fn truncate_output(output: &str) -> Cow<'_, str> {
         return Cow::Borrowed(output);
     }
     let start = &output[..output.floor_char_boundary(OUTPUT_BYTES_MAX)];
-    format!("{start} ... (captured {} of {} bytes)", start.len(), output.len()).into()
+    format!(
+        "{start} ... (captured {} of {} bytes)",
+        start.len(),
+        output.len()
+    )
+    .into()
 }
 
 async fn tcp(access: Access<'_>, definition: &CheckDefinition) -> Result<String> {
-    connect(access, definition, &definition.tcp, definition.tcp_use_tls.then_some(&[])).await?;
+    connect(
+        access,
+        definition,
+        &definition.tcp,
+        definition.tcp_use_tls.then_some(&[]),
+    )
+    .await?;
     Ok(format!("TCP connect {}: Success", definition.tcp))
 }
 
 async fn udp(access: Access<'_>, target: &str, timeout: Duration) -> Result<String> {
     let address = access.resolve(target).await?[0];
     let exchange = async {
-        let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
+        let socket = UdpSocket::bind(if address.is_ipv4() {
+            "0.0.0.0:0"
+        } else {
+            "[::]:0"
+        })
+        .await?;
         socket.connect(address).await?;
         socket.send(b"").await?;
         socket.recv(&mut [0; 512]).await
@@ -117,11 +143,18 @@ async fn udp(access: Access<'_>, target: &str, timeout: Duration) -> Result<Stri
 }
 
 async fn http(access: Access<'_>, definition: &CheckDefinition) -> Result<ProbeResult> {
-    let method: Method = or_default(&definition.method, "GET").to_uppercase().parse()?;
+    let method: Method = or_default(&definition.method, "GET")
+        .to_uppercase()
+        .parse()?;
     let mut url = definition.http.clone();
     for _ in 0..=REDIRECTS_MAX {
-        let (response, body) = http_exchange(access, definition, &method, &url).await?.into_parts();
-        let status = match (response.status.as_u16(), response.headers.get(header::LOCATION)) {
+        let (response, body) = http_exchange(access, definition, &method, &url)
+            .await?
+            .into_parts();
+        let status = match (
+            response.status.as_u16(),
+            response.headers.get(header::LOCATION),
+        ) {
             (300..400, Some(location)) if !definition.disable_redirects => {
                 url = url::Url::parse(&url)?.join(location.to_str()?)?.into();
                 continue;
@@ -130,36 +163,72 @@ async fn http(access: Access<'_>, definition: &CheckDefinition) -> Result<ProbeR
             (429, _) => Status::Warning,
             _ => Status::Critical,
         };
-        let output = format!("HTTP {method} {}: {} Output: {body}", definition.http, response.status);
+        let output = format!(
+            "HTTP {method} {}: {} Output: {body}",
+            definition.http, response.status
+        );
         return Ok(ProbeResult::new(status, output));
     }
-    Err(format!("{}: stopped after {REDIRECTS_MAX} redirects", definition.http).into())
+    Err(format!(
+        "{}: stopped after {REDIRECTS_MAX} redirects",
+        definition.http
+    )
+    .into())
 }
 
 /// Sends one request on a new connection, and reads the start of the response body.
-async fn http_exchange(access: Access<'_>, definition: &CheckDefinition, method: &Method, url: &str) -> Result<Response<String>> {
+async fn http_exchange(
+    access: Access<'_>,
+    definition: &CheckDefinition,
+    method: &Method,
+    url: &str,
+) -> Result<Response<String>> {
     let target = authority(url).ok_or_else(|| format!("invalid URL {url:?}"))?;
     let uri: Uri = url.parse()?;
     let request = http_request(definition, method, &uri)?;
     let is_https = uri.scheme_str() == Some("https");
-    let stream = connect(access, definition, &target, is_https.then_some(&["http/1.1"])).await?;
+    let stream = connect(
+        access,
+        definition,
+        &target,
+        is_https.then_some(&["http/1.1"]),
+    )
+    .await?;
     let mut client = hyper::client::conn::http1::Builder::new();
-    let (mut sender, connection) = client.max_buf_size(HEADER_BYTES_MAX).handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) = client
+        .max_buf_size(HEADER_BYTES_MAX)
+        .handshake(TokioIo::new(stream))
+        .await?;
     let exchange = async {
         let mut response = sender.send_request(request).await?;
         let mut body = Vec::new();
-        while body.len() < OUTPUT_BYTES_MAX && let Some(Ok(frame)) = response.frame().await {
-            body.extend(frame.into_data().unwrap_or_default().into_iter().take(OUTPUT_BYTES_MAX));
+        while body.len() < OUTPUT_BYTES_MAX
+            && let Some(Ok(frame)) = response.frame().await
+        {
+            body.extend(
+                frame
+                    .into_data()
+                    .unwrap_or_default()
+                    .into_iter()
+                    .take(OUTPUT_BYTES_MAX),
+            );
         }
         Ok(response.map(|_| String::from_utf8_lossy(&body).into_owned()))
     };
     drive(connection, exchange).await
 }
 
-fn http_request(definition: &CheckDefinition, method: &Method, uri: &Uri) -> Result<Request<Full<Bytes>>> {
+fn http_request(
+    definition: &CheckDefinition,
+    method: &Method,
+    uri: &Uri,
+) -> Result<Request<Full<Bytes>>> {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     // The HTTP ports of all Meridian nodes refuse requests with this header.
-    let request = Request::builder().method(method).uri(path).header(HEALTH_CHECK_HEADER, "1");
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(HEALTH_CHECK_HEADER, "1");
     let mut request = request.body(Full::from(definition.body.clone()))?;
     let headers = request.headers_mut();
     for (name, values) in &definition.header {
@@ -172,11 +241,18 @@ fn http_request(definition: &CheckDefinition, method: &Method, uri: &Uri) -> Res
     let mut host = uri.authority().map_or("", |authority| authority.as_str());
     if let Some((user, rest)) = host.rsplit_once('@') {
         let user = percent_encoding::percent_decode_str(user).decode_utf8_lossy();
-        let credentials = BASE64_STANDARD.encode(&*if user.contains(':') { user } else { user + ":" });
-        headers.entry(header::AUTHORIZATION).or_insert(format!("Basic {credentials}").parse()?);
+        let credentials =
+            BASE64_STANDARD.encode(&*if user.contains(':') { user } else { user + ":" });
+        headers
+            .entry(header::AUTHORIZATION)
+            .or_insert(format!("Basic {credentials}").parse()?);
         host = rest;
     }
-    for (name, default) in [(header::HOST, host), (header::USER_AGENT, "Consul Health Check"), (header::ACCEPT, "text/plain, text/*, */*")] {
+    for (name, default) in [
+        (header::HOST, host),
+        (header::USER_AGENT, "Consul Health Check"),
+        (header::ACCEPT, "text/plain, text/*, */*"),
+    ] {
         headers.entry(name).or_insert(default.parse()?);
     }
     Ok(request)
@@ -186,15 +262,28 @@ fn http_request(definition: &CheckDefinition, method: &Method, uri: &Uri) -> Res
 /// like protobuf's wrapper types, which prost implements for `String` and `i32`.
 async fn grpc(access: Access<'_>, definition: &CheckDefinition) -> Result<String> {
     const SERVING: i32 = 1;
-    let (target, service) = definition.grpc.split_once('/').unwrap_or((&definition.grpc, ""));
-    let scheme = if definition.grpc_use_tls { "https" } else { "http" };
+    let (target, service) = definition
+        .grpc
+        .split_once('/')
+        .unwrap_or((&definition.grpc, ""));
+    let scheme = if definition.grpc_use_tls {
+        "https"
+    } else {
+        "http"
+    };
     let request = Request::post(format!("{scheme}://{target}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .body(())?;
     let message = service.to_owned().encode_to_vec();
     let frame = [&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat();
-    let stream = connect(access, definition, target, definition.grpc_use_tls.then_some(&["h2"])).await?;
+    let stream = connect(
+        access,
+        definition,
+        target,
+        definition.grpc_use_tls.then_some(&["h2"]),
+    )
+    .await?;
     let (sender, connection) = h2_client().handshake::<_, Bytes>(stream).await?;
     let exchange = async {
         let mut sender = sender.ready().await?;
@@ -209,11 +298,23 @@ async fn grpc(access: Access<'_>, definition: &CheckDefinition) -> Result<String
             }
         }
         let trailers = body.trailers().await?.unwrap_or(response.headers);
-        let trailer = |name: &str| trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
-        match (trailer("grpc-status"), i32::decode(bytes.get(5..).unwrap_or_default())) {
+        let trailer = |name: &str| {
+            trailers
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or("")
+        };
+        match (
+            trailer("grpc-status"),
+            i32::decode(bytes.get(5..).unwrap_or_default()),
+        ) {
             ("" | "0", Ok(SERVING)) => Ok(format!("gRPC check {target}: success")),
             ("" | "0", _) => Err(format!("gRPC check {target}: not serving").into()),
-            (code, _) => Err(format!("gRPC error {code} checking {target}: {}", trailer("grpc-message")).into()),
+            (code, _) => Err(format!(
+                "gRPC error {code} checking {target}: {}",
+                trailer("grpc-message")
+            )
+            .into()),
         }
     };
     drive(connection, exchange).await
@@ -221,7 +322,13 @@ async fn grpc(access: Access<'_>, definition: &CheckDefinition) -> Result<String
 
 async fn h2ping(access: Access<'_>, definition: &CheckDefinition) -> Result<String> {
     let use_tls = definition.h2ping_use_tls.unwrap_or(true);
-    let stream = connect(access, definition, &definition.h2ping, use_tls.then_some(&["h2"])).await?;
+    let stream = connect(
+        access,
+        definition,
+        &definition.h2ping,
+        use_tls.then_some(&["h2"]),
+    )
+    .await?;
     let (_sender, mut connection) = h2_client().handshake::<_, Bytes>(stream).await?;
     let mut pings = connection.ping_pong().expect("this is the first call");
     drive(connection, pings.ping(h2::Ping::opaque())).await?;
@@ -250,40 +357,44 @@ async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) ->
 
 #[cfg(test)]
 mod tests {
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpListener,
-};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+    };
 
-use super::*;
+    use super::*;
     use crate::{checks::policy::Policy, config::CheckRules};
 
     async fn probe(kind: &str, target: impl ToString, timeout: &str) -> ProbeResult {
         let definition = serde_json::json!({kind: target.to_string(), "Timeout": timeout, "H2PingUseTLS": false});
         let record = serde_json::json!({"Type": kind.to_lowercase(), "Definition": definition});
-    let policy = Policy::new(CheckRules {
-        allow_networks: vec!["127.0.0.1/32".parse().unwrap()],
-        allow_methods: vec!["GET".into()],
-        ..CheckRules::default()
-    });
-        super::probe(policy.access(None, true), &serde_json::from_value(record).unwrap()).await
+        let policy = Policy::new(CheckRules {
+            allow_networks: vec!["127.0.0.1/32".parse().unwrap()],
+            allow_methods: vec!["GET".into()],
+            ..CheckRules::default()
+        });
+        super::probe(
+            policy.access(None, true),
+            &serde_json::from_value(record).unwrap(),
+        )
+        .await
     }
 
     /// Starts a server that sends one response per connection. Returns its address.
-async fn server(responses: Vec<&'static str>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
-    tokio::spawn(async move {
-        for response in responses {
-            let Ok((mut stream, _)) = listener.accept().await else {
-                return;
-            };
-            let _ = stream.read(&mut [0; 1024]).await;
-            let _ = stream.write_all(response.as_bytes()).await;
-        }
-    });
-    address
-}
+    async fn server(responses: Vec<&'static str>) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        tokio::spawn(async move {
+            for response in responses {
+                let Ok((mut stream, _)) = listener.accept().await else {
+                    return;
+                };
+                let _ = stream.read(&mut [0; 1024]).await;
+                let _ = stream.write_all(response.as_bytes()).await;
+            }
+        });
+        address
+    }
 
     #[tokio::test]
     async fn http_status_decides_and_redirects_stay_in_allowed_networks() {
@@ -293,22 +404,38 @@ async fn server(responses: Vec<&'static str>) -> String {
             (vec!["HTTP/1.1 429 X\r\n\r\n"], Status::Warning, "429"),
             (vec!["HTTP/1.1 500 X\r\n\r\n"], Status::Critical, "500"),
             (vec!["nonsense"], Status::Critical, ""),
-            (vec!["HTTP/1.1 302 X\r\nLocation: /a?next=http://b/\r\n\r\n", ok], Status::Passing, "ok"),
-            (vec!["HTTP/1.1 302 X\r\nLocation: //127.0.0.2:1/\r\n\r\n"], Status::Critical, "not allowed"),
+            (
+                vec!["HTTP/1.1 302 X\r\nLocation: /a?next=http://b/\r\n\r\n", ok],
+                Status::Passing,
+                "ok",
+            ),
+            (
+                vec!["HTTP/1.1 302 X\r\nLocation: //127.0.0.2:1/\r\n\r\n"],
+                Status::Critical,
+                "not allowed",
+            ),
         ] {
-            let result = probe("HTTP", format!("http://{}/", server(responses).await), "10s").await;
-            assert!(result.status == status && result.output.contains(output), "{result:?}");
+            let result = probe(
+                "HTTP",
+                format!("http://{}/", server(responses).await),
+                "10s",
+            )
+            .await;
+            assert!(
+                result.status == status && result.output.contains(output),
+                "{result:?}"
+            );
         }
     }
 
-#[test]
-fn url_credentials_become_an_authorization_header() {
-    let uri = "http://me:p%40ss@10.0.0.1:80/".parse().expect("a URL");
-    let definition = CheckDefinition::default();
-    let request = http_request(&definition, &Method::GET, &uri).expect("a request");
-    assert_eq!(request.headers()["host"], "10.0.0.1:80");
-    assert_eq!(request.headers()["authorization"], "Basic bWU6cEBzcw==");
-}
+    #[test]
+    fn url_credentials_become_an_authorization_header() {
+        let uri = "http://me:p%40ss@10.0.0.1:80/".parse().expect("a URL");
+        let definition = CheckDefinition::default();
+        let request = http_request(&definition, &Method::GET, &uri).expect("a request");
+        assert_eq!(request.headers()["host"], "10.0.0.1:80");
+        assert_eq!(request.headers()["authorization"], "Basic bWU6cEBzcw==");
+    }
 
     #[tokio::test]
     async fn closed_ports_fail_and_silence_passes_only_for_tcp_and_udp() {
@@ -317,7 +444,10 @@ fn url_credentials_become_an_authorization_header() {
         let (tcp, udp) = (listener.local_addr().unwrap(), socket.local_addr().unwrap());
         assert_eq!(probe("TCP", tcp, "10s").await.status, Status::Passing);
         assert_eq!(probe("UDP", udp, "50ms").await.status, Status::Passing);
-        assert_eq!(probe("HTTP", format!("http://{tcp}/"), "50ms").await.status, Status::Critical);
+        assert_eq!(
+            probe("HTTP", format!("http://{tcp}/"), "50ms").await.status,
+            Status::Critical
+        );
         assert_eq!(probe("H2PING", tcp, "50ms").await.status, Status::Critical);
         drop((listener, socket));
         assert_eq!(probe("TCP", tcp, "10s").await.status, Status::Critical);

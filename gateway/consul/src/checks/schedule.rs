@@ -10,7 +10,12 @@ use meridian_engine::Level;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::{limits::{Slot, Slots}, policy::Policy, probe, state::{Action, CheckState}};
+use super::{
+    limits::{Slot, Slots},
+    policy::Policy,
+    probe,
+    state::{Action, CheckState},
+};
 use crate::{
     catalog::LocalResult,
     metrics,
@@ -286,13 +291,22 @@ impl Checks {
         self.discard(&obsolete);
     }
 
-    pub(super) fn with_run<R>(&self, key: &CheckKey, f: impl FnOnce(&mut CheckState) -> R) -> Option<R> {
+    pub(super) fn with_run<R>(
+        &self,
+        key: &CheckKey,
+        f: impl FnOnce(&mut CheckState) -> R,
+    ) -> Option<R> {
         self.schedule.lock().runs.get_mut(key).map(f)
     }
 
     /// Returns `None` while too many probes are running.
     pub(super) fn acquire_slot(&self, key: &CheckKey) -> Option<Slot> {
-        let is_slow = self.schedule.lock().runs.get(key).is_some_and(|run| run.slow);
+        let is_slow = self
+            .schedule
+            .lock()
+            .runs
+            .get(key)
+            .is_some_and(|run| run.slow);
         if is_slow { &self.slow } else { &self.quick }.acquire(&key.0)
     }
 
@@ -313,60 +327,69 @@ impl Checks {
         let mut found = HashMap::new();
         self.store.local(|region| {
             for entry in region.nodes.values() {
-            let unowned = nodes::serf_health(entry).is_none();
-            for check in entry.checks() {
-                let record = &check.record;
-                // The health of a gateway's machine follows its lease.
-                if record.origin == Origin::Agent
-                    && (record.check_id != SERF_HEALTH || record.machine.is_some())
-                {
-                    found.insert(key_of(check), (Arc::clone(check), unowned));
+                let unowned = nodes::serf_health(entry).is_none();
+                for check in entry.checks() {
+                    let record = &check.record;
+                    // The health of a gateway's machine follows its lease.
+                    if record.origin == Origin::Agent
+                        && (record.check_id != SERF_HEALTH || record.machine.is_some())
+                    {
+                        found.insert(key_of(check), (Arc::clone(check), unowned));
+                    }
                 }
             }
-        }
-    });
-    let now = Instant::now();
-    let mut schedule = self.schedule.lock();
+        });
+        let now = Instant::now();
+        let mut schedule = self.schedule.lock();
         let Schedule { runs, pending, .. } = &mut *schedule;
         // A check that was registered in the meantime is not in the list yet.
-        for (key, _) in runs.extract_if(|key, run| !found.contains_key(key) && run.renewed < started) {
+        for (key, _) in
+            runs.extract_if(|key, run| !found.contains_key(key) && run.renewed < started)
+        {
             pending.remove(&key);
         }
         for (check, unowned) in found.into_values() {
             let run = schedule.track(&check, now);
-        run.update(&check, now);
-        run.unowned = unowned;
+            run.update(&check, now);
+            run.unowned = unowned;
+        }
     }
-}
 
     /// Makes an unwritten status visible on this gateway.
     pub(super) fn apply_locally(&self, key: &CheckKey, update: &Update) {
-        let current = self.store.local(|region| region.node(&key.0).check(&key.1).cloned());
-    if let (Some(current), Some((status, output))) = (current, &update.result)
-        && current.indexes.create == update.created
-        && current.record.status != *status
-    {
-        let result = LocalResult {
-            status: *status,
-            output: output.clone(),
-            revision: current.indexes.modify,
-        };
+        let current = self
+            .store
+            .local(|region| region.node(&key.0).check(&key.1).cloned());
+        if let (Some(current), Some((status, output))) = (current, &update.result)
+            && current.indexes.create == update.created
+            && current.record.status != *status
+        {
+            let result = LocalResult {
+                status: *status,
+                output: output.clone(),
+                revision: current.indexes.modify,
+            };
             self.set_local_result(key, Some(result));
         }
     }
 
     fn set_local_result(&self, (node, id): &CheckKey, result: Option<LocalResult>) {
-        self.store.catalog.update(|index| index.set_local_result(&self.store.region, node, id, result));
+        self.store
+            .catalog
+            .update(|index| index.set_local_result(&self.store.region, node, id, result));
     }
 
     fn stored(&self, (node, id): &CheckKey) -> Option<Arc<Check>> {
-        self.store.local(|region| region.node(node).stored(id).cloned())
+        self.store
+            .local(|region| region.node(node).stored(id).cloned())
     }
 }
 
 impl Schedule {
     fn track(&mut self, check: &Check, now: Instant) -> &mut CheckState {
-        self.runs.entry(key_of(check)).or_insert_with(|| CheckState::new(check, now))
+        self.runs
+            .entry(key_of(check))
+            .or_insert_with(|| CheckState::new(check, now))
     }
 
     /// Returns the actions that are due on this gateway, the most overdue first.
@@ -387,7 +410,9 @@ impl Schedule {
         }
         self.next_expiry = next;
         due.sort_by_key(|(since, _, _)| *since);
-        due.into_iter().map(|(_, key, action)| (key, action)).collect()
+        due.into_iter()
+            .map(|(_, key, action)| (key, action))
+            .collect()
     }
 }
 

@@ -309,7 +309,8 @@ impl CheckState {
     /// When the TTL ends; none if it has ended, or this gateway does not time it.
     pub(super) fn expires(&self) -> Option<Instant> {
         let ttl = self.record.definition.ttl;
-        (self.runs_here && ttl > 0 && !self.expired).then(|| self.renewed + to_duration(ttl) + self.grace)
+        (self.runs_here && ttl > 0 && !self.expired)
+            .then(|| self.renewed + to_duration(ttl) + self.grace)
     }
 
     /// Returns the action that is due. The caller must end a probe or alias with [`Self::finished`] or
@@ -318,7 +319,8 @@ impl CheckState {
         let definition = &self.record.definition;
         let after = definition.deregister_critical_service_after;
         if let (Some(since), 1..) = (self.critical_since, after) {
-            let is_overdue = now.duration_since(since) > to_duration(after).max(DEREGISTER_DELAY_MIN);
+            let is_overdue =
+                now.duration_since(since) > to_duration(after).max(DEREGISTER_DELAY_MIN);
             let may_retry = self.deregister_after.is_none_or(|at| now >= at);
             if is_overdue && may_retry && !self.record.service_id.is_empty() {
                 self.deregister_after = Some(now + DEREGISTER_BACKOFF);
@@ -343,8 +345,12 @@ impl CheckState {
 
     /// Ends a run without a result. The next one is due after the interval.
     pub(super) fn skip(&mut self, now: Instant) {
-        self.slow = self.running_since.take().is_some_and(|since| now - since > SLOW_THRESHOLD);
-        self.due = now + to_duration(self.record.definition.interval).max(INTERVAL_MIN) * self.stretch;
+        self.slow = self
+            .running_since
+            .take()
+            .is_some_and(|since| now - since > SLOW_THRESHOLD);
+        self.due =
+            now + to_duration(self.record.definition.interval).max(INTERVAL_MIN) * self.stretch;
     }
 
     /// Ends a run and returns the new status, if any. Without a result, the due time stays unchanged.

@@ -8,8 +8,16 @@ use std::{
 
 use http::StatusCode;
 
-use super::{limits::WriteBudget, schedule::{CheckKey, Checks, Pending, Update}};
-use crate::{draft::Draft, keys, metrics, model::{CheckRecord, to_json}, store::Store};
+use super::{
+    limits::WriteBudget,
+    schedule::{CheckKey, Checks, Pending, Update},
+};
+use crate::{
+    draft::Draft,
+    keys, metrics,
+    model::{CheckRecord, to_json},
+    store::Store,
+};
 
 /// Maximum number of results in one transaction.
 const BATCH_MAX: usize = 48;
@@ -31,16 +39,24 @@ pub(crate) async fn write_results(checks: Arc<Checks>) {
         if store.is_cut_off() {
             continue;
         }
-        let batch = next_batch(&checks.schedule.lock().pending, &mut budgets, batch_size, Instant::now());
+        let batch = next_batch(
+            &checks.schedule.lock().pending,
+            &mut budgets,
+            batch_size,
+            Instant::now(),
+        );
         if batch.is_empty() {
             continue;
         }
         let plan = |draft: &mut Draft| {
-            batch.iter().for_each(|(key, update)| put_update(store, draft, key, update));
+            batch
+                .iter()
+                .for_each(|(key, update)| put_update(store, draft, key, update));
             Ok(())
         };
         let result = store.write(plan).await;
-        metrics::CHECK_WRITES.increment_for(&[("outcome", if result.is_ok() { "written" } else { "failed" })]);
+        metrics::CHECK_WRITES
+            .increment_for(&[("outcome", if result.is_ok() { "written" } else { "failed" })]);
         match (result, &batch[..]) {
             (Ok(()), _) => {
                 batch_size = (batch_size * 2).min(BATCH_MAX);
@@ -54,7 +70,10 @@ pub(crate) async fn write_results(checks: Arc<Checks>) {
             }
             (Err(error), _) if error.status != StatusCode::PAYLOAD_TOO_LARGE => {
                 tracing::debug!(%error, "writing check results failed");
-                store.draining.run_until_cancelled(tokio::time::sleep(RETRY_BACKOFF)).await;
+                store
+                    .draining
+                    .run_until_cancelled(tokio::time::sleep(RETRY_BACKOFF))
+                    .await;
             }
             (Err(error), [(key, _)]) => {
                 tracing::warn!(node = key.0, check = key.1, %error, "check result rejected by the home");
@@ -106,16 +125,16 @@ fn put_update(store: &Store, draft: &mut Draft, (node, id): &CheckKey, update: &
         && let Some(mut record) = stored.decode::<CheckRecord>()
         && update.apply(&mut record, stored.indexes.create, &store.name)
     {
-                // One oversized record must not fail the batch, nor keep its old status.
-                let limit = keys::record_bytes_max(&record_key).saturating_sub(record_key.len());
-                let mut value = to_json(&record);
-                if value.len() > limit {
-                    record.output = "The check is too large to store its output".to_owned();
-                    value = to_json(&record);
-                }
-                if value.len() <= limit {
-                    draft.put(record_key, value);
-                }
+        // One oversized record must not fail the batch, nor keep its old status.
+        let limit = keys::record_bytes_max(&record_key).saturating_sub(record_key.len());
+        let mut value = to_json(&record);
+        if value.len() > limit {
+            record.output = "The check is too large to store its output".to_owned();
+            value = to_json(&record);
+        }
+        if value.len() <= limit {
+            draft.put(record_key, value);
+        }
     }
 }
 
@@ -124,29 +143,26 @@ mod tests {
     use super::*;
     use crate::model::Status;
 
-const SECOND: Duration = Duration::from_secs(1);
+    const SECOND: Duration = Duration::from_secs(1);
 
-#[test]
-fn one_nodes_results_neither_flood_the_home_nor_block_others() {
-    let now = Instant::now();
-    let update = |due| Update {
-        created: 1,
-        if_runner: Some("me".into()),
-        result: Some((Status::Critical, String::new())),
-        due,
-        write: true,
-    };
-    let mut pending: Pending = (0..5000)
-        .map(|n| (("noisy".into(), n.to_string()), update(now)))
-        .collect();
-    pending.insert(("quiet".into(), "c".into()), update(now + SECOND));
-    let mut budgets = HashMap::new();
-    assert_eq!(
-        next_batch(&pending, &mut budgets, 5000, now).len(),
-        1001
-    );
-    let batch = next_batch(&pending, &mut budgets, BATCH_MAX, now + SECOND);
-    assert_eq!(batch.len(), 26);
-    assert_eq!(batch[25].0.0, "quiet");
-}
+    #[test]
+    fn one_nodes_results_neither_flood_the_home_nor_block_others() {
+        let now = Instant::now();
+        let update = |due| Update {
+            created: 1,
+            if_runner: Some("me".into()),
+            result: Some((Status::Critical, String::new())),
+            due,
+            write: true,
+        };
+        let mut pending: Pending = (0..5000)
+            .map(|n| (("noisy".into(), n.to_string()), update(now)))
+            .collect();
+        pending.insert(("quiet".into(), "c".into()), update(now + SECOND));
+        let mut budgets = HashMap::new();
+        assert_eq!(next_batch(&pending, &mut budgets, 5000, now).len(), 1001);
+        let batch = next_batch(&pending, &mut budgets, BATCH_MAX, now + SECOND);
+        assert_eq!(batch.len(), 26);
+        assert_eq!(batch[25].0.0, "quiet");
+    }
 }

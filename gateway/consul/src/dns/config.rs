@@ -61,8 +61,23 @@ impl Ttls {
     /// Returns the TTL for the exact name, or else for the longest matching prefix.
     pub(super) fn service(&self, name: &str) -> Duration {
         let name = name.to_ascii_lowercase();
-        let matches = |pattern: &&String| pattern.strip_suffix('*').is_some_and(|prefix| name.starts_with(prefix));
-        let longest = || self.services.get(self.services.keys().filter(matches).max_by_key(|pattern| pattern.len())?);
-        self.services.get(&name).or_else(longest).copied().unwrap_or_default()
+        let matches = |pattern: &&String| {
+            pattern
+                .strip_suffix('*')
+                .is_some_and(|prefix| name.starts_with(prefix))
+        };
+        let longest = || {
+            self.services.get(
+                self.services
+                    .keys()
+                    .filter(matches)
+                    .max_by_key(|pattern| pattern.len())?,
+            )
+        };
+        self.services
+            .get(&name)
+            .or_else(longest)
+            .copied()
+            .unwrap_or_default()
     }
 }

@@ -41,10 +41,15 @@ impl Resolvers {
         let packet = [&fastrand::u16(..).to_be_bytes(), &query[2..]].concat();
         let (mut response, mut outcome) = (None, "failed");
         for address in self.addresses.iter() {
-            let Ok(Some(reply)) = timeout(self.query_timeout, exchange(&packet, *address, transport)).await else {
+            let Ok(Some(reply)) =
+                timeout(self.query_timeout, exchange(&packet, *address, transport)).await
+            else {
                 continue;
             };
-            if !matches!(ResponseCode::from_low(reply[3] & 0x0f), ResponseCode::ServFail | ResponseCode::Refused) {
+            if !matches!(
+                ResponseCode::from_low(reply[3] & 0x0f),
+                ResponseCode::ServFail | ResponseCode::Refused
+            ) {
                 (response, outcome) = (Some(reply), "answered");
                 break;
             }
@@ -52,14 +57,21 @@ impl Resolvers {
         }
         DNS_FORWARDED.increment_for(&[("outcome", outcome)]);
         match response {
-            Some(reply) if transport == Transport::Tcp || reply.len() <= request.bytes_max() => Some([&query[..2], &reply[2..]].concat()),
+            Some(reply) if transport == Transport::Tcp || reply.len() <= request.bytes_max() => {
+                Some([&query[..2], &reply[2..]].concat())
+            }
             Some(_) => without_records(query, ResponseCode::NoError),
             None => without_records(query, ResponseCode::ServFail),
         }
     }
 
     /// Resolves the CNAME at the end of `reply` and appends the answers. Returns `None` if they do not fit.
-    pub(super) async fn resolve_alias(&self, query: &[u8], reply: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    pub(super) async fn resolve_alias(
+        &self,
+        query: &[u8],
+        reply: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
         let request = Request::parse(query, transport).ok()?;
         let mut reply = Message::from_vec(reply).ok()?;
         let RData::CNAME(alias) = &reply.answers.last()?.data else {
@@ -70,8 +82,13 @@ impl Resolvers {
         question.metadata.recursion_desired = true;
         question.add_query(Query::query(alias.0.clone(), kind));
         let resolved = self.forward(&question.to_vec().ok()?, transport).await?;
-        reply.answers.extend(Message::from_vec(&resolved).ok()?.answers);
-        reply.to_vec().ok().filter(|reply| reply.len() <= request.bytes_max())
+        reply
+            .answers
+            .extend(Message::from_vec(&resolved).ok()?.answers);
+        reply
+            .to_vec()
+            .ok()
+            .filter(|reply| reply.len() <= request.bytes_max())
     }
 }
 
@@ -83,7 +100,9 @@ async fn exchange(packet: &[u8], to: SocketAddr, transport: Transport) -> Option
 }
 
 async fn over_udp(packet: &[u8], to: SocketAddr) -> Option<Vec<u8>> {
-    let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await.ok()?;
+    let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })
+        .await
+        .ok()?;
     // A connected socket drops packets from other sources.
     socket.connect(to).await.ok()?;
     socket.send(packet).await.ok()?;
@@ -194,7 +213,10 @@ mod tests {
             RData::CNAME(CNAME(alias.clone())),
         ));
         let local = local.to_vec().expect("it encodes");
-        let reply = resolvers.resolve_alias(&packet, &local, Transport::Udp).await.unwrap();
+        let reply = resolvers
+            .resolve_alias(&packet, &local, Transport::Udp)
+            .await
+            .unwrap();
         let reply = Message::from_vec(&reply).expect("it decodes");
         let names: Vec<_> = reply.answers.iter().map(|record| &record.name).collect();
         assert_eq!(names[1..], [&alias]);

@@ -18,10 +18,15 @@ pub(super) enum Subject<'a> {
     Address(IpAddr),
 }
 
-const KINDS: [&str; 7] = ["service", "connect", "node", "query", "addr", "virtual", "ingress"];
+const KINDS: [&str; 7] = [
+    "service", "connect", "node", "query", "addr", "virtual", "ingress",
+];
 
 /// Parses lowercase labels into a subject and an optional region. Returns `None` if no such name can exist.
-pub(super) fn parse<'a>(labels: &[&'a str], is_srv: bool) -> Option<(Subject<'a>, Option<&'a str>)> {
+pub(super) fn parse<'a>(
+    labels: &[&'a str],
+    is_srv: bool,
+) -> Option<(Subject<'a>, Option<&'a str>)> {
     let is_kind = |label: &&str| KINDS.contains(label) || (is_srv && label.starts_with('_'));
     let Some(position) = labels.iter().rposition(is_kind) else {
         return match labels {
@@ -42,7 +47,9 @@ pub(super) fn parse<'a>(labels: &[&'a str], is_srv: bool) -> Option<(Subject<'a>
         // There is no service mesh.
         ("virtual" | "ingress", _) => return None,
         (_, []) | ("service" | "query", ["_tcp"]) => Subject::Parent,
-        ("service", [name, tag]) if is_rfc2782 => Subject::Service(&name[1..], (*tag != "_tcp").then(|| tag[1..].to_owned())),
+        ("service", [name, tag]) if is_rfc2782 => {
+            Subject::Service(&name[1..], (*tag != "_tcp").then(|| tag[1..].to_owned()))
+        }
         ("service", [name]) => Subject::Service(name, None),
         ("service", [tag @ .., name]) => Subject::Service(name, Some(tag.join("."))),
         ("connect", [.., name]) => Subject::Connect(name),
@@ -90,7 +97,11 @@ mod tests {
     fn all_of_consuls_name_forms_are_parsed() {
         for (name, subject, region) in [
             ("web.service.eu.dc", Service("web", None), Some("eu")),
-            ("v1.2.web.service", Service("web", Some("v1.2".into())), None),
+            (
+                "v1.2.web.service",
+                Service("web", Some("v1.2".into())),
+                None,
+            ),
             ("_web._tcp.service.eu", Service("web", None), Some("eu")),
             ("_web._v1.service", Service("web", Some("v1".into())), None),
             ("_web._tcp", Service("web", None), None),
@@ -99,7 +110,11 @@ mod tests {
             ("a.b.c.query", Query("a.b.c".into()), None),
             ("_q._tcp.query.eu", Query("q".into()), Some("eu")),
             ("n.1.node.eu", Node("n.1".into()), Some("eu")),
-            ("0a000001.addr.eu", Address([10, 0, 0, 1].into()), Some("eu")),
+            (
+                "0a000001.addr.eu",
+                Address([10, 0, 0, 1].into()),
+                Some("eu"),
+            ),
         ] {
             assert_eq!(read(name, true), Some((subject, region)), "{name}");
         }
@@ -107,7 +122,16 @@ mod tests {
 
     #[test]
     fn other_names_do_not_exist() {
-        for name in ["_web._tcp", "web.service.eu.peer", "q.query.eu.dc", "0a0000.addr", "+a000001.addr", "x.0a000001.addr", "web.virtual", "what.ever"] {
+        for name in [
+            "_web._tcp",
+            "web.service.eu.peer",
+            "q.query.eu.dc",
+            "0a0000.addr",
+            "+a000001.addr",
+            "x.0a000001.addr",
+            "web.virtual",
+            "what.ever",
+        ] {
             assert_eq!(read(name, false), None, "{name}");
         }
     }

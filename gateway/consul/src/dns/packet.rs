@@ -4,10 +4,7 @@ use std::net::IpAddr;
 
 use hickory_proto::{
     ProtoError,
-    op::{
-        Edns, EmitAndCount, Message, Metadata, OpCode, Query, ResponseCode,
-        emit_message_parts,
-    },
+    op::{Edns, EmitAndCount, Message, Metadata, OpCode, Query, ResponseCode, emit_message_parts},
     rr::{
         Name, Record, RecordType,
         rdata::opt::{EdnsCode, EdnsOption},
@@ -219,7 +216,9 @@ impl Reply {
                     false => high = middle - 1,
                 }
             }
-            if (low > 0 || extra == Extra::None) && self.emit(request, config, low, extra, into) <= limit {
+            if (low > 0 || extra == Extra::None)
+                && self.emit(request, config, low, extra, into) <= limit
+            {
                 return;
             }
         }
@@ -347,5 +346,7 @@ pub(super) fn without_records(packet: &[u8], code: ResponseCode) -> Option<Vec<u
 }
 
 pub(super) fn error_response(id: u16, op_code: OpCode, code: ResponseCode) -> Vec<u8> {
-    Message::error_msg(id, op_code, code).to_vec().unwrap_or_default()
+    Message::error_msg(id, op_code, code)
+        .to_vec()
+        .unwrap_or_default()
 }

@@ -22,7 +22,8 @@ const PLAIN_TXT: &str = "rfc1035-";
 pub(super) fn address(text: &str) -> Option<RData> {
     match text.parse::<IpAddr>() {
         Ok(ip) => Some(ip.into()),
-        Err(_) => subdomain(text.trim_end_matches('.'), &Name::root()).map(|host| RData::CNAME(CNAME(host))),
+        Err(_) => subdomain(text.trim_end_matches('.'), &Name::root())
+            .map(|host| RData::CNAME(CNAME(host))),
     }
 }
 
@@ -44,7 +45,15 @@ pub(super) fn soa(domain: &Name) -> Record {
     let name = |label| subdomain(label, domain).unwrap_or_else(|| domain.clone());
     let serial = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as u32;
     let (refresh, retry, expire) = (3600, 600, 86_400);
-    let data = SOA::new(name("ns"), name("hostmaster"), serial, refresh, retry, expire, 0);
+    let data = SOA::new(
+        name("ns"),
+        name("hostmaster"),
+        serial,
+        refresh,
+        retry,
+        expire,
+        0,
+    );
     Record::from_rdata(domain.clone(), 0, RData::SOA(data))
 }
 

@@ -1,6 +1,11 @@
 //! The UDP, TCP and TLS sockets of the DNS server. A packet is answered in the task that reads it.
 
-use std::{io::ErrorKind, net::{IpAddr, SocketAddr}, sync::Arc, time::Duration};
+use std::{
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use hickory_proto::op::ResponseCode;
 use meridian_runtime::{
@@ -98,7 +103,10 @@ impl DnsServer {
         limiter: &Arc<Limiter>,
         tasks: &TaskGroup,
     ) -> std::io::Result<Self> {
-        let address = ports.as_ref().map(|ports| ports.tcp.local_addr()).transpose()?;
+        let address = ports
+            .as_ref()
+            .map(|ports| ports.tcp.local_addr())
+            .transpose()?;
         let shared = Arc::new(Shared {
             limiter: Arc::clone(limiter),
             rate: RateLimit::new(limiter.config().dns_responses_per_second),
@@ -108,7 +116,8 @@ impl DnsServer {
         });
         if let Some(ports) = ports {
             for socket in ports.udp {
-                let serving = serve_udp(Arc::clone(&shared), Arc::new(UdpSocket::from_std(socket)?));
+                let serving =
+                    serve_udp(Arc::clone(&shared), Arc::new(UdpSocket::from_std(socket)?));
                 shared.server.tasks().spawn_until_stopped("udp", serving);
             }
             serve_tcp(&shared, TcpListener::from_std(ports.tcp)?, None);
@@ -128,8 +137,16 @@ impl DnsServer {
 impl Shared {
     /// Writes the response into `reply`, which is left empty if there is none. If the response depends on the
     /// recursors, returns a future for it instead.
-    fn answer(&self, query: &[u8], from: IpAddr, transport: Transport, reply: &mut Vec<u8>) -> Option<impl Future<Output = Option<Vec<u8>>> + use<>> {
-        let outcome = self.zone.answer(query, from.to_canonical(), transport, reply);
+    fn answer(
+        &self,
+        query: &[u8],
+        from: IpAddr,
+        transport: Transport,
+        reply: &mut Vec<u8>,
+    ) -> Option<impl Future<Output = Option<Vec<u8>>> + use<>> {
+        let outcome = self
+            .zone
+            .answer(query, from.to_canonical(), transport, reply);
         if matches!(outcome, Outcome::Reply | Outcome::Ignore) {
             return None;
         }
@@ -145,7 +162,10 @@ impl Shared {
             let _charge = charge;
             match outcome == Outcome::Forward {
                 true => resolvers.forward(&query, transport).await,
-                false => resolvers.resolve_alias(&query, &reply, transport).await.or(Some(reply)),
+                false => resolvers
+                    .resolve_alias(&query, &reply, transport)
+                    .await
+                    .or(Some(reply)),
             }
         })
     }
@@ -169,9 +189,12 @@ async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
             let packet = &packet[..length];
             if let Some(pending) = shared.answer(packet, from.ip(), Transport::Udp, &mut reply) {
                 let tasks = shared.server.tasks();
-                let (shared, socket, query) = (Arc::clone(&shared), Arc::clone(&socket), packet.to_vec());
+                let (shared, socket, query) =
+                    (Arc::clone(&shared), Arc::clone(&socket), packet.to_vec());
                 tasks.spawn("forward", async move {
-                    if let Some(Some(reply)) = shared.server.draining().run_until_cancelled(pending).await {
+                    if let Some(Some(reply)) =
+                        shared.server.draining().run_until_cancelled(pending).await
+                    {
                         send(&shared, &socket, &query, &reply, from).await;
                     }
                 });
@@ -211,15 +234,17 @@ async fn send_datagram(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
 
 fn serve_tcp(shared: &Arc<Shared>, listener: TcpListener, tls: Option<Arc<ReloadableServer>>) {
     let state = Arc::clone(shared);
-    shared.server.listen(listener, tls, &shared.limiter, move |connection| {
-        let draining = connection.draining.clone();
-        let serving = serve_connection(Arc::clone(&state), connection);
-        async move {
-            metrics::DNS_OPENED.increment();
-            let _closed = CountClose;
-            draining.run_until_cancelled(serving).await;
-        }
-    });
+    shared
+        .server
+        .listen(listener, tls, &shared.limiter, move |connection| {
+            let draining = connection.draining.clone();
+            let serving = serve_connection(Arc::clone(&state), connection);
+            async move {
+                metrics::DNS_OPENED.increment();
+                let _closed = CountClose;
+                draining.run_until_cancelled(serving).await;
+            }
+        });
 }
 
 /// Counts a connection as closed, even if its task is cancelled.
@@ -239,13 +264,20 @@ async fn serve_connection(shared: Arc<Shared>, connection: Connection) -> Option
     loop {
         let length = timeout(IDLE_TIMEOUT, stream.read_u16()).await.ok()?.ok()?;
         let packet = packet.get_mut(..usize::from(length))?;
-        timeout(IDLE_TIMEOUT, stream.read_exact(packet)).await.ok()?.ok()?;
+        timeout(IDLE_TIMEOUT, stream.read_exact(packet))
+            .await
+            .ok()?
+            .ok()?;
         if connection.account.is_rejected() {
             reply = without_records(packet, ResponseCode::Refused)?;
-        } else if let Some(pending) = shared.answer(packet, connection.peer.ip(), Transport::Tcp, &mut reply) {
+        } else if let Some(pending) =
+            shared.answer(packet, connection.peer.ip(), Transport::Tcp, &mut reply)
+        {
             reply = pending.await?;
         }
-        let length = u16::try_from(reply.len()).ok().filter(|length| *length > 0)?;
+        let length = u16::try_from(reply.len())
+            .ok()
+            .filter(|length| *length > 0)?;
         let writing = async {
             stream
                 .write_all(&[&length.to_be_bytes(), &reply[..]].concat())

@@ -4,7 +4,10 @@ use std::{collections::HashSet, net::IpAddr, sync::Arc, time::Duration};
 
 use hickory_proto::{
     op::ResponseCode,
-    rr::{DNSClass, Name, RData, Record, RecordType, rdata::{CNAME, NS, PTR}},
+    rr::{
+        DNSClass, Name, RData, Record, RecordType,
+        rdata::{CNAME, NS, PTR},
+    },
 };
 
 use super::{
@@ -55,14 +58,27 @@ impl Zone {
         ready: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<Self, String> {
         let parse = |text: &String| {
-            let name = Name::from_ascii(format!("{}.", text.trim_matches('.').to_ascii_lowercase()));
-            name.ok().filter(|name| !name.is_root()).ok_or_else(|| format!("{text:?} is not a valid domain"))
+            let name =
+                Name::from_ascii(format!("{}.", text.trim_matches('.').to_ascii_lowercase()));
+            name.ok()
+                .filter(|name| !name.is_root())
+                .ok_or_else(|| format!("{text:?} is not a valid domain"))
         };
-        let domains = config.domains.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+        let domains = config
+            .domains
+            .iter()
+            .map(parse)
+            .collect::<Result<Vec<_>, _>>()?;
         if domains.is_empty() {
             return Err("at least one domain is required".to_owned());
         }
-        Ok(Self { catalog, regions, config, domains, ready: Box::new(ready) })
+        Ok(Self {
+            catalog,
+            regions,
+            config,
+            domains,
+            ready: Box::new(ready),
+        })
     }
 
     /// Answers one packet. The reply, if any, replaces the contents of `into`.
@@ -110,10 +126,18 @@ impl Zone {
             return Some(reply);
         }
         let (kind, reply) = match (query.query_type(), query.name().parse_arpa_name()) {
-            (RecordType::PTR | RecordType::ANY, Ok(network)) if network.prefix_len() == network.max_prefix_len() => {
+            (RecordType::PTR | RecordType::ANY, Ok(network))
+                if network.prefix_len() == network.max_prefix_len() =>
+            {
                 ("reverse", self.reverse(query.name(), network.addr()))
             }
-            _ => ("none", Reply { code: ResponseCode::Refused, ..Reply::default() }),
+            _ => (
+                "none",
+                Reply {
+                    code: ResponseCode::Refused,
+                    ..Reply::default()
+                },
+            ),
         };
         (reply.code == ResponseCode::NoError || !self.config.recursion).then_some((kind, reply))
     }
@@ -129,12 +153,22 @@ impl Zone {
             return Some(("none", Reply::new(ResponseCode::ServFail)));
         }
         let lowercase = owner.to_lowercase();
-        let labels = lowercase.iter().take(owner.iter().len() - domain.iter().len());
-        let labels: Vec<_> = labels.map(|label| str::from_utf8(label).unwrap_or("\u{fffd}")).collect();
+        let labels = lowercase
+            .iter()
+            .take(owner.iter().len() - domain.iter().len());
+        let labels: Vec<_> = labels
+            .map(|label| str::from_utf8(label).unwrap_or("\u{fffd}"))
+            .collect();
         let Some((subject, region)) = name::parse(&labels, query_type == RecordType::SRV) else {
             return Some(("none", with_soa(None, domain)));
         };
-        let lookup = Lookup { zone: self, request, domain, region: region.unwrap_or(&self.config.region), from: request.subnet().unwrap_or(from) };
+        let lookup = Lookup {
+            zone: self,
+            request,
+            domain,
+            region: region.unwrap_or(&self.config.region),
+            from: request.subnet().unwrap_or(from),
+        };
         let (kind, reply) = lookup.find(subject);
         Some((kind, with_soa(reply, domain)))
     }
@@ -152,7 +186,8 @@ impl Zone {
             };
             subdomain(&labels, domain)
         });
-        let record = target.map(|target| Record::from_rdata(owner.clone(), 0, RData::PTR(PTR(target))));
+        let record =
+            target.map(|target| Record::from_rdata(owner.clone(), 0, RData::PTR(PTR(target))));
         with_soa(record.map(|record| success([record])), domain)
     }
 }
@@ -174,10 +209,20 @@ impl Lookup<'_> {
             Subject::Parent => ("domain", self.region_exists().then(|| success([]))),
             Subject::NameServer => {
                 let records = self.glue(self.request.query.name());
-                ("domain", Some(success(records.filter(|record| self.wants(record.record_type())))))
+                (
+                    "domain",
+                    Some(success(
+                        records.filter(|record| self.wants(record.record_type())),
+                    )),
+                )
             }
-            Subject::Service(name, tag) => ("service", self.service(name, tag, RegionIndex::instances)),
-            Subject::Connect(name) => ("service", self.service(name, None, RegionIndex::connect_instances)),
+            Subject::Service(name, tag) => {
+                ("service", self.service(name, tag, RegionIndex::instances))
+            }
+            Subject::Connect(name) => (
+                "service",
+                self.service(name, None, RegionIndex::connect_instances),
+            ),
             Subject::Node(name) => ("node", self.node(&name)),
             Subject::Query(name) => ("query", self.query(&name)),
             Subject::Address(address) => ("address", Some(self.address(address))),
@@ -186,7 +231,10 @@ impl Lookup<'_> {
 
     fn region_exists(&self) -> bool {
         let zone = self.zone;
-        zone.regions.is_known(self.region) || zone.catalog.read(|index| index.regions.contains_key(self.region))
+        zone.regions.is_known(self.region)
+            || zone
+                .catalog
+                .read(|index| index.regions.contains_key(self.region))
     }
 
     fn wants(&self, record_type: RecordType) -> bool {
@@ -202,7 +250,10 @@ impl Lookup<'_> {
     }
 
     fn apex(&self) -> Option<Reply> {
-        let mut reply = success(self.wants(RecordType::SOA).then(|| records::soa(self.domain)));
+        let mut reply = success(
+            self.wants(RecordType::SOA)
+                .then(|| records::soa(self.domain)),
+        );
         if self.wants(RecordType::NS) {
             let server = subdomain("ns", self.domain)?;
             let extra = self.glue(&server).collect();
@@ -221,14 +272,21 @@ impl Lookup<'_> {
         let record = self.record(seconds(self.zone.config.ttls.node), address.into());
         match self.wants(record.record_type()) {
             true => success([record]),
-            false => Reply { extra: vec![record], ..success([]) },
+            false => Reply {
+                extra: vec![record],
+                ..success([])
+            },
         }
     }
 
     fn node(&self, name: &str) -> Option<Reply> {
-        let node = self.zone.catalog.read(|index| index.region(self.region).node(name).node.clone())?;
+        let node = self
+            .zone
+            .catalog
+            .read(|index| index.region(self.region).node(name).node.clone())?;
         let ttl = seconds(self.zone.config.ttls.node);
-        let data = records::address(&node.record.address).filter(|data| self.wants(data.record_type()));
+        let data =
+            records::address(&node.record.address).filter(|data| self.wants(data.record_type()));
         let mut reply = success(data.map(|data| self.record(ttl, data)));
         self.follow_alias(&mut reply);
         let meta = records::meta(self.request.query.name(), &node.record.meta, ttl);
@@ -242,27 +300,45 @@ impl Lookup<'_> {
 
     /// If the last answer is a CNAME within the zone, appends the records of its target.
     fn follow_alias(&self, reply: &mut Reply) {
-        if let Some(RData::CNAME(CNAME(alias))) = reply.answers.last().map(|answer| &answer.record.data)
+        if let Some(RData::CNAME(CNAME(alias))) =
+            reply.answers.last().map(|answer| &answer.record.data)
             && self.request.query.query_type() != RecordType::CNAME
             && self.request.aliases < ALIASES_MAX
         {
-            let target = self.zone.reply_in_domain(&self.request.follow(alias), self.from);
-            reply.external_alias = target.as_ref().is_none_or(|(_, target)| target.external_alias);
-            reply.answers.extend(target.into_iter().flat_map(|(_, target)| target.answers));
+            let target = self
+                .zone
+                .reply_in_domain(&self.request.follow(alias), self.from);
+            reply.external_alias = target
+                .as_ref()
+                .is_none_or(|(_, target)| target.external_alias);
+            reply
+                .answers
+                .extend(target.into_iter().flat_map(|(_, target)| target.answers));
         }
     }
 
-    fn service(&self, name: &str, tag: Option<String>, find: fn(&RegionIndex, &str) -> (Instances, u64)) -> Option<Reply> {
+    fn service(
+        &self,
+        name: &str,
+        tag: Option<String>,
+        find: fn(&RegionIndex, &str) -> (Instances, u64),
+    ) -> Option<Reply> {
         let zone = self.zone;
-        let (instances, _) = zone.catalog.read(|index| find(index.region(self.region), name));
+        let (instances, _) = zone
+            .catalog
+            .read(|index| find(index.region(self.region), name));
         let matches = |instance: &&Arc<Instance>| {
-            lookup::is_healthy(instance.status, zone.config.only_passing) && tag.as_ref().is_none_or(|tag| instance.service.has_tag(tag))
+            lookup::is_healthy(instance.status, zone.config.only_passing)
+                && tag.as_ref().is_none_or(|tag| instance.service.has_tag(tag))
         };
         let mut selected: Vec<_> = instances.iter().filter(matches).collect();
         // The extra ones replace duplicates and addresses of the other family.
         lookup::shuffle(&mut selected, 3 * self.request.answers_max(&zone.config));
         let mut reply = self.instances(&selected, zone.config.ttls.service(name))?;
-        reply.stale = zone.regions.stale_age(self.region).map(|age| stale(self.region, age));
+        reply.stale = zone
+            .regions
+            .stale_age(self.region)
+            .map(|age| stale(self.region, age));
         Some(reply)
     }
 
@@ -283,10 +359,13 @@ impl Lookup<'_> {
         let ttl = ttl.unwrap_or_else(|| zone.config.ttls.service(&query.service().service));
         let mut reply = self.instances(&Vec::from_iter(&result.instances), ttl)?;
         reply.by_subnet = true;
-        reply.stale = result.stale_regions.iter().find_map(|(region, outcome)| match outcome {
-            StaleOutcome::Served(age) => Some(stale(region, *age)),
-            StaleOutcome::Empty | StaleOutcome::Skipped(_) => None,
-        });
+        reply.stale = result
+            .stale_regions
+            .iter()
+            .find_map(|(region, outcome)| match outcome {
+                StaleOutcome::Served(age) => Some(stale(region, *age)),
+                StaleOutcome::Empty | StaleOutcome::Skipped(_) => None,
+            });
         Some(reply)
     }
 
@@ -294,27 +373,50 @@ impl Lookup<'_> {
     /// large service costs little and the truncation is still noticed.
     fn instances(&self, instances: &[&Arc<Instance>], ttl: Duration) -> Option<Reply> {
         instances.first()?;
-        let (limit, ttl) = (self.request.answers_max(&self.zone.config) + 1, seconds(ttl));
+        let (limit, ttl) = (
+            self.request.answers_max(&self.zone.config) + 1,
+            seconds(ttl),
+        );
         let (mut reply, query_type) = (success([]), self.request.query.query_type());
         if self.wants(RecordType::SRV) {
             let mut seen = HashSet::new();
             let distinct = instances.iter().filter(|instance| {
-                seen.insert((&instance.node.record.node, instance.address(), instance.service.record.port))
+                seen.insert((
+                    &instance.node.record.node,
+                    instance.address(),
+                    instance.service.record.port,
+                ))
             });
-            reply.answers.extend(distinct.filter_map(|instance| self.srv(instance, ttl)).take(limit));
+            reply.answers.extend(
+                distinct
+                    .filter_map(|instance| self.srv(instance, ttl))
+                    .take(limit),
+            );
         }
         if query_type == RecordType::SRV {
             return Some(reply);
         }
         // Consul answers a TXT query for a service with its addresses.
-        let is_wanted = |data: &RData| query_type == RecordType::TXT || self.wants(data.record_type());
+        let is_wanted =
+            |data: &RData| query_type == RecordType::TXT || self.wants(data.record_type());
         let mut seen = HashSet::<IpAddr>::new();
-        let addresses = instances.iter().filter_map(|instance| instance.address().parse().ok());
-        let addresses = addresses.filter(|ip| seen.insert(*ip)).map(RData::from).filter(is_wanted);
-        reply.answers.extend(addresses.take(limit).map(|data| self.record(ttl, data).into()));
+        let addresses = instances
+            .iter()
+            .filter_map(|instance| instance.address().parse().ok());
+        let addresses = addresses
+            .filter(|ip| seen.insert(*ip))
+            .map(RData::from)
+            .filter(is_wanted);
+        reply.answers.extend(
+            addresses
+                .take(limit)
+                .map(|data| self.record(ttl, data).into()),
+        );
         // A name can have only one CNAME, and no other records next to it.
         if seen.is_empty() && reply.answers.is_empty() {
-            let alias = instances.iter().find_map(|instance| records::address(instance.address()));
+            let alias = instances
+                .iter()
+                .find_map(|instance| records::address(instance.address()));
             reply = success(alias.filter(is_wanted).map(|data| self.record(ttl, data)));
             self.follow_alias(&mut reply);
         }
@@ -324,11 +426,24 @@ impl Lookup<'_> {
     fn srv(&self, instance: &Instance, ttl: u32) -> Option<Answer> {
         let (node, own_address) = (&instance.node, &instance.service.record.address);
         let (target, data) = match (own_address.parse(), records::address(instance.address())) {
-            (Ok(ip), data) => (subdomain(&format!("{}.addr.{}", name::hex(ip), node.region), self.domain)?, data),
+            (Ok(ip), data) => (
+                subdomain(
+                    &format!("{}.addr.{}", name::hex(ip), node.region),
+                    self.domain,
+                )?,
+                data,
+            ),
             (_, Some(RData::CNAME(CNAME(host)))) if !own_address.is_empty() => (host, None),
-            (_, data) => (subdomain(&format!("{}.node.{}", node.record.node, node.region), self.domain)?, data),
+            (_, data) => (
+                subdomain(
+                    &format!("{}.node.{}", node.record.node, node.region),
+                    self.domain,
+                )?,
+                data,
+            ),
         };
-        let mut extra = Vec::from_iter(data.map(|data| Record::from_rdata(target.clone(), ttl, data)));
+        let mut extra =
+            Vec::from_iter(data.map(|data| Record::from_rdata(target.clone(), ttl, data)));
         if self.zone.config.node_meta_txt && own_address.is_empty() {
             extra.extend(records::meta(&target, &node.record.meta, ttl));
         }
@@ -346,7 +461,10 @@ fn seconds(ttl: Duration) -> u32 {
 }
 
 fn success(records: impl IntoIterator<Item = Record>) -> Reply {
-    Reply { answers: records.into_iter().map(Answer::from).collect(), ..Reply::new(ResponseCode::NoError) }
+    Reply {
+        answers: records.into_iter().map(Answer::from).collect(),
+        ..Reply::new(ResponseCode::NoError)
+    }
 }
 
 /// Turns `None` into NXDOMAIN, and adds the SOA record to a negative reply.

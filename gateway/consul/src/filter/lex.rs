@@ -28,7 +28,10 @@ impl Spanned {
 }
 
 pub(super) fn syntax_error(column: usize, problem: &str) -> ApiError {
-    api_error!(BAD_REQUEST, "Failed to parse filter expression at column {column}: {problem}")
+    api_error!(
+        BAD_REQUEST,
+        "Failed to parse filter expression at column {column}: {problem}"
+    )
 }
 
 pub(super) fn tokens(expression: &str) -> Result<Vec<Spanned>> {
@@ -42,32 +45,52 @@ pub(super) fn tokens(expression: &str) -> Result<Vec<Spanned>> {
                 continue;
             }
             '(' | ')' | '[' | ']' | '.' => (Token::Symbol, first.to_string()),
-            '=' | '!' if chars.next_if(|(c, _)| *c == '=').is_some() => (Token::Symbol, format!("{first}=")),
+            '=' | '!' if chars.next_if(|(c, _)| *c == '=').is_some() => {
+                (Token::Symbol, format!("{first}="))
+            }
             '"' | '`' => (Token::Quoted, quoted(&mut chars, first, column)?),
             _ if is_word(first) => {
                 let is_number = first.is_ascii_digit() || first == '-';
                 let mut word = first.to_string();
-                while let Some((c, _)) = chars.next_if(|&(c, _)| is_word(c) || (is_number && c == '.')) {
+                while let Some((c, _)) =
+                    chars.next_if(|&(c, _)| is_word(c) || (is_number && c == '.'))
+                {
                     word.push(c);
                 }
                 (Token::Word, word)
             }
             _ => return Err(syntax_error(column, &format!("unexpected {first:?}"))),
         };
-        tokens.push(Spanned { token, text, column, follows_space });
+        tokens.push(Spanned {
+            token,
+            text,
+            column,
+            follows_space,
+        });
         follows_space = false;
     }
     let column = expression.chars().count() + 1;
-    tokens.push(Spanned { token: Token::End, text: String::new(), column, follows_space });
+    tokens.push(Spanned {
+        token: Token::End,
+        text: String::new(),
+        column,
+        follows_space,
+    });
     Ok(tokens)
 }
 
-fn quoted(chars: &mut impl Iterator<Item = (char, usize)>, quote: char, start: usize) -> Result<String> {
+fn quoted(
+    chars: &mut impl Iterator<Item = (char, usize)>,
+    quote: char,
+    start: usize,
+) -> Result<String> {
     let mut text = String::new();
     while let Some((next, column)) = chars.next() {
         text.push(match next {
             _ if next == quote => return Ok(text),
-            '\\' if quote == '"' => unescape(chars).ok_or_else(|| syntax_error(column, "invalid escape sequence"))?,
+            '\\' if quote == '"' => {
+                unescape(chars).ok_or_else(|| syntax_error(column, "invalid escape sequence"))?
+            }
             _ => next,
         });
     }
@@ -78,16 +101,18 @@ fn quoted(chars: &mut impl Iterator<Item = (char, usize)>, quote: char, start: u
 fn unescape(chars: &mut impl Iterator<Item = (char, usize)>) -> Option<char> {
     let (letter, _) = chars.next()?;
     let mut hex = |digits: u8| {
-        char::from_u32((0..digits).try_fold(0, |code, _| Some(code * 16 + chars.next()?.0.to_digit(16)?))?)
+        char::from_u32(
+            (0..digits).try_fold(0, |code, _| Some(code * 16 + chars.next()?.0.to_digit(16)?))?,
+        )
     };
     Some(match letter {
-            'a' => '\u{7}',
-            'b' => '\u{8}',
-            'f' => '\u{c}',
-            'n' => '\n',
-            'r' => '\r',
-            't' => '\t',
-            'v' => '\u{b}',
+        'a' => '\u{7}',
+        'b' => '\u{8}',
+        'f' => '\u{c}',
+        'n' => '\n',
+        'r' => '\r',
+        't' => '\t',
+        'v' => '\u{b}',
         '\\' | '"' => letter,
         'x' => hex(2)?,
         'u' => hex(4)?,

@@ -13,7 +13,7 @@ pub(crate) enum Schema {
     Fields(&'static [(&'static str, Schema)]),
 }
 
-use Schema::{Fields, List, Map, Number, Text, Bool};
+use Schema::{Bool, Fields, List, Map, Number, Text};
 
 impl Schema {
     /// Returns the type of the field at `path`, and its value in an object that omits it. A missing map key is
@@ -24,7 +24,9 @@ impl Schema {
             ([], Number) => Some((Number, 0.into())),
             ([], Bool) => Some((Bool, false.into())),
             ([], _) => Some((*self, Value::Null)),
-            ([first, rest @ ..], Fields(fields)) => fields.iter().find(|(name, _)| name == first)?.1.field(rest),
+            ([first, rest @ ..], Fields(fields)) => {
+                fields.iter().find(|(name, _)| name == first)?.1.field(rest)
+            }
             ([_, rest @ ..], Map(values)) => Some((values.field(rest)?.0, Value::Null)),
             (_, List(items)) => items.field(path),
             (_, Text | Number | Bool) => None,

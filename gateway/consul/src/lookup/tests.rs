@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::*;
-use crate::testing::{TestInstance, Fixture, web};
+use crate::testing::{Fixture, TestInstance, web};
 
 const OPTIONS: QueryOptions<'_> = QueryOptions {
     region: "us",
@@ -18,7 +18,9 @@ const OPTIONS: QueryOptions<'_> = QueryOptions {
 
 fn nodes(result: &QueryResult) -> Vec<&str> {
     let names = result.instances.iter();
-    names.map(|instance| instance.node.record.node.as_str()).collect()
+    names
+        .map(|instance| instance.node.record.node.as_str())
+        .collect()
 }
 
 fn node_set(result: &QueryResult) -> BTreeSet<&str> {
@@ -85,7 +87,10 @@ fn the_answer_is_shuffled_and_limited() {
         fixture.register(web("us", name, "10.0.0.1"));
     }
     let query = fixture.query(json!({"Service": "web"}));
-    let limited = QueryOptions { limit: 2, ..OPTIONS };
+    let limited = QueryOptions {
+        limit: 2,
+        ..OPTIONS
+    };
     let seen: BTreeSet<String> = (0..200)
         .map(|_| nodes(&run(&fixture, &query, limited)).join(","))
         .collect();
@@ -119,7 +124,11 @@ fn failover_goes_by_distance_then_by_name_and_counts() {
     }
     // A local instance prevents the failover.
     fixture.register(web("us", "us1", "10.0.0.1"));
-    let found = run(&fixture, &fixture.query(failover(json!({"NearestN": 2}))), OPTIONS);
+    let found = run(
+        &fixture,
+        &fixture.query(failover(json!({"NearestN": 2}))),
+        OPTIONS,
+    );
     assert_eq!(
         (&*found.region, found.failovers, nodes(&found)),
         ("us", 0, vec!["us1"])
@@ -195,11 +204,12 @@ fn stale_policy_applies_to_the_requested_region() {
         let found = run(&fixture, &fixture.query(query), eu);
         let answered = found.instances.first().map(|_| &*found.region);
         assert_eq!(answered, expected, "{policy:?} {failover}");
-        let was_skipped = matches!(
-            found.stale_regions[..],
-            [(_, StaleOutcome::Skipped(_))]
+        let was_skipped = matches!(found.stale_regions[..], [(_, StaleOutcome::Skipped(_))]);
+        assert_eq!(
+            was_skipped, skipped,
+            "{policy:?} {failover}: {:?}",
+            found.stale_regions
         );
-        assert_eq!(was_skipped, skipped, "{policy:?} {failover}: {:?}", found.stale_regions);
         assert_eq!(found.stale_regions.len(), 1);
     }
 }
@@ -214,7 +224,10 @@ fn nearness_sorts_by_coordinates_and_puts_the_node_itself_first() {
     }
     fixture.register(web("us", "n4", "10.0.0.4"));
     let query = fixture.query(json!({"Service": "web", "Near": "n1"}));
-    assert_eq!(nodes(&run(&fixture, &query, OPTIONS)), ["n1", "n3", "n2", "n4"]);
+    assert_eq!(
+        nodes(&run(&fixture, &query, OPTIONS)),
+        ["n1", "n3", "n2", "n4"]
+    );
     let near = |near, source| QueryOptions {
         near,
         source,
@@ -232,7 +245,10 @@ fn nearness_sorts_by_coordinates_and_puts_the_node_itself_first() {
         agent: Some("n2"),
         ..near("_agent", None)
     };
-    assert_eq!(nodes(&run(&fixture, &query, agent)), ["n2", "n3", "n1", "n4"]);
+    assert_eq!(
+        nodes(&run(&fixture, &query, agent)),
+        ["n2", "n3", "n1", "n4"]
+    );
     let limited = QueryOptions {
         limit: 1,
         ..near("n3", None)

@@ -8,7 +8,11 @@ use std::{collections::BTreeMap, time::Duration};
 use regex_lite::Captures;
 use serde::{Deserialize, Serialize};
 
-use crate::{error::{Result, api_error, ensure}, go, model::is_default};
+use crate::{
+    error::{Result, api_error, ensure},
+    go,
+    model::is_default,
+};
 
 const NAME_PREFIX_MATCH: &str = "name_prefix_match";
 
@@ -117,11 +121,19 @@ impl Definition {
 
     /// Validates everything that does not depend on other records, with Consul's error messages.
     pub(crate) fn validate(&self) -> Result<()> {
-        ensure!(!self.name.is_empty() || !self.session.is_empty() || self.is_template(), "Must be bound to a session");
-        ensure!(self.token != HIDDEN, "Bad Token '{HIDDEN}', it looks like a query definition with a redacted token was submitted");
+        ensure!(
+            !self.name.is_empty() || !self.session.is_empty() || self.is_template(),
+            "Must be bound to a session"
+        );
+        ensure!(
+            self.token != HIDDEN,
+            "Bad Token '{HIDDEN}', it looks like a query definition with a redacted token was submitted"
+        );
         self.service.validate()?;
-        self.dns_ttl().map_err(|error| api_error!("Bad DNS TTL '{}': {error}", self.dns.ttl))?;
-        self.render("").map_err(|error| api_error!("Bad Template: failed compiling template: {error}"))?;
+        self.dns_ttl()
+            .map_err(|error| api_error!("Bad DNS TTL '{}': {error}", self.dns.ttl))?;
+        self.render("")
+            .map_err(|error| api_error!("Bad Template: failed compiling template: {error}"))?;
         Ok(())
     }
 
@@ -140,24 +152,38 @@ impl Definition {
             return Ok(None);
         }
         let options = &self.template;
-        ensure!(options.kind == NAME_PREFIX_MATCH, "Bad Template.Type '{}'", options.kind);
+        ensure!(
+            options.kind == NAME_PREFIX_MATCH,
+            "Bad Template.Type '{}'",
+            options.kind
+        );
         // Compiled for each use, so that a stored query takes no more memory than its text.
         let groups = match options.regexp.as_str() {
             "" => None,
-            regexp => go::compile_regex(regexp).map_err(|error| api_error!("Bad Regexp: {error}"))?.captures(name),
+            regexp => go::compile_regex(regexp)
+                .map_err(|error| api_error!("Bad Regexp: {error}"))?
+                .captures(name),
         };
         let mut service = self.service.clone();
         for (field, text) in service.template_fields() {
             let rendered = self.interpolate(text, name, groups.as_ref());
-            *text = rendered.map_err(|error| api_error!("Bad format '{text}' in Service.{field}: {error}"))?;
+            *text = rendered
+                .map_err(|error| api_error!("Bad format '{text}' in Service.{field}: {error}"))?;
         }
-        if options.remove_empty_tags && let Some(tags) = &mut service.tags {
+        if options.remove_empty_tags
+            && let Some(tags) = &mut service.tags
+        {
             tags.retain(|tag| !tag.is_empty());
         }
         Ok(Some(service))
     }
 
-    fn interpolate(&self, mut text: &str, name: &str, groups: Option<&Captures<'_>>) -> Result<String, String> {
+    fn interpolate(
+        &self,
+        mut text: &str,
+        name: &str,
+        groups: Option<&Captures<'_>>,
+    ) -> Result<String, String> {
         let mut output = String::new();
         while let Some((literal, rest)) = text.split_once("${") {
             output.push_str(literal);
@@ -174,9 +200,13 @@ impl Definition {
                 "name.suffix" => name.strip_prefix(&self.name).unwrap_or(name),
                 "agent.segment" => "",
                 other => {
-                    let supported = "name.full, name.prefix, name.suffix, agent.segment or match(N)";
-                    let group = match_group(other).ok_or_else(|| format!("{other:?} is not supported; use {supported}"))?;
-                    groups.and_then(|groups| groups.get(group)).map_or("", |found| found.as_str())
+                    let supported =
+                        "name.full, name.prefix, name.suffix, agent.segment or match(N)";
+                    let group = match_group(other)
+                        .ok_or_else(|| format!("{other:?} is not supported; use {supported}"))?;
+                    groups
+                        .and_then(|groups| groups.get(group))
+                        .map_or("", |found| found.as_str())
                 }
             });
             text = rest;
@@ -187,34 +217,61 @@ impl Definition {
 
 /// Parses `match(N)`.
 fn match_group(call: &str) -> Option<usize> {
-    let argument = call.strip_prefix("match")?.trim_start().strip_prefix('(')?.strip_suffix(')')?;
-    argument.trim().parse().ok().filter(|group| *group <= MATCH_GROUP_MAX)
+    let argument = call
+        .strip_prefix("match")?
+        .trim_start()
+        .strip_prefix('(')?
+        .strip_suffix(')')?;
+    argument
+        .trim()
+        .parse()
+        .ok()
+        .filter(|group| *group <= MATCH_GROUP_MAX)
 }
 
 impl ServiceQuery {
     fn validate(&self) -> Result<()> {
         const ENTERPRISE: &str = "is a Consul Enterprise feature and is not supported";
         let (failover, nearest) = (&self.failover, self.failover.nearest_n);
-        ensure!(!self.service.is_empty(), "Must provide a Service name to query");
+        ensure!(
+            !self.service.is_empty(),
+            "Must provide a Service name to query"
+        );
         ensure!(self.sameness_group.is_empty(), "SamenessGroup {ENTERPRISE}");
         ensure!(nearest >= 0, "Bad NearestN '{nearest}', must be >= 0");
         for target in failover.targets.iter().flatten() {
-            ensure!(nearest == 0 && failover.datacenters.as_ref().is_none_or(Vec::is_empty), "Targets cannot be populated with NearestN or Datacenters");
-            ensure!(target.partition.is_empty() && target.namespace.is_empty(), "a target's Partition or Namespace {ENTERPRISE}");
+            ensure!(
+                nearest == 0 && failover.datacenters.as_ref().is_none_or(Vec::is_empty),
+                "Targets cannot be populated with NearestN or Datacenters"
+            );
+            ensure!(
+                target.partition.is_empty() && target.namespace.is_empty(),
+                "a target's Partition or Namespace {ENTERPRISE}"
+            );
         }
         for key in self.node_meta.iter().flat_map(BTreeMap::keys) {
             let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
             let context = format!("Bad NodeMeta: Couldn't load metadata pair ('{key}', '')");
             ensure!(!key.is_empty(), "Bad NodeMeta: Key cannot be blank");
-            ensure!(key.chars().all(is_valid), "{context}: Key contains invalid characters");
-            ensure!(key.len() <= META_KEY_MAX, "{context}: Key is too long (limit: {META_KEY_MAX} characters)");
+            ensure!(
+                key.chars().all(is_valid),
+                "{context}: Key contains invalid characters"
+            );
+            ensure!(
+                key.len() <= META_KEY_MAX,
+                "{context}: Key is too long (limit: {META_KEY_MAX} characters)"
+            );
         }
         Ok(())
     }
 
     /// Returns every string that may contain variables, with the name of its field.
     fn template_fields(&mut self) -> Vec<(&'static str, &mut String)> {
-        let mut fields = vec![("Service", &mut self.service), ("Near", &mut self.near), ("Peer", &mut self.peer)];
+        let mut fields = vec![
+            ("Service", &mut self.service),
+            ("Near", &mut self.near),
+            ("Peer", &mut self.peer),
+        ];
         for (field, list) in [
             ("Tags", &mut self.tags),
             ("IgnoreCheckIDs", &mut self.ignore_check_ids),
@@ -226,7 +283,10 @@ impl ServiceQuery {
             fields.push(("Failover.Targets.Peer", &mut target.peer));
             fields.push(("Failover.Targets.Datacenter", &mut target.datacenter));
         }
-        for (field, map) in [("NodeMeta", &mut self.node_meta), ("ServiceMeta", &mut self.service_meta)] {
+        for (field, map) in [
+            ("NodeMeta", &mut self.node_meta),
+            ("ServiceMeta", &mut self.service_meta),
+        ] {
             fields.extend(map.iter_mut().flatten().map(|(_, text)| (field, text)));
         }
         fields
@@ -263,7 +323,10 @@ mod tests {
     #[test]
     fn invalid_definitions_get_consuls_errors() {
         assert!(named().validate().is_ok());
-        assert_eq!(error_after(|q| q.name.clear()), "Must be bound to a session");
+        assert_eq!(
+            error_after(|q| q.name.clear()),
+            "Must be bound to a session"
+        );
         assert_eq!(
             error_after(|q| q.service.service.clear()),
             "Must provide a Service name to query"
@@ -275,7 +338,9 @@ mod tests {
         assert!(error_after(|q| q.dns.ttl = "10".to_owned()).starts_with("Bad DNS TTL '10'"));
         assert!(error_after(|q| q.dns.ttl = "-1s".to_owned()).contains("must be >=0"));
         assert!(error_after(|q| q.token = HIDDEN.to_owned()).contains("<hidden>"));
-        assert!(error_after(|q| q.template.kind = "other".to_owned()).contains("Bad Template.Type"));
+        assert!(
+            error_after(|q| q.template.kind = "other".to_owned()).contains("Bad Template.Type")
+        );
         assert!(
             error_after(|q| q.service.node_meta = Some([("a b".to_owned(), String::new())].into()))
                 .contains("invalid characters")

@@ -75,13 +75,13 @@ pub(super) struct PolicyState {
 impl PolicyState {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-                policy: None,
-                is_refused: false,
-                as_of: now,
-                changed: now,
-                tokens_after: now,
-                has_revision: false,
-                token_ttl: Duration::ZERO,
+            policy: None,
+            is_refused: false,
+            as_of: now,
+            changed: now,
+            tokens_after: now,
+            has_revision: false,
+            token_ttl: Duration::ZERO,
         }
     }
 
@@ -228,13 +228,13 @@ impl UserProbes {
     pub(crate) async fn run(&self, home: &dyn Home, observe: impl Fn(&ProbeResult)) {
         const NEVER: Duration = Duration::from_secs(365 * 86_400);
         let send = |_| async move {
-        let token = &self.token.lock().clone();
-        let check = TokenCheck { home, token };
-        let chunks = self.ranges.chunks(RANGES_PER_CALL);
-        let calls: Vec<_> = chunks.map(|ranges| check.read_index(ranges)).collect();
-        let responses = futures_util::future::try_join_all(calls).await?;
-        let oldest = responses.into_iter().min_by_key(|header| header.revision);
-        oldest.ok_or_else(CallError::no_connection)
+            let token = &self.token.lock().clone();
+            let check = TokenCheck { home, token };
+            let chunks = self.ranges.chunks(RANGES_PER_CALL);
+            let calls: Vec<_> = chunks.map(|ranges| check.read_index(ranges)).collect();
+            let responses = futures_util::future::try_join_all(calls).await?;
+            let oldest = responses.into_iter().min_by_key(|header| header.revision);
+            oldest.ok_or_else(CallError::no_connection)
         };
         self.probes.run(NEVER, send, observe).await;
     }

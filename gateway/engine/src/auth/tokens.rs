@@ -111,7 +111,11 @@ impl Tokens {
     }
 
     /// etcd has no "who am I" call, but it lets a user without the role `root` look up only itself.
-    pub(super) async fn try_users(&self, check: TokenCheck<'_>, policy: &Policy) -> Result<Identity, CallError> {
+    pub(super) async fn try_users(
+        &self,
+        check: TokenCheck<'_>,
+        policy: &Policy,
+    ) -> Result<Identity, CallError> {
         if check.is_user_or_root(ROOT).await? {
             let roots = policy.users.iter().filter(|(_, user)| user.is_root);
             let names = roots.map(|(name, _)| Arc::clone(name));

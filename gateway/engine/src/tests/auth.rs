@@ -93,10 +93,15 @@ async fn node_login_opens_the_replica_to_node_readers_only() {
     let (engine, _tasks) = ready_engine(&home, |config| config.credentials = user()).await;
     home.auth.store(true, Ordering::SeqCst);
     eventually("authorizing", || engine.mode() == Mode::Authorizing).await;
-    eventually("readable by the node", || engine.is_readable_by(Reader::Node)).await;
+    eventually("readable by the node", || {
+        engine.is_readable_by(Reader::Node)
+    })
+    .await;
     let written = home.commit(&[("a", "1")]);
     for level in [Level::Serializable, Level::Linearizable] {
-        let client = engine.admit_for(Reader::Anonymous, level, Revision::ZERO, None).await;
+        let client = engine
+            .admit_for(Reader::Anonymous, level, Revision::ZERO, None)
+            .await;
         assert!(matches!(client, Ok(Admission::Forward)), "{client:?}");
     }
     let now = engine.admit_now_for(Reader::Anonymous, &Level::Serializable, Revision::ZERO);

@@ -15,7 +15,11 @@ fn watch_key(key: &str, start: i64) -> WatchSpec {
 async fn canceled(stream: &WatchStream) -> Cancellation {
     loop {
         for delivery in next_delivery(stream).await {
-            if let Delivery { kind: Canceled(_, reason), .. } = delivery {
+            if let Delivery {
+                kind: Canceled(_, reason),
+                ..
+            } = delivery
+            {
                 return reason;
             }
         }
@@ -76,7 +80,10 @@ async fn failover_rolls_back_and_cancels_only_affected_watches() {
 
     let base = home.fail_over(2, kept);
     announce_epoch(&engine, 2, base);
-    assert_eq!(canceled(&affected).await, Cancellation::Lost(epoch_start(2, base)));
+    assert_eq!(
+        canceled(&affected).await,
+        Cancellation::Lost(epoch_start(2, base))
+    );
     let first = home.commit(&[("b", "3")]);
     assert_eq!(events(&other, 1).await, [format!("b@{first}")]);
     wait_for_revision(&engine, first).await;
@@ -204,7 +211,10 @@ async fn replica_is_rebuilt_if_history_is_too_short_to_roll_back() {
 
     let base = home.fail_over(2, kept);
     announce_epoch(&engine, 2, base);
-    assert_eq!(canceled(&affected).await, Cancellation::Lost(epoch_start(2, base)));
+    assert_eq!(
+        canceled(&affected).await,
+        Cancellation::Lost(epoch_start(2, base))
+    );
     let first = home.commit(&[("b", "3")]);
     assert_eq!(events(&other, 1).await, [format!("b@{first}")]);
     wait_for_revision(&engine, first).await;
@@ -229,7 +239,10 @@ async fn failover_discovered_in_a_snapshot_cancels_affected_watches() {
     }
     home.keyspace.compact(home.keyspace.revision());
     home.set_up(true);
-    assert_eq!(canceled(&affected).await, Cancellation::Lost(epoch_start(2, base)));
+    assert_eq!(
+        canceled(&affected).await,
+        Cancellation::Lost(epoch_start(2, base))
+    );
     // The other watch missed revisions that are compacted by now.
     match canceled(&other).await {
         Cancellation::Compacted(at) => assert!(at > first),
@@ -334,7 +347,10 @@ async fn lost_position_fails_and_unknown_epoch_waits() {
     assert!(engine.check_position(at(1, kept), None).await.is_ok());
     match engine.check_position(at(1, lost), None).await {
         Err(AdmitError::Lost(reason)) => {
-            assert_eq!((reason.position, reason.diverged_at), (at(1, lost), epoch_start(2, base)));
+            assert_eq!(
+                (reason.position, reason.diverged_at),
+                (at(1, lost), epoch_start(2, base))
+            );
             let text = reason.to_string();
             assert!(
                 text.contains(&lost.to_string()) && text.contains("epoch 2"),

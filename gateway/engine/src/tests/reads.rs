@@ -62,7 +62,12 @@ async fn unreachable_home_fails_only_reads_that_need_it() {
     );
     let soon = Some(Instant::now() + Duration::from_millis(20));
     let short = engine
-        .admit_for(Reader::Anonymous, Level::Session(written.next()), Revision::ZERO, soon)
+        .admit_for(
+            Reader::Anonymous,
+            Level::Session(written.next()),
+            Revision::ZERO,
+            soon,
+        )
         .await;
     assert!(
         matches!(short, Err(AdmitError::NotReached { .. })),
@@ -78,7 +83,11 @@ async fn reads_are_monotonic_on_a_connection() {
     let home = ScriptedHome::new();
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     home.set_up(false);
-    assert!(engine.admit_now_for(Reader::Anonymous, &Level::Serializable, rev(2)).is_none());
+    assert!(
+        engine
+            .admit_now_for(Reader::Anonymous, &Level::Serializable, rev(2))
+            .is_none()
+    );
     home.set_up(true);
     let floor = home.commit(&[("a", "1")]);
     let admitted = engine
@@ -252,8 +261,12 @@ impl Derived for CountingIndex {
 async fn derived_state_is_never_behind_an_admitted_read() {
     let home = ScriptedHome::new();
     let index = Arc::new(CountingIndex::default());
-    let (engine, tasks) = start_with_derived(&home, EngineConfig::new("n", "r"), vec![index.clone()]);
-    let admitted = async |level| match engine.admit_for(Reader::Anonymous, level, Revision::ZERO, None).await {
+    let (engine, tasks) =
+        start_with_derived(&home, EngineConfig::new("n", "r"), vec![index.clone()]);
+    let admitted = async |level| match engine
+        .admit_for(Reader::Anonymous, level, Revision::ZERO, None)
+        .await
+    {
         Ok(Admission::Local(view)) => Some(view.header.revision.get()),
         Ok(Admission::Forward) | Err(_) => None,
     };

@@ -11,12 +11,19 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
-use meridian_home::{Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, RangeProgress, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, keepalive::{Renewal, self}};
+use meridian_home::{
+    Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, RangeProgress,
+    ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError,
+    keepalive::{self, Renewal},
+};
 use meridian_keyspace::{
     Change, Commit, KeyRange, Keyspace, Record, Revision, SharedKeyspace, WindowLimits,
     record::Fields,
 };
-use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot, topology::{KEY, Topology}};
+use meridian_revlog::{
+    Commits, Epoch, Log, LogError, LogSnapshot,
+    topology::{KEY, Topology},
+};
 use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
 use tonic::{Code, metadata::MetadataMap};
@@ -272,7 +279,11 @@ impl Home for Handle {
         self.0.check_leader()?;
         if self.0.auth.load(Ordering::SeqCst) {
             let text = "etcdserver: user name is empty";
-            return Err(CallError::new(Code::InvalidArgument, text, Outcome::Rejected));
+            return Err(CallError::new(
+                Code::InvalidArgument,
+                text,
+                Outcome::Rejected,
+            ));
         }
         tokio::time::sleep(self.0.probe_delay / 2).await;
         let header = self.0.header();

@@ -67,10 +67,7 @@ async fn watch_at_a_compacted_revision_is_canceled() {
     while all.len() < 2 {
         all.extend(next_delivery(&stream).await);
     }
-    assert!(
-        matches!(all[0].kind, Created(WatchId(0))),
-        "{all:?}"
-    );
+    assert!(matches!(all[0].kind, Created(WatchId(0))), "{all:?}");
     let Canceled(_, reason) = &all[1].kind else {
         panic!("{all:?}")
     };
@@ -104,16 +101,24 @@ async fn progress_comes_only_after_every_event_up_to_it() {
         stream.request_progress();
         for delivery in next_delivery(&stream).await {
             match delivery {
-                Delivery { kind: Events(_, _, changes), .. } => {
+                Delivery {
+                    kind: Events(_, _, changes),
+                    ..
+                } => {
                     for change in changes {
                         assert_eq!(change.revision.get(), newest.get().max(1) + 1);
                         newest = change.revision;
                     }
                 }
-                Delivery { kind: Progress(None), revision } => {
+                Delivery {
+                    kind: Progress(None),
+                    revision,
+                } => {
                     assert!(revision <= newest.max(rev(1)), "{revision} before {newest}");
                 }
-                Delivery { kind: Created(..), .. } => {}
+                Delivery {
+                    kind: Created(..), ..
+                } => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -171,9 +176,7 @@ async fn replica_is_rebuilt_when_the_cluster_id_changes() {
     }
     eventually("applied", || engine.revision() == rev(21)).await;
     let stream = watch_from(&engine, 0).await;
-    assert!(matches!(
-        next_delivery(&stream).await[0].kind, Created(..)
-    ));
+    assert!(matches!(next_delivery(&stream).await[0].kind, Created(..)));
     home.replace();
     eventually("rebuilt", || {
         engine.mode() == Mode::Local && engine.header().cluster_id == 8
@@ -217,7 +220,10 @@ async fn remote_watch_is_retried_with_backoff() {
     let stream = watch_from(&engine, 2).await;
     let started = Instant::now();
     let reading = tokio::spawn(async move { events(&stream, 5).await });
-    eventually("retried", || home.remote_watches.load(Ordering::SeqCst) >= 3).await;
+    eventually("retried", || {
+        home.remote_watches.load(Ordering::SeqCst) >= 3
+    })
+    .await;
     // Half of 50 ms and half of 100 ms are the shortest pauses.
     assert!(started.elapsed() >= Duration::from_millis(75));
     home.remote_watches_end.store(false, Ordering::SeqCst);
@@ -253,7 +259,17 @@ async fn canceled_remote_watch_sends_nothing_to_a_reused_id() {
     }
     assert!(matches!(
         received[..],
-        [.., Delivery { kind: Canceled(..), .. }, Delivery { kind: Created(..), .. }]
+        [
+            ..,
+            Delivery {
+                kind: Canceled(..),
+                ..
+            },
+            Delivery {
+                kind: Created(..),
+                ..
+            }
+        ]
     ));
     home.commit(&[("a", "new")]);
     assert_eq!(events(&stream, 1).await, ["a@302"]);
@@ -269,10 +285,7 @@ async fn remote_watch_yields_while_its_queue_is_full() {
     let stream = watch_from(&engine, 2).await;
     next_delivery(&stream).await;
     eventually("queued", || stream.queued_bytes() >= 3 << 19).await;
-    assert_eq!(
-        events(&stream, 4).await,
-        ["a@2", "a@3", "a@4", "a@5"]
-    );
+    assert_eq!(events(&stream, 4).await, ["a@2", "a@3", "a@4", "a@5"]);
 }
 
 #[tokio::test]
@@ -348,14 +361,21 @@ async fn watch_whose_history_cannot_fit_the_limits_is_cancelled() {
         total: 5 << 20,
     };
     let limiter = Limiter::new(ClientLimits::default().with(Resource::ResponseBytes, limit));
-    let stream = engine.open_watch_stream(Some(&limiter.account(std::net::Ipv4Addr::LOCALHOST.into())));
-    stream.create(prefix(start.get()), at(0, Revision::ZERO)).await;
+    let stream =
+        engine.open_watch_stream(Some(&limiter.account(std::net::Ipv4Addr::LOCALHOST.into())));
+    stream
+        .create(prefix(start.get()), at(0, Revision::ZERO))
+        .await;
     loop {
-        if let Some(Delivery { kind: Canceled(_, reason), .. }) = next_delivery(&stream).await.pop()
+        if let Some(Delivery {
+            kind: Canceled(_, reason),
+            ..
+        }) = next_delivery(&stream).await.pop()
         {
-            assert!(matches!(reason, Cancellation::Failed(text) if text.contains("response_bytes")));
+            assert!(
+                matches!(reason, Cancellation::Failed(text) if text.contains("response_bytes"))
+            );
             return;
         }
     }
 }
-

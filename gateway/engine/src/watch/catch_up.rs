@@ -87,7 +87,11 @@ impl Watches {
     }
 
     /// Performs one step for a lagging watcher, and returns its next events, if any.
-    pub(super) fn catch_up(self: &Arc<Self>, queue: &Arc<StreamQueue>, handle: Handle) -> Option<Delivery> {
+    pub(super) fn catch_up(
+        self: &Arc<Self>,
+        queue: &Arc<StreamQueue>,
+        handle: Handle,
+    ) -> Option<Delivery> {
         let mut dispatcher = self.dispatcher.lock();
         let backlog = dispatcher.backlog(handle)?;
         let Some(keyspace) = self.replica.keyspace() else {
@@ -97,7 +101,9 @@ impl Watches {
         drop(dispatcher);
         match keyspace.read(|keyspace| read_history(keyspace, backlog.next)) {
             History::Changes(changes) => return self.select_events(backlog, changes),
-            History::Compacted(at) => queue.schedule_cancel(backlog.id, handle, Cancellation::Compacted(at)),
+            History::Compacted(at) => {
+                queue.schedule_cancel(backlog.id, handle, Cancellation::Compacted(at))
+            }
             History::Evicted => self.start_remote(Arc::clone(queue), backlog),
         }
         None
@@ -117,7 +123,9 @@ impl Watches {
                 break;
             }
         }
-        self.dispatcher.lock().advance(&backlog, last.unwrap_or_default());
+        self.dispatcher
+            .lock()
+            .advance(&backlog, last.unwrap_or_default());
         Some(DeliveryKind::Events(backlog.id, backlog.spec, changes).at(last?))
     }
 
@@ -149,28 +157,33 @@ impl Watches {
                 oversize_attempts = 0;
             }
             match result {
-                Ok(RemoteEnd::HandBack) => return self.dispatcher.lock().advance(&backlog, Revision::ZERO),
+                Ok(RemoteEnd::HandBack) => {
+                    return self.dispatcher.lock().advance(&backlog, Revision::ZERO);
+                }
                 Ok(RemoteEnd::Obsolete) => return,
                 Ok(RemoteEnd::TooLarge) if oversize_attempts == OVERSIZE_ATTEMPTS_MAX => {
-                let text = "meridian: the history of this watch does not fit \
+                    let text = "meridian: the history of this watch does not fit \
                             gateway.limits.response_bytes; raise it or watch from a later revision";
                     break Cancellation::Failed(text.to_owned());
                 }
                 Ok(end @ (RemoteEnd::OverLimit | RemoteEnd::TooLarge)) => {
-                // Other clients can use the permit meanwhile.
-                drop(permit);
-                backoff.pause().await;
-                    if limits::wait_for_oversize_slot().await && matches!(end, RemoteEnd::TooLarge) {
+                    // Other clients can use the permit meanwhile.
+                    drop(permit);
+                    backoff.pause().await;
+                    if limits::wait_for_oversize_slot().await && matches!(end, RemoteEnd::TooLarge)
+                    {
                         oversize_attempts += 1;
                     }
                     permit = self.remote_permits.acquire().await;
                 }
-                Err(WatchError::Compacted { compacted }) => break Cancellation::Compacted(compacted),
+                Err(WatchError::Compacted { compacted }) => {
+                    break Cancellation::Compacted(compacted);
+                }
                 Err(WatchError::Call(error)) if error.is_auth_required() => {
                     break Cancellation::Failed(format!(
-                    "meridian: this gateway may not read older revisions from the home ({}); \
+                        "meridian: this gateway may not read older revisions from the home ({}); \
                      set home.user to a user with the role root",
-                    error.message
+                        error.message
                     ));
                 }
                 Err(WatchError::Call(error)) => {
@@ -183,10 +196,15 @@ impl Watches {
     }
 
     /// Queues changes from the home. `backlog.next` is always the first revision that is not queued.
-    async fn read_remote(&self, queue: &StreamQueue, backlog: &mut Backlog) -> Result<RemoteEnd, WatchError> {
-    let fits =
-        |bytes: usize| limits::reserve_response(STREAM_BYTES + bytes, ResponseKind::Range).is_ok();
-    if !fits(0) {
+    async fn read_remote(
+        &self,
+        queue: &StreamQueue,
+        backlog: &mut Backlog,
+    ) -> Result<RemoteEnd, WatchError> {
+        let fits = |bytes: usize| {
+            limits::reserve_response(STREAM_BYTES + bytes, ResponseKind::Range).is_ok()
+        };
+        if !fits(0) {
             return Ok(RemoteEnd::OverLimit);
         }
         let range = backlog.spec.range.clone();
@@ -197,7 +215,9 @@ impl Watches {
             if !fits(batch.changes.iter().map(Change::bytes).sum()) {
                 break;
             }
-            batch.changes.retain(|change| backlog.spec.matches_any(change));
+            batch
+                .changes
+                .retain(|change| backlog.spec.matches_any(change));
             for change in batch.changes.into_iter().map(Arc::new) {
                 match timeout(QUEUE_FULL_TIMEOUT, self.enqueue(queue, backlog, &change)).await {
                     Ok(Some(())) => backlog.next = change.revision.next(),
@@ -215,7 +235,12 @@ impl Watches {
     }
 
     /// Waits for space and queues a change. Returns `None` if the read is obsolete. Cancel-safe.
-    async fn enqueue(&self, queue: &StreamQueue, read: &Backlog, change: &Arc<Change>) -> Option<()> {
+    async fn enqueue(
+        &self,
+        queue: &StreamQueue,
+        read: &Backlog,
+        change: &Arc<Change>,
+    ) -> Option<()> {
         let bytes = change.bytes();
         loop {
             let space = queue.space.notified();

@@ -75,7 +75,10 @@ pub enum DeliveryKind {
 
 impl DeliveryKind {
     pub(super) fn at(self, revision: Revision) -> Delivery {
-        Delivery { revision, kind: self }
+        Delivery {
+            revision,
+            kind: self,
+        }
     }
 }
 

@@ -158,7 +158,13 @@ impl Dispatcher {
 
     /// Adds a watcher and queues its `Created` delivery, which no event can overtake. Without a start
     /// revision, it begins after both `floor` and the last dispatched revision.
-    pub(super) fn add(&mut self, queue: &Arc<StreamQueue>, id: WatchId, spec: Arc<WatchSpec>, floor: Revision) -> Handle {
+    pub(super) fn add(
+        &mut self,
+        queue: &Arc<StreamQueue>,
+        id: WatchId,
+        spec: Arc<WatchSpec>,
+        floor: Revision,
+    ) -> Handle {
         let next = match spec.start {
             Revision::ZERO => self.dispatched.max(floor).next(),
             start => start,
@@ -218,7 +224,10 @@ impl Dispatcher {
     /// Records that a watcher has received everything below `read.next`. `last_event` is the last revision
     /// that bypassed the queue, or zero.
     pub(super) fn advance(&mut self, read: &Backlog, last_event: Revision) {
-        let rollbacks = self.rollbacks.iter().take(self.generation - read.generation);
+        let rollbacks = self
+            .rollbacks
+            .iter()
+            .take(self.generation - read.generation);
         let rollback = rollbacks.min_by_key(|start| start.base).copied();
         let is_current = read.next > self.dispatched;
         let Some(watcher) = self.find(read.handle, &[Phase::Lagging, Phase::Remote]) else {
@@ -251,7 +260,12 @@ impl Dispatcher {
     }
 
     /// Queues a change from the home. Returns whether it fit, or `None` if the read is obsolete.
-    pub(super) fn offer(&mut self, read: &Backlog, change: &Arc<Change>, bytes: usize) -> Option<bool> {
+    pub(super) fn offer(
+        &mut self,
+        read: &Backlog,
+        change: &Arc<Change>,
+        bytes: usize,
+    ) -> Option<bool> {
         if read.generation != self.generation {
             return None;
         }
@@ -264,7 +278,11 @@ impl Dispatcher {
     }
 
     /// Returns the revision for a progress notification, if these watchers have received everything.
-    pub(super) fn confirm_progress(&mut self, queue: &StreamQueue, handles: impl Iterator<Item = Handle> + Clone) -> Option<Revision> {
+    pub(super) fn confirm_progress(
+        &mut self,
+        queue: &StreamQueue,
+        handles: impl Iterator<Item = Handle> + Clone,
+    ) -> Option<Revision> {
         let is_current = |handle: Handle| {
             let watcher = &self.watchers[handle.slot as usize];
             watcher.phase == Phase::Live && watcher.next <= self.dispatched.next()
@@ -315,7 +333,13 @@ impl Watcher {
 
     /// Whether the client has seen a revision in `base..old_next`. `unsent` is the lowest of them that
     /// was still queued.
-    fn has_seen(&self, base: Revision, old_next: Revision, tail: &LostTail, unsent: Option<Revision>) -> bool {
+    fn has_seen(
+        &self,
+        base: Revision,
+        old_next: Revision,
+        tail: &LostTail,
+        unsent: Option<Revision>,
+    ) -> bool {
         // A client that starts after a revision has read at that revision.
         if (base.next()..=old_next).contains(&self.spec.start) || self.last_progress >= base {
             return true;
@@ -357,7 +381,10 @@ mod tests {
     }
 
     fn lose_from_revision_5(dispatcher: &mut Dispatcher) {
-        let tail = LostTail { changes: Vec::new(), complete_from: rev(1) };
+        let tail = LostTail {
+            changes: Vec::new(),
+            complete_from: rev(1),
+        };
         assert_eq!(dispatcher.roll_back(epoch_start(2, rev(5)), &tail), 0);
         assert_eq!(dispatcher.dispatched, rev(4));
     }
@@ -391,7 +418,10 @@ mod tests {
         let again = dispatcher.backlog(read.handle).unwrap();
         assert_eq!(again.next, rev(3));
         dispatcher.mark_remote(read.handle).unwrap();
-        let change = Arc::new(Change { revision: rev(5), events: Box::new([]) });
+        let change = Arc::new(Change {
+            revision: rev(5),
+            events: Box::new([]),
+        });
         assert_eq!(dispatcher.offer(&read, &change, 1), None);
         dispatcher.advance(&read, rev(0));
         assert_eq!(dispatcher.offer(&again, &change, 1), Some(true));

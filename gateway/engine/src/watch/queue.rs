@@ -98,7 +98,13 @@ impl StreamQueue {
     }
 
     /// Returns false if the queue is full.
-    pub(super) fn push_change(&self, id: WatchId, spec: &Arc<WatchSpec>, change: &Arc<Change>, bytes: usize) -> bool {
+    pub(super) fn push_change(
+        &self,
+        id: WatchId,
+        spec: &Arc<WatchSpec>,
+        change: &Arc<Change>,
+        bytes: usize,
+    ) -> bool {
         let mut state = self.state.lock();
         let (total, was_empty) = (state.bytes + bytes, state.items.is_empty());
         let is_full = total > QUEUE_BYTES_MAX || state.items.len() >= QUEUE_CHANGES_MAX;
@@ -199,7 +205,10 @@ impl StreamQueue {
     /// Returns the next watcher that is due to catch up.
     pub(super) fn take_lagging(&self) -> Option<Handle> {
         let mut state = self.state.lock();
-        state.lagging.front().filter(|(_, due)| state.taken >= *due)?;
+        state
+            .lagging
+            .front()
+            .filter(|(_, due)| state.taken >= *due)?;
         Some(state.lagging.pop_front()?.0)
     }
 

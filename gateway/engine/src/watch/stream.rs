@@ -52,7 +52,11 @@ struct Registration {
 }
 
 impl WatchStream {
-    pub(crate) fn new(watches: Arc<Watches>, account: Option<&Arc<Account>>, progress_interval: Duration) -> Self {
+    pub(crate) fn new(
+        watches: Arc<Watches>,
+        account: Option<&Arc<Account>>,
+        progress_interval: Duration,
+    ) -> Self {
         watches.streams.fetch_add(1, Ordering::Relaxed);
         Self {
             watches,
@@ -68,7 +72,9 @@ impl WatchStream {
         let replica = &self.watches.replica;
         let revision = replica.epochs.surviving_revision(floor);
         // After a timeout, the watcher starts at a future revision.
-        replica.wait_for(revision, Instant::now() + FLOOR_TIMEOUT).await;
+        replica
+            .wait_for(revision, Instant::now() + FLOOR_TIMEOUT)
+            .await;
         if let Err(reason) = self.register(Arc::new(spec), floor) {
             self.reject(reason.to_owned()).await;
         }
@@ -77,8 +83,14 @@ impl WatchStream {
     fn register(&self, spec: Arc<WatchSpec>, floor: Position) -> Result<(), &'static str> {
         let (key, end) = spec.range.to_wire();
         let weight = 1 + (key.len() + end.len()) / KEY_BYTES_PER_WATCH;
-        let charge = self.queue.account.as_ref().map(|account| account.charge(Resource::Watches, weight));
-        let _charge = charge.transpose().or(Err(EtcdError::TOO_MANY_REQUESTS.message()))?;
+        let charge = self
+            .queue
+            .account
+            .as_ref()
+            .map(|account| account.charge(Resource::Watches, weight));
+        let _charge = charge
+            .transpose()
+            .or(Err(EtcdError::TOO_MANY_REQUESTS.message()))?;
         let mut state = self.state.lock();
         let id = state.assign_id(&spec)?;
         let mut dispatcher = self.watches.dispatcher.lock();
@@ -90,7 +102,12 @@ impl WatchStream {
         if spec.progress {
             state.progress_due.get_or_insert(progress_due);
         }
-        let registration = Registration { spec, handle, progress_due, _charge };
+        let registration = Registration {
+            spec,
+            handle,
+            progress_due,
+            _charge,
+        };
         state.watchers.insert(id, registration);
         self.queue.set_watchers(state.handles());
         Ok(())
@@ -100,7 +117,8 @@ impl WatchStream {
     pub async fn reject(&self, reason: String) {
         self.queue.wait_for_control_capacity().await;
         let revision = self.watches.dispatcher.lock().dispatched;
-        self.queue.push_control(DeliveryKind::Rejected(reason).at(revision));
+        self.queue
+            .push_control(DeliveryKind::Rejected(reason).at(revision));
     }
 
     /// Cancels a watcher. Like etcd, this ignores an unknown id.
@@ -198,7 +216,11 @@ impl WatchStream {
         state.progress_due
     }
 
-    fn progress(&self, id: Option<WatchId>, handles: impl Iterator<Item = Handle> + Clone) -> Option<Delivery> {
+    fn progress(
+        &self,
+        id: Option<WatchId>,
+        handles: impl Iterator<Item = Handle> + Clone,
+    ) -> Option<Delivery> {
         let mut dispatcher = self.watches.dispatcher.lock();
         Some(DeliveryKind::Progress(id).at(dispatcher.confirm_progress(&self.queue, handles)?))
     }

@@ -78,7 +78,10 @@ fn check(input: &[u8], expected: &[u8]) -> Rewriter {
 #[test]
 fn url_is_replaced_in_any_encoding_and_chunking() {
     for huffman in [false, true] {
-        let input = opening(&[frame(COMPLETE_HEADERS, &header_block(URL, huffman)), frame(DATA, b"//")]);
+        let input = opening(&[
+            frame(COMPLETE_HEADERS, &header_block(URL, huffman)),
+            frame(DATA, b"//"),
+        ]);
         let expected = opening(&[
             frame(COMPLETE_HEADERS, &header_block(REPLACEMENT, huffman)),
             frame(DATA, b"//"),
@@ -157,7 +160,10 @@ fn malformed_frames_pass_through() {
         frame((1, 0x0c), b"\xff"),
         [frame((1, 0), &url), frame(DATA, b"")].concat(),
         // Integers and strings that go beyond the block.
-        frame(COMPLETE_HEADERS, &[0x41, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01]),
+        frame(
+            COMPLETE_HEADERS,
+            &[0x41, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01],
+        ),
         frame(COMPLETE_HEADERS, &[0x41, 0x85, 0x00]),
         // A Huffman code that no address has, and wrong padding.
         frame(COMPLETE_HEADERS, &[0x41, 0x84, 0xff, 0xff, 0xff, 0xff]),

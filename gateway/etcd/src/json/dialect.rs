@@ -85,10 +85,10 @@ impl Dialect {
         if self.is_gateway_v2() {
             return text;
         }
-    text.replace('<', "\\u003c")
-        .replace('>', "\\u003e")
-        .replace('&', "\\u0026")
-}
+        text.replace('<', "\\u003c")
+            .replace('>', "\\u003e")
+            .replace('&', "\\u0026")
+    }
 
     fn http_status(self, code: Code) -> StatusCode {
         match code {
@@ -149,11 +149,11 @@ impl Dialect {
     }
 
     pub(super) fn version_response(self, server: &str) -> Response {
-    let cluster = match server.rsplit_once('.') {
-        Some((minor, _)) => format!("{minor}.0"),
-        None => "not_decided".to_owned(),
-    };
-    let mut text = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}""#);
+        let cluster = match server.rsplit_once('.') {
+            Some((minor, _)) => format!("{minor}.0"),
+            None => "not_decided".to_owned(),
+        };
+        let mut text = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}""#);
         if self.since(6, 0) && !server.is_empty() {
             text += &format!(r#","storage":"{cluster}""#);
         }
@@ -172,28 +172,47 @@ mod tests {
         let ResponseBody::Full(body) = response.body() else {
             panic!("the body is streamed")
         };
-        format!("{} {}", response.status().as_u16(), String::from_utf8_lossy(body))
+        format!(
+            "{} {}",
+            response.status().as_u16(),
+            String::from_utf8_lossy(body)
+        )
     }
 
     #[test]
     fn errors_match_the_etcd_version() {
         let failure = Failure::new(Code::FailedPrecondition, "a<b");
         let error = |dialect: Dialect, shape| text(dialect.error_response(&failure, shape));
-        assert_eq!(error(OLD, Shape::Unary), r#"412 {"error":"a\u003cb","message":"a\u003cb","code":9}"#);
-        assert_eq!(error(NEW, Shape::Unary), r#"400 {"code":9,"message":"a<b"}"#);
+        assert_eq!(
+            error(OLD, Shape::Unary),
+            r#"412 {"error":"a\u003cb","message":"a\u003cb","code":9}"#
+        );
+        assert_eq!(
+            error(NEW, Shape::Unary),
+            r#"400 {"code":9,"message":"a<b"}"#
+        );
         assert_eq!(
             error(OLD, Shape::Bidi),
             r#"412 {"error":{"grpc_code":9,"http_code":412,"message":"a\u003cb","http_status":"Precondition Failed"}}"#
         );
-        assert_eq!(error(NEW, Shape::Bidi), "400 {\"error\":{\"code\":9,\"message\":\"a<b\"}}\n");
+        assert_eq!(
+            error(NEW, Shape::Bidi),
+            "400 {\"error\":{\"code\":9,\"message\":\"a<b\"}}\n"
+        );
     }
 
     #[test]
     fn routing_errors_match_the_etcd_version() {
         assert_eq!(text(OLD.not_found()), "404 Not Found\n");
-        assert_eq!(text(NEW.not_found()), r#"404 {"code":5,"message":"Not Found"}"#);
+        assert_eq!(
+            text(NEW.not_found()),
+            r#"404 {"code":5,"message":"Not Found"}"#
+        );
         assert_eq!(text(OLD.wrong_method()), "405 Method Not Allowed\n");
-        assert_eq!(text(NEW.wrong_method()), r#"501 {"code":12,"message":"Method Not Allowed"}"#);
+        assert_eq!(
+            text(NEW.wrong_method()),
+            r#"501 {"code":12,"message":"Method Not Allowed"}"#
+        );
     }
 
     #[test]

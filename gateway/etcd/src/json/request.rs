@@ -26,7 +26,12 @@ pub(super) struct JsonReader {
 
 impl JsonReader {
     pub(super) fn new(body: Incoming, method: Method, dialect: Dialect) -> Self {
-        Self { body, method, dialect, text: BytesMut::new() }
+        Self {
+            body,
+            method,
+            dialect,
+            text: BytesMut::new(),
+        }
     }
 
     /// Reads the whole body as one request of at most `limit` encoded bytes.

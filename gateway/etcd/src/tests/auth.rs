@@ -6,8 +6,8 @@ use tonic::Code;
 
 use super::{
     failover::{RECORD, record},
-    streams::{WatchStream, watch_key},
     harness::{FUTURE_TOKEN, TestGateway, put, with_timeout},
+    streams::{WatchStream, watch_key},
 };
 
 /// Enables authentication and watches `foo`.
@@ -18,7 +18,8 @@ async fn start_watching() -> (TestGateway, WatchStream) {
     gateway.wait_for_mode(Mode::Authorizing).await;
     gateway
         .engine
-        .auth().note_login("root", b"secret.1", std::time::Instant::now());
+        .auth()
+        .note_login("root", b"secret.1", std::time::Instant::now());
     let mut stream = WatchStream::open(&gateway).await;
     stream.create(watch_key("foo")).await;
     assert!(stream.next().await.created);
@@ -113,7 +114,8 @@ async fn forged_tokens_hold_a_bounded_number_of_calls_at_the_home() {
         held.wait_for(|held| *held >= 512).await.unwrap();
         gateway
             .engine
-            .auth().note_login("root", b"valid.2", std::time::Instant::now());
+            .auth()
+            .note_login("root", b"valid.2", std::time::Instant::now());
         put_with("valid.2").await.unwrap();
         assert_eq!(*held.borrow(), 512);
     };

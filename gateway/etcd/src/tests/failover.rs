@@ -6,8 +6,8 @@ use meridian_keyspace::{Record, Revision, record::Fields};
 use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{
-    streams::WatchStream,
     harness::{TestGateway, get, put, with_timeout},
+    streams::WatchStream,
 };
 
 pub(super) const RECORD: &str = "meridian/v1/topology";
@@ -46,7 +46,9 @@ async fn fail_over(gateway: &TestGateway, lost: i64) -> i64 {
     gateway.engine.observe_epochs([EpochBase { epoch, base }]);
     let at = gateway.upstream.put("after", "the move".to_owned()).await;
     let caught_up = async {
-        while gateway.engine.revision() < at || gateway.engine.mode() != meridian_engine::Mode::Local {
+        while gateway.engine.revision() < at
+            || gateway.engine.mode() != meridian_engine::Mode::Local
+        {
             tokio::task::yield_now().await;
         }
     };
@@ -118,7 +120,11 @@ async fn connection_that_read_a_lost_revision_gets_one_error() {
     let gateway = start_in_epoch_one().await;
     let (mut affected, mut other) = (gateway.kv().await, gateway.kv().await);
     let kept = put(&mut other, "foo", "1").await.header.unwrap().revision;
-    let lost = put(&mut affected, "foo", "lost").await.header.unwrap().revision;
+    let lost = put(&mut affected, "foo", "lost")
+        .await
+        .header
+        .unwrap()
+        .revision;
     assert!(kept < lost);
     fail_over(&gateway, lost).await;
     // A linearizable read does not depend on what the connection has seen.
@@ -126,7 +132,10 @@ async fn connection_that_read_a_lost_revision_gets_one_error() {
     let refused = read(&mut affected, None, true).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains(&lost.to_string()));
-    assert!(read(&mut affected, None, true).await.is_ok(), "only one error");
+    assert!(
+        read(&mut affected, None, true).await.is_ok(),
+        "only one error"
+    );
     assert!(read(&mut other, None, true).await.is_ok(), "unaffected");
     gateway.stop().await;
 }

@@ -9,12 +9,17 @@ use std::{
     time::Duration,
 };
 
-use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use async_trait::async_trait;
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::etcdserverpb::{PutRequest, PutResponse, RangeRequest, kv_client::KvClient};
-use meridian_home::{Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, cluster::{AuthPolicy, PolicyRequest, PolicyUser}, embedded::{EmbeddedConfig, EmbeddedHome}};
+use meridian_home::{
+    Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex,
+    Replies, Reply, ResponseHeader, StreamCall, WatchError,
+    cluster::{AuthPolicy, PolicyRequest, PolicyUser},
+    embedded::{EmbeddedConfig, EmbeddedHome},
+};
 use meridian_keyspace::{KeyRange, Record, Revision};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::{TaskGroup, accept, tls::ReloadableServer};
 use prost::Message;
 use tokio::sync::watch;
@@ -102,11 +107,7 @@ impl TestGateway {
     /// A new connection.
     pub(super) async fn channel(&self) -> Channel {
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", self.address));
-        endpoint
-            .unwrap()
-            .connect()
-            .await
-            .unwrap()
+        endpoint.unwrap().connect().await.unwrap()
     }
 
     pub(super) async fn kv(&self) -> KvClient<Channel> {
@@ -117,7 +118,9 @@ impl TestGateway {
 
     /// Stops everything in order; the test fails if something had to be aborted.
     pub(super) async fn stop(self) {
-        let Self { frontend, tasks, .. } = self;
+        let Self {
+            frontend, tasks, ..
+        } = self;
         let report = frontend.drain(TIMEOUT).await;
         assert!(report.is_clean(), "{report:?}");
         let report = tasks.stop(TIMEOUT).await;
@@ -131,10 +134,7 @@ pub(super) async fn put(kv: &mut KvClient<Channel>, key: &str, value: &str) -> P
         value: value.to_owned().into(),
         ..Default::default()
     };
-    kv.put(request)
-        .await
-        .unwrap()
-        .into_inner()
+    kv.put(request).await.unwrap().into_inner()
 }
 
 pub(super) fn get(key: &str) -> RangeRequest {
@@ -242,7 +242,8 @@ impl Home for FaultyHome {
                 .get("token")
                 .is_some_and(|token| token == FUTURE_TOKEN)
         {
-            self.forged_puts.send_modify(|forged_puts| *forged_puts += 1);
+            self.forged_puts
+                .send_modify(|forged_puts| *forged_puts += 1);
             std::future::pending::<()>().await;
         }
         let txn_error = *self.txn_error.lock();

@@ -165,7 +165,9 @@ async fn quiet_watch_ends_when_its_client_disconnects() {
     let body = r#"{"create_request":{"key":"Zm9v"}}"#;
     exchange(&gateway, "POST /v3/watch", body, "created").await;
     with_timeout(async {
-        while gateway.frontend.status().connections > 0 || gateway.frontend.status().watch_streams > 0 {
+        while gateway.frontend.status().connections > 0
+            || gateway.frontend.status().watch_streams > 0
+        {
             tokio::task::yield_now().await;
         }
     })

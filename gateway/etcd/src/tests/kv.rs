@@ -55,7 +55,10 @@ async fn write_is_read_back_by_every_level() {
             .contains_key("meridian-staleness-ms")
     );
     let response = linearizable.into_inner();
-    assert_eq!((response.count, response.more, response.kvs.len()), (1, false, 1));
+    assert_eq!(
+        (response.count, response.more, response.kvs.len()),
+        (1, false, 1)
+    );
     assert_eq!(&response.kvs[0].value[..], b"bar");
     assert_eq!(response.header.unwrap().cluster_id, written.cluster_id);
 
@@ -99,13 +102,19 @@ async fn range_supports_all_options() {
     }
     let limited = RangeRequest { limit: 2, ..all() };
     let response = kv.range(limited).await.unwrap().into_inner();
-    assert_eq!((response.count, response.more, response.kvs.len()), (5, true, 2));
+    assert_eq!(
+        (response.count, response.more, response.kvs.len()),
+        (5, true, 2)
+    );
     let counted = RangeRequest {
         count_only: true,
         ..all()
     };
     let response = kv.range(counted).await.unwrap().into_inner();
-    assert_eq!((response.count, response.more, response.kvs.len()), (5, false, 0));
+    assert_eq!(
+        (response.count, response.more, response.kvs.len()),
+        (5, false, 0)
+    );
     let keys = RangeRequest {
         keys_only: true,
         limit: -1,
@@ -244,7 +253,10 @@ async fn writes_are_forwarded() {
         ..Default::default()
     };
     let response = kv.put(request).await.unwrap();
-    assert_eq!(response.metadata().get("meridian-served-by").unwrap(), "home");
+    assert_eq!(
+        response.metadata().get("meridian-served-by").unwrap(),
+        "home"
+    );
     assert_eq!(&response.into_inner().prev_kv.unwrap().value[..], b"1");
     let request = PutRequest {
         key: "foo".into(),

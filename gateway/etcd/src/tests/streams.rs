@@ -30,9 +30,7 @@ pub(super) struct WatchStream {
 
 impl WatchStream {
     pub(super) async fn open(gateway: &TestGateway) -> Self {
-        Self::open_with(gateway, false)
-            .await
-            .unwrap()
+        Self::open_with(gateway, false).await.unwrap()
     }
 
     async fn open_with(gateway: &TestGateway, hasleader: bool) -> Result<Self, Status> {
@@ -52,17 +50,17 @@ impl WatchStream {
         }
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let responses = client.watch(request).await?.into_inner();
-        Ok(Self { requests, responses })
+        Ok(Self {
+            requests,
+            responses,
+        })
     }
 
     async fn send(&self, union: RequestUnion) {
         let request = WatchRequest {
             request_union: Some(union),
         };
-        self.requests
-            .send(request)
-            .await
-            .unwrap();
+        self.requests.send(request).await.unwrap();
     }
 
     pub(super) async fn create(&self, create: WatchCreateRequest) {
@@ -314,10 +312,21 @@ async fn watches_survive_a_half_close() {
     };
     requests.send(request).await.unwrap();
     drop(requests);
-    assert!(with_timeout(responses.message()).await.unwrap().unwrap().created);
+    assert!(
+        with_timeout(responses.message())
+            .await
+            .unwrap()
+            .unwrap()
+            .created
+    );
     put(&mut kv, "foo", "1").await;
     assert_eq!(
-        with_timeout(responses.message()).await.unwrap().unwrap().events.len(),
+        with_timeout(responses.message())
+            .await
+            .unwrap()
+            .unwrap()
+            .events
+            .len(),
         1
     );
     gateway.stop().await;
@@ -338,10 +347,7 @@ async fn leader_loss_ends_only_streams_that_require_a_leader() {
         (status.code(), status.message()),
         (Code::Unavailable, "etcdserver: no leader")
     );
-    let refused = WatchStream::open_with(&gateway, true)
-        .await
-        .err()
-        .unwrap();
+    let refused = WatchStream::open_with(&gateway, true).await.err().unwrap();
     assert_eq!(refused.message(), "etcdserver: no leader");
     gateway.upstream.reconnect();
     let mut kv = gateway.kv().await;
@@ -369,10 +375,14 @@ async fn enabling_auth_ends_anonymous_watches() {
         ..Default::default()
     };
     let response = kv.range(request).await.unwrap();
-    assert_eq!(response.metadata().get("meridian-served-by").unwrap(), "home");
+    assert_eq!(
+        response.metadata().get("meridian-served-by").unwrap(),
+        "home"
+    );
     gateway
         .engine
-        .auth().note_login("root", b"secret.1", std::time::Instant::now());
+        .auth()
+        .note_login("root", b"secret.1", std::time::Instant::now());
     let mut stream = WatchStream::open(&gateway).await;
     stream.create(watch_key("foo")).await;
     assert!(stream.next().await.created);
@@ -424,7 +434,14 @@ async fn draining_ends_a_stream_whose_first_message_never_comes() {
     health.check(HealthCheckRequest::default()).await.unwrap();
     let watching = tokio::spawn(async move { health.watch(HealthCheckRequest::default()).await });
     let mut statuses = with_timeout(watching).await.unwrap().unwrap().into_inner();
-    assert_eq!(with_timeout(statuses.message()).await.unwrap().unwrap().status, 1);
+    assert_eq!(
+        with_timeout(statuses.message())
+            .await
+            .unwrap()
+            .unwrap()
+            .status,
+        1
+    );
     let mut text = String::new();
     let reading = socket.read_to_string(&mut text);
     let (read, ()) = tokio::join!(with_timeout(reading), gateway.stop());
@@ -446,7 +463,10 @@ async fn keepalives_are_answered_in_order_and_to_the_end() {
     let mut responses = lease.lease_keep_alive(requests).await.unwrap().into_inner();
     for id in ids {
         let response = with_timeout(responses.message()).await.unwrap().unwrap();
-        assert_eq!((response.id, response.ttl), (id, if id == 5 { 60 } else { 0 }));
+        assert_eq!(
+            (response.id, response.ttl),
+            (id, if id == 5 { 60 } else { 0 })
+        );
         assert!(response.header.unwrap().cluster_id != 0);
     }
     assert!(with_timeout(responses.message()).await.unwrap().is_none());
@@ -472,7 +492,10 @@ async fn health_service_covers_only_the_whole_server() {
         (Code::NotFound, "unknown service")
     );
     let mut watch = health.watch(unknown).await.unwrap().into_inner();
-    assert_eq!(with_timeout(watch.message()).await.unwrap().unwrap().status, 3);
+    assert_eq!(
+        with_timeout(watch.message()).await.unwrap().unwrap().status,
+        3
+    );
     drop(watch);
     gateway.stop().await;
 }

@@ -7,8 +7,8 @@ use http::{HeaderMap, Request};
 use meridian_etcd_api::etcdserverpb::kv_client::KvClient;
 use meridian_runtime::tls;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
-use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tokio::net::TcpStream;
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 use super::harness::{TestGateway, get, put, with_timeout};
 
@@ -36,7 +36,10 @@ async fn call(gateway: &TestGateway, path: &str, body: &'static [u8]) -> (Header
     while let Some(chunk) = with_timeout(stream.data()).await {
         body.extend_from_slice(&chunk.unwrap());
     }
-    (with_timeout(stream.trailers()).await.unwrap().unwrap(), body.into())
+    (
+        with_timeout(stream.trailers()).await.unwrap().unwrap(),
+        body.into(),
+    )
 }
 
 async fn error_for(gateway: &TestGateway, path: &str, body: &'static [u8]) -> (String, String) {

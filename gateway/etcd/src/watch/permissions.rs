@@ -208,14 +208,21 @@ impl PermissionGuard {
 
     /// Waits until the permissions are confirmed, cancels the watchers that they do not allow, and
     /// removes their events from `ready`. Cancel-safe.
-    pub(super) async fn enforce(&mut self, stream: &WatchStream, ready: &mut Vec<Delivery>) -> Result<(), Failure> {
+    pub(super) async fn enforce(
+        &mut self,
+        stream: &WatchStream,
+        ready: &mut Vec<Delivery>,
+    ) -> Result<(), Failure> {
         let user = match self.frontend.engine.auth().access(&self.identity).await {
             Access::Limited(user) => Some(user),
             Access::Open => None,
             Access::HomeOnly => return Err(reopen()),
         };
         let exposed = self.frontend.api.expose_reserved_keys;
-        let is_denied = |spec: &WatchSpec| user.as_ref().is_some_and(|user| !is_permitted(user, spec, exposed));
+        let is_denied = |spec: &WatchSpec| {
+            user.as_ref()
+                .is_some_and(|user| !is_permitted(user, spec, exposed))
+        };
         let mut has_denied = false;
         ready.retain(|delivery| match &delivery.kind {
             DeliveryKind::Events(id, spec, _) if is_denied(spec) => {
@@ -223,7 +230,9 @@ impl PermissionGuard {
                 has_denied = true;
                 false
             }
-            DeliveryKind::Events(id, ..) | DeliveryKind::Progress(Some(id)) => !self.revoked.contains(id),
+            DeliveryKind::Events(id, ..) | DeliveryKind::Progress(Some(id)) => {
+                !self.revoked.contains(id)
+            }
             DeliveryKind::Progress(None) => self.revoked.is_empty(),
             DeliveryKind::Canceled(id, _) => {
                 self.revoked.remove(id);
@@ -265,7 +274,11 @@ mod tests {
     #[test]
     fn permission_check_reads_nothing_and_is_not_paused_as_a_write() {
         let (key, range_end) = ("a".into(), "b".into());
-        let txn = permission_txn(&WatchCreateRequest { key, range_end, ..Default::default() });
+        let txn = permission_txn(&WatchCreateRequest {
+            key,
+            range_end,
+            ..Default::default()
+        });
         assert!(txn.compare.is_empty() && txn.success.is_empty());
         let Some(Request::RequestRange(range)) = &txn.failure[0].request else {
             panic!("{txn:?}")

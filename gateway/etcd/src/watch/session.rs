@@ -57,7 +57,8 @@ impl Session {
         guard: Option<PermissionGuard>,
         requests: BoxFuture<'static, Result<(), Failure>>,
     ) -> Self {
-        let background = FuturesUnordered::from_iter([call.interrupted().map(Err).boxed(), requests]);
+        let background =
+            FuturesUnordered::from_iter([call.interrupted().map(Err).boxed(), requests]);
         if guard.is_none() {
             let engine = Arc::clone(call.engine());
             background.push(Box::pin(async move {
@@ -93,7 +94,11 @@ impl Session {
     async fn next_batch(&mut self) -> Result<Vec<Delivery>, Failure> {
         self.batches = self.batches.wrapping_add(1);
         if self.batches.is_multiple_of(BATCHES_PER_POLL) {
-            self.background.next().now_or_never().flatten().transpose()?;
+            self.background
+                .next()
+                .now_or_never()
+                .flatten()
+                .transpose()?;
         }
         let mut batch = Vec::new();
         let policy_changed = self.guard.as_mut().map(PermissionGuard::policy_changed);
@@ -149,19 +154,29 @@ impl Drop for Session {
 fn header_revision(delivery: &Delivery) -> Revision {
     match &delivery.kind {
         // etcd sends no revision with a compaction error.
-        DeliveryKind::Canceled(_, Cancellation::Compacted(_) | Cancellation::Lost(_)) => Revision::ZERO,
+        DeliveryKind::Canceled(_, Cancellation::Compacted(_) | Cancellation::Lost(_)) => {
+            Revision::ZERO
+        }
         _ => delivery.revision,
     }
 }
 
 /// Appends the frames of a delivery, and returns its number of events.
 fn encode(out: &mut BytesMut, header: &EncodedHeader, delivery: Delivery) -> usize {
-    let notice = |watch_id, created| WatchResponse { watch_id, created, ..Default::default() };
+    let notice = |watch_id, created| WatchResponse {
+        watch_id,
+        created,
+        ..Default::default()
+    };
     let response = match delivery.kind {
         DeliveryKind::Events(id, spec, changes) => {
             let events = changes.iter().flat_map(|change| &change.events);
             let events = events.filter(|event| spec.matches(event));
-            let encoder = EventEncoder { header, watch_id: id.0, prev_kv: spec.prev_kv };
+            let encoder = EventEncoder {
+                header,
+                watch_id: id.0,
+                prev_kv: spec.prev_kv,
+            };
             return match spec.fragment {
                 false => encoder.put(out, events, false),
                 true => encoder.put_split(out, &Vec::from_iter(events), MESSAGE_BYTES_MAX),
@@ -169,7 +184,9 @@ fn encode(out: &mut BytesMut, header: &EncodedHeader, delivery: Delivery) -> usi
         }
         DeliveryKind::Progress(id) => notice(id.map_or(NO_WATCHER, |id| id.0), false),
         DeliveryKind::Created(id) => notice(id.0, true),
-        DeliveryKind::Rejected(text) => cancel(notice(NO_WATCHER, true), Cancellation::Failed(text)),
+        DeliveryKind::Rejected(text) => {
+            cancel(notice(NO_WATCHER, true), Cancellation::Failed(text))
+        }
         DeliveryKind::Canceled(id, reason) => cancel(notice(id.0, false), reason),
     };
     wire::put_frame(out, |out| {

@@ -3,7 +3,11 @@
 //! There is one file per divergence, named after the first lost revision, with one revision per line. It is
 //! appended to for as long as clients write to the former home. It can be incomplete; readers count.
 
-use std::{collections::VecDeque, io, path::{Path, PathBuf}};
+use std::{
+    collections::VecDeque,
+    io,
+    path::{Path, PathBuf},
+};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use futures_util::StreamExt;
@@ -62,7 +66,9 @@ impl From<Blob> for JsonBlob {
     fn from(blob: Blob) -> Self {
         match String::from_utf8(blob.0) {
             Ok(text) => Self::Text(text),
-            Err(error) => Self::Base64 { base64: BASE64_STANDARD.encode(error.as_bytes()) },
+            Err(error) => Self::Base64 {
+                base64: BASE64_STANDARD.encode(error.as_bytes()),
+            },
         }
     }
 }
@@ -107,9 +113,13 @@ impl LostTailError {
     pub fn fix(&self) -> &'static str {
         match self {
             Self::NotDiverged => "Run this against the hub of the former home",
-            Self::Foreign(_) | Self::Compacted(_) | Self::Incomplete(..) => "Read the current values with etcdctl, or take a snapshot, before `meridian move rebuild`",
+            Self::Foreign(_) | Self::Compacted(_) | Self::Incomplete(..) => {
+                "Read the current values with etcdctl, or take a snapshot, before `meridian move rebuild`"
+            }
             Self::TooLarge(_) => "Run `meridian move lost-tail --export` before etcd compacts",
-            Self::NotComparable => "If the home was restored from a backup, this cluster may have newer writes: keep its data directory",
+            Self::NotComparable => {
+                "If the home was restored from a backup, this cluster may have newer writes: keep its data directory"
+            }
             Self::NoTopology => "Check the links to the other sites, then retry",
             Self::Cluster(_) => "Start this site's etcd with its old data directory, then retry",
             Self::Disk(..) => "Free space in move.state_dir or fix its permissions",

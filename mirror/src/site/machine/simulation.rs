@@ -317,8 +317,7 @@ impl World {
     }
 
     fn source(&self, at: usize) -> Option<usize> {
-        let (Role::Standby(record) | Role::Paused(record)) = &self.nodes[at].role
-        else {
+        let (Role::Standby(record) | Role::Paused(record)) = &self.nodes[at].role else {
             return None;
         };
         let of = match &record.phase {
@@ -359,7 +358,9 @@ impl World {
                 .is_none_or(|(local, _)| local.epoch < record.epoch)
         });
         if let Some((record, _)) = newer {
-            let local = node.record().and_then(|(local, _)| record.divergence(&local));
+            let local = node
+                .record()
+                .and_then(|(local, _)| record.divergence(&local));
             let base = usize::try_from(local.map_or(1, Revision::get)).unwrap();
             // The tail is read at the end, because writes in flight may still be added to it.
             self.nodes[at].lost = Some(base);
@@ -439,7 +440,8 @@ impl World {
         };
         if self.nodes[from].up && self.nodes[to].up {
             let run = self.nodes[to].run;
-            self.net.push(Message::Event(to, run, Event::PeerRecord(record)));
+            self.net
+                .push(Message::Event(to, run, Event::PeerRecord(record)));
         }
     }
 
@@ -472,8 +474,9 @@ impl World {
         // The checks refuse a failover at a diverged site, or at one that never had a record.
         let node = &self.nodes[at];
         let is_known = node.record().is_some() || node.site.deleted.is_some();
-        let is_copy =
-            node.mirrors && node.lost.is_none() && (is_known || self.operator != Operator::Careless);
+        let is_copy = node.mirrors
+            && node.lost.is_none()
+            && (is_known || self.operator != Operator::Careless);
         if may_fail_over && self.failovers < failovers_max && self.moves > 0 && is_copy {
             self.failed_over = true;
             self.failovers += 1;

@@ -131,14 +131,23 @@ fn restarted_successor_queries_peers_before_taking_over() {
     // The former home has failed over to itself in the meantime.
     let mut late = site.clone();
     let taken = handed.successor("a", at(10), true);
-    assert_eq!(late.apply(Event::PeerRecord(taken)).last(), Some(&Command::Read));
+    assert_eq!(
+        late.apply(Event::PeerRecord(taken)).last(),
+        Some(&Command::Read)
+    );
     assert_eq!(late.apply(read()).last(), Some(&Command::StartMirror));
     assert_eq!(late.apply(Event::PeersQueried), []);
     // No peer reports a newer epoch.
     assert_eq!(site.apply(Event::PeersQueried), [Command::StopMirror]);
     assert_eq!(site.apply(Event::MirrorStopped), [Command::Read]);
     let takes = site.apply(read());
-    assert!(matches!(&takes[..], [Command::Write { takes_over: true, .. }]));
+    assert!(matches!(
+        &takes[..],
+        [Command::Write {
+            takes_over: true,
+            ..
+        }]
+    ));
 }
 
 #[test]
@@ -165,7 +174,10 @@ fn site_follows_the_known_home_while_its_etcd_is_down() {
     let mut site = Machine::new(config("b"));
     site.apply(Event::Started(1, None));
     assert_eq!(site.apply(Event::ReadFailed), []);
-    assert_eq!(site.apply(Event::PeerRecord(first.clone())), set_role(&first));
+    assert_eq!(
+        site.apply(Event::PeerRecord(first.clone())),
+        set_role(&first)
+    );
     let follows = site.apply(Event::Read(Some((first.clone(), at(5))), at(8)));
     assert_eq!(follows.last(), Some(&Command::StartMirror));
     // The home itself waits for its cluster.

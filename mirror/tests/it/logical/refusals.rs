@@ -3,98 +3,114 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
-use meridian_mirror::{Mirror, MirrorConfig, MirrorMode, Source, leases::LOGICAL_MARKER, logical::{LogicalConfig, LogicalError, Rules, self}, promote::{LogicalScope, PromoteOptions, self}, reserved, status::State};
+use meridian_mirror::{
+    Mirror, MirrorConfig, MirrorMode, Source,
+    leases::LOGICAL_MARKER,
+    logical::{self, LogicalConfig, LogicalError, Rules},
+    promote::{self, LogicalScope, PromoteOptions},
+    reserved,
+    status::State,
+};
 use meridian_revlog::topology::{KEY, Topology};
 use meridian_runtime::TaskGroup;
 
-use crate::{logical::{Clusters, HOLD}, support::{TestCluster, delete, eventually, leased_put, newest, put, rules, stop_tasks}};
+use crate::{
+    logical::{Clusters, HOLD},
+    support::{TestCluster, delete, eventually, leased_put, newest, put, rules, stop_tasks},
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_mirror_with_the_same_name_takes_over() {
-        let clusters = Clusters::start(newest(), 1).await;
-        let rules = rules(&[("app/", "copy/")], &[]);
-        let first = clusters.mirror("one", rules.clone());
-        clusters.home.put("app/1", "v").await;
-        clusters.assert_mirrored(&first, &rules, &[]).await;
-        let second = clusters.mirror("one", rules.clone());
-        clusters.home.put("app/2", "v").await;
-        clusters.assert_mirrored(&second, &rules, &[]).await;
-        clusters.home.put("app/3", "v").await;
-        let tracker = first.tracker.clone();
-        let error = first.wait_for_error().await;
-        assert!(matches!(error, LogicalError::TakenOver { .. }), "{error}");
-        assert_eq!(tracker.status().state, State::Blocked);
-        for n in 4..200 {
-            clusters.home.put(format!("app/{n}"), "v").await;
-        }
-        clusters.assert_mirrored(&second, &rules, &[]).await;
-        second.kill().await;
-        clusters.stop().await;
+    let clusters = Clusters::start(newest(), 1).await;
+    let rules = rules(&[("app/", "copy/")], &[]);
+    let first = clusters.mirror("one", rules.clone());
+    clusters.home.put("app/1", "v").await;
+    clusters.assert_mirrored(&first, &rules, &[]).await;
+    let second = clusters.mirror("one", rules.clone());
+    clusters.home.put("app/2", "v").await;
+    clusters.assert_mirrored(&second, &rules, &[]).await;
+    clusters.home.put("app/3", "v").await;
+    let tracker = first.tracker.clone();
+    let error = first.wait_for_error().await;
+    assert!(matches!(error, LogicalError::TakenOver { .. }), "{error}");
+    assert_eq!(tracker.status().state, State::Blocked);
+    for n in 4..200 {
+        clusters.home.put(format!("app/{n}"), "v").await;
+    }
+    clusters.assert_mirrored(&second, &rules, &[]).await;
+    second.kill().await;
+    clusters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mirrors_share_a_standby_unless_their_targets_overlap() {
-        let clusters = Clusters::start(newest(), 1).await;
-        for n in 0..20 {
-            clusters.home.put(format!("a/{n}"), "v").await;
-            clusters.home.put(format!("b/{n}"), "v").await;
+    let clusters = Clusters::start(newest(), 1).await;
+    for n in 0..20 {
+        clusters.home.put(format!("a/{n}"), "v").await;
+        clusters.home.put(format!("b/{n}"), "v").await;
+    }
+    let (left, right) = (rules(&[("a/", "x/a/")], &[]), rules(&[("b/", "x/b/")], &[]));
+    let one = clusters.mirror("left", left.clone());
+    one.wait_for_revision(clusters.home.revision().await).await;
+    let two = clusters.mirror("right", right.clone());
+    clusters
+        .home
+        .write(vec![delete("a/1"), delete("b/2")])
+        .await;
+    let now = clusters.home.put("a/new", "v").await;
+    one.wait_for_revision(now).await;
+    two.wait_for_revision(now).await;
+    let count = |prefix: &'static [u8]| {
+        let all = clusters.standby.all();
+        async move {
+            all.await
+                .iter()
+                .filter(|r| r.key().starts_with(prefix))
+                .count()
         }
-        let (left, right) = (rules(&[("a/", "x/a/")], &[]), rules(&[("b/", "x/b/")], &[]));
-        let one = clusters.mirror("left", left.clone());
-        one.wait_for_revision(clusters.home.revision().await).await;
-        let two = clusters.mirror("right", right.clone());
-        clusters.home.write(vec![delete("a/1"), delete("b/2")]).await;
-        let now = clusters.home.put("a/new", "v").await;
-        one.wait_for_revision(now).await;
-        two.wait_for_revision(now).await;
-        let count = |prefix: &'static [u8]| {
-            let all = clusters.standby.all();
-            async move {
-                all.await
-                    .iter()
-                    .filter(|r| r.key().starts_with(prefix))
-                    .count()
-            }
-        };
-        assert_eq!((count(b"x/a/").await, count(b"x/b/").await), (20, 19));
-        let over = clusters.mirror("over", rules(&[("a/", "x/")], &[]));
-        let error = over.wait_for_error().await;
-        assert!(matches!(error, LogicalError::Overlap { .. }), "{error}");
-        assert_eq!(count(b"x/").await, 39);
-        one.kill().await;
-        two.kill().await;
-        clusters.stop().await;
+    };
+    assert_eq!((count(b"x/a/").await, count(b"x/b/").await), (20, 19));
+    let over = clusters.mirror("over", rules(&[("a/", "x/")], &[]));
+    let error = over.wait_for_error().await;
+    assert!(matches!(error, LogicalError::Overlap { .. }), "{error}");
+    assert_eq!(count(b"x/").await, 39);
+    one.kill().await;
+    two.kill().await;
+    clusters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_rules_are_refused_until_the_checkpoint_is_deleted() {
-        let clusters = Clusters::start(newest(), 1).await;
-        clusters.home.put("a/1", "v").await;
-        clusters.home.put("b/1", "v").await;
-        let (was, now) = (rules(&[("a/", "x/")], &[]), rules(&[("b/", "x/")], &[]));
-        let mirror = clusters.mirror("one", was.clone());
-        clusters.assert_mirrored(&mirror, &was, &[]).await;
-        mirror.kill().await;
-        let config = clusters.config("one", now.clone());
-        let dry = logical::dry_run(config, clusters.source(), clusters.target())
-            .await
-            .unwrap();
-        let error = clusters.mirror("one", now.clone()).wait_for_error().await;
-        assert!(
-            matches!(error, LogicalError::RulesChanged { .. }),
-            "{error}"
-        );
-        assert_eq!(dry.refused, Some(error.to_string()));
-        let key = reserved::checkpoint("one");
-        clusters.standby.delete(&key).await;
-        let mirror = clusters.mirror("one", now.clone());
-        clusters.assert_mirrored(&mirror, &now, &[]).await;
-        // Deleting the checkpoint of a running mirror starts a new copy.
-        clusters.standby.write(vec![delete(&key), delete("x/1")]).await;
-        clusters.home.put("b/2", "v").await;
-        clusters.assert_mirrored(&mirror, &now, &[]).await;
-        mirror.kill().await;
-        clusters.stop().await;
+    let clusters = Clusters::start(newest(), 1).await;
+    clusters.home.put("a/1", "v").await;
+    clusters.home.put("b/1", "v").await;
+    let (was, now) = (rules(&[("a/", "x/")], &[]), rules(&[("b/", "x/")], &[]));
+    let mirror = clusters.mirror("one", was.clone());
+    clusters.assert_mirrored(&mirror, &was, &[]).await;
+    mirror.kill().await;
+    let config = clusters.config("one", now.clone());
+    let dry = logical::dry_run(config, clusters.source(), clusters.target())
+        .await
+        .unwrap();
+    let error = clusters.mirror("one", now.clone()).wait_for_error().await;
+    assert!(
+        matches!(error, LogicalError::RulesChanged { .. }),
+        "{error}"
+    );
+    assert_eq!(dry.refused, Some(error.to_string()));
+    let key = reserved::checkpoint("one");
+    clusters.standby.delete(&key).await;
+    let mirror = clusters.mirror("one", now.clone());
+    clusters.assert_mirrored(&mirror, &now, &[]).await;
+    // Deleting the checkpoint of a running mirror starts a new copy.
+    clusters
+        .standby
+        .write(vec![delete(&key), delete("x/1")])
+        .await;
+    clusters.home.put("b/2", "v").await;
+    clusters.assert_mirrored(&mirror, &now, &[]).await;
+    mirror.kill().await;
+    clusters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,32 +143,32 @@ async fn blocked_mirror_resumes_after_the_fix() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_not_mirrored_into_itself() {
-        let mut clusters = Clusters::start(newest(), 1).await;
-        clusters.standby.cluster = clusters.home.cluster.clone();
-        let (lease, marker) = (LeaseId::new(7), LOGICAL_MARKER);
-        clusters.home.lease_grant(lease, 3).await.unwrap();
-        clusters.home.write(vec![leased_put("a/1", b"v", 7)]).await;
-        let tasks = TaskGroup::root("mirror");
-        let config = MirrorConfig {
-            name: "one".to_owned(),
-            mode: MirrorMode::Logical(clusters.config("one", rules(&[("a/", "b/")], &[]))),
-            lease_hold: Duration::from_secs(600),
-        };
-        let mirror = Mirror::start(config, clusters.source(), clusters.target(), &tasks);
-        eventually("it is refused", async || {
-            mirror.status().state == State::Blocked
-        })
-        .await;
-        let message = mirror.status().reason;
-        assert!(message.contains("the home itself"), "{message}");
-        eventually("the home's leases end as they should", async || {
-            clusters.home.value("a/1").await.is_none()
-        })
-        .await;
-        let marked = clusters.home.lease_time_to_live(marker, false).await;
-        assert_eq!(marked.unwrap(), None);
-        stop_tasks(tasks).await;
-        clusters.stop().await;
+    let mut clusters = Clusters::start(newest(), 1).await;
+    clusters.standby.cluster = clusters.home.cluster.clone();
+    let (lease, marker) = (LeaseId::new(7), LOGICAL_MARKER);
+    clusters.home.lease_grant(lease, 3).await.unwrap();
+    clusters.home.write(vec![leased_put("a/1", b"v", 7)]).await;
+    let tasks = TaskGroup::root("mirror");
+    let config = MirrorConfig {
+        name: "one".to_owned(),
+        mode: MirrorMode::Logical(clusters.config("one", rules(&[("a/", "b/")], &[]))),
+        lease_hold: Duration::from_secs(600),
+    };
+    let mirror = Mirror::start(config, clusters.source(), clusters.target(), &tasks);
+    eventually("it is refused", async || {
+        mirror.status().state == State::Blocked
+    })
+    .await;
+    let message = mirror.status().reason;
+    assert!(message.contains("the home itself"), "{message}");
+    eventually("the home's leases end as they should", async || {
+        clusters.home.value("a/1").await.is_none()
+    })
+    .await;
+    let marked = clusters.home.lease_time_to_live(marker, false).await;
+    assert_eq!(marked.unwrap(), None);
+    stop_tasks(tasks).await;
+    clusters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,25 +201,25 @@ async fn replaced_home_deletes_nothing_from_the_standby() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_reserved_keys_on_the_target_do_not_stop_the_mirror() {
-        let clusters = Clusters::start(newest(), 1).await;
-        let damage = async || {
-            for key in ["logical/one", "logical/two", "promoted/one", "promotion"] {
-                clusters
-                    .standby
-                    .put(format!("meridian/v1/mirror/{key}"), "{")
-                    .await;
-            }
-        };
-        let rules = rules(&[("a/", "x/")], &[]);
-        damage().await;
-        clusters.home.put("a/1", "v").await;
-        let mirror = clusters.mirror("one", rules.clone());
-        clusters.assert_mirrored(&mirror, &rules, &[]).await;
-        damage().await;
-        clusters.home.put("a/2", "v").await;
-        clusters.assert_mirrored(&mirror, &rules, &[]).await;
-        mirror.kill().await;
-        clusters.stop().await;
+    let clusters = Clusters::start(newest(), 1).await;
+    let damage = async || {
+        for key in ["logical/one", "logical/two", "promoted/one", "promotion"] {
+            clusters
+                .standby
+                .put(format!("meridian/v1/mirror/{key}"), "{")
+                .await;
+        }
+    };
+    let rules = rules(&[("a/", "x/")], &[]);
+    damage().await;
+    clusters.home.put("a/1", "v").await;
+    let mirror = clusters.mirror("one", rules.clone());
+    clusters.assert_mirrored(&mirror, &rules, &[]).await;
+    damage().await;
+    clusters.home.put("a/2", "v").await;
+    clusters.assert_mirrored(&mirror, &rules, &[]).await;
+    mirror.kill().await;
+    clusters.stop().await;
 }
 
 /// Promotes what mirror `one` copied to `b/`.
@@ -292,7 +308,13 @@ async fn blocked_or_waiting_mirror_keeps_renewing_its_leases() {
     let others = rules(&[("b/", "y/")], &[]);
     assert_lease_is_held(&clusters.standby, clusters.source(), others, State::Blocked).await;
     clusters.home = TestCluster::embedded();
-    assert_lease_is_held(&clusters.standby, clusters.source(), was.clone(), State::Blocked).await;
+    assert_lease_is_held(
+        &clusters.standby,
+        clusters.source(),
+        was.clone(),
+        State::Blocked,
+    )
+    .await;
     let away = clusters.source();
     clusters.home.stop().await;
     assert_lease_is_held(&clusters.standby, away, was, State::Waiting).await;

@@ -5,14 +5,26 @@ use std::time::Instant;
 use bytes::Bytes;
 use meridian_home::cluster::{Step, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_mirror::{leases::{Hold, MARKER, marker_ttl}, reserved::{GUARD, MARK}, status::{MirrorStatus, State}};
+use meridian_mirror::{
+    leases::{Hold, MARKER, marker_ttl},
+    reserved::{GUARD, MARK},
+    status::{MirrorStatus, State},
+};
 
-use crate::{faults::ChaosHome, parity::{Pair, RunningMirror}, support::{TestCluster, eventually, newest}};
+use crate::{
+    faults::ChaosHome,
+    parity::{Pair, RunningMirror},
+    support::{TestCluster, eventually, newest},
+};
 
 /// Asserts `condition` repeatedly for the given time.
 async fn assert_stays(seconds: f64, condition: impl AsyncFn()) {
     let started = Instant::now();
-    eventually("the time has passed", async || { condition().await; started.elapsed().as_secs_f64() > seconds }).await;
+    eventually("the time has passed", async || {
+        condition().await;
+        started.elapsed().as_secs_f64() > seconds
+    })
+    .await;
 }
 
 fn assert_reports(status: &MirrorStatus, foreign: Revision) {
@@ -29,7 +41,8 @@ async fn assert_stopped(pair: &Pair, mirror: &RunningMirror, foreign: Revision) 
     assert_stays(0.3, async || {
         assert_reports(&mirror.status(), foreign);
         assert_eq!(pair.standby.revision().await, at);
-    }).await;
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,12 +157,18 @@ async fn deleting_reserved_keys_at_the_home_is_not_a_divergence() {
         pair.catch_up(&mirror).await;
         let step = Step {
             expect: Vec::new(),
-            ops: keys.into_iter().map(|key| WriteOp::Delete { key }).collect(),
+            ops: keys
+                .into_iter()
+                .map(|key| WriteOp::Delete { key })
+                .collect(),
         };
         pair.home.step(&[&step]).await.unwrap();
         pair.catch_up(&mirror).await;
         // Long enough for the idle check of the standby.
-        assert_stays(3.0, async || assert!(!mirror.status().state.needs_operator())).await;
+        assert_stays(3.0, async || {
+            assert!(!mirror.status().state.needs_operator())
+        })
+        .await;
         pair.home.put("after", "v").await;
         pair.catch_up(&mirror).await;
     }
@@ -159,7 +178,11 @@ async fn deleting_reserved_keys_at_the_home_is_not_a_divergence() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn home_configured_as_its_own_standby_is_not_touched() {
-    let mut pair = Pair::new(TestCluster::etcd(newest()).await, TestCluster::embedded(), 3);
+    let mut pair = Pair::new(
+        TestCluster::etcd(newest()).await,
+        TestCluster::embedded(),
+        3,
+    );
     pair.chaos = ChaosHome::new(pair.home.home().clone(), 3);
     // An earlier mirror may have left a marker.
     let (hold, client) = (Hold::of_seconds(1), LeaseId::new(7));
@@ -170,7 +193,10 @@ async fn home_configured_as_its_own_standby_is_not_touched() {
     let mirror = pair.mirror("m");
     let status = mirror.wait_for_state(State::NeedsBootstrap).await;
     assert!(status.reason.contains("the home itself"), "{status:?}");
-    eventually("the client's lease expires", async || pair.home.lease(7).await.is_none()).await;
+    eventually("the client's lease expires", async || {
+        pair.home.lease(7).await.is_none()
+    })
+    .await;
     assert_eq!(pair.home.revision().await, before);
     mirror.stop().await;
     pair.stop().await;

@@ -8,12 +8,22 @@ use futures_util::{StreamExt, stream};
 use meridian_home::cluster::{Cluster, WriteOp};
 use meridian_keyspace::{Commit, Revision};
 use meridian_mirror::{reserved::GUARD, status::State};
-use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot, topology::{KEY, Phase, Topology}};
-use proptest::{prelude::any, strategy::{Strategy, ValueTree}, test_runner::{Config, TestRunner}};
+use meridian_revlog::{
+    Commits, Epoch, Log, LogError, LogSnapshot,
+    topology::{KEY, Phase, Topology},
+};
+use proptest::{
+    prelude::any,
+    strategy::{Strategy, ValueTree},
+    test_runner::{Config, TestRunner},
+};
 use tokio_util::sync::CancellationToken;
 
-use crate::{parity::{Pair, assert_identical, commits, records}, support::{TIMEOUT, delete, newest, releases}};
 use super::operations::{Operation, operations};
+use crate::{
+    parity::{Pair, assert_identical, commits, records},
+    support::{TIMEOUT, delete, newest, releases},
+};
 
 /// Each case takes about a second. `PROPTEST_CASES` overrides this.
 const CASES: u32 = 16;
@@ -108,7 +118,10 @@ fn for_etcd(use_peer_port: bool) {
     let result = runner.run(&cases, |(before, after, seed)| {
         runtime.block_on(async {
             for release in releases() {
-                let pair = Pair { use_peer_port, ..Pair::etcd(release, seed).await };
+                let pair = Pair {
+                    use_peer_port,
+                    ..Pair::etcd(release, seed).await
+                };
                 check_replay(pair, &before, &after).await;
             }
         });
@@ -297,17 +310,24 @@ async fn consecutive_topology_records_are_applied_once_each() {
 }
 
 /// Serves buffered commits like a hub, or else the home's log until it is lost.
-enum TestLog { Buffered(Vec<Commit>), Live(Cluster, CancellationToken) }
+enum TestLog {
+    Buffered(Vec<Commit>),
+    Live(Cluster, CancellationToken),
+}
 
 #[async_trait]
 impl Log for TestLog {
-    async fn snapshot(&self) -> Result<LogSnapshot, LogError> { panic!("parity mirrors take no snapshots") }
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        panic!("parity mirrors take no snapshots")
+    }
 
     async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
         match self {
             Self::Buffered(commits) => {
                 let rest = commits.iter().filter(|commit| commit.revision >= from);
-                Ok(stream::iter([Ok(rest.cloned().collect())]).chain(stream::pending()).boxed())
+                Ok(stream::iter([Ok(rest.cloned().collect())])
+                    .chain(stream::pending())
+                    .boxed())
             }
             Self::Live(_, lost) if lost.is_cancelled() => Err(LogError::Unavailable("lost".into())),
             Self::Live(home, _) => home.follow(from, epoch).await,

@@ -11,7 +11,7 @@ use meridian_mirror::{
 };
 use meridian_revlog::topology::Role;
 
-use super::world::{EU, Moves, TIMEOUT, US, World, is_at, finish, put, record};
+use super::world::{EU, Moves, TIMEOUT, US, World, finish, is_at, put, record};
 
 /// The epoch of the first failover to `us` and to `eu`.
 const FAILOVER_EPOCH: [u64; 2] = [10_100, 10_000];
@@ -94,7 +94,10 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
     let Progress::Done { epoch, base, .. } = &outcome else {
         panic!("{outcome:?} {steps:?}");
     };
-    assert_eq!((*epoch, *base), (Some(FAILOVER_EPOCH[EU]), Some(first.get())));
+    assert_eq!(
+        (*epoch, *base),
+        (Some(FAILOVER_EPOCH[EU]), Some(first.get()))
+    );
     let now = world.leads(EU).await;
     assert!(now.is_lossy());
     world.write("a", "here").await;
@@ -354,7 +357,9 @@ async fn standby_ahead_of_the_new_home_detects_divergence() {
     );
     let saved = format!("lost-tail-{}.jsonl", next.base);
     let saved = world.sides[EU].state.path().join(saved);
-    world.eventually("the tail is saved", || saved.exists()).await;
+    world
+        .eventually("the tail is saved", || saved.exists())
+        .await;
     world.stop().await;
 }
 

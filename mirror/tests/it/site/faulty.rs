@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use meridian_home::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
+use meridian_home::{
+    Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader,
+    StreamCall, WatchError,
+};
 use meridian_keyspace::{KeyRange, Revision};
 
 pub(super) trait Fault: Send + Sync + 'static {

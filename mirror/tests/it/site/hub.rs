@@ -18,7 +18,7 @@ use meridian_home::{
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     Source,
-    site::{Fitness, WritePause, SiteHandle, SiteHub},
+    site::{Fitness, SiteHandle, SiteHub, WritePause},
 };
 use meridian_revlog::topology::{Phase, Role, Topology};
 use parking_lot::Mutex;
@@ -263,7 +263,11 @@ impl SiteHub for HubHandle {
     fn set_role(&self, role: &Role) {
         let hub = &self.0;
         if let Role::Leading(record) = role {
-            let newest = hub.newest.borrow().as_ref().map_or(0, |newest| newest.epoch);
+            let newest = hub
+                .newest
+                .borrow()
+                .as_ref()
+                .map_or(0, |newest| newest.epoch);
             assert!(
                 record.epoch >= newest,
                 "{} leads below epoch {newest}",

@@ -6,7 +6,7 @@ use meridian_mirror::site::Progress;
 use meridian_mirror::site::Stage;
 use meridian_revlog::topology::{Phase, Role};
 
-use super::world::{EU, Moves, TIMEOUT, US, World, Writers, is_at, finish};
+use super::world::{EU, Moves, TIMEOUT, US, World, Writers, finish, is_at};
 
 /// `SITE_ROUNDS` overrides the number of interrupted moves.
 fn rounds() -> u32 {

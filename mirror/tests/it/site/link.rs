@@ -5,7 +5,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, future, stream};
-use meridian_home::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
+use meridian_home::{
+    Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader,
+    StreamCall, WatchError,
+};
 use meridian_keyspace::{KeyRange, Revision};
 use tokio::sync::watch;
 

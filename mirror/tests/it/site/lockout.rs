@@ -15,7 +15,7 @@ use meridian_mirror::site::{DIRECT_ROLE, Progress};
 
 use super::{
     faulty::{Fault, Faulty},
-    world::{EU, Moves, TIMEOUT, US, World, commits, is_at, finish, try_put},
+    world::{EU, Moves, TIMEOUT, US, World, commits, finish, is_at, try_put},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -166,13 +166,19 @@ async fn failed_lockout_rolls_back() {
         "{outcome:?}"
     );
     world.leads(US).await;
-    let reports = || world.status(US).problem.is_some_and(|why| is_reported(&why));
+    let reports = || {
+        world
+            .status(US)
+            .problem
+            .is_some_and(|why| is_reported(&why))
+    };
     world.eventually("the statthe mirror stops", reports).await;
     // The topology record may still be being written.
     let until = Instant::now() + TIMEOUT;
     let outcome = loop {
         let (_, outcome) = finish(world.site(US).switchover("eu", true, None)).await;
-        let is_early = matches!(&outcome, Progress::Failed { why, .. } if why.contains("in progress"));
+        let is_early =
+            matches!(&outcome, Progress::Failed { why, .. } if why.contains("in progress"));
         if !is_early || Instant::now() > until {
             break outcome;
         }
@@ -218,7 +224,8 @@ impl Fault for LostGrantResponse {
 async fn switchover_to_a_site_without_authentication_is_refused() {
     let (world, _) = running().await;
     let eu = &world.sides[EU].etcd;
-    eu.etcdctl(&["--user", "root:secret", "auth", "disable"]).unwrap();
+    eu.etcdctl(&["--user", "root:secret", "auth", "disable"])
+        .unwrap();
     let is_reported = || world.site(EU).fitness().auth == Some(false);
     world.eventually("eu reports it", is_reported).await;
     let outcome = world.switchover(US, EU).await;

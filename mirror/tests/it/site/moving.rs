@@ -11,7 +11,7 @@ use meridian_mirror::{
 };
 use meridian_revlog::topology::{KEY, Phase, Role};
 
-use super::world::{EU, Moves, TIMEOUT, US, World, Writers, is_at, finish, put, record};
+use super::world::{EU, Moves, TIMEOUT, US, World, Writers, finish, is_at, put, record};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_home_writes_the_first_record_and_the_other_follows() {
@@ -285,7 +285,8 @@ async fn hub_starts_as_a_standby_while_its_etcd_is_down() {
     world.kill(EU).await;
     world.sides[EU].etcd.kill(0);
     world.start(EU);
-    let is_standby = || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if r.home == "us");
+    let is_standby =
+        || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if r.home == "us");
     world.eventually("eu is a standby", is_standby).await;
     assert!(is_at(&world, EU, Stage::Reading), "{}", world.describe());
     world.stop().await;

@@ -13,7 +13,7 @@ use meridian_revlog::topology::Role;
 
 use super::{
     faulty::{Fault, Faulty},
-    world::{EU, Moves, US, World, is_at, finish, put},
+    world::{EU, Moves, US, World, finish, is_at, put},
 };
 
 /// Injects `fault` into eu's calls to its own cluster.
@@ -82,7 +82,11 @@ impl Fault for Busy {
             "LeaseRevoke" if self.is_busy.load(Ordering::Acquire) => {
                 self.refused.fetch_add(1, Ordering::AcqRel);
                 let busy = EtcdError::TOO_MANY_REQUESTS;
-                Some(CallError::new(busy.code(), busy.message(), Outcome::Rejected))
+                Some(CallError::new(
+                    busy.code(),
+                    busy.message(),
+                    Outcome::Rejected,
+                ))
             }
             _ => None,
         }

@@ -11,7 +11,7 @@ use std::{
 use futures_util::StreamExt;
 use meridian_home::{
     CallError, Home,
-    cluster::{Cluster, Credentials, WriteOp, RangeRead},
+    cluster::{Cluster, Credentials, RangeRead, WriteOp},
     remote::{RemoteConfig, RemoteHome},
 };
 use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision};
@@ -21,7 +21,10 @@ use meridian_mirror::{
     reserved::GUARD,
     site::{Loss, MoveRequest, Progress, SiteConfig, SiteHandle, SiteStatus, StateError},
 };
-use meridian_revlog::{Log, topology::{KEY, Topology}};
+use meridian_revlog::{
+    Log,
+    topology::{KEY, Topology},
+};
 use meridian_runtime::TaskGroup;
 use meridian_testkit::{Etcd, Release};
 use parking_lot::Mutex;
@@ -31,9 +34,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
-    hub::{FakeHub, HubHandle, Network},
-};
+use super::hub::{FakeHub, HubHandle, Network};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -204,7 +205,8 @@ impl World {
     pub(super) async fn wait_caught_up(&self, home: usize) {
         let at = self.revision(home).await;
         let caught_up = || self.site(1 - home).position() >= at;
-        self.eventually("the other site has caught up", caught_up).await;
+        self.eventually("the other site has caught up", caught_up)
+            .await;
     }
 
     /// Waits until the standby has caught up, and compares all keys and revisions.
@@ -212,7 +214,8 @@ impl World {
         let other = 1 - home;
         let at = self.revision(home).await;
         let caught_up = || self.site(other).position() >= at;
-        self.eventually("the other site has caught up", caught_up).await;
+        self.eventually("the other site has caught up", caught_up)
+            .await;
         let (one, two) = (&self.sides[home].cluster, &self.sides[other].cluster);
         assert_eq!(records(one, at).await, records(two, at).await);
         let (ours, theirs) = (commits(one, at).await, commits(two, at).await);
@@ -239,7 +242,11 @@ impl World {
             if let Some(entered) = entered {
                 break entered;
             }
-            assert!(Instant::now() < deadline, "a write waits: {}", self.describe());
+            assert!(
+                Instant::now() < deadline,
+                "a write waits: {}",
+                self.describe()
+            );
             tokio::time::sleep(Duration::from_millis(1)).await;
         };
         self.sides.iter().for_each(|side| side.hub.waits(false));
@@ -268,7 +275,11 @@ type Output = mpsc::Receiver<Progress>;
 
 impl Moves for SiteHandle {
     fn switchover(&self, to: &str, dry_run: bool, max_pause: Option<Duration>) -> Output {
-        let request = MoveRequest::Switchover { to: to.to_owned(), max_pause, allow_direct_writes: false };
+        let request = MoveRequest::Switchover {
+            to: to.to_owned(),
+            max_pause,
+            allow_direct_writes: false,
+        };
         self.begin(request, dry_run)
     }
 
@@ -280,7 +291,16 @@ impl Moves for SiteHandle {
 
 /// Also creates the direct client `app`, whose role starts with a leftover permission.
 fn enable_auth(etcd: &Etcd) {
-    for command in ["role add root", "user add root:secret", "user grant-role root root", "role add meridian-direct", "role grant-permission meridian-direct readwrite a z", "user add app:secret", "user grant-role app meridian-direct", "auth enable"] {
+    for command in [
+        "role add root",
+        "user add root:secret",
+        "user grant-role root root",
+        "role add meridian-direct",
+        "role grant-permission meridian-direct readwrite a z",
+        "user add app:secret",
+        "user grant-role app meridian-direct",
+        "auth enable",
+    ] {
         etcd.etcdctl(&Vec::from_iter(command.split(' '))).unwrap();
     }
 }

@@ -1,9 +1,15 @@
 //! A home and a standby, connected by a minimal replay that can corrupt what it writes.
 
 use futures_util::{StreamExt, future::join_all};
-use meridian_home::{cluster::{CheckpointResult, CheckpointedWrite, Cluster, ExpectedKey, Step, WriteOp}, remote::RemoteConfig};
+use meridian_home::{
+    cluster::{CheckpointResult, CheckpointedWrite, Cluster, ExpectedKey, Step, WriteOp},
+    remote::RemoteConfig,
+};
 use meridian_keyspace::{Commit, Record, Revision};
-use meridian_mirror::{reserved::GUARD, verify::{HashMembers, Options, Progress, Report, Subject, VerifyError, run}};
+use meridian_mirror::{
+    reserved::GUARD,
+    verify::{HashMembers, Options, Progress, Report, Subject, VerifyError, run},
+};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use meridian_testkit::{Etcd, EtcdConfig, Release};
@@ -20,19 +26,33 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    pub(super) async fn start(releases: [&'static Release; 2], members: usize, corrupt: Corruption) -> Self {
+    pub(super) async fn start(
+        releases: [&'static Release; 2],
+        members: usize,
+        corrupt: Corruption,
+    ) -> Self {
         let tasks = TaskGroup::root("test");
         let mut home = TestCluster::with_members(releases[0], members).await;
         write_history(&home).await;
-        let (config, snapshot) = (EtcdConfig::new(releases[1], members), home.process().snapshot().unwrap());
+        let (config, snapshot) = (
+            EtcdConfig::new(releases[1], members),
+            home.process().snapshot().unwrap(),
+        );
         let standby = TestCluster::attach(Etcd::restore(&config, &snapshot).await.unwrap()).await;
         start_replay(&home, &standby, corrupt, &tasks).await;
-        Self { home, standby, tasks }
+        Self {
+            home,
+            standby,
+            tasks,
+        }
     }
 
     pub(super) async fn catch_up(&self) {
         let target = self.home.revision().await;
-        eventually("the standby has caught up", async || self.standby.revision().await >= target).await;
+        eventually("the standby has caught up", async || {
+            self.standby.revision().await >= target
+        })
+        .await;
     }
 
     pub(super) async fn verify(&self, options: &Options) -> Result<Report, VerifyError> {
@@ -41,11 +61,17 @@ impl Pair {
 
     pub(super) async fn with_hashes(&self) -> Options {
         let members = async |of: &TestCluster| {
-            let configs = of.endpoints().into_iter().map(|url| RemoteConfig::of([url]));
+            let configs = of
+                .endpoints()
+                .into_iter()
+                .map(|url| RemoteConfig::of([url]));
             join_all(configs.map(|config| connect(config, None, &of.tasks))).await
         };
         Options {
-            hashkv: Some(HashMembers { home: members(&self.home).await, standby: members(&self.standby).await }),
+            hashkv: Some(HashMembers {
+                home: members(&self.home).await,
+                standby: members(&self.standby).await,
+            }),
             ..Options::of(Subject::Parity)
         }
     }
@@ -59,10 +85,14 @@ pub(super) const LEASES: [i64; 2] = [0x1111, 0x2222];
 
 /// Writes several pages of keys, with overwrites, deletes, binary keys and a lease.
 async fn write_history(home: &TestCluster) {
-    for lease in LEASES { home.grant(lease, 3600).await; }
+    for lease in LEASES {
+        home.grant(lease, 3600).await;
+    }
     let keys = |step| (0..700).step_by(step).map(|i| format!("/keys/{i:05}"));
-    home.write(keys(1).map(|key| put(&key, key.as_bytes())).collect()).await;
-    home.write(keys(7).map(|key| put(&key, b"again")).collect()).await;
+    home.write(keys(1).map(|key| put(&key, key.as_bytes())).collect())
+        .await;
+    home.write(keys(7).map(|key| put(&key, b"again")).collect())
+        .await;
     home.write(keys(13).map(|key| delete(&key)).collect()).await;
     home.put(b"\x00\xff binary", b"\x00\x01").await;
     home.put(b"\xff\xff", b"").await;
@@ -74,7 +104,12 @@ pub(super) type Corruption = fn(&mut Vec<WriteOp>);
 
 pub(super) fn unchanged(_: &mut Vec<WriteOp>) {}
 
-pub(super) async fn start_replay(home: &Cluster, standby: &Cluster, corrupt: Corruption, tasks: &TaskGroup) {
+pub(super) async fn start_replay(
+    home: &Cluster,
+    standby: &Cluster,
+    corrupt: Corruption,
+    tasks: &TaskGroup,
+) {
     let (header, guard) = standby.get(GUARD).await.unwrap();
     let follower = Replay {
         standby: standby.clone(),

@@ -108,7 +108,9 @@ fn bytes_and_packets_are_counted_each_way() -> Result<()> {
 #[test]
 fn round_trip_time_matches_the_delay() -> Result<()> {
     let fixture = Fixture::start()?;
-    fixture.wan.set(Conditions::half_of(Duration::from_millis(40)));
+    fixture
+        .wan
+        .set(Conditions::half_of(Duration::from_millis(40)));
     let mut times = Vec::new();
     for _ in 0..25 {
         times.push(fixture.echo(b"how far is it?")?);
@@ -142,7 +144,10 @@ fn drops_duplicates_and_reorders() -> Result<()> {
     assert!((120..280).contains(&forward.lost.packets), "{forward:?}");
     let twice = forward.delivered.packets + forward.lost.packets - 2_000;
     assert!((110..260).contains(&twice), "{forward:?}");
-    assert!(seen.windows(2).any(|two| two[0] > two[1]), "nothing was reordered");
+    assert!(
+        seen.windows(2).any(|two| two[0] > two[1]),
+        "nothing was reordered"
+    );
     Ok(())
 }
 
@@ -202,7 +207,10 @@ impl Fixture {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let forward = self.wan.forward();
-            let (lost, through) = (forward.lost - before.lost, forward.delivered - before.delivered);
+            let (lost, through) = (
+                forward.lost - before.lost,
+                forward.delivered - before.delivered,
+            );
             if lost.packets + through.packets >= n {
                 return Ok(through.packets);
             }

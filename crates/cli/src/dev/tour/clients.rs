@@ -13,7 +13,10 @@ use meridian_home::{
     cluster::{Cluster, WriteOp},
 };
 use meridian_keyspace::{Change, KeyRange, LeaseId, Revision};
-use tokio::{sync::watch, time::{sleep, timeout}};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 use tokio_util::task::AbortOnDropHandle;
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -52,7 +55,8 @@ impl Watch {
     pub(super) async fn next(&mut self) -> Result<(Revision, String)> {
         while self.waiting.is_empty() {
             let batch = timeout(TIMEOUT, self.changes.next()).await?;
-            self.waiting.extend(batch.context("the watch ended")??.changes);
+            self.waiting
+                .extend(batch.context("the watch ended")??.changes);
         }
         let change = self.waiting.pop_front().context("a change")?;
         let event = change.events.first().context("an event")?;

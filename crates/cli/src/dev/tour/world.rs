@@ -19,10 +19,13 @@ use meridian_home::{
 use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
 
 use crate::{
-    dev::{region::open_home, wan::{self, ANY_PORT}},
-    pki::{Existing, CaDirectory, NODE_DAYS, NodeFiles, Privilege, Subject},
+    dev::{
+        region::open_home,
+        wan::{self, ANY_PORT},
+    },
+    pki::{CaDirectory, Existing, NODE_DAYS, NodeFiles, Privilege, Subject},
     status::fetch::AdminClient,
-    wire::{self, EtcdPlan, Gateway, GatewayPlan, Node, Ports, COMPONENT_STOP_TIMEOUT, Upstream},
+    wire::{self, COMPONENT_STOP_TIMEOUT, EtcdPlan, Gateway, GatewayPlan, Node, Ports, Upstream},
 };
 
 /// The first one is the initial home.
@@ -181,7 +184,11 @@ impl Site {
             REGIONS[0],
         );
         // The user's MERIDIAN__ variables are meant for their own nodes.
-        Ok(meridian_conf::parse(&text, &dir.join("hub.toml"), Environment::default())?)
+        Ok(meridian_conf::parse(
+            &text,
+            &dir.join("hub.toml"),
+            Environment::default(),
+        )?)
     }
 
     pub(super) async fn start_cluster(&mut self) -> Result<()> {

@@ -13,7 +13,10 @@ pub(super) fn of(document: &str) -> Result<String> {
 }
 
 pub(crate) fn rows(status: &MirrorStatus, now: u64) -> Vec<(&'static str, String)> {
-    let mode = match status.mode { Mode::Parity => "parity", Mode::Logical => "logical" };
+    let mode = match status.mode {
+        Mode::Parity => "parity",
+        Mode::Logical => "logical",
+    };
     let (own, mirrored) = (status.standby_revision, status.mirrored_revision);
     let standby = format!("revision {own}, mirrored up to {mirrored}");
     let (home, copy) = (status.hold.home_compacted, status.hold.standby_compacted);
@@ -25,8 +28,19 @@ pub(crate) fn rows(status: &MirrorStatus, now: u64) -> Vec<(&'static str, String
             format!("{} ({age} ago)", last.result)
         }
     };
-    let mut rows = vec![("mirror", format!("{}, {mode}", status.name)), ("state", describe_state(status.state, &status.reason)), ("home", format!("revision {}", status.home_revision)), ("standby", standby), ("lag", lag(status)), ("leases", format!("{} held", status.leases_held)), ("verified", verified), ("compacted", compacted)];
-    if status.in_rows > 0 { rows.push(("peer ports", format!("{} revisions sent", status.in_rows))); }
+    let mut rows = vec![
+        ("mirror", format!("{}, {mode}", status.name)),
+        ("state", describe_state(status.state, &status.reason)),
+        ("home", format!("revision {}", status.home_revision)),
+        ("standby", standby),
+        ("lag", lag(status)),
+        ("leases", format!("{} held", status.leases_held)),
+        ("verified", verified),
+        ("compacted", compacted),
+    ];
+    if status.in_rows > 0 {
+        rows.push(("peer ports", format!("{} revisions sent", status.in_rows)));
+    }
     rows.extend(status.hold.warning.clone().map(|text| ("WARNING", text)));
     rows
 }
@@ -51,7 +65,9 @@ pub(crate) fn describe_state(state: State, reason: &str) -> String {
 
 fn lag(status: &MirrorStatus) -> String {
     let (lag, rate) = (status.lag_revisions, status.rate);
-    let age = status.lag_seconds.map_or("age unknown".to_owned(), |s| format!("{s:.1} s"));
+    let age = status
+        .lag_seconds
+        .map_or("age unknown".to_owned(), |s| format!("{s:.1} s"));
     let trend = match (lag, status.eta_seconds) {
         (0, _) if status.state != State::Following => return "unknown".to_owned(),
         (0, _) => return format!("none, {rate:.0} revisions/s"),
@@ -73,10 +89,20 @@ mod tests {
 
     #[test]
     fn page_shows_problems_and_never_claims_zero_lag_while_stopped() {
-        let mut status = MirrorStatus { state: State::Diverged, reason: "foreign write".to_owned(), ..MirrorStatus::default() };
+        let mut status = MirrorStatus {
+            state: State::Diverged,
+            reason: "foreign write".to_owned(),
+            ..MirrorStatus::default()
+        };
         status.hold.warning = Some("compaction".to_owned());
         let page = of(&serde_json::to_string(&status).unwrap()).unwrap();
-        for line in ["state        DIVERGED: foreign write", "lag          unknown", "WARNING      compaction"] { assert!(page.contains(line), "{page}"); }
+        for line in [
+            "state        DIVERGED: foreign write",
+            "lag          unknown",
+            "WARNING      compaction",
+        ] {
+            assert!(page.contains(line), "{page}");
+        }
         (status.lag_revisions, status.eta_seconds) = (100, Some(60.2));
         assert!(lag(&status).ends_with("age unknown; 0 revisions/s, caught up in 1m 1s"));
     }

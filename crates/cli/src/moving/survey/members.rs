@@ -6,7 +6,10 @@
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use meridian_home::{ReadIndex, CallError, cluster::{Cluster, MemberInfo}};
+use meridian_home::{
+    CallError, ReadIndex,
+    cluster::{Cluster, MemberInfo},
+};
 use serde::Serialize;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -75,15 +78,29 @@ pub(super) async fn probe(endpoint: String, member: &Cluster) -> Probe {
         with_timeout(member.home().read_index(ReadIndex::Anonymous))
     );
     let answer = status.map(|status| MemberState {
-        cluster_id: format!("{:x}", status.header.cluster_id), member_id: format!("{:x}", status.header.member_id),
-        version: status.version, raft_term: status.header.raft_term, committed: status.raft_index, applied: status.raft_applied,
-        revision: status.header.revision.get(), serves: read.is_ok(), leader: status.leader.map(|id| format!("{id:x}")),
-        is_learner: status.is_learner, db_bytes: status.db_size, errors: status.errors,
+        cluster_id: format!("{:x}", status.header.cluster_id),
+        member_id: format!("{:x}", status.header.member_id),
+        version: status.version,
+        raft_term: status.header.raft_term,
+        committed: status.raft_index,
+        applied: status.raft_applied,
+        revision: status.header.revision.get(),
+        serves: read.is_ok(),
+        leader: status.leader.map(|id| format!("{id:x}")),
+        is_learner: status.is_learner,
+        db_bytes: status.db_size,
+        errors: status.errors,
     });
-    Probe { endpoint, answer, members: members.unwrap_or_default() }
+    Probe {
+        endpoint,
+        answer,
+        members: members.unwrap_or_default(),
+    }
 }
 
-pub(super) async fn with_timeout<T>(call: impl Future<Output = Result<T, CallError>>) -> Result<T, String> {
+pub(super) async fn with_timeout<T>(
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, String> {
     match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(result) => result.map_err(|error| error.to_string()),
         Err(_) => Err(format!("no response within {CALL_TIMEOUT:?}")),
@@ -97,14 +114,18 @@ pub(super) fn member_list(probes: &[Probe]) -> &[MemberInfo] {
 
 /// Returns the verdict and the most up-to-date member.
 pub(super) fn evaluate(probes: &[Probe], standby: Option<i64>) -> Result<(Verdict, &MemberState)> {
-    let responding = || (0..probes.len()).filter_map(|index| Some((index, probes[index].answer.as_ref().ok()?)));
+    let responding =
+        || (0..probes.len()).filter_map(|index| Some((index, probes[index].answer.as_ref().ok()?)));
     // Ties go to the first voter.
     let (newest, best) = responding()
         .min_by_key(|(_, state)| Reverse((state.committed, state.applied, !state.is_learner)))
         .context("no endpoint responded. Check that etcd is running and that --endpoints has client URLs")?;
     for (index, state) in responding() {
         let (one, other) = (&probes[newest].endpoint, &probes[index].endpoint);
-        ensure!(state.cluster_id == best.cluster_id, "{one} and {other} belong to different clusters. List the endpoints of one cluster");
+        ensure!(
+            state.cluster_id == best.cluster_id,
+            "{one} and {other} belong to different clusters. List the endpoints of one cluster"
+        );
     }
     if let Some((_, serving)) = responding().find(|(_, state)| state.serves) {
         let leader = serving.leader.clone();
@@ -113,7 +134,11 @@ pub(super) fn evaluate(probes: &[Probe], standby: Option<i64>) -> Result<(Verdic
     let voters = member_list(probes).iter().filter(|m| !m.is_learner).count();
     let up = responding().filter(|(_, state)| !state.is_learner);
     let others = responding().filter(|(_, state)| state.member_id != best.member_id);
-    let behind = others.map(|(index, state)| Lag { index, entries: best.committed - state.committed, revisions: best.revision - state.revision });
+    let behind = others.map(|(index, state)| Lag {
+        index,
+        entries: best.committed - state.committed,
+        revisions: best.revision - state.revision,
+    });
     let loss = QuorumLoss {
         voters,
         quorum: if voters == 0 { 0 } else { voters / 2 + 1 },
@@ -131,27 +156,52 @@ mod tests {
     use super::*;
 
     fn member(id: u64, committed: u32) -> MemberState {
-        MemberState { member_id: id.to_string(), raft_term: 9 - id, committed: committed.into(), revision: committed.into(), leader: Some("1".to_owned()), ..MemberState::default() }
+        MemberState {
+            member_id: id.to_string(),
+            raft_term: 9 - id,
+            committed: committed.into(),
+            revision: committed.into(),
+            leader: Some("1".to_owned()),
+            ..MemberState::default()
+        }
     }
 
     fn verdict<const N: usize>(states: [MemberState; N]) -> Result<Verdict> {
-        let probes = states.map(|state| Probe { endpoint: String::new(), answer: Ok(state), members: Vec::new() });
+        let probes = states.map(|state| Probe {
+            endpoint: String::new(),
+            answer: Ok(state),
+            members: Vec::new(),
+        });
         Ok(evaluate(&probes, Some(110))?.0)
     }
 
     #[test]
     fn first_voter_with_the_highest_commit_index_is_the_newest() {
-        let learner = MemberState { is_learner: true, ..member(2, 104) };
-        let Ok(Verdict::Lost(loss)) = verdict([member(1, 100), learner, member(3, 104), member(3, 104)]) else {
+        let learner = MemberState {
+            is_learner: true,
+            ..member(2, 104)
+        };
+        let Ok(Verdict::Lost(loss)) =
+            verdict([member(1, 100), learner, member(3, 104), member(3, 104)])
+        else {
             panic!("a remembered leader does not prove a quorum");
         };
-        assert_eq!((loss.newest, loss.answered, loss.standby_lacks), (2, 2, Some(-6)));
-        assert_eq!(Vec::from_iter(loss.behind.iter().map(|lag| lag.entries)), [4, 0]);
+        assert_eq!(
+            (loss.newest, loss.answered, loss.standby_lacks),
+            (2, 2, Some(-6))
+        );
+        assert_eq!(
+            Vec::from_iter(loss.behind.iter().map(|lag| lag.entries)),
+            [4, 0]
+        );
     }
 
     #[test]
     fn no_response_and_mixed_clusters_are_errors() {
-        let foreign = MemberState { cluster_id: "8".to_owned(), ..member(2, 1) };
+        let foreign = MemberState {
+            cluster_id: "8".to_owned(),
+            ..member(2, 1)
+        };
         assert!(verdict([member(1, 1), foreign]).is_err());
         assert!(verdict([]).is_err());
     }

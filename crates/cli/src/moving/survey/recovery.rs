@@ -16,15 +16,28 @@ pub(super) struct Procedure {
 
 /// Returns the two ways to rebuild a cluster from one member.
 pub(super) fn rebuild(state: &MemberState, members: &[MemberInfo], dir: &str) -> [Procedure; 2] {
-    let member = members.iter().find(|member| format!("{:x}", member.id) == state.member_id);
+    let member = members
+        .iter()
+        .find(|member| format!("{:x}", member.id) == state.member_id);
     let named = member.filter(|member| !member.name.is_empty());
     let name = named.map_or(&state.member_id, |member| &member.name);
     let peers = member.map_or("PEER_URL".to_owned(), |member| member.peer_urls.join(","));
     let client = member.and_then(|member| member.client_urls.first());
     let client = client.map_or("CLIENT_URL", String::as_str);
     let initial = Vec::from_iter(peers.split(',').map(|url| format!("{name}={url}"))).join(",");
-    let identity = |dir: &str| shell_command(&[format!("--name={name}"), format!("--data-dir={dir}"), format!("--initial-cluster={initial}"), format!("--initial-advertise-peer-urls={peers}")]);
-    let listen = shell_command(&[format!("--listen-peer-urls={peers}"), format!("--listen-client-urls={client}"), format!("--advertise-client-urls={client}")]);
+    let identity = |dir: &str| {
+        shell_command(&[
+            format!("--name={name}"),
+            format!("--data-dir={dir}"),
+            format!("--initial-cluster={initial}"),
+            format!("--initial-advertise-peer-urls={peers}"),
+        ])
+    };
+    let listen = shell_command(&[
+        format!("--listen-peer-urls={peers}"),
+        format!("--listen-client-urls={client}"),
+        format!("--advertise-client-urls={client}"),
+    ]);
     let tool = match state.version.starts_with("3.4.") {
         true => "env ETCDCTL_API=3 etcdctl",
         false => "etcdutl",
@@ -57,10 +70,10 @@ pub(super) fn rebuild(state: &MemberState, members: &[MemberInfo], dir: &str) ->
 
 /// Returns the other sites, or `None` if the record cannot be read: a login needs a quorum.
 pub(super) async fn other_sites(member: &Cluster) -> Option<Vec<String>> {
-        let read = RangeRead {
-            serializable: true,
-            ..RangeRead::of(KeyRange::from_wire(KEY, &[]))
-        };
+    let read = RangeRead {
+        serializable: true,
+        ..RangeRead::of(KeyRange::from_wire(KEY, &[]))
+    };
     let page = with_timeout(member.range(read)).await.ok()?;
     let Some(stored) = page.records.first() else {
         return Some(Vec::new());
@@ -81,7 +94,9 @@ pub(super) fn takeover(sites: Option<Vec<String>>) -> Vec<String> {
     }
     for region in sites.unwrap_or(vec!["REGION".to_owned()]) {
         lines.push("# With [move]: LOSS is 30s, 1000revs or any. --dry-run shows the loss.".into());
-        lines.push(format!("meridian move failover --to {region} --accept-loss LOSS --admin HUB-OF-{region}:19379"));
+        lines.push(format!(
+            "meridian move failover --to {region} --accept-loss LOSS --admin HUB-OF-{region}:19379"
+        ));
     }
     lines
 }

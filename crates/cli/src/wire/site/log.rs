@@ -40,7 +40,9 @@ impl SiteLog {
     /// Returns the current log, and a receiver that signals when it is no longer current.
     async fn current(&self) -> Result<(Arc<dyn Log>, watch::Receiver<HomeLocation>), LogError> {
         let mut location = self.location.clone();
-        let known = location.wait_for(|location| *location != HomeLocation::Unknown).await;
+        let known = location
+            .wait_for(|location| *location != HomeLocation::Unknown)
+            .await;
         let is_here = known.map_err(|_| moved())?.eq(&HomeLocation::Here);
         location.mark_unchanged();
         let log = match is_here {

@@ -1,9 +1,13 @@
 //! Acknowledged writes survive restarts, crashes and SIGKILL.
 
-use std::{io::{BufRead, BufReader}, process::{Command, Stdio}, sync::atomic::Ordering};
+use std::{
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
+    sync::atomic::Ordering,
+};
 
-use crate::ReadIndex;
 use super::*;
+use crate::ReadIndex;
 
 /// Passes the data directory to the child process.
 const CHILD_DIR: &str = "MERIDIAN_TEST_CHILD_DIR";
@@ -72,8 +76,12 @@ async fn leases_and_their_keys_survive_with_their_full_ttl() {
     some_history(&f).await;
     let f = f.restart().await;
     let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
-    let response: pb::LeaseTimeToLiveResponse = f.call(Method::LeaseTimeToLive, request).await.unwrap();
-    assert_eq!((response.granted_ttl, response.keys), (3600, vec![bytes("leased")]));
+    let response: pb::LeaseTimeToLiveResponse =
+        f.call(Method::LeaseTimeToLive, request).await.unwrap();
+    assert_eq!(
+        (response.granted_ttl, response.keys),
+        (3600, vec![bytes("leased")])
+    );
     let revoke = pb::LeaseRevokeRequest { id: 7 };
     f.call::<pb::LeaseRevokeResponse>(Method::LeaseRevoke, revoke)
         .await
@@ -101,7 +109,8 @@ async fn compaction_keeps_state_and_recent_history_across_restarts() {
             revision: compacted - 1,
             ..all()
         };
-        f.assert_rejected(Method::KvRange, past, EtcdError::COMPACTED).await;
+        f.assert_rejected(Method::KvRange, past, EtcdError::COMPACTED)
+            .await;
         let again = pb::CompactionRequest {
             revision: compacted,
             physical: false,

@@ -1,6 +1,10 @@
 //! The KV service's responses and errors.
 
-use pb::{compare::{CompareResult, CompareTarget, TargetUnion}, request_op::Request, response_op::Response};
+use pb::{
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op::Request,
+    response_op::Response,
+};
 use tonic::Code;
 
 use super::*;

@@ -68,13 +68,15 @@ async fn time_to_live_and_list_report_leases() {
     })
     .await;
     let request = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
-    let response: pb::LeaseTimeToLiveResponse = f.call(Method::LeaseTimeToLive, request(7)).await.unwrap();
+    let response: pb::LeaseTimeToLiveResponse =
+        f.call(Method::LeaseTimeToLive, request(7)).await.unwrap();
     assert_eq!(
         (response.id, response.granted_ttl, response.keys),
         (7, 60, vec![bytes("a")])
     );
     assert!((58..60).contains(&response.ttl), "{}", response.ttl);
-    let missing: pb::LeaseTimeToLiveResponse = f.call(Method::LeaseTimeToLive, request(9)).await.unwrap();
+    let missing: pb::LeaseTimeToLiveResponse =
+        f.call(Method::LeaseTimeToLive, request(9)).await.unwrap();
     assert_eq!((missing.id, missing.ttl, missing.granted_ttl), (9, -1, 0));
     let list = pb::LeaseLeasesRequest {};
     let list: pb::LeaseLeasesResponse = f.call(Method::LeaseLeases, list).await.unwrap();

@@ -9,7 +9,11 @@ use super::*;
 async fn hash_kv(f: &Fixture, revision: i64) -> (u32, i64, i64) {
     let request = pb::HashKvRequest { revision };
     let response: pb::HashKvResponse = f.call(Method::MaintenanceHashKv, request).await.unwrap();
-    (response.hash, response.compact_revision, response.hash_revision)
+    (
+        response.hash,
+        response.compact_revision,
+        response.hash_revision,
+    )
 }
 
 /// The numbers are what etcd 3.4.23 answered for the same calls.
@@ -271,5 +275,10 @@ async fn log_continues_from_the_snapshot() {
     };
     assert_eq!((observed, complete.get()), (2, f.revision()));
     f.compact(f.revision()).await;
-    assert_eq!(f.home.follow(from, None).await.err(), Some(LogError::Compacted { compacted: complete }));
+    assert_eq!(
+        f.home.follow(from, None).await.err(),
+        Some(LogError::Compacted {
+            compacted: complete
+        })
+    );
 }

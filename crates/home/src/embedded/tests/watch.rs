@@ -169,7 +169,10 @@ async fn filters_and_future_start_revisions_suppress_events() {
         (observed[0].watch_id, values(&observed[0])),
         (1, vec!["4".to_owned()])
     );
-    let mut deletes: Vec<i64> = observed[1..].iter().map(|response| response.watch_id).collect();
+    let mut deletes: Vec<i64> = observed[1..]
+        .iter()
+        .map(|response| response.watch_id)
+        .collect();
     deletes.sort_unstable();
     assert_eq!(deletes, [0, 1]);
 }

@@ -1,14 +1,23 @@
 //! A scripted etcd member, and a proxy that injects GOAWAY frames.
 
-use std::sync::{Arc, atomic::{AtomicU8, AtomicUsize, Ordering}};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU8, AtomicUsize, Ordering},
+};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use h2::{Reason, RecvStream, SendStream, server::SendResponse};
 use http::{HeaderMap, Request, Response, StatusCode};
-use meridian_etcd_api::{EtcdError, etcdserverpb::{RangeResponse, ResponseHeader, StatusResponse}};
+use meridian_etcd_api::{
+    EtcdError,
+    etcdserverpb::{RangeResponse, ResponseHeader, StatusResponse},
+};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::{io::{AsyncReadExt, AsyncWriteExt}, net::{TcpListener, TcpStream}};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+};
 
 const IDLE: u8 = 0;
 const FIRED: u8 = 3;
@@ -58,7 +67,11 @@ impl Member {
         let port = listener.local_addr().unwrap().port();
         let received = Arc::new(Received::default());
         let server = tokio::spawn(serve(listener, behavior, leader, received.clone()));
-        Self { port, received, server }
+        Self {
+            port,
+            received,
+            server,
+        }
     }
 
     pub(super) fn port(&self) -> u16 {
@@ -93,7 +106,12 @@ async fn serve(listener: TcpListener, behavior: Behavior, leader: u64, received:
     }
 }
 
-async fn serve_connection(tcp: TcpStream, behavior: Behavior, leader: u64, received: Arc<Received>) {
+async fn serve_connection(
+    tcp: TcpStream,
+    behavior: Behavior,
+    leader: u64,
+    received: Arc<Received>,
+) {
     let Ok(mut connection) = h2::server::handshake(tcp).await else {
         return;
     };
@@ -144,7 +162,9 @@ async fn serve_call(
     received.calls.fetch_add(1, Ordering::SeqCst);
     *received.headers.lock() = head.headers;
     match behavior {
-        Behavior::Answer if head.uri.path().ends_with("/Watch") => send_message(&mut respond, b"answer to "),
+        Behavior::Answer if head.uri.path().ends_with("/Watch") => {
+            send_message(&mut respond, b"answer to ")
+        }
         Behavior::Answer => {
             let request = read(&mut body).await;
             send_message(&mut respond, &[b"answer to ", &request[5..]].concat());

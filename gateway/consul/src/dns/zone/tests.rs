@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::testing::{TestInstance, Fixture, web};
+use crate::testing::{Fixture, TestInstance, web};
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
 
@@ -241,7 +241,10 @@ fn large_node_metadata_does_not_displace_answers() {
         crate::keys::node("us", "n1"),
         &json!({"Node": "n1", "Address": "10.0.0.1", "Meta": meta}),
     );
-    let reply = resolve(&zone(&fixture), &udp("web.service.consul.", RecordType::SRV));
+    let reply = resolve(
+        &zone(&fixture),
+        &udp("web.service.consul.", RecordType::SRV),
+    );
     assert_eq!(rendered(&reply.answers), ["1 1 80 n1.node.us.consul."]);
     assert_eq!(rendered(&reply.additionals), ["10.0.0.1"]);
     assert!(!reply.metadata.truncation);
