@@ -64,6 +64,14 @@ pub struct DnsServer {
 impl Ports {
     /// Binds TCP, and one UDP socket per CPU.
     pub fn open(address: SocketAddr) -> std::io::Result<Self> {
+        // For port 0 the kernel picks a free TCP port, whose UDP counterpart may be in use.
+        let retries = if address.port() == 0 { 8 } else { 0 };
+        (0..retries)
+            .find_map(|_| Self::bind(address).ok())
+            .map_or_else(|| Self::bind(address), Ok)
+    }
+
+    fn bind(address: SocketAddr) -> std::io::Result<Self> {
         let tcp = std::net::TcpListener::bind(address)?;
         tcp.set_nonblocking(true)?;
         let address = tcp.local_addr()?;
