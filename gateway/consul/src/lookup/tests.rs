@@ -91,7 +91,7 @@ fn the_answer_is_shuffled_and_limited() {
         limit: 2,
         ..OPTIONS
     };
-    let seen: BTreeSet<String> = (0..200)
+    let seen: BTreeSet<String> = (0..2000)
         .map(|_| nodes(&run(&fixture, &query, limited)).join(","))
         .collect();
     assert_eq!(seen.len(), 30, "every ordered pair is drawn: {seen:?}");
