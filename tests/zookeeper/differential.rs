@@ -11,7 +11,7 @@ use futures_util::future::{join_all, try_join_all};
 use meridian_gateway_zookeeper::{
     client::{Client, Response},
     digest_identity,
-    jute::{Decode, Encode, Raw, decode, encode_frame},
+    jute::{Decode, Encode, Raw, decode},
     proto::{Acl, ConnectRequest, Identity, MultiHeader, NewNode, Operations, Request, Stat, WatchLists},
 };
 use tokio::{io::{AsyncReadExt, AsyncWriteExt}, net::TcpStream};
@@ -275,12 +275,6 @@ impl Generator {
             },
         }
     }
-}
-
-fn frame(message: impl Encode) -> Vec<u8> {
-    let mut out = Vec::new();
-    encode_frame(message, &mut out);
-    out
 }
 
 async fn compare_handshakes(zookeeper: SocketAddr, gateway: SocketAddr) -> Result<()> {

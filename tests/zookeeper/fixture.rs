@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use meridian_gateway_zookeeper::{
     client::{Client, Response},
     digest_identity,
+    jute::{Encode, encode_frame},
     proto::{Acl, ConnectRequest, NewNode, Request},
 };
 use meridian_testkit::{Etcd, Release, ports, process::Process, wait::{TIMEOUT, eventually, within}};
@@ -109,6 +110,12 @@ pub(crate) async fn run(client: &mut Client, requests: &[Request]) -> Result<Vec
 /// Returns the error code of a request.
 pub(crate) async fn code(client: &mut Client, request: Request) -> Result<i32> {
     Ok(client.call(request).await?.header.error)
+}
+
+pub(crate) fn frame(message: impl Encode) -> Vec<u8> {
+    let mut out = Vec::new();
+    encode_frame(message, &mut out);
+    out
 }
 
 pub(crate) fn node(path: &str, flags: i32) -> NewNode {

@@ -133,3 +133,16 @@ async fn concurrent_sequential_creates_keep_each_clients_order_and_reach_etcd() 
     })
     .await
 }
+
+#[tokio::test]
+async fn pings_are_answered_while_a_write_waits_for_the_home() -> Result<()> {
+    let etcd = start_etcd().await?;
+    let (_gateway, address) = start_gateway(etcd.endpoint(0), "").await?;
+    let mut client = connect(address).await?;
+    etcd.pause(0)?;
+    let requests = [frame((1, create("/x", PERSISTENT))), frame((-2, Request::Ping))].concat();
+    assert_eq!(client.exchange(&requests, 1).await?[0].header.xid, -2);
+    etcd.resume(0)?;
+    assert_eq!(client.exchange(&[], 1).await?[0].parse::<String>()?, "/x");
+    Ok(())
+}

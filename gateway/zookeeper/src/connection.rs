@@ -112,7 +112,6 @@ async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &R
     let mut input = Input { buffer: BytesMut::new(), read_size: READ_BYTES_MIN, ended: false };
     let mut charge = peer.account.empty_charge(Resource::RequestBytes);
     let (mut output, mut sent) = (Output::new(&peer.account), 0);
-    let mut last_progress = Instant::now();
     let mut sync = None;
     let mut tick = pin!(sleep(TICK_INTERVAL));
     let mut draining = pin!(client.draining.cancelled());
@@ -146,17 +145,19 @@ async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &R
             biased;
             result = send(&mut writer, &output.bytes, &mut sent), if !output.bytes.is_empty() => {
                 result.ok()?;
-                (output, sent, last_progress) = (Output::new(&peer.account), 0, Instant::now());
+                (output, sent) = (Output::new(&peer.account), 0);
                 if !input.ended && !may_read {
                     // The client's pings are waiting in the socket.
-                    peer.shared.lock().last_contact = last_progress;
+                    peer.shared.lock().last_contact = Instant::now();
                 }
             }
             () = &mut tick => {
-                let is_stuck = pipeline.waiting_since().is_some_and(|since| since.max(last_progress).elapsed() > peer.timeout);
+                if matches!(blocked, Blocked::Writes | Blocked::Sync) {
+                    pipeline.answer_delayed_pings();
+                }
                 let is_silent = peer.shared.lock().last_contact.elapsed() > peer.timeout;
                 // A read-only client has to reconnect before it can write.
-                if is_stuck || is_silent || (mode == Mode::ReadOnly && !frontend.writer.is_cut_off()) {
+                if pipeline.is_stuck() || is_silent || (mode == Mode::ReadOnly && !frontend.writer.is_cut_off()) {
                     return None;
                 }
                 tick.as_mut().reset((Instant::now() + TICK_INTERVAL).into());

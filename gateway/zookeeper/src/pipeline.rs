@@ -36,6 +36,9 @@ const IDENTITY_BYTES_MAX: usize = 512;
 /// Reads never fail for a staleness that a short pause of the home can cause.
 const STALENESS_LIMIT_MIN: Duration = Duration::from_secs(10);
 
+/// A ping keeps its place among the requests for at least this long.
+const PING_DELAY: Duration = Duration::from_millis(250);
+
 /// A request that has not been decoded yet.
 pub(crate) struct Frame {
     pub(crate) xid: i32,
@@ -85,11 +88,12 @@ pub(crate) struct Pipeline<'a> {
     pub(crate) synced: Option<Instant>,
     /// When the first of the writes in flight was received.
     writing_since: Option<Instant>,
+    last_progress: Instant,
 }
 
 impl<'a> Pipeline<'a> {
     pub(crate) fn new(frontend: &'a Frontend, peer: &'a Arc<Peer>, mode: Mode) -> Self {
-        Self { frontend, peer, mode, queue: VecDeque::new(), queued_bytes: 0, synced: None, writing_since: None }
+        Self { frontend, peer, mode, queue: VecDeque::new(), queued_bytes: 0, synced: None, writing_since: None, last_progress: Instant::now() }
     }
 
     pub(crate) fn push(&mut self, frame: Frame) {
@@ -98,12 +102,31 @@ impl<'a> Pipeline<'a> {
     }
 
     fn pop(&mut self) {
+        self.last_progress = Instant::now();
         self.queued_bytes -= self.queue.pop_front().map_or(0, |frame| frame.size());
     }
 
     /// Returns when the oldest unanswered request was received.
     pub(crate) fn waiting_since(&self) -> Option<Instant> {
         self.writing_since.or(self.queue.front().map(|frame| frame.received))
+    }
+
+    /// Returns whether one request has blocked the connection for the whole session timeout.
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.waiting_since().is_some_and(|since| since.max(self.last_progress).elapsed() > self.peer.timeout)
+    }
+
+    /// Answers pings ahead of a slow write or sync, so that a pause of the home disconnects nobody.
+    pub(crate) fn answer_delayed_pings(&mut self) {
+        let journal = self.frontend.state.journal.read();
+        self.queue.retain(|frame| {
+            let is_due = frame.opcode == Request::Ping.tag() && frame.received.elapsed() > PING_DELAY;
+            if is_due {
+                self.peer.reply(frame.xid, journal.position.zxid, &Ok(Bytes::new()));
+                self.queued_bytes -= frame.size();
+            }
+            !is_due
+        });
     }
 
     /// Executes requests until one has to wait.
