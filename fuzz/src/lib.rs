@@ -47,7 +47,7 @@ fn etcd_response(data: &[u8]) {
     }
 }
 
-/// A QUIC stream. The first byte is the size of the pieces in which it arrives.
+/// A QUIC stream. The first byte is the size of the chunks in which it arrives.
 fn link(data: &[u8]) {
     fn round_trip<M: Message + Default + PartialEq>(frame: &Bytes) {
         if let Ok(message) = M::decode(frame.clone()) {

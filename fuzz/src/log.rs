@@ -3,7 +3,7 @@
 //! Random bytes never match a checksum, so each input is also wrapped in a valid frame.
 
 use bytes::Bytes;
-use meridian_keyspace::Record;
+use meridian_keyspace::{Record, varint};
 use meridian_revlog::{
     Batch, ChunkDecoder, ChunkEncoder, ChunkReader, Codec, Decoder, Encoder, EncoderConfig, Epoch,
     FrameReader, GroupId, decode_changes, encode_changes,
@@ -20,12 +20,7 @@ pub(crate) fn all(data: &[u8]) {
 fn with_checksum(magic: [u8; 2], data: &[u8]) -> Option<Bytes> {
     let (flags, body) = data.split_first()?;
     let mut frame = vec![magic[0], magic[1], 1, *flags];
-    let mut rest = body.len() + 4;
-    while rest >= 0x80 {
-        frame.push(rest as u8 | 0x80);
-        rest >>= 7;
-    }
-    frame.push(rest as u8);
+    varint::put(&mut frame, body.len() as u64 + 4);
     frame.extend_from_slice(body);
     let checksum = crc32c::crc32c(&frame);
     frame.extend_from_slice(&checksum.to_le_bytes());

@@ -1,8 +1,7 @@
 //! Distinguishes two histories that use the same revision numbers.
 //!
 //! A cluster restored from a backup keeps its cluster id and reuses revisions. A reader that
-//! resumes the
-//! log therefore checks that its source still has the last write that the reader applied.
+//! resumes the log therefore checks that its source still has the last write that it applied.
 
 use crate::{KeySpan, Keyspace, RangeQuery, Record, Revision};
 

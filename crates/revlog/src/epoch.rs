@@ -142,6 +142,26 @@ impl Epochs {
         }
         lowest
     }
+
+    /// Like [`Self::divergence`], for a reader that also has epochs whose parents are unknown. `bases` lists all
+    /// its epochs in ascending order, and the last is the current one. Returns the revision and its epoch.
+    ///
+    /// Without a known common ancestor, each epoch after `position` is assumed to continue the previous one.
+    pub fn divergence_among(
+        &self,
+        position: Position,
+        bases: impl Iterator<Item = (Epoch, Revision)> + Clone,
+    ) -> Option<(Epoch, Revision)> {
+        let mut later = bases.filter(|(epoch, _)| *epoch > position.epoch);
+        let current = later.clone().map(|(epoch, _)| epoch).max()?;
+        let mut base = self.divergence(position, current)?;
+        if base == Revision::ZERO {
+            let chain = std::iter::once((position.epoch, Revision::ZERO)).chain(later.clone());
+            let starts = EpochStart::succession(chain).collect();
+            base = Self { starts }.divergence(position, current)?;
+        }
+        later.find(|start| start.1 == base).or(Some((current, base)))
+    }
 }
 
 #[cfg(test)]

@@ -89,7 +89,8 @@ impl Engine {
         }
     }
 
-    /// Admits a read, waiting at most until `deadline`. A view has at least revision `floor`.
+    /// Admits a read, waiting at most until `deadline`. A view has at least revision `floor`,
+    /// which is normally the highest revision that the client has seen.
     pub async fn admit_for(
         &self,
         reader: Reader,
@@ -115,7 +116,7 @@ impl Engine {
         }
     }
 
-    /// Admits a read that `user` permits. For a linearizable read, etcd confirms the permissions.
+    /// Admits a read that `user` is permitted to make. For a linearizable read, etcd confirms the permissions.
     pub async fn admit_with_token(
         self: &Arc<Self>,
         user: &Permissions,
@@ -157,7 +158,7 @@ impl Engine {
             .replica
             .epochs
             .wait_until(|| self.epoch() >= position.epoch);
-        if timeout_at(limit(deadline).into(), known).await.is_err() {
+        if timeout_at(capped(deadline).into(), known).await.is_err() {
             let at = self.epoch();
             return Err(AdmitError::EpochUnknown { at, position });
         }
@@ -190,7 +191,7 @@ impl Engine {
     }
 }
 
-fn limit(deadline: Option<Instant>) -> Instant {
+fn capped(deadline: Option<Instant>) -> Instant {
     let latest = Instant::now() + REQUEST_TIMEOUT;
     deadline.map_or(latest, |deadline| deadline.min(latest))
 }
@@ -201,7 +202,7 @@ impl<'a> PendingRead<'a> {
             engine,
             reader,
             floor,
-            deadline: limit(deadline),
+            deadline: capped(deadline),
         }
     }
 

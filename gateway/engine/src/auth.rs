@@ -37,13 +37,13 @@ use crate::{
     mode::{Mode, ModeState},
 };
 
-/// How often the policy is confirmed. A hub may answer from a copy that is equally old.
+/// How often the policy is confirmed. A hub may respond from a cached copy of at most this age.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The interval if a poll is expensive: a full read on etcd 3.4, or a login that fails.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Longer than the home's own timeout for a call.
+/// Longer than the `Home`'s own timeout for a call.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Limit on concurrent background checks. Tokens that are already cached are exempt.
@@ -106,7 +106,7 @@ pub struct Authorizer {
     state: ArcSwap<PolicyState>,
     /// Serializes changes of `state`, and signals each.
     updates: watch::Sender<()>,
-    /// Signals only new versions of the policy and its loss, since every watch stream listens.
+    /// Signals only when the policy is replaced or dropped, because this wakes every watch stream.
     versions: watch::Sender<()>,
     /// The next poll must confirm the policy as of this time.
     required_as_of: Mutex<Instant>,
@@ -164,7 +164,7 @@ impl Authorizer {
             return Some(Access::HomeOnly);
         }
         let policy = state.confirmed(Instant::now(), self.config.max_age)?;
-        let permissions = policy.permissions_or_none(identity);
+        let permissions = policy.permissions_or_empty(identity);
         Some(Access::Limited(Arc::clone(permissions)))
     }
 
@@ -173,7 +173,7 @@ impl Authorizer {
         self.wait_for(|| self.access_now(identity)).await
     }
 
-    /// Waits until the policy includes every change acknowledged before this call, or there is none.
+    /// Waits until the policy includes every change acknowledged before this call, or is dropped.
     pub async fn refresh_policy(&self) {
         let now = Instant::now();
         self.request_poll();

@@ -319,7 +319,7 @@ impl Engine {
         self.replica.compact(revision);
     }
 
-    /// How often the home was restored or replaced. Revisions from before and after are not comparable.
+    /// How many times the home was restored or replaced. Revisions from before and after are not comparable.
     #[inline]
     pub fn replacements(&self) -> u64 {
         self.replica.replacements.load(SeqCst)
@@ -355,8 +355,8 @@ impl Engine {
     ///
     /// The wait is short, and ends well before `deadline`. [`Engine::misses_acknowledged_write`] reports a timeout.
     pub async fn acknowledge(&self, revision: Revision, deadline: Option<Instant>) {
-        // A replica that is absent or already late must not slow down every write. Writes wait
-        // again once it has the overdue one: under load it would never have the newest.
+        // A missing or lagging replica must not delay every write. Waiting resumes once it applies the
+        // write that timed out, rather than the newest one, which it may never reach under load.
         let overdue = Revision::new(self.writes.overdue.load(Relaxed));
         if self.replica.is_loaded() && overdue.min(self.acknowledged()) <= self.revision() {
             let now = Instant::now();

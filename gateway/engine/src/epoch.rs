@@ -10,7 +10,7 @@ use meridian_revlog::{Epoch, EpochStart, Epochs, Position, topology::Topology};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-/// Epochs to remember; more than a topology record lists.
+/// Maximum number of stored epochs; more than a topology record lists.
 const EPOCHS_MAX: usize = 64;
 
 /// Where an epoch begins.
@@ -37,6 +37,7 @@ pub struct LostPosition {
 
 #[derive(Default)]
 pub(crate) struct EpochHistory {
+    /// Includes epochs that a log source reported without a topology record.
     bases: RwLock<BTreeMap<Epoch, Revision>>,
     /// Which epoch continues which, according to topology records. Two can continue the same one.
     lineage: RwLock<Epochs>,
@@ -87,20 +88,9 @@ impl EpochHistory {
     /// If `position` is lost, returns where the newest epoch's log diverges from its log.
     pub(crate) fn divergence(&self, position: Position) -> Option<EpochBase> {
         let bases = self.bases.read();
-        let epoch = *bases.last_key_value()?.0;
-        let starts = bases
-            .iter()
-            .map(|(&epoch, &base)| EpochBase { epoch, base });
-        let mut later = starts.filter(|start| start.epoch > position.epoch);
-        match self.lineage.read().divergence(position, epoch)? {
-            // The lineage is unknown, so assume that each later epoch continues the one before it.
-            Revision::ZERO => later
-                .filter(|start| start.epoch > Epoch::FIRST && start.base <= position.revision)
-                .min_by_key(|start| start.base),
-            base => later
-                .find(|start| start.base == base)
-                .or(Some(EpochBase { epoch, base })),
-        }
+        let bases = bases.iter().map(|(&epoch, &base)| (epoch, base));
+        let (epoch, base) = self.lineage.read().divergence_among(position, bases)?;
+        Some(EpochBase { epoch, base })
     }
 
     pub(crate) fn surviving_revision(&self, position: Position) -> Revision {
@@ -156,6 +146,15 @@ mod tests {
         );
         assert_eq!(divergence(&history, 1, 59), None);
         assert_eq!(divergence(&history, 1, 60), Some((higher.epoch, 60)));
+    }
+
+    #[test]
+    fn epochs_without_a_record_may_skip_numbers() {
+        let history = history([(4, 100), (9, 200)]);
+        assert_eq!(divergence(&history, 2, 99), None);
+        assert_eq!(divergence(&history, 2, 250), Some((4, 100)));
+        assert_eq!(divergence(&history, 6, 199), None);
+        assert_eq!(divergence(&history, 6, 200), Some((9, 200)));
     }
 
     #[test]

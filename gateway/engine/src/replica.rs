@@ -22,17 +22,17 @@ use crate::epoch::EpochHistory;
 /// The log delivers it within milliseconds, unless the home is unreachable.
 pub(crate) const FLOOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Probes that wait for their revision. With more, the replica lags by seconds, and new ones can be dropped.
+/// Maximum number of probes whose revision is not applied yet. Dropping more only overstates the staleness.
 const PENDING_PROBES_MAX: usize = 64;
 
 /// How many revisions, and how many events of each, are searched for a write that is not a deletion.
-const SEARCHED_MAX: usize = 64;
+const WRITE_SEARCH_MAX: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Replica {
     /// `None` until a complete snapshot is loaded.
     pub(crate) keyspace: ArcSwapOption<SharedKeyspace>,
-    /// The applied revision. A `Level` only rises, so a rollback replaces it.
+    /// The applied revision. A runtime `Level` can only increase, so a rollback replaces it.
     applied: ArcSwap<Level>,
     /// The newest known compaction of the home, which can be ahead of the replica.
     compacted: AtomicI64,
@@ -125,14 +125,14 @@ impl Replica {
     pub(crate) fn last_write(&self) -> Option<Fingerprint> {
         let replica = self.keyspace()?;
         let mut revision = replica.revision();
-        for _ in 0..SEARCHED_MAX {
+        for _ in 0..WRITE_SEARCH_MAX {
             let Some(change) = replica.read(|keyspace| keyspace.change(revision).cloned()) else {
                 let write = self.snapshot_write.lock().clone();
                 return write.filter(|write| write.revision == revision);
             };
             // A transaction may put a key and then delete it.
             let mut deleted = Vec::new();
-            for event in change.events.iter().rev().take(SEARCHED_MAX) {
+            for event in change.events.iter().rev().take(WRITE_SEARCH_MAX) {
                 let record = &event.record;
                 if Fingerprint::accepts(record) && !deleted.contains(&record.key()) {
                     return Some(Fingerprint::new(revision, record));

@@ -426,7 +426,7 @@ async fn rewind(keyspace: &SharedKeyspace, to: Revision) -> Result<(), RewindErr
     loop {
         match keyspace.rewind(to) {
             Err(RewindError::Pinned { .. }) if started.elapsed() < ROLLBACK_TIMEOUT => {}
-            result => return result.map(drop),
+            result => return result,
         }
         tokio::time::sleep(ROLLBACK_RETRY_INTERVAL).await;
     }

@@ -62,7 +62,7 @@ pub(crate) async fn authenticate(call: &Call<'_>, message: Bytes) -> UnaryResult
     let Ok(request) = AuthenticateRequest::decode(message.clone()) else {
         return forward::unary(call, message).await;
     };
-    // Encoded again, so that etcd cannot read another name from crafted bytes than this gateway did.
+    // Encoded again, so that crafted bytes cannot make etcd and this gateway read different names.
     let reply = forward::unary(call, request.encode_to_vec().into()).await?;
     if let Ok(response) = reply.decode::<AuthenticateResponse>() {
         let token = response.token.as_bytes();

@@ -69,8 +69,8 @@ fn is_compacted(error: &CallError) -> bool {
     error.message == EtcdError::COMPACTED.message()
 }
 
-/// Whether the calling client has to run the periodic check now.
-fn take_turn(frontend: &Frontend) -> bool {
+/// Returns true, at most once per interval, if the caller must run the check with its client's credentials.
+fn claim_periodic_check(frontend: &Frontend) -> bool {
     let checks = &frontend.compaction;
     if !checks.needs_credentials.load(Ordering::Relaxed) || !frontend.engine.has_leader() {
         return false;
@@ -119,7 +119,7 @@ pub(crate) async fn checked<F: Future<Output = UnaryResult>>(
 pub(crate) async fn refresh(call: &Call<'_>, key: &Bytes, serializable: bool) -> bool {
     let (level, _) = call.options.read_level(serializable, Revision::ZERO);
     let serializable = level != Level::Linearizable;
-    if serializable && !take_turn(call.frontend()) {
+    if serializable && !claim_periodic_check(call.frontend()) {
         return false;
     }
     let checked = call.with_deadline(async {
@@ -130,7 +130,7 @@ pub(crate) async fn refresh(call: &Call<'_>, key: &Bytes, serializable: bool) ->
     matches!(checked.await, Ok(Ok(true)))
 }
 
-/// Runs the periodic check, if it is this client's turn, before each watch that starts in the past.
+/// Runs the periodic check, if it is due, before each watch that starts in the past.
 pub(crate) fn before_watches(call: &Call<'_>, requests: Requests) -> Requests {
     let client = Arc::new((call.frontend().clone(), metadata::to_home(call.headers)));
     let checked = requests.and_then(move |message| {
@@ -140,7 +140,7 @@ pub(crate) fn before_watches(call: &Call<'_>, requests: Requests) -> Requests {
             if let Ok(request) = WatchRequest::decode(message.clone())
                 && let Some(RequestUnion::CreateRequest(create)) = request.request_union
                 && (1..frontend.engine.revision().get()).contains(&create.start_revision)
-                && take_turn(frontend)
+                && claim_periodic_check(frontend)
             {
                 let key = create.key.max(LOWEST_KEY);
                 // If the check fails, the watch still gets complete history.

@@ -38,7 +38,7 @@ pub(crate) fn response_dropped(method: Method, exceeded: LimitExceeded) -> Failu
         return exceeded.into();
     }
     let text = format!(
-        "meridian: the request was executed, but its response was dropped: {exceeded}. Request less data or raise it in [gateway.limits]"
+        "meridian: the request was executed, but its response was dropped: {exceeded}. Request less data or raise the limit in [gateway.limits]"
     );
     Failure::new(Code::Unknown, text)
 }

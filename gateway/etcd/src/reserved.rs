@@ -1,4 +1,4 @@
-//! Keeps etcd clients away from Meridian's own keys, those under `meridian/`.
+//! Blocks etcd clients' access to Meridian's own keys, those under `meridian/`.
 //!
 //! A request inside the prefix is denied. A range that extends beyond the prefix behaves as if the
 //! reserved keys did not exist. Operators are exempt from both rules.

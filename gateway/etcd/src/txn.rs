@@ -47,8 +47,8 @@ pub(crate) async fn run(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
 }
 
 async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
-    // Never the client's bytes. Unlike prost, etcd takes a `range_end` that is present but empty
-    // for "no end", and does not merge a `oneof` member that occurs twice.
+    // Never forward the client's own bytes. Unlike prost, etcd treats a present but empty `range_end`
+    // as "no end", and does not merge a `oneof` member that occurs twice.
     let message = request.encode_to_vec();
     let txn = convert::txn(request);
     match txn.is_read_only().then(|| txn::check(&txn, OPS_MAX)) {

@@ -157,7 +157,7 @@ fn prepare(
     is_operator: bool,
 ) -> Result<(WatchSpec, Position), String> {
     let (engine, epoch) = (connection.engine(), connection.engine().epoch());
-    // A lost floor is no error here: a watch is canceled only if the loss affects it.
+    // A lost floor is not an error here: a watch is canceled only if the loss affects it.
     let floor = connection
         .floor()
         .unwrap_or_else(|lost| lost.diverged_at.base.previous());
@@ -212,7 +212,7 @@ impl ReservedKeyFilter {
         if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
             let denied = Overlap::of(&create.key, &create.range_end) == Overlap::Inside;
             if denied {
-                // Clients match responses to creates by order. The home rejects an empty range in its turn.
+                // Clients match responses to creates by order. So send an empty range, which the home rejects.
                 (create.key, create.range_end) = (PREFIX_END.into(), PREFIX.into());
             }
             self.pending.push_back(denied);

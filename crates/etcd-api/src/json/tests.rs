@@ -74,7 +74,7 @@ fn range_response_matches_etcd() {
 }
 
 #[test]
-fn empty_message_is_an_empty_object_and_an_empty_header_stays() {
+fn empty_messages_are_written_as_empty_objects() {
     let mut message = etcdserverpb::PutResponse::default();
     assert_eq!(response(Method::KvPut, &message), "{}");
     message.header = Some(ResponseHeader::default());
@@ -82,7 +82,7 @@ fn empty_message_is_an_empty_object_and_an_empty_header_stays() {
 }
 
 #[test]
-fn txn_response_spells_its_oneof_in_snake_case() {
+fn txn_response_uses_snake_case() {
     let read = etcdserverpb::RangeResponse {
         header: header(5),
         ..Default::default()
@@ -218,7 +218,7 @@ fn status_and_hash_responses_match_etcd() {
 }
 
 #[test]
-fn response_with_a_nameless_enum_number_is_refused() {
+fn response_with_an_unknown_enum_number_is_rejected() {
     let alarm = etcdserverpb::AlarmMember {
         member_id: 1,
         alarm: 99,
@@ -474,7 +474,7 @@ fn errors_name_the_field() {
     assert_eq!(error_for(Method::KvPut, "7").field, "");
 }
 
-/// Deep nesting is refused, not overflowed.
+/// Deep nesting must not overflow the stack.
 #[test]
 fn nesting_is_bounded() {
     let body = r#"{"success":[{"request_txn":"#.repeat(100_000);

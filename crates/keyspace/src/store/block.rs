@@ -105,17 +105,17 @@ impl<T: Keyed> Block<T> {
 
     /// Like [`Self::lower_bound`], for a key with the shared prefix.
     fn search_heads(&self, key: &[u8]) -> usize {
-        let wanted = head(key, self.shared);
-        let start = self.heads.partition_point(|head| *head < wanted);
+        let target = head(key, self.shared);
+        let start = self.heads.partition_point(|head| *head < target);
         let equal = self.heads[start..]
             .iter()
             .take(2)
-            .take_while(|head| **head == wanted)
+            .take_while(|head| **head == target)
             .count();
         let end = match equal {
             0 => return start,
             1 => start + 1,
-            _ => start + self.heads[start..].partition_point(|head| *head == wanted),
+            _ => start + self.heads[start..].partition_point(|head| *head == target),
         };
         start + self.items[start..end].partition_point(|item| item.key() < key)
     }

@@ -60,7 +60,7 @@ pub struct Permissions {
 #[derive(Clone)]
 pub(super) struct PolicyState {
     pub(super) policy: Option<Arc<Policy>>,
-    /// The home refuses to show its users to this node.
+    /// This node is not permitted to read the home's users.
     pub(super) is_refused: bool,
     /// The policy includes every change acknowledged before this time.
     pub(super) as_of: Instant,
@@ -68,6 +68,7 @@ pub(super) struct PolicyState {
     pub(super) changed: Instant,
     /// Tokens accepted before this time must be checked again.
     pub(super) tokens_after: Instant,
+    /// The home reports an auth revision (etcd 3.5 and later), which makes polling cheap.
     pub(super) has_revision: bool,
     pub(super) token_ttl: Duration,
 }
@@ -132,7 +133,7 @@ impl Policy {
         }
     }
 
-    /// None if the identity is too vague to decide.
+    /// Returns `None` if the identity does not determine the permissions.
     pub(super) fn permissions(&self, identity: &Identity) -> Option<&Arc<Permissions>> {
         match identity {
             Identity::User(name) => Some(self.of_user(name)),
@@ -144,7 +145,7 @@ impl Policy {
         }
     }
 
-    pub(super) fn permissions_or_none(&self, identity: &Identity) -> &Arc<Permissions> {
+    pub(super) fn permissions_or_empty(&self, identity: &Identity) -> &Arc<Permissions> {
         self.permissions(identity).unwrap_or(&self.no_permissions)
     }
 

@@ -310,7 +310,7 @@ async fn watch_with_progress_at_a_lost_revision_is_canceled() {
 }
 
 #[tokio::test]
-async fn lagging_stream_crosses_the_move_without_gap_or_lost_event() {
+async fn lagging_stream_gets_exactly_the_surviving_events() {
     let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let watch = open_watch(&engine, watch_key("a", 0)).await;
     let large = "x".repeat(1 << 20);
@@ -395,7 +395,7 @@ async fn watch_after(engine: &Arc<Engine>, floor: Position) -> WatchStream {
 }
 
 #[tokio::test]
-async fn watch_that_waits_for_a_lost_revision_misses_nothing_of_the_new_log() {
+async fn watch_waiting_for_a_lost_revision_gets_all_new_events() {
     let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("b", "2")]);
     wait_for_revision(&engine, kept).await;
@@ -411,7 +411,7 @@ async fn watch_that_waits_for_a_lost_revision_misses_nothing_of_the_new_log() {
 }
 
 #[tokio::test]
-async fn watch_that_was_created_after_a_lost_revision_misses_nothing_of_the_new_log() {
+async fn watch_created_after_a_lost_revision_gets_all_new_events() {
     let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("b", "2")]);
     wait_for_revision(&engine, kept).await;

@@ -43,7 +43,7 @@ const QUEUE_FULL_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 50 } 
 /// Memory of a stream from the home before its first batch: its receive window and buffers.
 const STREAM_BYTES: usize = 4 << 20;
 
-/// How often a batch that does not fit the oversize slot is fetched before the watch is cancelled.
+/// Attempts to fetch a batch that exceeds the client's limit before the watch is canceled.
 const OVERSIZE_ATTEMPTS_MAX: u32 = 3;
 
 /// State shared by all watch streams.
@@ -66,7 +66,8 @@ enum History {
 /// Why a read from the home ended without an error.
 enum RemoteEnd {
     /// Local history has the next revision, or the client does not read.
-    HandBack,
+    ResumeLocally,
+    /// The watcher was removed, or the replica was rolled back.
     Obsolete,
     /// The client's limit has no space for another stream.
     OverLimit,
@@ -157,7 +158,7 @@ impl Watches {
                 oversize_attempts = 0;
             }
             match result {
-                Ok(RemoteEnd::HandBack) => {
+                Ok(RemoteEnd::ResumeLocally) => {
                     return self.dispatcher.lock().advance(&backlog, Revision::ZERO);
                 }
                 Ok(RemoteEnd::Obsolete) => return,
@@ -222,13 +223,13 @@ impl Watches {
                 match timeout(QUEUE_FULL_TIMEOUT, self.enqueue(queue, backlog, &change)).await {
                     Ok(Some(())) => backlog.next = change.revision.next(),
                     Ok(None) => return Ok(RemoteEnd::Obsolete),
-                    Err(_) => return Ok(RemoteEnd::HandBack),
+                    Err(_) => return Ok(RemoteEnd::ResumeLocally),
                 }
             }
             backlog.next = backlog.next.max(batch.complete_to.next());
             let keyspace = self.replica.keyspace();
             if keyspace.is_some_and(|local| local.read(Keyspace::first_change) <= backlog.next) {
-                return Ok(RemoteEnd::HandBack);
+                return Ok(RemoteEnd::ResumeLocally);
             }
         }
         Ok(RemoteEnd::TooLarge)

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::epoch::EpochBase;
 
-/// Rollbacks to remember. A catch-up read takes seconds, and failovers are much rarer.
+/// Maximum number of stored rollbacks. A catch-up read takes seconds, and failovers are much rarer.
 const ROLLBACKS_MAX: usize = 64;
 
 #[derive(Default)]

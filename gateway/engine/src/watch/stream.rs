@@ -19,7 +19,7 @@ use super::{
 };
 use crate::replica::FLOOR_TIMEOUT;
 
-/// A watch counts once more towards its client's limit for each this many bytes of its keys.
+/// Long keys count towards the client's watch limit: one extra watch per this many bytes.
 const KEY_BYTES_PER_WATCH: usize = 256;
 
 /// Watchers per stream. Each takes about 300 bytes; etcd's own tests use 3,000.

@@ -48,10 +48,13 @@ pub(super) struct TestGateway {
 impl TestGateway {
     /// Starts a gateway and waits until its replica serves.
     pub(super) async fn start() -> Self {
-        Self::start_with(None).await
+        Self::start_with(None, |_| {}).await
     }
 
-    pub(super) async fn start_with(tls: Option<Arc<ReloadableServer>>) -> Self {
+    pub(super) async fn start_with(
+        tls: Option<Arc<ReloadableServer>>,
+        configure: impl FnOnce(&mut EngineConfig),
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::root("test");
         let config = EmbeddedConfig {
@@ -75,6 +78,7 @@ impl TestGateway {
         config.trust = meridian_engine::Trust::insecure();
         config.no_leader_after = Duration::from_millis(300);
         config.probe_interval = Duration::from_millis(50);
+        configure(&mut config);
         let log = upstream.clone();
         let engine = Engine::start(config, home, log, &tasks);
         let listener = accept::bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -462,3 +462,31 @@ async fn stalled_replica_hides_an_acknowledged_write_only_while_the_home_is_unre
     assert_eq!(found.get_ref().count, 0);
     gateway.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_older_than_local_history_are_forwarded() {
+    let gateway = TestGateway::start_with(None, |config| config.history.revisions = 1).await;
+    let mut kv = gateway.kv().await;
+    let revision = put(&mut kv, "foo", "old").await.header.unwrap().revision;
+    for _ in 0..3 {
+        put(&mut kv, "foo", "new").await;
+    }
+    let old = |request| RangeRequest {
+        revision,
+        ..request
+    };
+    let txn = TxnRequest {
+        success: vec![Request::RequestRange(old(get("foo"))).into()],
+        ..Default::default()
+    };
+    let range = kv.range(old(get("foo"))).await.unwrap();
+    assert_eq!(range.get_ref().kvs[0].value, "old");
+    for metadata in [
+        range.into_parts().0,
+        kv.txn(txn).await.unwrap().into_parts().0,
+        kv.range_stream(old(all())).await.unwrap().into_parts().0,
+    ] {
+        assert_eq!(metadata.get("meridian-served-by").unwrap(), "home");
+    }
+    gateway.stop().await;
+}

@@ -450,7 +450,7 @@ async fn draining_ends_a_stream_whose_first_message_never_comes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keepalives_are_answered_in_order_and_to_the_end() {
+async fn all_keepalives_get_responses_in_order() {
     let gateway = TestGateway::start().await;
     let mut lease = LeaseClient::new(gateway.channel().await);
     let granted = lease

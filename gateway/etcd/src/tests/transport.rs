@@ -109,7 +109,7 @@ async fn grpc_works_over_tls() {
     std::fs::write(&key_file, signing_key.serialize_pem()).unwrap();
     let server = tls::server_config(&cert_file, &key_file, None).unwrap();
 
-    let gateway = TestGateway::start_with(Some(Arc::new(server))).await;
+    let gateway = TestGateway::start_with(Some(Arc::new(server)), |_| {}).await;
     let trusted = ClientTlsConfig::new()
         .ca_certificate(Certificate::from_pem(cert.pem()))
         .domain_name("localhost");

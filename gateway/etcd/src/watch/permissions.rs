@@ -155,7 +155,7 @@ impl Client {
         // A stream cannot change its token, and a new home rejects the tokens of the former one.
         let is_stale = error.code == Code::Unauthenticated || is_old(&error);
         if is_stale && self.engine.epoch() > self.epoch {
-            let text = "meridian: the home has moved and does not know this token; log in and open the watch again";
+            let text = "meridian: the home has moved and rejects this token; log in and open the watch again";
             return Err(Failure::new(Code::Unavailable, text));
         }
         let CallError { code, message, .. } = error;
@@ -185,7 +185,7 @@ pub(super) struct PermissionGuard {
     policy_changes: watch::Receiver<()>,
     /// The permissions that all watchers were last checked against.
     checked: Option<Arc<Permissions>>,
-    /// Watchers that missed events. They get nothing more but their cancellation.
+    /// Watchers whose events were withheld. Only their cancellation is still sent.
     revoked: HashSet<WatchId>,
 }
 
@@ -244,7 +244,7 @@ impl PermissionGuard {
             has_denied |= stream.cancel_if(is_denied, DENIED);
             self.checked = user;
         }
-        // The client may be another user than the one who lost the permission.
+        // The client's exact user is unknown, so it may still have the permission.
         if has_denied && !matches!(self.identity, Identity::User(_)) {
             return Err(reopen());
         }
