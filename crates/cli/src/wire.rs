@@ -46,7 +46,7 @@ pub(crate) use listener::named;
 pub(crate) use mirror::{MirrorPlan, MirrorView, mirror_config};
 pub(crate) use moves::{MoveView, NO_HASHKV};
 pub(crate) use site::{drill_record, site_config};
-pub(crate) use standby::{MirrorEnds, of_site, part, source, standby, standby_of};
+pub(crate) use standby::{MirrorEnds, logical_scope, of_site, source, standby, standby_of};
 pub(crate) use status::all_ended;
 pub(crate) use upstream::Upstream;
 pub(crate) use verification::{Verification, VerifyRequest};
@@ -143,9 +143,9 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
 /// Checks a cluster's TLS files, if it uses `https`.
 fn client_problem(cluster: &Cluster) -> Option<TlsError> {
     let of = |endpoints: &[meridian_conf::Endpoint], tls: Option<&ClientTls>| {
-        let wanted = (endpoints.iter()).any(|endpoint| endpoint.scheme() == Scheme::Https);
+        let uses_tls = (endpoints.iter()).any(|endpoint| endpoint.scheme() == Scheme::Https);
         let RemoteTls { ca, identity } = tls.map(remote_tls).unwrap_or_default();
-        wanted.then(|| tls::client_config(ca.as_deref(), identity).err())?
+        uses_tls.then(|| tls::client_config(ca.as_deref(), identity).err())?
     };
     of(&cluster.endpoints, cluster.tls.as_ref()).or_else(|| {
         let peers = cluster.peers.as_ref()?;
@@ -231,7 +231,7 @@ pub(crate) async fn start_node(
     let (upstream, site) = connect(conf, &upstream_tasks).await?;
     let frontend = match (conf.roles.gateway(), etcd) {
         (Some(gateway), Some(listener)) => {
-            let listen = listener.local_addr().context("look at the open port")?;
+            let listen = listener.local_addr().context("get the listener's address")?;
             let tls = gateway.etcd.tls.as_ref();
             Some(EtcdPlan {
                 listener,

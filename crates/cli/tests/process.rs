@@ -402,7 +402,7 @@ fn status_explains_a_missing_hub() {
     let admin = format!("http://{admin}");
     wait_for_output(
         &["status", "--admin", &admin],
-        &["NO HUB, NO LOG", "linked to no hub: check link.hubs"],
+        &["NO HUB, NO LOG", "no hub is reachable: check link.hubs"],
     );
     let all = meridian()
         .args(["status", "--all", "--admin", &admin])

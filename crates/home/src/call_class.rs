@@ -91,14 +91,14 @@ mod tests {
         }
     }
 
-    fn reach(method: Method, message: &impl Message) -> CallClass {
+    fn class_of(method: Method, message: &impl Message) -> CallClass {
         CallClass::of(&Call::new(method, message.encode_to_vec().into()))
     }
 
     #[test]
-    fn a_transaction_reads_if_all_of_it_does() {
+    fn txn_is_a_read_only_if_all_its_operations_are() {
         let nested = |txn| op(Request::RequestTxn(txn));
-        let of = |success, failure| reach(Method::KvTxn, &txn(success, failure));
+        let of = |success, failure| class_of(Method::KvTxn, &txn(success, failure));
         assert_eq!(of(vec![get()], vec![]), CallClass::Reads);
         assert_eq!(of(vec![], vec![]), CallClass::Reads);
         assert_eq!(
@@ -124,20 +124,20 @@ mod tests {
             name: Bytes::from_static(b"l"),
             lease,
         };
-        assert_eq!(reach(Method::LockLock, &lock(7)), CallClass::Waits);
-        assert_eq!(reach(Method::LockLock, &lock(0)), CallClass::Waits);
+        assert_eq!(class_of(Method::LockLock, &lock(7)), CallClass::Waits);
+        assert_eq!(class_of(Method::LockLock, &lock(0)), CallClass::Waits);
         let campaign = v3electionpb::CampaignRequest {
             lease: 7,
             ..Default::default()
         };
-        assert_eq!(reach(Method::ElectionCampaign, &campaign), CallClass::Waits);
+        assert_eq!(class_of(Method::ElectionCampaign, &campaign), CallClass::Waits);
     }
 
     #[test]
     fn no_method_that_may_write_a_revision_counts_as_a_read() {
         for method in Method::ALL {
-            let reach = CallClass::of_method(*method);
-            let reads = matches!(reach, CallClass::Reads | CallClass::Leases);
+            let class = CallClass::of_method(*method);
+            let reads = matches!(class, CallClass::Reads | CallClass::Leases);
             assert_eq!(reads, method.is_repeatable(), "{method:?}");
         }
         for method in [

@@ -175,26 +175,26 @@ mod tests {
     }
 
     #[test]
-    fn numbered_keys_cost_a_few_counts_each() {
+    fn scan_of_numbered_keys_has_linear_cost() {
         let keys = named((0..100_000).map(|i| format!("/registry/pods/{i:08}")));
         check(&keys, 400, 700, 8);
     }
 
     #[test]
-    fn keys_in_namespaces_cost_a_few_counts_each() {
+    fn scan_of_namespaced_keys_has_linear_cost() {
         let name = |i: usize| format!("/registry/pods/ns-{:04}/pod-{:08}", i % 977, i);
         check(&named((0..100_000).map(name)), 400, 1500, 12);
     }
 
     #[test]
-    fn skewed_prefixes_cost_a_few_counts_each() {
+    fn scan_of_skewed_prefixes_has_linear_cost() {
         let light = (0..2_000).map(|i| format!("{:x}/{i}", i * 7919));
         let heavy = (0..50_000).map(|i| format!("7/heavy/{i}"));
         check(&named(light.chain(heavy)), 200, 900, 12);
     }
 
     #[test]
-    fn random_bytes_of_any_length_come_once_each() {
+    fn scan_returns_each_random_key_once() {
         let mut random = fastrand::Rng::with_seed(7);
         for round in 0..60 {
             let alphabet: &[u8] = if round % 2 == 0 {

@@ -107,13 +107,13 @@ impl VirtualCluster {
         self.term_offset.load(Ordering::Acquire)
     }
 
-    fn rewrite_header(&self, mut rewrite_header: ResponseHeader) -> ResponseHeader {
-        rewrite_header.raft_term = rewrite_header.raft_term.saturating_add(self.term_offset());
+    fn rewrite_header(&self, mut header: ResponseHeader) -> ResponseHeader {
+        header.raft_term = header.raft_term.saturating_add(self.term_offset());
         match self.id.load(Ordering::Relaxed) {
-            UNSET => rewrite_header,
+            UNSET => header,
             cluster_id => ResponseHeader {
                 cluster_id,
-                ..rewrite_header
+                ..header
             },
         }
     }
@@ -232,7 +232,7 @@ pub(crate) fn fuzz_header(message: &Bytes) {
 
 /// Sets the cluster id. Returns `None` if that changes nothing or there is no header.
 pub(super) fn with_cluster_id(message: &Bytes, id: u64, at: HeaderAt) -> Option<Bytes> {
-    patch_response(message, at, CLUSTER_ID, |_| id)
+    patch_response(message, at, CLUSTER_ID, |_| id).map(Bytes::from)
 }
 
 /// Adds `offset` to the raft term. Returns `None` if that changes nothing.
@@ -241,6 +241,7 @@ pub(super) fn with_term_offset(message: &Bytes, offset: u64, at: HeaderAt) -> Op
         0 => 0,
         term => term.saturating_add(offset),
     })
+    .map(Bytes::from)
 }
 
 fn patch_response(
@@ -248,24 +249,26 @@ fn patch_response(
     at: HeaderAt,
     number: u32,
     change: impl FnOnce(u64) -> u64,
-) -> Option<Bytes> {
+) -> Option<Vec<u8>> {
     let (range, inner) = locate(message, 1, Value::bytes)?;
     let inner = match at {
         HeaderAt::Top => patch_header(inner, number, change)?,
         HeaderAt::Wrapped => patch_response(inner, HeaderAt::Top, number, change)?,
     };
-    let mut field = Vec::new();
-    encoding::bytes::encode(1, &inner, &mut field);
-    Some(splice(message, range, &field))
+    let len = encoding::bytes::encoded_len(1, &inner);
+    Some(splice(message, range, len, |out| {
+        encoding::bytes::encode(1, &inner, out);
+    }))
 }
 
-fn patch_header(header: &[u8], number: u32, change: impl FnOnce(u64) -> u64) -> Option<Bytes> {
+fn patch_header(header: &[u8], number: u32, change: impl FnOnce(u64) -> u64) -> Option<Vec<u8>> {
     let (range, old) = locate(header, number, Value::varint).unwrap_or((0..0, 0));
     let new = change(old);
     (new != old).then(|| {
-        let mut field = Vec::new();
-        encoding::uint64::encode(number, &new, &mut field);
-        splice(header, range, &field)
+        let len = encoding::uint64::encoded_len(number, &new);
+        splice(header, range, len, |out| {
+            encoding::uint64::encode(number, &new, out);
+        })
     })
 }
 
@@ -285,8 +288,16 @@ fn locate<'a, T>(
     }
 }
 
-fn splice(message: &[u8], range: Range<usize>, field: &[u8]) -> Bytes {
-    [&message[..range.start], field, &message[range.end..]]
-        .concat()
-        .into()
+/// Replaces `range` with the `len` bytes that `encode` appends, with one allocation.
+fn splice(
+    message: &[u8],
+    range: Range<usize>,
+    len: usize,
+    encode: impl FnOnce(&mut Vec<u8>),
+) -> Vec<u8> {
+    let mut out = Vec::with_capacity(message.len() - range.len() + len);
+    out.extend_from_slice(&message[..range.start]);
+    encode(&mut out);
+    out.extend_from_slice(&message[range.end..]);
+    out
 }

@@ -271,7 +271,7 @@ mod tests {
     use super::*;
     use crate::sample::{commits, encoder, group};
 
-    /// The frame of a header that is given as it is, with a payload.
+    /// Parses a frame built from a raw header and a payload.
     fn parsed(
         flags: u8,
         numbers: [u64; 4],
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_continuing_batch_of_one_revision_costs_at_most_twenty_bytes_of_frame() {
+    fn continuing_batch_has_at_most_20_bytes_of_overhead() {
         let batches = group(1 << 60, 1_000_000..=1_000_001, 1);
         let continuing = &batches[1];
         assert_eq!(continuing.start(), None);

@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "the log is contiguous")]
-    fn a_gap_between_commits_is_a_broken_invariant() {
+    fn encoding_a_gap_panics() {
         encoder(Codec::None, 0).encode(&[commit(1), commit(3)]);
     }
 
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_out_of_its_group_is_refused_and_changes_nothing() {
+    fn unaligned_batch_leaves_the_decoder_unchanged() {
         let (batches, other) = (group(1, 1..=4, 1), group(2, 1..=4, 1));
         let mut decoder = Decoder::new();
         assert_eq!(decoder.decode(&batches[1]), Err(DecodeError::NotAligned));

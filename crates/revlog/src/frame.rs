@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_version_is_named() {
+    fn unknown_version_is_reported() {
         let mut bytes = seal(Kind::BATCH, 0, b"head", b"payload").to_vec();
         bytes[2] = 9;
         let error = open(Kind::BATCH, &bytes).unwrap_err();
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_longer_encoding_or_more_than_64_bits_is_refused() {
+    fn overlong_varints_are_rejected() {
         for bytes in [
             &[0x80, 0x00][..],
             &[0xff, 0x80, 0x00],

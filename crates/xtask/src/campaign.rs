@@ -65,7 +65,7 @@ pub(crate) struct Options {
 const SOAK: &str = "--workspace --test differential --test histories";
 const FAULTS: &str = "--workspace --test faults";
 const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
-const MOVES: &str = "--workspace --test moves whoever_is_killed";
+const MOVES: &str = "--workspace --test moves killing_any_process";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul a_frozen_home_resumes";
 const SIM: &str = "--release --package meridian-delegate --lib every_seed";

@@ -110,27 +110,26 @@ impl Replicator {
         }
     }
 
-    /// The only retry loop between the log and the replica.
+    /// Retries snapshots and the log with separate backoffs, so that an outage of one does not delay the other.
     pub(crate) async fn run(mut self) {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
-        let (mut current, mut outage) = (None, Outage::default());
+        let mut outage = Outage::default();
         loop {
-            match &mut current {
-                Some(following) => match self.resume(following, &mut backoff).await {
-                    Ok(Retry::Now) => continue,
-                    Ok(Retry::Later) => {}
-                    Err(reason) => {
-                        tracing::warn!(%reason, "rebuilding the replica from a snapshot");
-                        counter!(names::REBUILDS).increment(1);
-                        (current, outage) = (None, Outage::default());
+            let result = self.bootstrap().await;
+            *self.engine.replica.bootstrap.lock() = None;
+            match result {
+                Ok(mut following) => {
+                    let loaded = following.keyspace.revision();
+                    let reason = self.follow_until_rebuild(&mut following).await;
+                    tracing::warn!(%reason, "rebuilding the replica from a snapshot");
+                    counter!(names::REBUILDS).increment(1);
+                    outage = Outage::default();
+                    // Keep backing off if the log never continued the snapshot.
+                    if following.keyspace.revision() > loaded {
+                        backoff.reset();
                     }
-                },
-                None => {
-                    let result = self.bootstrap().await;
-                    *self.engine.replica.bootstrap.lock() = None;
-                    let Err(error) = result.map(|following| current = Some(following)) else {
-                        continue;
-                    };
+                }
+                Err(error) => {
                     if outage.should_warn() {
                         tracing::warn!(%error, "snapshot failed; retrying");
                     }
@@ -138,6 +137,17 @@ impl Replicator {
                 }
             }
             backoff.pause().await;
+        }
+    }
+
+    async fn follow_until_rebuild(&self, state: &mut Following) -> Rebuild {
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        loop {
+            match self.resume(state, &mut backoff).await {
+                Ok(Retry::Now) => {}
+                Ok(Retry::Later) => backoff.pause().await,
+                Err(reason) => return reason,
+            }
         }
     }
 

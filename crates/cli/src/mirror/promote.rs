@@ -43,7 +43,7 @@ async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> 
     };
     let promotion = PromoteOptions {
         hold: options.hold,
-        logical: wire::part(mirror)?,
+        logical: wire::logical_scope(mirror)?,
         ..PromoteOptions::default()
     };
     let admin = fetch::AdminClient::default().or_configured(&conf.admin)?;

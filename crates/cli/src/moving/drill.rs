@@ -57,7 +57,7 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
         let standby =
             wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
         let promote = PromoteOptions {
-            logical: wire::part(mirror)?,
+            logical: wire::logical_scope(mirror)?,
             ..PromoteOptions::default()
         };
         let file = mirror.drill_record.clone();

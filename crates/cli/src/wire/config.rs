@@ -22,7 +22,7 @@ use meridian_runtime::{
     tls::{self, Identity},
 };
 
-/// A larger file is probably the wrong one.
+/// Maximum size of a password file.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
 pub(super) fn node_name(conf: &Conf) -> NodeName {
@@ -235,7 +235,7 @@ fn credentials(login: &Login) -> Result<Credentials> {
     let shown = password_file.display();
     let bytes = fs::metadata(password_file).with_context(|| format!("read {shown}"))?;
     if bytes.len() > PASSWORD_BYTES_MAX {
-        bail!("{shown} is longer than a password; give a file that holds nothing else");
+        bail!("{shown} is too large for a password file; it must contain only the password");
     }
     let text = fs::read_to_string(password_file).with_context(|| format!("read {shown}"))?;
     let password = text.trim_end_matches(['\r', '\n']);

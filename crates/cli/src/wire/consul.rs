@@ -283,7 +283,7 @@ impl ConsulFrontend {
         let http =
             meridian_gateway_consul::serve(config, Arc::clone(engine), catalog, regions, tasks);
         Ok(Self {
-            http: http.context("look at the open port")?,
+            http: http.context("get the listener's address")?,
             dns,
         })
     }

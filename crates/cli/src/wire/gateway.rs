@@ -223,10 +223,10 @@ impl GatewayView {
     }
 
     /// Registers the demo services as soon as the replica is ready.
-    pub(crate) async fn seed_demo(&self, third: u8) {
+    pub(crate) async fn seed_demo(&self, subnet: u8) {
         let Some(consul) = &self.consul else { return };
         for _ in 0..DEMO_ATTEMPTS {
-            match consul.reader.seed_demo(third).await {
+            match consul.reader.seed_demo(subnet).await {
                 Ok(()) => return,
                 Err(error) => tracing::debug!(error, "cannot register the demo catalog yet"),
             }
@@ -395,7 +395,7 @@ fn start_etcd(
         let configured = api.peers;
         api.peers = Arc::new(move || [configured(), links.region_gateways()].concat());
     }
-    let listen = listener.local_addr().context("look at the open port")?;
+    let listen = listener.local_addr().context("get the listener's address")?;
     let config = FrontendConfig {
         limiter: Arc::clone(limiter),
         listener,

@@ -88,17 +88,17 @@ impl SnapshotSource for HubSnapshots {
         let login = self.1.login_metadata().await;
         let login = login.map_err(|error| DownloadError::Interrupted(error.to_string()))?;
         let spooled = self.0.spool_as(rest, &login).await;
-        let spooled = spooled.map_err(broken)?;
+        let spooled = spooled.map_err(download_error)?;
         Ok(Download {
             id: Some(spooled.id),
             offset: spooled.offset,
             size: spooled.size,
-            bytes: spooled.bytes.map(|part| part.map_err(broken)).boxed(),
+            bytes: spooled.bytes.map(|part| part.map_err(download_error)).boxed(),
         })
     }
 }
 
-fn broken(error: SpoolError) -> DownloadError {
+fn download_error(error: SpoolError) -> DownloadError {
     match error {
         SpoolError::Interrupted(why) => DownloadError::Interrupted(why),
         SpoolError::Rejected(why) => DownloadError::Refused(why),

@@ -105,12 +105,12 @@ impl Site {
     ) -> Result<SiteHandle> {
         let (home, moving) = (conf.roles.home(), conf.roles.moving());
         let (Some(home), Some(moving)) = (home, moving) else {
-            anyhow::bail!("a site has [home] and [move]");
+            anyhow::bail!("a site requires [home] and [move]");
         };
         let config = site_config(conf, moving, self.hub.trust().clone());
         let own: Standby = standby::standby(home, tasks).context("use [home]")?;
         let hub = Arc::clone(self) as Arc<dyn SiteHub>;
-        let driver = SiteHandle::start(config, hub, own, tasks).context("begin [move]")?;
+        let driver = SiteHandle::start(config, hub, own, tasks).context("start [move]")?;
         let position = driver.clone();
         self.node
             .set_site_mirror(Arc::new(move || position.position()));
@@ -295,10 +295,10 @@ impl SiteHub for Site {
 
     async fn fitness(&self, region: &str) -> Option<Fitness> {
         let all = self.hub.status_all().await;
-        let there = all
+        let hubs = all
             .into_iter()
             .filter(|one| one.node.region == region && self.hub.has_hub_right(&one.node));
-        let mut reports = there.filter_map(|one| {
+        let mut reports = hubs.filter_map(|one| {
             let document: SiteReport = serde_json::from_str(&one.document.ok()?).ok()?;
             document.fitness
         });

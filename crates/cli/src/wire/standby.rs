@@ -22,7 +22,7 @@ use super::{
 };
 
 /// Requests to a member arrive in order only on a single connection.
-const LANE_CONNECTIONS: usize = 1;
+const MEMBER_CONNECTIONS: usize = 1;
 
 /// Both ends of a mirror. Cloning shares their connections.
 #[derive(Clone)]
@@ -63,20 +63,20 @@ pub(crate) fn standby(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standb
         Ok(Cluster::new(home, credentials))
     };
     let one = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
-        let alone = ClusterConf {
+        let single_member = ClusterConf {
             endpoints: vec![endpoint.clone()],
             ..cluster.clone()
         };
         let member = connect(RemoteConfig {
-            connections: LANE_CONNECTIONS,
-            ..remote_config(&alone)?
+            connections: MEMBER_CONNECTIONS,
+            ..remote_config(&single_member)?
         })?;
         let Some(peers) = &cluster.peers else {
             return Ok(member);
         };
         let tls = peers.tls.as_ref().map(remote_tls);
         let port = PeerPort::new(&peers.endpoints[index].to_string(), tls, tasks);
-        Ok(member.with_peer_port(port.context("use its peers")?))
+        Ok(member.with_peer_port(port.context("use the peer endpoints")?))
     };
     let members = cluster.endpoints.iter().enumerate().map(one);
     Ok(Standby {
@@ -113,7 +113,7 @@ pub(super) fn rules(rules: &[MirrorRule], exclude: &[String]) -> Result<Rules> {
 }
 
 /// The key ranges that a logical mirror owns. `None` for a parity mirror, which owns all keys.
-pub(crate) fn part(mirror: &MirrorConf) -> Result<Option<LogicalScope>> {
+pub(crate) fn logical_scope(mirror: &MirrorConf) -> Result<Option<LogicalScope>> {
     match &mirror.mode {
         MirrorMode::Parity => Ok(None),
         MirrorMode::Logical { logical } => {

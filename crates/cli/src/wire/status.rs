@@ -77,7 +77,7 @@ pub(super) fn with_link_advice(why: String, link: Option<&LinkStatus>) -> String
             hub: None,
             ..
         }) => format!(
-            "{why}; linked to no hub: check link.hubs, and that their UDP ports can be reached from here"
+            "{why}; no hub is reachable: check link.hubs, and that their UDP ports can be reached from here"
         ),
         Some(_) | None => why,
     }

@@ -208,7 +208,7 @@ impl Verification {
 
     /// Connects to each member of the home, if this node can reach them.
     fn members(&self, tasks: &TaskGroup) -> Result<HashMembers> {
-        let alone = |conf: &ClusterConf| -> Result<Vec<Cluster>> {
+        let connect_each = |conf: &ClusterConf| -> Result<Vec<Cluster>> {
             let one = |endpoint: &meridian_conf::Endpoint| {
                 let config = RemoteConfig {
                     connections: 1,
@@ -222,7 +222,7 @@ impl Verification {
             };
             conf.endpoints.iter().map(one).collect()
         };
-        let home = self.endpoints.as_ref().map(alone).transpose()?;
+        let home = self.endpoints.as_ref().map(connect_each).transpose()?;
         Ok(HashMembers {
             home: home.unwrap_or_else(|| vec![self.home.clone()]),
             standby: self.standby.members.clone(),

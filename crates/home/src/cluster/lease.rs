@@ -293,7 +293,7 @@ mod tests {
         };
         LeaseMove {
             marker: MoveMarker::Put {
-                key: b"note".to_vec(),
+                key: b"marker".to_vec(),
                 value: b"v".to_vec(),
             },
             changes: (0..keys).map(change).collect(),
@@ -331,9 +331,9 @@ mod tests {
             })),
         };
         assert_eq!(keys_moved(&group), 2);
-        let note = ResponseOp {
+        let marker = ResponseOp {
             response: Some(response_op::Response::ResponsePut(Default::default())),
         };
-        assert_eq!(keys_moved(&note), 0);
+        assert_eq!(keys_moved(&marker), 0);
     }
 }

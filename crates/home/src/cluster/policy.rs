@@ -21,12 +21,12 @@ const READ_ATTEMPTS: usize = 4;
 /// A proposal lost in a leader change must not block all polls until the permissions expire.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Idle times after which the test token is tried: doubling, and below etcd's default TTL in sum.
+/// The test token's idle time doubles between these limits. The total stays below etcd's default TTL.
 const IDLE_FIRST: Duration = Duration::from_secs(4);
 const IDLE_LAST: Duration = Duration::from_secs(128);
 
 /// Pause between two measurements of the token TTL.
-const MEASUREMENT_PAUSE: Duration = Duration::from_secs(60);
+const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Shares reads of the policy between all callers, because each costs etcd raft proposals.
 #[derive(Default)]
@@ -165,7 +165,7 @@ struct TestToken {
 impl TokenTtl {
     async fn measure(&mut self, cluster: &Cluster) {
         if self.next_step.is_none_or(|due| due <= Instant::now()) {
-            let delay = self.step(cluster).await.unwrap_or(MEASUREMENT_PAUSE);
+            let delay = self.step(cluster).await.unwrap_or(MEASUREMENT_INTERVAL);
             self.next_step = Some(Instant::now() + delay);
         }
     }

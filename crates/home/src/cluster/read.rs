@@ -24,7 +24,7 @@ const UNUSED_KEY: &[u8] = b"meridian/v1/never-written";
 
 const FIRST_REVISION: Revision = Revision::new(1);
 
-/// Generous: etcd serves watches of old revisions every 100 ms.
+/// Far longer than needed: etcd serves watches of old revisions every 100 ms.
 const COMPACTED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A range request.
@@ -107,7 +107,7 @@ impl Cluster {
             key: vec![0].into(),
             range_end: vec![0].into(),
             min_mod_revision: revision.next().get(),
-            // One more, to see whether there are more.
+            // An extra key shows whether the result is truncated.
             limit: limit + 1,
             keys_only: true,
             serializable: true,
@@ -342,13 +342,13 @@ mod tests {
         let cluster = Cluster::new(home, None);
         let compacted = async || cluster.compacted_revision().await.unwrap().get();
 
-        assert_eq!(compacted().await, 0, "an empty one");
+        assert_eq!(compacted().await, 0, "empty cluster");
         put(&cluster, 9).await;
-        assert_eq!(compacted().await, 0, "with history from its first revision");
+        assert_eq!(compacted().await, 0, "never compacted");
         compact(&cluster, 4).await;
         assert_eq!(compacted().await, 4);
         put(&cluster, 1).await;
         compact(&cluster, 11).await;
-        assert_eq!(compacted().await, 11, "up to the newest");
+        assert_eq!(compacted().await, 11, "compacted at the current revision");
     }
 }

@@ -119,10 +119,10 @@ impl Cluster {
     /// Commits the writes if the checkpoint is unchanged.
     pub async fn write_checkpointed(
         &self,
-        write_checkpointed: &CheckpointedWrite,
+        write: &CheckpointedWrite,
     ) -> Result<CheckpointResult, CallError> {
         let response: TxnResponse = self
-            .call(Method::KvTxn, &checkpointed_request(write_checkpointed))
+            .call(Method::KvTxn, &checkpointed_request(write))
             .await?;
         let header = ResponseHeader::from_etcd(response.header);
         if response.succeeded {

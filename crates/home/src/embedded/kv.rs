@@ -205,7 +205,7 @@ impl Chunks {
         }
         self.sent += response.kvs.len();
         if let Some(last) = response.kvs.last() {
-            // The key that follows it in byte order.
+            // Continue at the next possible key.
             self.from = [&last.key[..], &[0]].concat().into();
         }
         if done {
@@ -241,7 +241,7 @@ impl Chunks {
         meridian_keyspace::KeySpan::from_wire(&self.from, &self.request.range_end)
     }
 
-    /// Keys of the whole range.
+    /// Counts the keys in the whole range.
     async fn count(&self) -> Result<i64, EtcdError> {
         let mut query = convert::range_query(&self.request)?;
         query.count_only = true;

@@ -41,7 +41,7 @@ pub(super) struct CommittedState {
     /// Wakes the expiry task.
     pub(super) lease_granted: Notify,
     started: Instant,
-    /// Transactions on disk.
+    /// The number of disk transactions.
     #[cfg(test)]
     pub(super) commits: AtomicU64,
 }

@@ -52,7 +52,7 @@ impl Fixture {
     ) -> Result<A, CallError> {
         let call = Call::new(method, request.encode_to_vec().into());
         let reply = tokio::time::timeout(TIMEOUT, self.home.unary(call)).await;
-        Ok(A::decode(reply.expect("an answer in time")?.message).unwrap())
+        Ok(A::decode(reply.expect("the call timed out")?.message).unwrap())
     }
 
     async fn assert_rejected(&self, method: Method, request: impl Message, error: EtcdError) {
@@ -202,5 +202,5 @@ fn put_op(key: &str, value: &str) -> pb::RequestOp {
 async fn next<A: Message + Default>(replies: &mut crate::Replies) -> A {
     use futures_util::StreamExt;
     let reply = tokio::time::timeout(TIMEOUT, replies.messages.next()).await;
-    A::decode(reply.expect("a reply in time").expect("a reply").unwrap()).unwrap()
+    A::decode(reply.expect("the stream timed out").expect("a reply").unwrap()).unwrap()
 }

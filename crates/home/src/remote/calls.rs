@@ -227,12 +227,12 @@ fn may_retry(method: Method, error: &CallError, sent: u32) -> bool {
     }
 }
 
-/// Who sets the pace at which a stream is read.
+/// Which side determines how fast a stream is read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Pace {
     /// This node reads everything promptly, so the stream shares a connection.
     Node,
-    /// A client does, so the stream gets its own connection. On a shared one, a client that stops
+    /// A client may read slowly, so the stream gets its own connection. On a shared one, a client that stops
     /// reading would fill the receive window and block all other calls.
     Client,
 }

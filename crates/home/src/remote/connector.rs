@@ -27,7 +27,7 @@ use crate::{
 pub(super) struct Connector {
     pub(super) pool: Arc<Pool>,
     pub(super) endpoint: Arc<Endpoint>,
-    /// Which of the endpoint's connections.
+    /// The connection's index within the endpoint.
     pub(super) index: usize,
 }
 

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_gives_its_records_and_counts() {
+    fn range_response_decodes() {
         let message = RangeResponse {
             header: header(),
             kvs: vec![key_value("a", 5), key_value("b", 6)],
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_delete_becomes_a_tombstone_and_previous_values_are_kept() {
-        let gone = KeyValue {
+        let deleted = KeyValue {
             key: Bytes::from("b"),
             mod_revision: 6,
             ..KeyValue::default()
@@ -174,7 +174,7 @@ mod tests {
                 },
                 Event {
                     r#type: 1,
-                    kv: Some(gone),
+                    kv: Some(deleted),
                     prev_kv: None,
                 },
             ],
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancel_tells_the_compacted_revision_and_the_reason() {
+    fn cancellation_has_the_compacted_revision_and_reason() {
         let message = WatchResponse {
             canceled: true,
             compact_revision: 12,
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_cut_anywhere_are_refused_or_read_as_less_and_never_panic() {
+    fn truncated_responses_never_panic() {
         let message = RangeResponse {
             header: header(),
             kvs: vec![key_value("a", 5)],

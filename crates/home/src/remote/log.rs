@@ -358,7 +358,7 @@ mod tests {
         in_flight.len()
     }
 
-    /// How many are read at once after many segments of this size.
+    /// Returns how many segments are read in parallel after many segments of this size.
     fn concurrency(bytes: usize) -> usize {
         let (mut budget, mut in_flight) = (MemoryBudget::default(), VecDeque::new());
         for _ in 0..100 {

@@ -69,7 +69,7 @@ fn summary(error: &CallError) -> (Code, &str, Outcome) {
 }
 
 #[tokio::test]
-async fn bytes_go_both_ways_untouched() {
+async fn messages_are_forwarded_unchanged() {
     let member = Member::start(Behavior::Answer).await;
     let home = TestHome::of([member.url()]).await;
     let reply = home.call(Method::KvPut).await.unwrap();
@@ -108,7 +108,7 @@ async fn a_write_in_flight_when_the_connection_dies_is_never_sent_again() {
         }
         assert!(
             answered < 3,
-            "calls take turns, so one of two meets the dying member"
+            "round-robin sends one of two calls to the failing member"
         );
     }
     assert_eq!((dying.calls(), healthy.calls()), (1, answered));
@@ -172,7 +172,7 @@ async fn leaderless_endpoint_is_ejected() {
     for _ in 0..10 {
         let _ = home.call(Method::KvPut).await;
     }
-    assert_eq!(leaderless.calls(), 1, "the first refusal sets it aside");
+    assert_eq!(leaderless.calls(), 1, "the first error ejects the endpoint");
     let status = &home.home.describe().endpoints[0];
     assert!(!status.healthy);
     assert_eq!(
@@ -183,7 +183,7 @@ async fn leaderless_endpoint_is_ejected() {
 }
 
 #[tokio::test]
-async fn a_member_that_says_it_has_no_leader_is_avoided_from_the_start() {
+async fn health_check_ejects_a_leaderless_member() {
     let leaderless = Member::start_without_leader().await;
     let healthy = Member::start(Behavior::Answer).await;
     let home = TestHome::of([leaderless.url(), healthy.url()]).await;
@@ -294,7 +294,7 @@ async fn call_included_in_goaway_has_unknown_outcome() {
 }
 
 #[tokio::test]
-async fn a_stream_whose_requests_were_not_taken_moves_to_another_endpoint() {
+async fn unsent_stream_is_retried_on_another_endpoint() {
     let refusing = Member::start(Behavior::RefuseStream).await;
     let healthy = Member::start(Behavior::Answer).await;
     let home = TestHome::of([refusing.url(), healthy.url()]).await;
@@ -316,7 +316,7 @@ async fn a_stream_whose_requests_were_not_taken_moves_to_another_endpoint() {
 }
 
 #[tokio::test]
-async fn a_read_index_asks_the_next_endpoint_when_one_is_silent() {
+async fn read_index_tries_the_next_endpoint_after_a_timeout() {
     let silent = Member::start(Behavior::Hang).await;
     let healthy = Member::start(Behavior::Range { revision: 41 }).await;
     let home = TestHome::of([silent.url(), healthy.url()]).await;
@@ -324,7 +324,7 @@ async fn a_read_index_asks_the_next_endpoint_when_one_is_silent() {
         let header = home.home.read_index(ReadIndex::Anonymous).await.unwrap();
         assert_eq!(header.revision, Revision::new(41));
     }
-    assert!(silent.calls() <= 1, "silence sets it aside");
+    assert!(silent.calls() <= 1, "a timeout ejects the endpoint");
     assert_eq!(healthy.last_headers()["hasleader"], "true");
     home.stop().await;
 }
@@ -367,7 +367,7 @@ async fn invalid_endpoints_are_rejected() {
     let none = RemoteHome::connect(RemoteConfig::of([""; 0]), &tasks)
         .err()
         .unwrap();
-    assert!(none.to_string().contains("name at least one"));
+    assert!(none.to_string().contains("set at least one"));
     let bare = RemoteHome::connect(RemoteConfig::of(["127.0.0.1:2379"]), &tasks)
         .err()
         .unwrap();

@@ -25,8 +25,8 @@ impl Version {
         }
     }
 
-    /// Whether both are of one `major.minor` line.
-    const fn is_line_of(self, other: Self) -> bool {
+    /// Whether both have the same major and minor version.
+    const fn is_same_minor(self, other: Self) -> bool {
         self.major == other.major && self.minor == other.minor
     }
 }
@@ -108,7 +108,7 @@ pub fn warning(version: Version) -> Option<String> {
     let mut upgrade = version;
     for bug in &KNOWN_BUGS {
         for (first, fixed) in bug.lines {
-            if version.is_line_of(*first) && (*first..*fixed).contains(&version) {
+            if version.is_same_minor(*first) && (*first..*fixed).contains(&version) {
                 bugs.push(format!("{}, fixed in {fixed}", bug.description));
                 upgrade = upgrade.max(*fixed);
             }
@@ -129,7 +129,7 @@ const PROGRESS_FIXED: [Version; 2] = [Version::new(3, 4, 31), Version::new(3, 5,
 /// Whether a progress notification from this version proves that all earlier events were delivered.
 pub fn progress_is_trusted(version: Version) -> bool {
     let [v3_4, v3_5] = PROGRESS_FIXED;
-    version >= v3_5 || (version.is_line_of(v3_4) && version >= v3_4)
+    version >= v3_5 || (version.is_same_minor(v3_4) && version >= v3_4)
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ pub struct RemoteTls {
 #[derive(Debug, thiserror::Error)]
 pub enum RemoteConfigError {
     /// The list of endpoints is empty.
-    #[error("no endpoints are given; name at least one, such as http://127.0.0.1:2379")]
+    #[error("no endpoints are configured; set at least one, such as http://127.0.0.1:2379")]
     NoEndpoints,
     /// An endpoint is not a valid URL.
     #[error(transparent)]

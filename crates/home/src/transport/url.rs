@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_and_secure_urls_are_read() {
+    fn http_and_https_urls_parse() {
         let plain = (
             Scheme::Http,
             "127.0.0.1".into(),
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_address_loses_its_brackets_only_to_connect() {
+    fn ipv6_brackets_are_stripped_only_from_the_host() {
         assert_eq!(
             parts("http://[::1]:2379"),
             (
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_host_and_port_is_refused_with_the_url_to_write() {
+    fn missing_scheme_error_suggests_a_url() {
         assert_eq!(
             refusal("10.0.0.1:2379"),
             r#"endpoint "10.0.0.1:2379" has no scheme; write it as http://10.0.0.1:2379"#

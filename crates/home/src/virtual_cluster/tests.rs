@@ -115,7 +115,7 @@ async fn watched(replies: &mut Replies) -> u64 {
 }
 
 #[tokio::test]
-async fn calls_streams_and_read_indices_carry_the_id_from_when_it_is_set() {
+async fn all_responses_use_the_id_once_it_is_set() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = TaskGroup::root("test");
     let config = EmbeddedConfig {
@@ -174,11 +174,11 @@ async fn calls_streams_and_read_indices_carry_the_id_from_when_it_is_set() {
 
 proptest! {
     #[test]
-    fn hostile_bytes_are_left_alone_or_stay_readable(bytes in prop::collection::vec(any::<u8>(), 0..64), id in 1u64.., wrapped in any::<bool>()) {
+    fn rewrite_is_safe_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..64), id in 1u64.., wrapped in any::<bool>()) {
         let at = if wrapped { HeaderAt::Wrapped } else { HeaderAt::Top };
         let message = Bytes::from(bytes);
         if let Some(patched) = with_cluster_id(&message, id, at) {
-            prop_assert_eq!(with_cluster_id(&patched, id, at), None, "it is stable");
+            prop_assert_eq!(with_cluster_id(&patched, id, at), None, "rewriting is idempotent");
         }
     }
 

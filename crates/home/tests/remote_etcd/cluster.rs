@@ -23,7 +23,7 @@ fn short_put(i: usize) -> Call {
 }
 
 #[tokio::test]
-async fn a_paused_member_fails_a_few_calls_and_then_none() {
+async fn calls_recover_after_a_member_freezes() {
     for release in Release::installed().unwrap() {
         let etcd = start(release, 3).await;
         let home = TestHome::of(&etcd).await;
@@ -52,7 +52,7 @@ async fn a_paused_member_fails_a_few_calls_and_then_none() {
 }
 
 #[tokio::test]
-async fn reads_do_not_notice_a_killed_member() {
+async fn reads_succeed_after_a_member_is_killed() {
     for release in Release::installed().unwrap() {
         let mut etcd = start(release, 3).await;
         let home = TestHome::of(&etcd).await;

@@ -44,12 +44,12 @@ impl TestHome {
         let home = RemoteHome::connect(config, &tasks).unwrap();
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let all_told = home
+            let all_connected = home
                 .describe()
                 .endpoints
                 .iter()
                 .all(|e| e.version.is_some());
-            if all_told && home.read_index(ReadIndex::Anonymous).await.is_ok() {
+            if all_connected && home.read_index(ReadIndex::Anonymous).await.is_ok() {
                 return Self { home, tasks };
             }
             assert!(Instant::now() < deadline, "{:?}", home.describe());

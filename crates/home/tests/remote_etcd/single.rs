@@ -74,7 +74,7 @@ async fn until(changes: &mut RangeChanges, revision: i64) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn calls_and_refusals_come_through_untouched() {
+async fn responses_and_errors_are_forwarded_unchanged() {
     for release in Release::installed().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
@@ -100,7 +100,7 @@ async fn a_snapshot_is_the_whole_keyspace_at_one_revision() {
         let home = TestHome::of(&etcd).await;
         let mut expected = BTreeMap::new();
         for i in 0..400usize {
-            // From empty to 60 KiB, so that pages of several sizes come out.
+            // From empty to 60 KiB, to produce pages of several sizes.
             let (key, value) = (format!("k{i:04}"), "v".repeat((i % 40) * 1536));
             home.put(&key, &value).await.unwrap();
             expected.insert(key, value);
@@ -123,7 +123,7 @@ async fn a_snapshot_is_the_whole_keyspace_at_one_revision() {
 }
 
 #[tokio::test]
-async fn an_empty_keyspace_has_a_snapshot_of_nothing() {
+async fn empty_keyspace_has_an_empty_snapshot() {
     for release in Release::installed().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
@@ -139,7 +139,7 @@ async fn an_empty_keyspace_has_a_snapshot_of_nothing() {
 }
 
 #[tokio::test]
-async fn commits_are_whole_and_contiguous_from_the_wanted_revision_on() {
+async fn log_delivers_complete_consecutive_commits() {
     for release in Release::installed().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
@@ -283,7 +283,7 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
 }
 
 #[tokio::test]
-async fn authentication_is_noticed_with_and_without_auth_status() {
+async fn auth_is_detected_with_and_without_auth_status() {
     for release in Release::installed().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
@@ -341,7 +341,7 @@ async fn check_long_history(home: &TestHome, revisions: i64, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_history_far_behind_is_read_whole_and_in_order() {
+async fn catch_up_delivers_all_revisions_in_order() {
     for release in Release::installed().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
@@ -353,7 +353,7 @@ async fn a_history_far_behind_is_read_whole_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_values_amid_a_history_of_small_ones_are_read_whole_and_in_order() {
+async fn catch_up_handles_growing_values() {
     for release in Release::installed().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
@@ -365,7 +365,7 @@ async fn large_values_amid_a_history_of_small_ones_are_read_whole_and_in_order()
         let mut commits = home.home.follow(Revision::new(first), None).await.unwrap();
         let all = next(&mut commits, usize::try_from(last - first).unwrap() + 1).await;
         let received = all.iter().map(|commit| commit.revision.get());
-        assert!(received.eq(first..=last), "not each once and in order");
+        assert!(received.eq(first..=last), "revisions are missing or out of order");
         home.stop().await;
     }
 }
@@ -396,7 +396,7 @@ async fn check_idle_readers(home: &TestHome, first: i64, value: &str) {
             all.extend(next(&mut commits, 1).await);
         }
         let revisions = all.iter().map(|commit| commit.revision.get());
-        assert!(revisions.eq(first..=last), "not each once and in order");
+        assert!(revisions.eq(first..=last), "revisions are missing or out of order");
     }
 }
 

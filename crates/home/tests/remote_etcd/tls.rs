@@ -28,7 +28,7 @@ fn authority(dir: &Path) -> Authority {
 fn issue(dir: &Path, authority: &Authority, name: &str) -> Identity {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
-    // A common name would be taken for a user name.
+    // etcd would use a common name as a user name.
     params.distinguished_name = rcgen::DistinguishedName::new();
     let cert = params.signed_by(&key, authority).unwrap();
     let identity = Identity {

@@ -423,7 +423,7 @@ mod tests {
         let sites = BTreeMap::from([("us".to_owned(), vec!["us:7470".to_owned()])]);
         let first = Topology::first("us", Revision::new(10), 7, sites);
         let mut second = first.successor("ap", Revision::new(50), true);
-        // As earlier releases numbered it.
+        // Earlier releases numbered epochs this way.
         (second.epoch, second.succession[1].epoch) = (3, 3);
         second.with_phase(Phase::Fenced {
             to: "us".to_owned(),
@@ -435,8 +435,8 @@ mod tests {
     fn encoding_matches_the_golden_file() {
         assert_eq!(record().to_bytes(), GOLDEN);
         assert_eq!(Topology::parse(GOLDEN).unwrap(), record());
-        let turnless = String::from_utf8_lossy(GOLDEN).replace(",\"turn\":1", "");
-        assert_eq!(Topology::parse(turnless.as_bytes()).unwrap().turn, 0);
+        let without_turn = String::from_utf8_lossy(GOLDEN).replace(",\"turn\":1", "");
+        assert_eq!(Topology::parse(without_turn.as_bytes()).unwrap().turn, 0);
         let later = String::from_utf8_lossy(GOLDEN).replace("\"v\":1", "\"v\":2");
         let refused = Topology::parse(later.as_bytes());
         assert!(matches!(refused, Err(TopologyError::Version(2))));

@@ -25,7 +25,7 @@ const EPOCH_STEP_MAX: u64 = 1_000_000;
 const CONTEXT: &[u8] = b"meridian topology record 1\0";
 
 /// After this many rejections, only those whose number is a power of two are logged.
-const LOGGED_IN_FULL: u64 = 16;
+const ALWAYS_LOGGED_MAX: u64 = 16;
 
 /// Reasons quote hostile input, so they are cut to this length.
 const REASON_CHARS_MAX: usize = 300;
@@ -111,7 +111,7 @@ impl Rejection {
 /// The records that a process has ignored since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejectedRecords {
-    /// How many.
+    /// The number of ignored records.
     pub count: u64,
     /// The source of the last one and the reason.
     pub last: String,
@@ -323,7 +323,7 @@ impl Trust {
             rejected.last = format!("from {origin}: {reason}");
             rejected.count
         };
-        if count <= LOGGED_IN_FULL || count.is_power_of_two() {
+        if count <= ALWAYS_LOGGED_MAX || count.is_power_of_two() {
             tracing::warn!(from = %origin, reason, count, "topology record ignored");
         }
     }

@@ -9,7 +9,7 @@ use crate::{
     sample::{commit, commits, config, encoder, group, rev},
 };
 
-const PLENTY: usize = 1 << 20;
+const LARGE_LIMIT: usize = 1 << 20;
 
 fn at(revision: i64) -> Position {
     Position {
@@ -19,7 +19,7 @@ fn at(revision: i64) -> Position {
 }
 
 fn window_at(revision: i64) -> Window {
-    let mut window = Window::new(PLENTY);
+    let mut window = Window::new(LARGE_LIMIT);
     window.position(at(revision));
     window
 }
@@ -42,7 +42,7 @@ fn read_from(window: &Window, from: i64) -> Vec<Batch> {
 
 #[test]
 fn unpositioned_window_rejects_push_and_seek() {
-    let mut window = Window::new(PLENTY);
+    let mut window = Window::new(LARGE_LIMIT);
     let start = group(1, 1..=1, 1).remove(0);
     assert_eq!(window.push(start), Err(PushError::Unpositioned));
     assert_eq!(window.seek(rev(1), None), Err(SeekError::Unpositioned));
@@ -53,7 +53,7 @@ fn unpositioned_window_rejects_push_and_seek() {
 }
 
 #[test]
-fn a_gap_is_refused_and_named() {
+fn gap_is_rejected() {
     let mut window = window_at(4);
     let wrong = group(1, 6..=6, 1).remove(0);
     let (expected, first) = (rev(5), rev(6));
@@ -72,7 +72,7 @@ fn of_epoch(epoch: u64, id: u64, revisions: std::ops::RangeInclusive<i64>) -> Ba
 
 #[test]
 fn new_epoch_continues_a_position_before_its_base() {
-    let mut window = Window::new(PLENTY);
+    let mut window = Window::new(LARGE_LIMIT);
     window.position(Position {
         epoch: Epoch::new(1),
         revision: rev(4),
@@ -96,7 +96,7 @@ fn new_epoch_continues_a_position_before_its_base() {
 
 #[test]
 fn new_epoch_is_rejected_after_its_base() {
-    let mut window = Window::new(PLENTY);
+    let mut window = Window::new(LARGE_LIMIT);
     let at = Position {
         epoch: Epoch::new(1),
         revision: rev(7),
@@ -116,7 +116,7 @@ fn new_epoch_is_rejected_after_its_base() {
 
 #[test]
 fn epochs_are_never_mixed() {
-    let mut window = Window::new(PLENTY);
+    let mut window = Window::new(LARGE_LIMIT);
     let now = Epoch::new(5);
     window.position(Position {
         epoch: now,
@@ -251,7 +251,7 @@ fn resume_skips_received_batches() {
 }
 
 #[test]
-fn without_contexts_a_reader_at_the_end_needs_nothing() {
+fn stateless_codec_resends_nothing_to_a_current_reader() {
     let mut encoder = encoder(Codec::Zstd, 1);
     let mut window = window_at(0);
     push_all(&mut window, &[encoder.encode(&commits(1..=4))]);
@@ -314,7 +314,7 @@ fn eviction_invalidates_only_unfinished_cursors() {
 }
 
 #[test]
-fn the_newest_group_stays_even_alone_over_the_limit() {
+fn newest_group_is_never_evicted() {
     let mut window = Window::new(1);
     window.position(at(0));
     let batches = group(1, 1..=9, 1);
@@ -492,7 +492,7 @@ impl World {
                 }
             }
         }
-        assert!(self.now() >= before, "the position went back");
+        assert!(self.now() >= before, "the position decreased");
     }
 }
 
@@ -509,7 +509,7 @@ proptest! {
         for step in steps {
             world.step(step);
         }
-        // A newest group that has not caught up yet may be all there is for a reader.
+        // A reader may only have access to a group that has not caught up yet.
         let caught_up = world.window.groups.back().is_none_or(|group| group.last() == rev(world.now()));
         let now = world.now();
         let World { window, subscribers, .. } = &mut world;

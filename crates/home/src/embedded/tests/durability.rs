@@ -157,14 +157,14 @@ async fn concurrent_writes_share_transactions() {
     revisions.sort_unstable();
     assert!(
         revisions.into_iter().eq(2..502),
-        "each has a revision of its own"
+        "each write has its own revision"
     );
     let commits = f.home.node.committed.commits.load(Ordering::Relaxed) - before;
     assert!(commits <= 50, "{commits} transactions for 500 writes");
 }
 
 #[tokio::test]
-async fn accepted_writes_are_done_before_the_stop() {
+async fn shutdown_completes_accepted_writes() {
     let f = Fixture::new();
     let (home, tasks) = (Arc::clone(&f.home), f.tasks.clone());
     let message: Bytes = put("last", "1").encode_to_vec().into();
@@ -264,7 +264,7 @@ async fn a_killed_process_loses_nothing_that_it_acknowledged() {
     }
 }
 
-/// Not a test of its own: the process that the test above kills.
+/// The child process for the test above.
 #[tokio::test]
 #[ignore = "run by a_killed_process_loses_nothing_that_it_acknowledged"]
 async fn child_that_writes() {

@@ -20,7 +20,7 @@ fn campaign(lease: i64, value: &str) -> epb::CampaignRequest {
     }
 }
 
-/// Waits until `keys` keys are there.
+/// Waits until `keys` keys exist.
 async fn until_keys(f: &Fixture, keys: usize) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     let committed = &f.home.node.committed;
@@ -92,7 +92,7 @@ async fn lease_expiry_releases_the_lock() {
 }
 
 #[tokio::test]
-async fn errors_come_with_etcds_text_and_no_code() {
+async fn errors_have_etcds_text_and_code_unknown() {
     let f = Fixture::new();
     let check = |error: CallError, text: &str| {
         assert_eq!((error.code, error.message.as_str()), (Code::Unknown, text));

@@ -37,7 +37,7 @@ async fn put_get_and_delete_match_etcd() {
     assert_eq!(
         f.delete("nothing").await.header.unwrap().revision,
         3,
-        "no revision for nothing"
+        "a no-op creates no revision"
     );
     let deleted = f.delete("a").await;
     assert_eq!((deleted.deleted, deleted.header.unwrap().revision), (1, 4));
@@ -103,7 +103,7 @@ async fn range_options_match_etcd() {
 }
 
 #[tokio::test]
-async fn a_transaction_answers_each_operation() {
+async fn txn_returns_one_response_per_operation() {
     let f = Fixture::new();
     f.put("a", "1").await;
     let compare = pb::Compare {
@@ -158,7 +158,7 @@ async fn a_transaction_answers_each_operation() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_reads_uses_no_revision() {
+async fn read_only_txn_creates_no_revision() {
     let f = Fixture::new();
     let txn = pb::TxnRequest {
         success: vec![request_op(Request::RequestRange(one("a")))],

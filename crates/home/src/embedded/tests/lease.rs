@@ -8,7 +8,7 @@ use super::*;
 async fn grant_enforces_ttl_limits() {
     let f = Fixture::new();
     let short = f.grant(7, 1).await;
-    assert_eq!((short.id, short.ttl), (7, 2), "raised to the least TTL");
+    assert_eq!((short.id, short.ttl), (7, 2), "raised to the minimum TTL");
     assert_eq!(f.grant(8, -5).await.ttl, 2);
     assert!(f.grant(0, 60).await.id > 0);
     let grant = |id, ttl| pb::LeaseGrantRequest { id, ttl };
@@ -129,7 +129,7 @@ async fn expiry_deletes_only_attached_keys() {
         .unwrap();
     assert!(
         began.elapsed() > Duration::from_millis(1500),
-        "not before its time"
+        "the lease expired early"
     );
     assert_eq!(
         (f.get("short").await, f.get("long").await),

@@ -16,7 +16,7 @@ async fn hash_kv(f: &Fixture, revision: i64) -> (u32, i64, i64) {
     )
 }
 
-/// The numbers are what etcd 3.4.23 answered for the same calls.
+/// The expected hashes come from etcd 3.4.23.
 #[tokio::test]
 async fn hash_kv_matches_etcd() {
     let f = Fixture::new();

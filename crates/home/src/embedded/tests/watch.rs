@@ -136,7 +136,7 @@ async fn watch_ids_match_etcd() {
     assert_eq!(
         (canceled.watch_id, canceled.canceled),
         (1, true),
-        "unknown ids are passed over"
+        "unknown ids are ignored"
     );
 }
 
@@ -248,7 +248,7 @@ async fn compacted_history_cancels() {
 }
 
 #[tokio::test]
-async fn one_large_revision_arrives_whole_or_in_fragments_as_asked() {
+async fn large_revision_is_fragmented_only_on_request() {
     let f = Fixture::new();
     let value = "v".repeat(60_000);
     let (requests, mut replies) = f.stream(Method::Watch).await;
@@ -262,7 +262,7 @@ async fn one_large_revision_arrives_whole_or_in_fragments_as_asked() {
         requests.send(create_with(create)).await.unwrap();
         next::<pb::WatchResponse>(&mut replies).await;
     }
-    // 24 puts of 60 kB in one request, deleted together with their values as previous ones.
+    // 24 puts of 60 kB in one request, then one delete whose events include all previous values.
     let success: Vec<_> = (0..24)
         .map(|n| put_op(&format!("k{n:02}"), &value))
         .collect();
