@@ -4,5 +4,6 @@
 mod differential;
 mod fixture;
 mod limits;
+mod moves;
 mod programs;
 mod sessions;

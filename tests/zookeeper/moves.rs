@@ -1,0 +1,42 @@
+//! Sessions and zxids when the home moves.
+
+use anyhow::Result;
+use meridian_gateway_zookeeper::proto::{Error, Stat};
+use meridian_testkit::ports;
+use meridian_tests::{
+    link::{Node, NodePlan},
+    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
+};
+
+use crate::fixture::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_survive_moves_unless_they_saw_lost_writes() -> Result<()> {
+    let (mut sites, [address]) = (Sites::start(&SitesPlan::new(1)).await?, ports::free()?);
+    let hubs = Vec::from_iter(sites.sites.iter().map(|site| site.listen));
+    let plan = NodePlan { replica: format!("[gateway.zookeeper]\nlisten = \"{address}\""), ..NodePlan::new("sa", "gw-0") };
+    let _gateway = Node::launch(&plan, &hubs, &sites.authority, sites.dir())?;
+    let mut holder = connect(address).await?;
+    run(&mut holder, &[create("/kept", EPHEMERAL)]).await?;
+
+    sites.site("us").run_move(&["switchover", "--to", "eu", "--allow-direct-writes"]).await?.expect_success()?;
+    run(&mut holder, &[get("/kept"), create("/second", EPHEMERAL)]).await?;
+    sites.wait_for_revision(&REGIONS, sites.mark("eu").await?).await?;
+
+    // No standby receives the next write.
+    sites.site_mut("us").machine.kill();
+    sites.site_mut("ap").machine.kill();
+    let mut loser = connect(address).await?;
+    run(&mut loser, &[create("/lost", EPHEMERAL)]).await?;
+    sites.site_mut("eu").machine.kill();
+    sites.site_mut("ap").machine.launch()?;
+    sites.site("ap").wait_for_stage("following", STAGE_TIMEOUT).await?;
+    sites.site("ap").run_move(&["failover", "--to", "ap", "--accept-loss", "any"]).await?.expect_success()?;
+
+    assert_eq!(open(address, &loser.session, false).await?.session.timeout_ms, 0);
+    let mut holder = open(address, &holder.session, false).await?;
+    assert_eq!(holder.call(watch("/second")).await?.parse::<Stat>()?.ephemeral_owner, holder.session.session);
+    assert_eq!(code(&mut holder, get("/lost")).await?, Error::NoNode as i32);
+    assert!(holder.session.last_zxid >> 32 > loser.session.last_zxid >> 32);
+    Ok(())
+}
