@@ -213,7 +213,7 @@ async fn other_domains_are_forwarded_to_recursors() -> Result<()> {
 }
 
 #[tokio::test]
-async fn names_with_names_below_them_are_empty_not_missing() -> Result<()> {
+async fn empty_non_terminals_return_nodata() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     gateway.consul.get("/v1/catalog/nodes").await?;
     let parents = [

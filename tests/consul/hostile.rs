@@ -188,7 +188,7 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
 }
 
 #[tokio::test]
-async fn no_name_leads_out_of_the_consul_keys() -> Result<()> {
+async fn names_cannot_escape_the_consul_prefix() -> Result<()> {
     let (cluster, gateway) = single().await?;
     let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
     etcd.put(request::put("meridian/v1/secret", "kept")).await?;

@@ -65,7 +65,7 @@ async fn a_write_at_one_gateway_is_read_at_every_other() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_transaction_is_one_revision_or_none() -> Result<()> {
+async fn transactions_are_atomic() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     let set = |n: usize| json!({"KV": {"Verb": "set", "Key": format!("t/{n}"), "Value": "YQ=="}});
@@ -100,7 +100,7 @@ async fn a_transaction_is_one_revision_or_none() -> Result<()> {
 }
 
 #[tokio::test]
-async fn counters_by_cas_lose_nothing_over_two_gateways() -> Result<()> {
+async fn concurrent_cas_on_two_gateways_loses_no_updates() -> Result<()> {
     let regions = TwoRegions::start().await?;
     let gateways: Vec<Consul> = regions.us.iter().map(|gateway| gateway.consul).collect();
     gateways[0].put("/v1/kv/counter", "0").await?;
@@ -231,7 +231,8 @@ async fn lookups_do_not_wait_for_a_failed_region() -> Result<()> {
     us.request(Method::POST, "/v1/query", &query.to_string())
         .await?;
     let executed = || async {
-        let response = us.get("/v1/query/near-web/execute?stale").await?;
+        // Prepared queries must work without the home even if the client does not send `?stale`.
+        let response = us.get("/v1/query/near-web/execute").await?;
         expect::same("region", &response["Datacenter"], &json!("eu"))?;
         expect::same(
             "instances",
@@ -396,4 +397,17 @@ async fn large_responses_are_compressed_on_request() -> Result<()> {
     expect::same("its index", index(&compressed)?, index(&plain)?)?;
     let short = get_encoded(consul, "/v1/status/leader", "gzip").await?;
     expect::same("small response", encoding(&short), None)
+}
+
+#[tokio::test]
+async fn trailing_slashes_are_significant() -> Result<()> {
+    let (_cluster, gateway) = single().await?;
+    let consul = gateway.consul;
+    consul.put("/v1/kv/a", "1").await?;
+    let response = consul.request(Method::DELETE, "/v1/kv?recurse", "").await?;
+    expect::same("status", response.status, StatusCode::MOVED_PERMANENTLY)?;
+    ensure!(response.headers[header::LOCATION] == "/v1/kv/?recurse");
+    expect::same("keys", consul.get("/v1/kv/?keys").await?, json!(["a"]))?;
+    let response = consul.request(Method::GET, "/v1/agent/self/", "").await?;
+    expect::same("status", response.status, StatusCode::NOT_FOUND)
 }

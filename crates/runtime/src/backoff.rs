@@ -48,7 +48,7 @@ mod tests {
     const MAX: Duration = Duration::from_secs(5);
 
     #[test]
-    fn pauses_double_inside_their_band_up_to_the_maximum() {
+    fn delays_double_with_jitter_up_to_the_maximum() {
         for _ in 0..200 {
             let mut backoff = Backoff::new(FIRST, MAX);
             for n in 0..20 {

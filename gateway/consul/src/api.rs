@@ -150,18 +150,17 @@ const ROUTES: &[Route] = routes! {
 const ROOT: &[Route] = routes! { "none" => GET welcome; };
 
 impl Route {
-    /// Returns the route of a path, and the part that its `*` matches. A trailing slash is optional.
+    /// Returns the route of a path, and the part that its `*` matches.
     fn find(path: &str) -> Option<(&'static Self, &str)> {
         let Some(path) = path.strip_prefix("/v1/") else {
             return (path == "/").then_some((&ROOT[0], ""));
         };
         ROUTES
             .iter()
+            // Rules out most routes without searching their patterns.
+            .filter(|route| route.pattern.as_bytes().first() == path.as_bytes().first())
             .find_map(|route| match route.pattern.split_once('*') {
-                None => {
-                    matches!(path.strip_prefix(route.pattern)?, "" | "/").then_some((route, ""))
-                }
-                Some((prefix, "")) if prefix.strip_suffix('/') == Some(path) => Some((route, "")),
+                None => (path == route.pattern).then_some((route, "")),
                 Some((prefix, suffix)) => {
                     Some((route, path.strip_prefix(prefix)?.strip_suffix(suffix)?))
                 }
@@ -333,10 +332,11 @@ async fn handle(mut request: Request) -> Result<Response> {
                 route.call(&request).await.unwrap_or_else(Response::from),
             )
         }
-        None => ("none", Response::not_found()),
+        None => ("none", unrouted(&request)),
     };
     let class = match response.0.status().as_u16() {
-        ..400 => "2xx",
+        ..300 => "2xx",
+        300..400 => "3xx",
         400..500 => "4xx",
         _ => "5xx",
     };
@@ -354,6 +354,19 @@ async fn handle(mut request: Request) -> Result<Response> {
     } else {
         response
     })
+}
+
+/// Redirects a path that lacks only its trailing slash, as Consul does. Serving it instead would make
+/// `DELETE /v1/kv$PREFIX?recurse` delete all keys when the variable is empty.
+fn unrouted(request: &Request) -> Response {
+    let mut location = format!("{}/", request.path);
+    if Route::find(&location).is_none() {
+        return Response::not_found();
+    }
+    location.extend(request.uri.query().map(|query| format!("?{query}")));
+    Response::default()
+        .with_status(StatusCode::MOVED_PERMANENTLY)
+        .with_header("location", location)
 }
 
 fn authorize(request: &Request) -> Result<()> {

@@ -279,12 +279,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
+        fn random_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
             let _ = from_slice::<Sample>(&bytes, Mode::Strict);
         }
 
         #[test]
-        fn any_mutation_of_a_document_is_read_or_refused(at in 0usize..60, byte: u8) {
+        fn mutated_documents_never_panic(at in 0usize..60, byte: u8) {
             let mut bytes = br#"{"Name":"a","Tags":["b"],"Port":3,"Wait":"10s","EnableTagOverride":true}"#.to_vec();
             bytes[at] = byte;
             let _ = from_slice::<Sample>(&bytes, Mode::SnakeCase);

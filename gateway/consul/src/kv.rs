@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_and_locks_are_a_line_before_the_value() {
+    fn flags_and_locks_are_stored_in_a_header() {
         let entry = Entry {
             flags: 42,
             lock_index: 1,

@@ -253,7 +253,7 @@ pub(crate) async fn announce(store: Arc<Store>) {
 struct Presence {
     lease: LeaseId,
     /// Whether the configured address and metadata are written. That happens once per start, so that
-    /// two gateways that share a node and disagree do not write in turns for ever.
+    /// two gateways that share a node and disagree do not keep overwriting each other.
     configured: bool,
 }
 
@@ -306,7 +306,7 @@ pub(crate) async fn monitor(store: Arc<Store>) {
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let before = std::mem::take(&mut down_since);
-            for check in down(&store) {
+            for check in failed_node_checks(&store) {
                 let node = &check.record.node;
                 let since = before.get(node).copied().unwrap_or_else(Instant::now);
                 down_since.insert(node.clone(), since);
@@ -320,7 +320,7 @@ pub(crate) async fn monitor(store: Arc<Store>) {
 }
 
 /// The `serfHealth` checks of dead client machines and of nodes without their gateway.
-fn down(store: &Store) -> Vec<Arc<Check>> {
+fn failed_node_checks(store: &Store) -> Vec<Arc<Check>> {
     let gateways = store.gateways();
     let is_down = |check: &&Arc<Check>| match check.record.machine {
         Some(_) => check.record.status == Status::Critical,
@@ -330,13 +330,13 @@ fn down(store: &Store) -> Vec<Arc<Check>> {
         let checks = region
             .nodes
             .values()
-            .filter_map(|entry| serf_health(entry).or_else(|| abandoned(entry)));
+            .filter_map(|entry| serf_health(entry).or_else(|| abandoned_node_check(entry)));
         checks.filter(is_down).cloned().collect()
     })
 }
 
-/// The `serfHealth` of an earlier release's region-wide node, once no check shows life on it.
-fn abandoned(entry: &NodeEntry) -> Option<&Arc<Check>> {
+/// The `serfHealth` of an earlier release's region-wide node, once all its agent checks are critical.
+fn abandoned_node_check(entry: &NodeEntry) -> Option<&Arc<Check>> {
     // A real Consul server that was copied into the catalog has more metadata.
     entry
         .service(CONSUL)

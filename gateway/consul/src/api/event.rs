@@ -109,7 +109,7 @@ mod tests {
     use super::index_of;
 
     #[test]
-    fn an_index_is_made_of_both_halves_of_an_id() {
+    fn event_index_is_the_xor_of_the_id_halves() {
         let id = "00000000-0000-0001-0000-000000000003";
         assert_eq!(index_of(id), 2);
     }

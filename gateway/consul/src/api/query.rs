@@ -190,11 +190,7 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
     loop {
         let is_watchable = query.prepared.definition.meridian.watch;
         let blocks = is_watchable && options.index > 0;
-        let waiter = store.catalog.waiter(if blocks {
-            topics(store, &query, region)
-        } else {
-            Vec::new()
-        });
+        let waiter = blocks.then(|| store.catalog.waiter(topics(store, &query, region)));
         let needs_agent =
             or_default(near, &query.service().near) == "_agent" && *region == store.region;
         let agent = needs_agent.then(|| request.agent().name);
@@ -208,14 +204,11 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
         };
         let result = lookup::execute(&store.catalog, &store.regions, &query, lookup);
         let index = if is_watchable { result.index } else { 1 };
-        if !blocks
-            || *first_index.get_or_insert(index) != index
-            || index > options.index
-            || options.must_return()
-        {
+        let has_changed = *first_index.get_or_insert(index) != index || index > options.index;
+        let Some(waiter) = waiter.filter(|_| !has_changed && !options.must_return()) else {
             let response = render(&query, &result, &Meta::new(store, &options, &view));
             return Ok(options.add_headers(response, &view, index));
-        }
+        };
         drop((query, result));
         options.wait(&waiter).await;
         query = resolve(request)?;
@@ -285,19 +278,16 @@ fn topics(store: &Store, query: &Resolved, first: &str) -> Vec<Topic> {
 /// Builds the body by hand, to reuse the cached JSON of each instance.
 fn render(query: &Resolved, result: &QueryResult, meta: &Meta) -> Response {
     let instances = result.instances.iter().map(|instance| instance.json());
-    let (service, ttl) = (
-        json!(query.service().service),
-        json!(query.prepared.definition.dns.ttl),
-    );
-    let (region, failovers) = (json!(*result.region), result.failovers);
     let mut body =
         Vec::with_capacity(512 + instances.clone().map(|json| json.len() + 1).sum::<usize>());
-    body.extend(format!(r#"{{"Service":{service},"Nodes":"#).as_bytes());
+    append(&mut body, r#"{"Service":"#, &query.service().service);
+    body.extend(br#","Nodes":"#);
     append_array(&mut body, instances);
-    body.extend(
-        format!(r#","DNS":{{"TTL":{ttl}}},"Datacenter":{region},"Failovers":{failovers},"#)
-            .as_bytes(),
-    );
+    let ttl = &query.prepared.definition.dns.ttl;
+    append(&mut body, r#","DNS":{"TTL":"#, ttl);
+    append(&mut body, r#"},"Datacenter":"#, &*result.region);
+    append(&mut body, r#","Failovers":"#, result.failovers);
+    body.push(b',');
     body.extend(&to_json(meta)[1..]);
     let response = Response::raw_json(body);
     if result.stale_regions.is_empty() {
@@ -312,4 +302,9 @@ fn render(query: &Resolved, result: &QueryResult, meta: &Meta) -> Response {
             StaleOutcome::Served(age) => format!("{region};served;age={}ms", age.as_millis()),
         });
     response.with_header("x-meridian-regions", Vec::from_iter(stale).join(", "))
+}
+
+fn append(body: &mut Vec<u8>, prefix: &str, value: impl Serialize) {
+    body.extend(prefix.as_bytes());
+    serde_json::to_writer(body, &value).expect("strings and numbers always serialize");
 }

@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use http::{HeaderMap, Method, request::Parts};
+use http::{HeaderMap, Method, Uri, request::Parts};
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
@@ -24,6 +24,7 @@ pub(super) struct Request {
     pub(super) store: Arc<Store>,
     pub(super) checks: Arc<Checks>,
     pub(super) method: Method,
+    pub(super) uri: Uri,
     /// Percent-decoded, and not normalized: a KV key may contain `//` or `..`.
     pub(super) path: String,
     /// The variable part of the path, such as a key or a service name.
@@ -48,9 +49,8 @@ impl Request {
             checks,
             path: decode_path(parts.uri.path())?,
             name: String::new(),
-            params: url::form_urlencoded::parse(query.as_bytes())
-                .into_owned()
-                .collect(),
+            params: decode_query(query),
+            uri: parts.uri,
             method: parts.method,
             headers: parts.headers,
             body,
@@ -173,25 +173,45 @@ impl Request {
     }
 }
 
-fn decode_path(path: &str) -> Result<String> {
+/// Returns `None` for a malformed escape or invalid UTF-8.
+fn percent_decode(text: &str) -> Option<String> {
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    let decoded = percent_decode_str(path)
-        .decode_utf8()
-        .ok()
-        .filter(|_| path.split('%').skip(1).all(is_escape));
-    let decoded = decoded
+    let is_valid = text.split('%').skip(1).all(is_escape);
+    let decoded = percent_decode_str(text).decode_utf8().ok()?;
+    is_valid.then(|| decoded.into_owned())
+}
+
+/// Drops parameters with a malformed escape, like Go's `URL.Query`.
+fn decode_query(query: &str) -> Vec<(String, String)> {
+    let decode = |pair: &str| {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        percent_decode(name).zip(percent_decode(value))
+    };
+    let query = query.replace('+', " ");
+    query.split_terminator('&').filter_map(decode).collect()
+}
+
+fn decode_path(path: &str) -> Result<String> {
+    let decoded = percent_decode(path)
         .ok_or_else(|| api_error!(BAD_REQUEST, "Bad request: invalid escape in the URL path"))?;
     ensure!(
         !decoded.contains(char::is_control),
         BAD_REQUEST,
         "Bad request: URL path contains non-printable characters"
     );
-    Ok(decoded.into_owned())
+    Ok(decoded)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::decode_path;
+    use super::{decode_path, decode_query};
+
+    #[test]
+    fn query_parameters_with_malformed_escapes_are_dropped() {
+        let params = decode_query("tag=a+b%2B%26=&recurse=%zz&note=9%&%2=x&stale");
+        let expected = [("tag", "a b+&="), ("stale", "")];
+        assert_eq!(params, expected.map(|(k, v)| (k.to_owned(), v.to_owned())));
+    }
 
     #[test]
     fn path_is_decoded_once_and_must_be_printable() {

@@ -46,7 +46,7 @@ pub(crate) struct Index {
     pub(crate) built_at: u64,
     /// The highest revision that this gateway served and a failover then discarded.
     lost_up_to: u64,
-    /// No index is lower: the newest snapshot revision of any gateway.
+    /// The minimum of all indexes: the newest snapshot revision of any gateway.
     pub(crate) floor: u64,
     pub(crate) regions: BTreeMap<Lowercase, RegionIndex>,
     empty_region: RegionIndex,

@@ -2,7 +2,7 @@
 //!
 //! A definition is validated at registration and again before every run, because it may have been
 //! written directly to etcd. Every connection uses addresses from [`Access::resolve`], so host names
-//! and redirects are judged by where they lead.
+//! and redirects are checked by the addresses that they resolve to.
 
 use std::{
     collections::BTreeSet,
@@ -124,7 +124,7 @@ impl<'a> Access<'a> {
         }
     }
 
-    /// Validates all of a check that needs no DNS look-up.
+    /// Validates a check as far as possible without a DNS lookup.
     pub(crate) fn validate(self, check: &CheckRecord) -> Result<(), String> {
         let definition = &check.definition;
         let target = match check.kind.as_str() {

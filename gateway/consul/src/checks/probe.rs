@@ -22,7 +22,7 @@ use crate::{
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The longest that a run may hold its slot.
+/// Maximum time that a probe may hold its slot.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// How long a machine may take to accept or refuse a connection.
@@ -89,7 +89,7 @@ pub(super) async fn probe(access: Access<'_>, record: &CheckRecord) -> ProbeResu
     };
     let limit = match definition.output_max_size {
         0 => OUTPUT_BYTES_MAX,
-        some => (some as usize).min(OUTPUT_BYTES_MAX),
+        bytes => (bytes as usize).min(OUTPUT_BYTES_MAX),
     };
     result
         .output
@@ -452,5 +452,11 @@ mod tests {
         drop((listener, socket));
         assert_eq!(probe("TCP", tcp, "10s").await.status, Status::Critical);
         assert_eq!(probe("UDP", udp, "10s").await.status, Status::Critical);
+    }
+
+    #[test]
+    fn long_output_is_truncated_at_a_character_boundary() {
+        let output = "€".repeat(2000);
+        assert!(truncate_output(&output).ends_with("(captured 4095 of 6000 bytes)"));
     }
 }

@@ -53,7 +53,7 @@ pub(super) struct Update {
     pub(super) result: Option<(Status, String)>,
     /// The earliest time to write it.
     pub(super) due: Instant,
-    /// Whether the home must get it. A result for another gateway's check is only shown locally.
+    /// Whether to write it to the home. A result for another gateway's check is only shown locally.
     pub(super) write: bool,
 }
 

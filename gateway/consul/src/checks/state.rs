@@ -67,7 +67,7 @@ pub(super) struct CheckState {
     pub(super) expired: bool,
     /// Whether this gateway received a heartbeat that the record does not reflect yet.
     heartbeat: bool,
-    /// Since when its runner has been gone.
+    /// When its runner was first found missing.
     orphaned: Option<Instant>,
     /// How many gateways its client can use, as of the last time the home was reachable.
     gateways: usize,
@@ -142,7 +142,7 @@ impl Streak {
 
 impl CheckState {
     pub(super) fn new(check: &Check, now: Instant) -> Self {
-        let record = Arc::new(effective(check));
+        let record = Arc::new(effective_record(check));
         let critical = record.status == Status::Critical;
         Self {
             due: now + initial_delay(&record.definition),
@@ -169,7 +169,7 @@ impl CheckState {
 
     /// Applies the check's current record. A changed definition resets the state.
     pub(super) fn update(&mut self, check: &Check, now: Instant) {
-        let record = effective(check);
+        let record = effective_record(check);
         if self.record.definition != record.definition {
             *self = Self::new(check, now);
             return;
@@ -180,7 +180,7 @@ impl CheckState {
             self.critical_since = None;
         }
         if *self.record != record {
-            // Someone else has revived it, so its TTL starts again.
+            // Another gateway received a heartbeat, so the TTL restarts.
             if self.expired && record.status != Status::Critical {
                 self.renewed(now);
             }
@@ -365,7 +365,7 @@ impl CheckState {
 }
 
 /// The record to run. `serfHealth` has no stored definition.
-fn effective(check: &Check) -> CheckRecord {
+fn effective_record(check: &Check) -> CheckRecord {
     let mut record = check.record.clone();
     if record.check_id == SERF_HEALTH {
         record.definition = CheckDefinition {
@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_took_long_is_slow_until_one_is_quick() {
+    fn slow_flag_follows_the_duration_of_the_last_probe() {
         let now = Instant::now();
         let definition = CheckDefinition {
             interval: 5_000_000_000,

@@ -60,6 +60,9 @@ pub struct Ttls {
 impl Ttls {
     /// Returns the TTL for the exact name, or else for the longest matching prefix.
     pub(super) fn service(&self, name: &str) -> Duration {
+        if self.services.is_empty() {
+            return Duration::ZERO;
+        }
         let name = name.to_ascii_lowercase();
         let matches = |pattern: &&String| {
             pattern

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_next_resolver_is_asked_when_one_refuses() {
+    async fn refused_query_is_retried_at_the_next_recursor() {
         let refusing = resolver(ResponseCode::Refused).await;
         let failing = resolver(ResponseCode::ServFail).await;
         let good = resolver(ResponseCode::NoError).await;

@@ -100,7 +100,7 @@ fn syntax_errors_report_their_column() {
 }
 
 #[test]
-fn fields_and_operators_that_do_not_fit_are_refused_by_name() {
+fn errors_name_the_invalid_field_or_operator() {
     for (expression, problem) in [
         ("Foo == 1", "Selector \"Foo\" is not valid"),
         (

@@ -99,7 +99,7 @@ fn the_answer_is_shuffled_and_limited() {
 }
 
 #[test]
-fn failover_goes_by_distance_then_by_name_and_counts() {
+fn failover_tries_nearest_then_listed_regions() {
     let fixture = Fixture::new();
     fixture.register(web("ap", "ap1", "10.2.0.1"));
     let failover = |failover: serde_json::Value| json!({"Service": "web", "Failover": failover});

@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn every_text_of_the_service_is_a_template() {
+    fn all_service_strings_are_interpolated() {
         let mut query = definition(
             "p-",
             "${name.suffix}",
