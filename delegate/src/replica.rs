@@ -23,7 +23,7 @@ pub trait ReplicaSource: Send + Sync + 'static {
     /// The replica's latest write. A source of the log must have it, or it serves another history.
     fn last_write(&self) -> Option<Fingerprint>;
 
-    /// Discards the replica because it belongs to another history than the home's.
+    /// Discards the replica because it belongs to a different history from the home's.
     fn discard(&self);
 }
 
@@ -102,15 +102,7 @@ pub(crate) fn history(keyspace: &SharedKeyspace, from: Revision) -> Option<Vec<C
                 bytes += change.bytes();
                 fits
             });
-        let commit = |change: &Arc<meridian_keyspace::Change>| Commit {
-            revision: change.revision,
-            records: change
-                .events
-                .iter()
-                .map(|event| event.record.clone())
-                .collect(),
-        };
-        Some(changes.map(commit).collect())
+        Some(changes.map(|change| Commit::from(&**change)).collect())
     })
 }
 

@@ -63,7 +63,8 @@ async fn run(scenario: &Scenario, journal: &Journal) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_logs_no_warning_and_idle_sites_log_nothing() -> Result<()> {
-    let _permit = crate::permit().await;
+    // A start that other tests slow down by several seconds rightly logs warnings.
+    let _permits = crate::all_permits().await;
     tokio::try_join!(
         crate::without_faults(is_quiet),
         crate::without_faults_with_auth(is_quiet)

@@ -26,13 +26,22 @@ use meridian_tests::{
     request,
     sites::{Access, Sites, SitesPlan},
 };
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::load::PREFIX;
 
 /// Limits how many tests run at once: each has three clusters and six Meridian processes.
-pub(crate) async fn permit() -> tokio::sync::SemaphorePermit<'static> {
-    static PERMITS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(2);
+const PARALLEL_TESTS: u32 = 2;
+static PERMITS: Semaphore = Semaphore::const_new(PARALLEL_TESTS as usize);
+
+pub(crate) async fn permit() -> SemaphorePermit<'static> {
     PERMITS.acquire().await.expect("it is never closed")
+}
+
+/// Runs a test alone.
+pub(crate) async fn all_permits() -> SemaphorePermit<'static> {
+    let permits = PERMITS.acquire_many(PARALLEL_TESTS).await;
+    permits.expect("it is never closed")
 }
 
 const RUNS: usize = 3;

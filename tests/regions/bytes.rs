@@ -29,20 +29,20 @@ async fn wan_bytes_grow_with_regions_not_with_gateways() -> Result<()> {
     for region in ["eu", "ap", "sa"] {
         regions.wait_settled(region).await?;
     }
-    let (followers, from) = watch_all(&regions).await?;
+    let (watchers, from) = watch_all(&regions).await?;
     // On an overloaded machine, members may bypass their delegate. One undisturbed round is enough.
-    let mut result = one_copy(&regions).await;
+    let mut result = check_one_copy(&regions).await;
     for _ in 1..ROUNDS {
         let Err(error) = result else { break };
-        println!("again: {error:#}");
+        println!("retrying: {error:#}");
         regions.wait_settled("eu").await?;
-        result = one_copy(&regions).await;
+        result = check_one_copy(&regions).await;
     }
-    verify_watchers(&regions, followers, from).await?;
+    verify_watchers(&regions, watchers, from).await?;
     result
 }
 
-async fn one_copy(regions: &Regions) -> Result<()> {
+async fn check_one_copy(regions: &Regions) -> Result<()> {
     let (idle, idle_time) = measure(regions, 0).await?;
     let (busy, busy_time) = measure(regions, REVISIONS).await?;
     let mut log = Vec::new();

@@ -157,7 +157,7 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
         kill_hub(&mut regions, member).await?;
     }
     let found = regions.home()?.range(request::get("never")).await?;
-    ensure!(found.kvs.is_empty(), "a refused write was made");
+    ensure!(found.kvs.is_empty(), "a rejected write was applied");
     Ok(())
 }
 
@@ -208,15 +208,15 @@ async fn cancelled(regions: &Regions, client: &Client) -> Result<()> {
     let held = client.lock(lock(leases[0])).await?;
     let (caller, second) = (client.clone(), lock(leases[1]));
     let waits = tokio::spawn(async move { caller.lock(second).await });
-    eventually(TIMEOUT, "the second one waits", || async {
+    eventually(TIMEOUT, "the second lock waits", || async {
         ensure!(waiting(&home).await? == 2, "not yet");
         anyhow::Ok(())
     })
     .await?;
     waits.abort();
-    eventually(TIMEOUT, "the second one is gone", || async {
+    eventually(TIMEOUT, "the second lock is gone", || async {
         let left = waiting(&home).await?;
-        ensure!(left == 1, "{left} wait");
+        ensure!(left == 1, "{left} lock keys remain");
         anyhow::Ok(())
     })
     .await?;

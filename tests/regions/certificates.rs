@@ -83,7 +83,7 @@ async fn a_node_cannot_claim_another_region() -> Result<()> {
     let other = NodeCertificate::node("ap", "gw-0");
     let identity = fixture.regions.authority.issue_node(&other)?;
     let node = fixture.add_node(identity)?;
-    eventually(TIMEOUT, "the node ends", || {
+    eventually(TIMEOUT, "the node exits", || {
         let ended = fixture.regions.nodes[node].machine.has_ended();
         std::future::ready(if ended { Ok(()) } else { Err("it runs") })
     })

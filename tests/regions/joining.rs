@@ -182,7 +182,7 @@ const WINDOW_BYTES: u64 = 8 << 20;
 async fn a_node_behind_the_window_misses_nothing() -> Result<()> {
     let plan = RegionsPlan::new(&[("eu", 2)])?.window(WINDOW_BYTES);
     let regions = Regions::start(&plan).await?;
-    let (followers, from) = watch_all(&regions).await?;
+    let (watchers, from) = watch_all(&regions).await?;
     let (delegate, member, head) = fall_behind(&regions).await?;
     regions.nodes[member].gate_wan(Gate::Open);
     regions.rejoin(delegate, member);
@@ -190,7 +190,7 @@ async fn a_node_behind_the_window_misses_nothing() -> Result<()> {
         .wait_for_revision(member, head, STALL_TIMEOUT)
         .await?;
     regions.wait_settled("eu").await?;
-    verify_watchers(&regions, followers, from).await?;
+    verify_watchers(&regions, watchers, from).await?;
     Ok(())
 }
 
@@ -241,7 +241,7 @@ async fn fall_behind(regions: &Regions) -> Result<(usize, usize, i64)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_resume_after_node_restart() -> Result<()> {
     let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 2)])?).await?;
-    let (followers, from) = watch_all(&regions).await?;
+    let (watchers, from) = watch_all(&regions).await?;
     for n in 0..2 {
         regions.nodes[n].machine.kill();
         fill(&regions, &format!("{PREFIX}{n}/"), 20).await?;
@@ -249,7 +249,7 @@ async fn watchers_resume_after_node_restart() -> Result<()> {
         regions.nodes[n].machine.ready().await?;
     }
     regions.wait_settled("eu").await?;
-    verify_watchers(&regions, followers, from).await?;
+    verify_watchers(&regions, watchers, from).await?;
     Ok(())
 }
 

@@ -29,7 +29,7 @@ async fn kernel_counts_one_copy_for_four_gateways() -> Result<()> {
         }
         ratios.push(share);
     }
-    bail!("four took {ratios:.2?} times what one did")
+    bail!("four gateways received {ratios:.2?} times the traffic of one")
 }
 
 /// Returns the traffic of four gateways relative to one, or `None` if namespaces are unavailable.
@@ -40,7 +40,7 @@ async fn ratio() -> Result<Option<f64>> {
             return Ok(None);
         };
         let (idle, busy) = measure(&cable, gateways).await?;
-        let bytes = |carried: &InterfaceStats| carried.received_bytes;
+        let bytes = |stats: &InterfaceStats| stats.received_bytes;
         let net = bytes(&busy).saturating_sub(bytes(&idle));
         println!(
             "{gateways} gateways: idle {} B, busy {} B, the log {net} B: {} B per revision of {VALUE_BYTES} B",
@@ -88,14 +88,14 @@ async fn measure(cable: &VethPair, gateways: usize) -> Result<(InterfaceStats, I
     measured
 }
 
-type Order = (u64, oneshot::Sender<()>);
+type WriteRequest = (u64, oneshot::Sender<()>);
 
 /// Runs etcd and the hub, and writes on request.
 async fn home(
     dir: std::path::PathBuf,
     address: std::net::IpAddr,
     hub_at: oneshot::Sender<SocketAddr>,
-    mut orders: mpsc::Receiver<Order>,
+    mut requests: mpsc::Receiver<WriteRequest>,
 ) -> Result<()> {
     let cluster = meridian_tests::cluster::Cluster::single(Release::newest()?).await?;
     let authority = Authority::new(&dir, "link-ca")?;
@@ -110,9 +110,9 @@ async fn home(
     for name in gateways {
         authority.issue_node(&meridian_tests::pki::NodeCertificate::node("eu", name))?;
     }
-    hub_at.send(hub.listen).ok().context("the region waits")?;
+    hub_at.send(hub.listen).ok().context("the region has stopped")?;
     let client = cluster.connect(0)?;
-    while let Some((revisions, done)) = orders.recv().await {
+    while let Some((revisions, done)) = requests.recv().await {
         let mut clock = tokio::time::interval(Duration::from_millis(5));
         for n in 0..REVISIONS {
             clock.tick().await;

@@ -21,15 +21,15 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Starts a watcher on every node. Returns them with their start revision.
 pub(crate) async fn watch_all(regions: &Regions) -> Result<(Vec<Watcher>, i64)> {
     let from = write_marker(regions).await?;
-    let followers = regions
+    let watchers = regions
         .nodes
         .iter()
         .map(|node| Watcher::start(&node.machine.name, &node.endpoint(), PREFIX, from));
-    let followers: Vec<Watcher> = followers.collect();
-    for follower in &followers {
-        follower.wait_for(from, STALL_TIMEOUT).await?;
+    let watchers: Vec<Watcher> = watchers.collect();
+    for watcher in &watchers {
+        watcher.wait_for(from, STALL_TIMEOUT).await?;
     }
-    Ok((followers, from))
+    Ok((watchers, from))
 }
 
 /// Writes to the home and returns the new revision.
@@ -40,18 +40,18 @@ pub(crate) async fn write_marker(regions: &Regions) -> Result<i64> {
 /// Checks that every watcher saw each event once and in order, and that every replica matches the home.
 pub(crate) async fn verify_watchers(
     regions: &Regions,
-    followers: Vec<Watcher>,
+    watchers: Vec<Watcher>,
     from: i64,
 ) -> Result<usize> {
     use meridian_tests::regions::{compare, compare_replicas, home_events};
     let until = write_marker(regions).await?;
-    for follower in &followers {
-        follower.wait_for(until, STALL_TIMEOUT).await?;
+    for watcher in &watchers {
+        watcher.wait_for(until, STALL_TIMEOUT).await?;
     }
     let expected = home_events(&regions.home()?, PREFIX, from, until).await?;
-    for follower in followers {
-        let name = follower.name.clone();
-        compare(&name, &follower.stop().await?, &expected)?;
+    for watcher in watchers {
+        let name = watcher.name.clone();
+        compare(&name, &watcher.stop().await?, &expected)?;
     }
     compare_replicas(regions, STALL_TIMEOUT).await?;
     Ok(expected.len())

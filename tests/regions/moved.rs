@@ -105,11 +105,11 @@ async fn hub_serves_until_a_record_names_another_home() -> Result<()> {
         .authority
         .put_topology(&regions.home()?, &record("us", &[base], own).to_string())
         .await?;
-    eventually(TIMEOUT, "answers name the epoch", || async {
+    eventually(TIMEOUT, "responses carry the epoch", || async {
         let result = cluster_and_epoch(&client, true).await?;
         ensure!(result == (own, Some("1".to_owned())), "{result:?}");
-        let posture = hub_role(&regions).await?;
-        ensure!(posture.as_deref() == Some("leading"), "{posture:?}");
+        let role = hub_role(&regions).await?;
+        ensure!(role.as_deref() == Some("leading"), "{role:?}");
         anyhow::Ok(())
     })
     .await?;
@@ -121,13 +121,13 @@ async fn hub_serves_until_a_record_names_another_home() -> Result<()> {
         .put_topology(&regions.home()?, &moved)
         .await?;
     eventually(TIMEOUT, "the hub becomes a standby", || async {
-        let posture = hub_role(&regions).await?;
-        ensure!(posture.as_deref() == Some("standing_by"), "{posture:?}");
+        let role = hub_role(&regions).await?;
+        ensure!(role.as_deref() == Some("standing_by"), "{role:?}");
         anyhow::Ok(())
     })
     .await?;
     let with_timeout = client.with("grpc-timeout", "1S")?;
-    let refused = put(&with_timeout, "key", "astray").await;
+    let refused = put(&with_timeout, "key", "rejected").await;
     assert!(
         refused.is_err(),
         "the old home takes no writes: {refused:?}"

@@ -17,14 +17,14 @@ const LOAD_DURATION: Duration = Duration::from_secs(4);
 const SAMPLES_MIN: usize = 60;
 
 /// A lost packet costs several round trips.
-fn median_limit(between: &Conditions) -> Duration {
-    between.delay * 16 + Duration::from_secs(1)
+fn median_limit(wan: &Conditions) -> Duration {
+    wan.delay * 16 + Duration::from_secs(1)
 }
 
-async fn check(what: &str, between: Conditions) -> Result<()> {
-    let plan = RegionsPlan::new(&[("eu", 2), ("ap", 1)])?.with_wan(between);
+async fn check(what: &str, wan: Conditions) -> Result<()> {
+    let plan = RegionsPlan::new(&[("eu", 2), ("ap", 1)])?.with_wan(wan);
     let regions = Regions::start(&plan).await?;
-    let (followers, from) = watch_all(&regions).await?;
+    let (watchers, from) = watch_all(&regions).await?;
     let load = Writers::start(&regions.cluster.endpoints(), WRITES_PER_SECOND, 3)?;
     let mut load = Some(load);
     let (started, mut times) = (Instant::now(), Vec::new());
@@ -35,8 +35,8 @@ async fn check(what: &str, between: Conditions) -> Result<()> {
         }
         let written = Instant::now();
         let revision = write_marker(&regions).await?;
-        for follower in &followers {
-            times.push(follower.wait_for(revision, STALL_TIMEOUT).await? - written);
+        for watcher in &watchers {
+            times.push(watcher.wait_for(revision, STALL_TIMEOUT).await? - written);
         }
     }
     times.sort_unstable();
@@ -48,10 +48,10 @@ async fn check(what: &str, between: Conditions) -> Result<()> {
         at(1.0),
         times.len()
     );
-    let events = verify_watchers(&regions, followers, from).await?;
+    let events = verify_watchers(&regions, watchers, from).await?;
     println!("{what}: {events} events at each of three watchers");
     // Higher percentiles depend on the machine's load.
-    ensure!(at(0.5) <= median_limit(&between), "median {:?}", at(0.5));
+    ensure!(at(0.5) <= median_limit(&wan), "median {:?}", at(0.5));
     Ok(())
 }
 
@@ -71,11 +71,11 @@ async fn log_survives_five_percent_loss_at_220_ms() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_survives_duplication_and_reordering() -> Result<()> {
-    let between = Conditions {
+    let wan = Conditions {
         jitter: Duration::from_millis(10),
         reorder: 0.05,
         duplicate: 0.05,
         ..far(40).with_loss(0.01)
     };
-    check("40 ms, jitter 10 ms, 5 % doubled, 5 % late", between).await
+    check("40 ms, jitter 10 ms, 5 % duplicates and reordering", wan).await
 }

@@ -55,7 +55,7 @@ fn from_now_on() -> Result<Effect> {
 
 struct World {
     regions: Regions,
-    followers: Vec<Watcher>,
+    watchers: Vec<Watcher>,
     from: i64,
     load: Writers,
 }
@@ -70,11 +70,11 @@ impl World {
         for region in ["eu", "ap"] {
             regions.wait_settled(region).await?;
         }
-        let (followers, from) = watch_all(&regions).await?;
+        let (watchers, from) = watch_all(&regions).await?;
         let load = Writers::start(&regions.cluster.endpoints(), WRITES_PER_SECOND, 5)?;
         Ok(Self {
             regions,
-            followers,
+            watchers,
             from,
             load,
         })
@@ -87,9 +87,9 @@ impl World {
         let since = since.unwrap_or(started);
         let revision = write_marker(&self.regions).await?;
         let mut slowest = Duration::ZERO;
-        for (n, follower) in self.followers.iter().enumerate() {
+        for (n, watcher) in self.watchers.iter().enumerate() {
             if !disabled.contains(&n) {
-                let seen = follower.wait_for(revision, STALL_TIMEOUT).await;
+                let seen = watcher.wait_for(revision, STALL_TIMEOUT).await;
                 let seen = seen.with_context(|| format!("{what}\n{}", self.regions.log_tails()))?;
                 slowest = slowest.max(seen - since);
             }
@@ -100,7 +100,7 @@ impl World {
 
     async fn end(self) -> Result<()> {
         self.load.stop().await?;
-        verify_watchers(&self.regions, self.followers, self.from).await?;
+        verify_watchers(&self.regions, self.watchers, self.from).await?;
         Ok(())
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct Pump<H> {
     encoder: Encoder,
     watchdog: Watchdog,
     replica: Arc<ReplicaSlot>,
-    /// Open while the hub leads. Otherwise the replica follows another cluster than the pump.
+    /// Open while the hub leads. Otherwise the replica and the pump follow different clusters.
     gate: watch::Receiver<Gate>,
 }
 
@@ -141,8 +141,8 @@ impl<H: Home + Log> Pump<H> {
             return Ok(position.revision.next());
         }
         let header = read_index(&*self.home).await?;
-        let (revision, unmoved) = (header.revision, (ClusterId(header.cluster_id), Epoch::ZERO));
-        let (cluster_id, epoch) = self.relay.leading().unwrap_or(unmoved);
+        let (revision, without_record) = (header.revision, (ClusterId(header.cluster_id), Epoch::ZERO));
+        let (cluster_id, epoch) = self.relay.leading().unwrap_or(without_record);
         self.relay
             .position(cluster_id, Position { epoch, revision });
         tracing::info!(%revision, cluster = format!("{:x}", cluster_id.0), "log started");
@@ -235,10 +235,10 @@ mod tests {
         }
 
         fn revisions(&self, from: i64) -> Vec<i64> {
-            let mut place = self.relay.seek(rev(from), None).unwrap();
+            let mut cursor = self.relay.seek(rev(from), None).unwrap();
             let (mut batches, mut decoder) = (Vec::<Batch>::new(), Decoder::new());
             self.relay
-                .read(&mut place, usize::MAX, &mut batches)
+                .read(&mut cursor, usize::MAX, &mut batches)
                 .unwrap();
             let decoded = batches.iter().map(|batch| decoder.decode(batch).unwrap());
             decoded.flat_map(|commits| numbers(&commits)).collect()
@@ -357,10 +357,10 @@ mod tests {
         fixture.reaches(10).await;
         fixture.home.write(1);
         fixture.assert_complete_to(11).await;
-        let gigantic = noise(1, READABLE_BYTES_MAX as usize);
+        let oversized = noise(1, READABLE_BYTES_MAX as usize);
         fixture
             .home
-            .append(|revision| commit_of(revision, &gigantic));
+            .append(|revision| commit_of(revision, &oversized));
         fixture.home.write(1);
         fixture.reaches(13).await;
         let before = fixture.relay.seek(rev(12), None).err();

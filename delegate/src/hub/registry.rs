@@ -255,3 +255,32 @@ impl GatewayDirectory {
             .collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{CertKind, LinkPair, TestEndpoint, node};
+
+    #[tokio::test]
+    async fn region_has_the_highest_position_of_its_site_mirrors() {
+        let (pair, mut registry) = (LinkPair::new().await, Registry::new());
+        let [ap, eu] = ["ap", "eu"].map(|region| registry.site_mirror_position(region));
+        for (name, id, revision) in [("a", LinkId(1), 7), ("b", LinkId(2), 5)] {
+            let name = node("ap", name);
+            let site = TestEndpoint::open(&pair.authority.issue(&name, CertKind::Hub), &name);
+            let link = pair.node.endpoint.connect_hub(&site.address).await.unwrap();
+            registry.join(&link, id, Hello::default());
+            let heartbeat = Heartbeat {
+                mirrored: Some(revision),
+                is_site_mirror: true,
+                ..Heartbeat::default()
+            };
+            registry.heartbeat(name, id, &heartbeat);
+        }
+        assert_eq!((*ap.borrow(), *eu.borrow()), (Some(Revision::new(7)), None));
+        registry.leave(node("ap", "a"), LinkId(1));
+        assert_eq!(*ap.borrow(), Some(Revision::new(5)));
+        registry.leave(node("ap", "b"), LinkId(2));
+        assert_eq!(*ap.borrow(), None);
+    }
+}

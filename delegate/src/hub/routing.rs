@@ -31,6 +31,9 @@ use super::{
 /// Maximum wait for requests without a deadline. Shorter than the 4 s that a node waits for a read index.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(3500);
 
+/// Each attempt waits seconds for a connection to etcd, so this outlasts the callers' timeouts.
+const UNSENT_RETRIES_MAX: usize = 2;
+
 pub(super) struct RoutedHome {
     home: Arc<dyn Home>,
     admission: Arc<Admission>,
@@ -54,23 +57,27 @@ impl RoutedHome {
         route.map_err(|_| CallError::etcd(EtcdError::TIMEOUT, Outcome::NotSent))
     }
 
-    /// Runs a request without side effects, and repeats it if the home moves meanwhile.
+    /// Runs a request without side effects, and repeats it if the home moves or etcd is not connected.
     async fn query<T, F>(&self, request: impl Fn(Arc<dyn Home>) -> F) -> Result<T, CallError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
+        let mut unsent = 0;
         loop {
-            match self.admit(CallClass::Reads).await? {
-                Route::Local(permit) => {
-                    if let Some(response) = unless_revoked(permit, request(self.home.clone())).await
-                    {
-                        return response;
-                    }
+            let response = match self.admit(CallClass::Reads).await? {
+                Route::Local(permit) => unless_revoked(permit, request(self.home.clone())).await,
+                Route::Forward(home) => Some(request(home).await),
+            };
+            match response {
+                Some(Err(error))
+                    if error.outcome == Outcome::NotSent
+                        && self.admission.serves()
+                        && unsent < UNSENT_RETRIES_MAX =>
+                {
+                    unsent += 1;
                 }
-                Route::Forward(home) => match request(home).await {
-                    Err(error) if error.outcome == Outcome::NotSent && self.admission.serves() => {}
-                    response => return response,
-                },
+                Some(response) => return response,
+                None => {}
             }
         }
     }

@@ -109,7 +109,11 @@ impl HubServer {
             StreamKind::StatusAll => send_documents(send, self.status_all().await).await,
             StreamKind::Spool => {
                 tracing::info!(node = %link.peer(), "database download requested");
-                Box::pin(self.spool.serve(send, recv, self.admission.serves())).await
+                Box::pin(self.spool.serve(send, recv, self.admission.serves()))
+                    .await
+                    .inspect_err(|error| {
+                        tracing::info!(node = %link.peer(), %error, "database download interrupted");
+                    })
             }
             _ => {
                 let home = scoped::restrict(self.home.clone(), &link.peer_identity().scope);
@@ -188,7 +192,7 @@ impl HubServer {
     ) -> Result<(), StreamError> {
         let node = control.link.peer();
         // The state that was last sent to the node.
-        let (mut leads, mut forwards, mut term, mut listed) =
+        let (mut leads, mut forwards, mut term, mut sent_list) =
             (true, false, Term::default(), Vec::new());
         let mut directory = self.directory.subscribe();
         loop {
@@ -202,8 +206,8 @@ impl HubServer {
                         control.send_heartbeat(term, None);
                         if leads && directory.borrow_and_update().has_changed() {
                             let gateways = self.directory.of_region(&node.region);
-                            if gateways != listed {
-                                listed.clone_from(&gateways);
+                            if gateways != sent_list {
+                                sent_list.clone_from(&gateways);
                                 control.send(ControlBody::Gateways(GatewayList { gateways })).await?;
                             }
                         }

@@ -36,7 +36,7 @@ struct LinkKeyring(Reloading<Keys>);
 
 struct Keys {
     own: CertifiedKey,
-    /// The own chain as it appears in a signature.
+    /// This node's chain as it appears in a signature.
     certificates: Vec<String>,
     with_crls: Arc<WebPkiServerVerifier>,
     without_crls: Arc<WebPkiServerVerifier>,

@@ -116,7 +116,7 @@ fn check_name(
     match NodeIdentity::of(&chain[0]) {
         Ok(identity) if identity.name == *me => Ok(identity),
         Ok(NodeIdentity { name, .. }) => {
-            let problem = format!("is the certificate of {name}, and this node is {me}");
+            let problem = format!("is the certificate of {name}, but this node is {me}");
             Err(TlsError::new(path, problem, REMEDY))
         }
         Err(error) => {

@@ -198,7 +198,7 @@ struct Region {
     penalties: BTreeMap<NodeName, Penalty>,
 }
 
-/// The position of delegate.
+/// Who holds a region's delegate role.
 #[derive(Debug, Default)]
 enum Slot {
     #[default]

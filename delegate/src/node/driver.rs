@@ -285,7 +285,12 @@ impl Driver {
                 received: heartbeat.received,
             },
             DelegateEvent::Down(error) => {
-                tracing::info!(%delegate, %error, "delegate disconnected");
+                let assignment = self.source_chooser.assignment();
+                let address = assignment
+                    .and_then(|assignment| assignment.delegate.as_ref())
+                    .filter(|(name, _)| *name == delegate)
+                    .map(|(_, address)| address.as_str());
+                tracing::info!(%delegate, address, %error, "delegate disconnected");
                 self.delegate = None;
                 *self.node.links.delegate.lock() = None;
                 self.end_streams(|source| *source == Source::Delegate(delegate.clone()));

@@ -103,7 +103,7 @@ pub(super) enum HubEvent {
     Moved {
         forwards: bool,
     },
-    /// The session is of no use now, and ends when dialling again makes sense: it polls a standby, or
+    /// The session carries no log or calls, and blocks redials until it ends: it polls a standby, or
     /// its hub is already connected under another address.
     Parked,
     Down(SessionError),
@@ -218,7 +218,7 @@ impl NodeState {
         link.ok_or_else(|| unavailable("not connected to a hub or delegate"))
     }
 
-    /// Discards a log that belongs to another history than the home's. Its readers need a snapshot.
+    /// Discards a log that belongs to a different history from the home's. Its readers need a snapshot.
     pub(super) fn discard_log(&self) {
         self.lost.store(i64::MAX, Ordering::SeqCst);
         self.local.server.replica.invalidate(None);

@@ -68,7 +68,7 @@ pub(super) async fn run(node: Arc<NodeState>, id: TaskId, link: Link, mut reques
                     replica.discard();
                 }
                 node.discard_log();
-                "the source has another history than this node".to_owned()
+                "the source's history differs from this node's".to_owned()
             }
             reason if was_empty => format!("rejected: {}", reason.as_str_name()),
             _ => return report(StreamEvent::Rejected).await,

@@ -123,7 +123,7 @@ async fn start_scan<'k>(
         revision: revision.get(),
         keys_total,
     };
-    // After a reset, the replica may belong to another cluster than the log.
+    // After a reset, the replica may belong to a different cluster from the log.
     match caught_up && relay.generation() == generation {
         true => Ok((head, scan)),
         false => Err(RejectReason::Behind),

@@ -24,6 +24,8 @@ struct NamedHome {
     responding: watch::Sender<bool>,
     validates_tokens: AtomicBool,
     index: AtomicU64,
+    /// A read index fails as not sent if it is among this many first calls.
+    unsent_calls: AtomicUsize,
 }
 
 impl NamedHome {
@@ -34,6 +36,7 @@ impl NamedHome {
             responding: watch::Sender::new(true),
             validates_tokens: AtomicBool::new(true),
             index: AtomicU64::new(7),
+            unsent_calls: AtomicUsize::new(0),
         })
     }
 
@@ -98,6 +101,9 @@ impl Home for NamedHome {
 
     async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         self.respond().await;
+        if self.calls() <= self.unsent_calls.load(Ordering::SeqCst) {
+            return Err(CallError::no_connection());
+        }
         Ok(ResponseHeader {
             cluster_id: self.name.len() as u64,
             ..ResponseHeader::default()
@@ -134,7 +140,7 @@ impl Fixture {
         let admission = Admission::new(watch::Sender::new(Gate::Open));
         admission.set_uplink(remote.clone(), watch::channel(true).1);
         Self {
-            home: RoutedHome::new(local.clone(), admission, TaskGroup::root("front")),
+            home: RoutedHome::new(local.clone(), admission, TaskGroup::root("test")),
             local,
             remote,
         }
@@ -404,5 +410,15 @@ async fn a_switchover_does_not_wait_for_a_write_with_a_made_up_token() {
             0,
             "{token}"
         );
+    }
+}
+
+#[tokio::test]
+async fn unsent_read_index_is_retried_a_limited_number_of_times() {
+    for (unsent, succeeds) in [(1, true), (100, false)] {
+        let fixture = Fixture::new();
+        fixture.local.unsent_calls.store(unsent, Ordering::SeqCst);
+        let result = fixture.home.read_index(ReadIndex::Anonymous).await;
+        assert_eq!(result.is_ok(), succeeds, "{unsent} unsent attempts");
     }
 }

@@ -3,6 +3,7 @@
 use prost::Message;
 
 use super::*;
+use crate::{link::StreamKind, testing::stream_kinds};
 
 fn position() -> LogPosition {
     LogPosition {
@@ -156,4 +157,28 @@ fn unknown_fields_and_values_are_tolerated() {
         epoch: 0,
     };
     assert_eq!(later.reason(), RejectReason::Unknown);
+}
+
+#[test]
+fn stream_kind_numbers_are_stable() {
+    let golden = [
+        (StreamKind::Control, 1),
+        (StreamKind::Log, 2),
+        (StreamKind::Snapshot, 3),
+        (StreamKind::UnaryCall, 4),
+        (StreamKind::StreamingCall, 5),
+        (StreamKind::ReadIndex, 6),
+        (StreamKind::RegionReadIndex, 7),
+        (StreamKind::FollowRange, 8),
+        (StreamKind::Describe, 9),
+        (StreamKind::AuthEnabled, 10),
+        (StreamKind::Status, 11),
+        (StreamKind::StatusAll, 12),
+        (StreamKind::Spool, 13),
+        (StreamKind::Instance, 14),
+        (StreamKind::OwnReadIndex, 20),
+        (StreamKind::AuthPolicy, 21),
+    ];
+    let kinds: Vec<_> = stream_kinds().map(|kind| (kind, kind as u8)).collect();
+    assert_eq!(kinds, golden);
 }
