@@ -184,6 +184,6 @@ impl Store {
         let end = [&start[..], &[0xff]].concat();
         let query = RangeQuery { count_only: sink.is_none(), ..RangeQuery::of(KeySpan::from_wire(&start, &end)) };
         let result = replica.range(&query, sink.unwrap_or(&mut |_| {}));
-        result.expect("the current revision is readable").count as i64
+        result.expect("the current revision is readable").count
     }
 }

@@ -61,7 +61,7 @@ fn options(release: &'static Release, dir: &Path, members: Vec<Member>) -> Boots
         }),
         token: "standby".to_owned(),
         client_urls: Vec::new(),
-        tool: Some(release.restore_tool().into()),
+        tool: Some(release.restore_tool()),
         fetch: Fetch::IfNeeded,
     }
 }
