@@ -17,6 +17,7 @@ mod relay;
 mod report;
 mod servers;
 mod workload;
+mod zookeeper;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -64,6 +65,8 @@ enum Command {
     Mirror(mirror::Options),
     /// Compare the Consul frontend with Consul.
     Query(query::Options),
+    /// Compare the ZooKeeper frontend with ZooKeeper.
+    Zookeeper(zookeeper::Options),
     /// Measure how switchovers and failovers affect clients.
     Move(moves::Options),
     /// Send load to any running etcd endpoint without TLS.
@@ -80,7 +83,7 @@ fn main() -> Result<()> {
     let cli = Cli::parse();
     let mut runtime = match cli.command {
         // One thread for the load leaves the other cores to the server.
-        Command::Gateway(_) | Command::Query(_) | Command::Load(_) => Builder::new_current_thread(),
+        Command::Gateway(_) | Command::Query(_) | Command::Zookeeper(_) | Command::Load(_) => Builder::new_current_thread(),
         Command::Relay(_) | Command::Mirror(_) | Command::Move(_) | Command::Echo { .. } => {
             Builder::new_multi_thread()
         }
@@ -114,6 +117,7 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Mirror(options) => mirror::run(options, cli.quick, &launcher()?, report).await?,
         Command::Query(options) => query::run(options, cli.quick, &launcher()?, report).await?,
         Command::Move(options) => moves::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Zookeeper(options) => zookeeper::run(options, cli.quick, &launcher()?, report).await?,
         Command::Load(options) => workload::run(options, report).await?,
         Command::Echo {
             listen,

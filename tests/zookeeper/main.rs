@@ -6,4 +6,5 @@ mod fixture;
 mod limits;
 mod moves;
 mod programs;
+mod recipes;
 mod sessions;

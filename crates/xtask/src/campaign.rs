@@ -26,6 +26,8 @@ pub(crate) enum Campaign {
     MirrorFaults(Options),
     /// Move the home between regions while killing processes.
     Moves(Options),
+    /// Run ZooKeeper locks, elections, queues and barriers while gateways fail and the home moves.
+    Recipes(Options),
     /// Run the deterministic simulation of hubs and delegates.
     Sim {
         /// Number of seeds.
@@ -66,6 +68,7 @@ const SOAK: &str = "--workspace --test differential --test histories";
 const FAULTS: &str = "--workspace --test faults";
 const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
 const MOVES: &str = "--workspace --test moves killing_any_process";
+const RECIPES: &str = "--workspace --test zookeeper recipes_never";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul a_frozen_home_resumes";
 const SIM: &str = "--release --package meridian-delegate --lib every_seed";
@@ -99,6 +102,7 @@ impl Campaign {
                 ];
                 options.repeat(workspace, MOVES, 10, &sites)
             }
+            Self::Recipes(options) => options.repeat(workspace, RECIPES, 2, &[""]),
             Self::Sim { seeds, seed } => once(SIM, format!("SEEDS={seeds} SEED={seed}")),
             Self::Failures { names, jobs } => once(
                 FAILURES,

@@ -122,7 +122,7 @@ async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &R
             sync = Some(Box::pin(frontend.sync()));
         }
         let phase = peer.shared.lock().phase;
-        let mut must_poll = blocked == Blocked::Replica;
+        let mut must_poll = matches!(blocked, Blocked::Replica | Blocked::Grace);
         if phase == Phase::Aborted {
             return None;
         } else if output.bytes.is_empty() {
@@ -152,7 +152,7 @@ async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &R
                 }
             }
             () = &mut tick => {
-                if matches!(blocked, Blocked::Writes | Blocked::Sync) {
+                if matches!(blocked, Blocked::Writes | Blocked::Sync | Blocked::Grace) {
                     pipeline.answer_delayed_pings();
                 }
                 let is_silent = peer.shared.lock().last_contact.elapsed() > peer.timeout;

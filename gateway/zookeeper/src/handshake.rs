@@ -1,6 +1,6 @@
 //! Opens a new session, or moves an existing one to a new connection.
 
-use std::{sync::Arc, time::Duration};
+use std::{sync::Arc, time::{Duration, Instant}};
 
 use bytes::Bytes;
 use meridian_runtime::{accept::Connection, tls::Stream};
@@ -89,8 +89,22 @@ pub(crate) async fn open<'a>(
     } else {
         let resumed = resume(frontend, &registration.peer, caller, request.last_zxid);
         timeout(registration.peer.timeout, resumed).await.or(Err(Error::ConnectionLoss))??;
+        wait_for_grace_period(state, &registration.peer).await;
     }
     Ok((registration, ConnectResponse { protocol_version: 0, timeout_ms, session: id, password }))
+}
+
+/// Delays an owner of ephemeral nodes after a failover, and keeps its session alive. The former home
+/// may have expired the session and given its lock to another client.
+async fn wait_for_grace_period(state: &State, peer: &Peer) {
+    let must_wait = || {
+        let journal = state.journal.read();
+        Session::load(&journal.store, peer.session).is_some_and(|session| session.ephemerals > 0) && journal.failover_in_grace().is_some()
+    };
+    while peer.is_open() && must_wait() {
+        peer.shared.lock().last_contact = Instant::now();
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn identities(client: &Connection) -> Vec<Identity> {

@@ -7,12 +7,13 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use meridian_keyspace::{Change, Record, Revision, SharedKeyspace};
+use meridian_revlog::topology::{self, Topology};
 
 use crate::{
     command::Command,
     jute::{decode, records},
     proto::Reply,
-    store::{CHECKPOINT, GAPS, GATEWAYS, JOURNAL, Store, WRITES_BYTES_MAX, Writes, id_key, value_of},
+    store::{CHECKPOINT, FAILOVER, GAPS, GATEWAYS, JOURNAL, Store, WRITES_BYTES_MAX, Writes, id_key, value_of},
     tree::{Event, Transaction},
 };
 
@@ -107,7 +108,7 @@ impl Journal {
         let records = change.events.iter().map(|event| &event.record);
         let records: Vec<_> = records
             .filter_map(|record| Some((self.store.relative_key(record)?, record)))
-            .filter(|(key, _)| !key.starts_with(GATEWAYS))
+            .filter(|(key, _)| !key.starts_with(GATEWAYS) && *key != FAILOVER)
             .collect();
         match records[..] {
             [] => {}
@@ -165,6 +166,18 @@ impl Journal {
         self.store.write(number, &writes);
         self.backlog_bytes += backlog_bytes;
         self.steps.push_back(Step { number, position: self.position.clone(), entry_revision, writes, backlog_bytes });
+    }
+
+    /// Returns the epoch of the last failover, until a gateway records the end of its grace period.
+    ///
+    /// In that period a client of the former home may still rely on an ephemeral node that was
+    /// lost. So no client may create one, or learn by reconnecting that it still has one.
+    pub(crate) fn failover_in_grace(&self) -> Option<i64> {
+        let record = self.store.replica.read(|keys| keys.get(topology::KEY).cloned())?;
+        // Not verified: whoever can forge the record can also write the tree's keys.
+        let epochs = Topology::parse(record.fields().value).ok()?.succession;
+        let epoch = epochs.iter().rfind(|entry| entry.lossy)?.epoch as i64;
+        (self.store.load(FAILOVER) != Some(epoch)).then_some(epoch)
     }
 
     /// Returns the key of the oldest entry.

@@ -50,6 +50,8 @@ pub(crate) struct Shared {
     pub(crate) output: Output,
     /// Commands that were submitted to the journal and have not been executed.
     pub(crate) in_flight: usize,
+    /// Whether one of those commands creates an ephemeral node.
+    pub(crate) creates_ephemeral: bool,
     /// The result of the `Resume` command.
     pub(crate) resumed: Option<Reply>,
     pub(crate) last_contact: Instant,
@@ -76,6 +78,7 @@ impl Peer {
             phase: Phase::Open,
             output: Output::new(&account),
             in_flight: 0,
+            creates_ephemeral: false,
             resumed: None,
             last_contact: Instant::now(),
             received: 0,

@@ -76,6 +76,8 @@ pub(crate) enum Blocked {
     Writes,
     Sync,
     Replica,
+    /// The grace period after a failover.
+    Grace,
 }
 
 pub(crate) struct Pipeline<'a> {
@@ -170,6 +172,7 @@ impl<'a> Pipeline<'a> {
             Ok(Request::Sync { path }) if is_synced => Ok(path.to_bytes()),
             Ok(Request::Sync { .. }) => return Err(Blocked::Sync),
             Ok(write) if write.is_write() && is_read_only() => Err(Error::NotReadOnly),
+            Ok(write) if write.creates_ephemeral() && journal.failover_in_grace().is_some() => return Err(Blocked::Grace),
             Ok(write) if write.is_write() => {
                 // A write that changes nothing is a linearizable read. Clients without
                 // permissions therefore cannot fill the journal.
@@ -206,12 +209,13 @@ impl<'a> Pipeline<'a> {
     /// Submits the first request and the writes that directly follow it.
     fn submit_writes(&mut self) -> Result<(), Blocked> {
         self.writing_since = self.waiting_since();
-        let (mut commands, mut count) = (Vec::new(), 0);
+        let (mut commands, mut count, mut creates_ephemeral) = (Vec::new(), 0, false);
         while let Some(frame) = self.queue.front()
             && let Ok(request) = frame.request()
             && (count == 0 || (request.is_write() && commands.len() + frame.size() <= BATCH_BYTES))
         {
             let is_last = request == Request::CloseSession;
+            creates_ephemeral |= request.creates_ephemeral();
             Command::Request { caller: self.peer.caller.read().clone(), xid: frame.xid, request }.encode(&mut commands);
             count += 1;
             self.pop();
@@ -220,6 +224,7 @@ impl<'a> Pipeline<'a> {
             }
         }
         self.peer.shared.lock().in_flight = count;
+        self.peer.shared.lock().creates_ephemeral = creates_ephemeral;
         self.frontend.submit(self.peer, commands);
         Err(Blocked::Writes)
     }

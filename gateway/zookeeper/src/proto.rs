@@ -163,6 +163,14 @@ tagged! {
 }
 
 impl Request {
+    pub(crate) fn creates_ephemeral(&self) -> bool {
+        match self {
+            Self::Create { node } | Self::Create2 { node } | Self::CreateContainer { node } => matches!(node.flags, 1 | 3),
+            Self::Multi { operations } => operations.0.iter().any(Self::creates_ephemeral),
+            _ => false,
+        }
+    }
+
     /// Returns whether the request can change nodes.
     pub fn is_write(&self) -> bool {
         matches!(

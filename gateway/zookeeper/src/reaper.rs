@@ -43,6 +43,8 @@ pub(crate) struct Reaper<'a> {
     writer: &'a Writer,
     /// As after an election in ZooKeeper, all timeouts restart after an outage.
     available_since: Instant,
+    /// They also restart in a new epoch, because a failover can lose heartbeats.
+    epoch: i64,
     /// The stored sessions, and the zxid at which they were read.
     records: (i64, HashMap<i64, Session>),
     /// Each gateway's last heartbeat, and when it was first seen.
@@ -72,6 +74,7 @@ impl<'a> Reaper<'a> {
         let mut reaper = Self {
             writer,
             available_since: last_tick,
+            epoch: 0,
             records: Default::default(),
             heartbeats: HashMap::new(),
             orphans: HashMap::new(),
@@ -81,7 +84,9 @@ impl<'a> Reaper<'a> {
         loop {
             ticks.tick().await;
             let available = writer.is_ready() && !writer.is_cut_off();
-            if !available || last_tick.elapsed() > STALL_TIMEOUT {
+            let epoch = writer.engine.epoch().get() as i64;
+            let has_moved = std::mem::replace(&mut reaper.epoch, epoch) != epoch;
+            if !available || has_moved || last_tick.elapsed() > STALL_TIMEOUT {
                 reaper.available_since = Instant::now();
             }
             last_tick = Instant::now();
@@ -170,17 +175,18 @@ impl<'a> Reaper<'a> {
         if work.heartbeat && writer.state.heartbeat_age() >= HEARTBEAT_INTERVAL {
             unless_stalled(writer.commit(&[], writer.heartbeat())).await.or(Err(WriteError::Failed))?;
         }
+        let same_epoch = || writer.epoch().ok().filter(|(epoch, _)| *epoch == self.epoch).ok_or(WriteError::Retryable);
         let still_silent = |gateway| writer.guard(&id_key(GATEWAYS, gateway), self.heartbeats[&gateway].0);
         for (gateway, commands) in work.commands {
             let mut encoded = Vec::new();
             for command in commands {
                 if encoded.len() > BATCH_BYTES {
-                    unless_stalled(writer.append(writer.epoch()?, &encoded, gateway.map(still_silent))).await?;
+                    unless_stalled(writer.append(same_epoch()?, &encoded, gateway.map(still_silent))).await?;
                     encoded.clear();
                 }
                 command.encode(&mut encoded);
             }
-            unless_stalled(writer.append(writer.epoch()?, &encoded, gateway.map(still_silent))).await?;
+            unless_stalled(writer.append(same_epoch()?, &encoded, gateway.map(still_silent))).await?;
         }
         if let Some(gateway) = work.unused_gateway {
             let mut writes = Writes::default();

@@ -58,6 +58,7 @@ pub fn serve(
             () = writer.run_batches(queue) => {}
             () = writer.run_checkpoints() => {}
             () = Reaper::run(writer, config.container_check_interval) => {}
+            () = writer.end_grace_periods(config.max_session_timeout) => {}
         }
     });
     if let Some(http) = http {

@@ -17,6 +17,7 @@ pub(crate) const SESSIONS: &str = "sessions/";
 pub(crate) const CLOSED: &str = "closed/";
 pub(crate) const HORIZON: &str = "horizon";
 pub(crate) const GAPS: &str = "gaps/";
+pub(crate) const FAILOVER: &str = "failover";
 pub(crate) const GATEWAYS: &str = "gateways/";
 pub(crate) const JOURNAL: &str = "journal/";
 pub(crate) const CHECKPOINT: &str = "checkpoint";

@@ -28,8 +28,8 @@ use crate::{
     metrics::{APPEND_SECONDS, BACKLOG, HOME_ERRORS},
     peer::{Peer, Phase},
     sessions::random_id,
-    state::State,
-    store::{GATEWAYS, JOURNAL, Writes, id_key},
+    state::{EXPIRY_DELAY, State},
+    store::{FAILOVER, GATEWAYS, JOURNAL, Writes, id_key},
 };
 
 /// Commands are combined into entries of up to this size.
@@ -54,6 +54,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// The gateway counts as cut off when the home has not confirmed its replica for this long.
 const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(3);
+
+const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -135,6 +137,11 @@ impl Writer {
         loop {
             // Read first: a rewind closes the connections before the new epoch's record is applied.
             let epoch = self.epoch();
+            let creates_ephemeral = |submission: &&Submission| submission.peer.shared.lock().creates_ephemeral;
+            if batch.iter().any(|submission| creates_ephemeral(&submission)) && self.state.journal.read().failover_in_grace().is_some() {
+                // They were submitted before the failover, or behind another write.
+                batch.iter().filter(creates_ephemeral).for_each(|submission| submission.peer.close(Phase::Aborted));
+            }
             batch.retain(|submission| submission.peer.is_open());
             if batch.is_empty() {
                 return;
@@ -218,6 +225,26 @@ impl Writer {
                 // The guards make it safe to try again after any failure.
                 let _ = self.commit(&guards, checkpoint.writes).await;
                 (since, sent) = (Instant::now(), true);
+            }
+        }
+    }
+
+    /// After each failover, records when all clients of the former home have given up their ephemeral nodes.
+    pub(crate) async fn end_grace_periods(&self, max_session_timeout: Duration) {
+        let grace = max_session_timeout + EXPIRY_DELAY;
+        let (mut last_epoch, mut since) = (0, Instant::now());
+        loop {
+            sleep(FAILOVER_CHECK_INTERVAL).await;
+            let Ok((_, guard)) = self.epoch() else { continue };
+            let Some(epoch) = self.state.journal.read().failover_in_grace() else { continue };
+            if epoch != last_epoch {
+                (last_epoch, since) = (epoch, Instant::now());
+                tracing::info!(epoch, seconds = grace.as_secs_f64(), "new ephemeral nodes delayed after a failover");
+            } else if since.elapsed() >= grace {
+                let mut writes = Writes::default();
+                writes.put(FAILOVER.to_owned(), epoch);
+                // After a failure, the next iteration tries again.
+                let _ = self.commit(guard.as_slice(), writes).await;
             }
         }
     }

@@ -1,0 +1,339 @@
+//! Compares the ZooKeeper frontend with a ZooKeeper server, and with an observer in another region.
+
+use std::{
+    cell::{Cell, RefCell},
+    fs,
+    net::SocketAddr,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
+use meridian_gateway_zookeeper::{
+    client::{Client, Response},
+    proto::{ANY_VERSION, Acl, ConnectRequest, Error, NewNode, Operations, Request},
+};
+use meridian_testkit::{ports, wait::within};
+use meridian_tests::pki::NodeCertificate;
+use rustix::process::{Resource, getrlimit, setrlimit};
+use tokio::net::TcpStream;
+
+use crate::{
+    delay::DelayProxy,
+    load::{Schedule, Throughput},
+    measure::{CpuTimer, resident_mib},
+    report::{Goal, Report},
+    servers::{Launcher, Server, endpoints, udp_wan},
+};
+
+const RTT: Duration = Duration::from_millis(80);
+const IN_FLIGHT: usize = 64;
+const CONNECTS_IN_FLIGHT: usize = 500;
+const CONTENDERS: usize = 100;
+const CHILDREN: usize = 1000;
+const VALUE: &[u8] = &[b'x'; 100];
+const PERSISTENT: i32 = 0;
+const EPHEMERAL_SEQUENTIAL: i32 = 3;
+
+/// Longer than a section, because the clients do not ping.
+const SESSION_TIMEOUT_MS: i32 = 600_000;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// The Java class path of ZooKeeper.
+    #[arg(long, default_value = "/usr/share/java/zookeeper.jar")]
+    class_path: String,
+    /// Size of the tree, in thousands of nodes [default: 1000, or 10 with --quick].
+    #[arg(long)]
+    thousands: Option<usize>,
+}
+
+/// The name, unit and value of each measurement of one system.
+#[derive(Default)]
+struct Results(Vec<(String, &'static str, f64)>);
+
+impl Results {
+    fn add(&mut self, name: impl Into<String>, unit: &'static str, value: f64) {
+        self.0.push((name.into(), unit, value));
+    }
+
+    fn add_load(&mut self, name: &str, load: Throughput) {
+        self.add(name, "/s", load.per_second);
+        self.add(format!("{name}, p50"), "ms", load.latency_ms.p50);
+        self.add(format!("{name}, p99"), "ms", load.latency_ms.p99);
+    }
+}
+
+struct Benchmark<'a> {
+    options: &'a Options,
+    launcher: &'a Launcher,
+    report: &'a Report,
+    directories: usize,
+    sessions: usize,
+    round: Duration,
+}
+
+pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files)?;
+    let (directories, sessions, round_ms) = if quick { (10, 500, 300) } else { (1000, 10_000, 1500) };
+    let benchmark = Benchmark {
+        options,
+        launcher,
+        report,
+        directories: options.thousands.unwrap_or(directories),
+        sessions,
+        round: Duration::from_millis(round_ms),
+    };
+    report.section("local", benchmark.local()).await;
+    report.section("wan", benchmark.wan()).await;
+    Ok(())
+}
+
+impl Benchmark<'_> {
+    async fn local(&self) -> Result<()> {
+        let ours = {
+            let home = self.launcher.cluster(1, true).await?;
+            let gateway = self.gateway("us", &format!("[home]\n{}", endpoints(home.addresses()))).await?;
+            self.measure_local(&gateway, home.pids().collect()).await?
+        };
+        let theirs = self.measure_local(&self.zookeeper(1, "").await?, Vec::new()).await?;
+        self.compare(ours, theirs);
+        Ok(())
+    }
+
+    async fn wan(&self) -> Result<()> {
+        let ours = {
+            let home = self.launcher.cluster(1, true).await?;
+            let hub = self.launcher.hub(&home, "").await?;
+            let (wan, [listen]) = (udp_wan(hub.address, RTT)?, ports::free()?);
+            let link = self.launcher.link_table(&NodeCertificate::node("eu", "gateway"))?;
+            let near = self.gateway("us", &format!("[home]\n{}", endpoints(home.addresses()))).await?;
+            let far = self.gateway("eu", &format!("{link}hubs = ['{}']\nlisten = '{listen}'", wan.address())).await?;
+            let pids = Vec::from_iter(home.pids().chain([hub.process.id(), near.process.id()]));
+            self.measure_wan(near.address, far.address, &pids).await?
+        };
+        let [quorum, election, observer_quorum, observer_election] = ports::free()?;
+        let ensemble = |leader: SocketAddr| {
+            format!(
+                "standaloneEnabled=false\nserver.1={leader}:{}\nserver.2={observer_quorum}:{}:observer",
+                election.port(),
+                observer_election.port()
+            )
+        };
+        let wan = DelayProxy::start(quorum, RTT)?;
+        let leader = self.zookeeper(1, &ensemble(quorum)).await?;
+        let observer = self.zookeeper(2, &ensemble(wan.address())).await?;
+        let theirs = self.measure_wan(leader.address, observer.address, &[leader.process.id()]).await?;
+        self.compare(ours, theirs);
+        Ok(())
+    }
+
+    fn compare(&self, ours: Results, theirs: Results) {
+        for ((name, unit, ours), (_, _, theirs)) in ours.0.into_iter().zip(theirs.0) {
+            self.report.compare(name, unit, [("meridian", ours), ("zookeeper", theirs)], Goal::None);
+        }
+    }
+
+    /// `pids` are the processes that store the data for `server`. Their CPU time counts too.
+    async fn measure_local(&self, server: &Server, mut pids: Vec<u32>) -> Result<Results> {
+        pids.push(server.process.id());
+        let (mut results, nodes) = (Results::default(), self.directories * CHILDREN);
+        let started = Instant::now();
+        fill(server.address, self.directories).await?;
+        results.add(format!("create {nodes} nodes"), "s", started.elapsed().as_secs_f64());
+        self.report.progress("tree created");
+        let mut clients = connect_all(server.address, vec![new_session(); self.sessions]).await?;
+
+        for (name, request) in [("getData", get as fn(String) -> Request), ("setData", set)] {
+            let operation = async |client: &mut Client| call(client, request(random_path(self.directories))).await.map(drop);
+            let busy = &mut clients[..IN_FLIGHT];
+            let (load, cpu) = self.best_round(name, &pids, busy, operation).await?;
+            results.add_load(name, load);
+            results.add(format!("{name}, CPU"), "µs", cpu);
+        }
+
+        let watch = Request::AddWatch { path: path(0, 0), mode: 0 };
+        try_join_all(clients.iter_mut().map(|client| call(client, watch.clone()))).await?;
+        let notify = async |watchers: &mut Vec<Client>| {
+            call(&mut watchers[0], set(path(0, 0))).await?;
+            for watcher in watchers {
+                watcher.next_event().await?;
+            }
+            Ok(())
+        };
+        let mut watchers = [clients];
+        let (load, cpu) = self.best_round("watch", &pids, &mut watchers, notify).await?;
+        results.add(format!("notify {} watchers, p50", self.sessions), "ms", load.latency_ms.p50);
+        results.add("watch event, CPU", "µs", cpu / self.sessions as f64);
+        results.add("resident memory", "MiB", resident_mib(server.process.id())?);
+        results.add("resident memory, including etcd", "MiB", pids.into_iter().map(resident_mib).sum::<Result<f64>>()?);
+        Ok(results)
+    }
+
+    /// `home` are all processes in the region of `near`.
+    async fn measure_wan(&self, near: SocketAddr, far: SocketAddr, home: &[u32]) -> Result<Results> {
+        let mut results = Results::default();
+        fill(far, 1).await?;
+        let mut clients = connect_all(far, vec![new_session(); CONTENDERS / 2]).await?;
+        for (name, request, count) in [("remote getData", get as fn(String) -> Request, 1), ("remote setData", set, clients.len())] {
+            let operation = async |client: &mut Client| call(client, request(random_path(1))).await.map(drop);
+            results.add_load(name, self.best_round(name, home, &mut clients[..count], operation).await?.0);
+        }
+
+        call(&mut clients[0], create("/lock".to_owned(), PERSISTENT)).await?;
+        clients.extend(connect_all(near, vec![new_session(); CONTENDERS / 2]).await?);
+        results.add_load("lock in two regions", contend(&mut clients, 3 * self.round).await?);
+
+        let mut sessions = vec![new_session(); self.sessions];
+        for verb in ["connect", "reconnect"] {
+            let name = format!("{verb} {} remote clients", self.sessions);
+            let (cpu, started) = (CpuTimer::start(home.iter().copied())?, Instant::now());
+            let clients = connect_all(far, sessions).await?;
+            results.add(&name, "s", started.elapsed().as_secs_f64());
+            // Includes deferred work, such as checkpoints.
+            tokio::time::sleep(self.round).await;
+            results.add(format!("{name}, CPU of the home"), "ms", cpu.micros_per(1)? / 1e3);
+            sessions = clients.into_iter().map(|client| client.session).collect();
+        }
+        Ok(results)
+    }
+
+    /// Returns the fastest round and its CPU time per operation. The first rounds warm up the JVM.
+    async fn best_round<C>(
+        &self,
+        name: &str,
+        pids: &[u32],
+        clients: &mut [C],
+        operation: impl AsyncFn(&mut C) -> Result<()>,
+    ) -> Result<(Throughput, f64)> {
+        let mut rounds = Vec::new();
+        for _ in 0..5 {
+            let cpu = CpuTimer::start(pids.iter().copied())?;
+            let load = Schedule::For(self.round).run_with(clients, &operation).await?;
+            rounds.push((load, cpu.micros_per(load.operations)?));
+            self.report.detail(name, load);
+        }
+        rounds.into_iter().max_by(|a, b| a.0.per_second.total_cmp(&b.0.per_second)).context("no rounds")
+    }
+
+    async fn gateway(&self, region: &str, upstream: &str) -> Result<Server> {
+        self.report.progress("starting a gateway");
+        let [address] = ports::free()?;
+        let tables = format!(
+            "[gateway.zookeeper]\nlisten = '{address}'\nmax_session_timeout = '{SESSION_TIMEOUT_MS}ms'\n\
+             [gateway.etcd]\nlisten = '127.0.0.1:0'\n[gateway.limits]\nconnections = {{ per_client = 32768, total = 32768 }}\n{upstream}"
+        );
+        let process = self.launcher.node(&self.launcher.configure(region, "gateway", &tables)?).await?;
+        Ok(Server { process, address })
+    }
+
+    async fn zookeeper(&self, id: u8, ensemble: &str) -> Result<Server> {
+        self.report.progress("starting ZooKeeper");
+        let (dir, [address]) = (self.launcher.new_dir("zookeeper")?, ports::free()?);
+        let settings = format!(
+            "dataDir={}\nclientPortAddress={}\nclientPort={}\nclientPortListenBacklog=1024\nmaxClientCnxns=0\n\
+             tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxSessionTimeout={SESSION_TIMEOUT_MS}\nadmin.enableServer=false\n{ensemble}\n",
+            dir.display(),
+            address.ip(),
+            address.port()
+        );
+        fs::write(dir.join("zoo.cfg"), settings)?;
+        fs::write(dir.join("myid"), id.to_string())?;
+        let mut java = Command::new("java");
+        // The heap limit is the default of zkServer.sh.
+        java.args(["-Xmx1000m", "-cp", &self.options.class_path, "org.apache.zookeeper.server.quorum.QuorumPeerMain"]);
+        let mut process = self.launcher.spawn("zookeeper", java.arg(dir.join("zoo.cfg")))?;
+        let is_serving = || async move { within(Duration::from_secs(2), "a session", connect(address, new_session())).await?.map(drop) };
+        process.wait_ready(is_serving).await?;
+        Ok(Server { process, address })
+    }
+}
+
+/// Lets all clients acquire and release one lock with the standard recipe.
+async fn contend(clients: &mut [Client], duration: Duration) -> Result<Throughput> {
+    let last_holder = Cell::new(String::new());
+    let acquire_and_release = async |client: &mut Client| {
+        let own: String = call(client, create("/lock/n".to_owned(), EPHEMERAL_SEQUENTIAL)).await?.parse()?;
+        loop {
+            let list = Request::GetChildren { path: "/lock".to_owned(), watch: false };
+            let names: Vec<String> = call(client, list).await?.parse()?;
+            let paths = names.iter().map(|name| format!("/lock/{name}"));
+            let Some(path) = paths.filter(|path| *path < own).max() else { break };
+            if client.call(Request::GetData { path, watch: true }).await?.header.error != Error::NoNode as i32 {
+                client.next_event().await?;
+            }
+        }
+        ensure!(last_holder.replace(own.clone()) < own, "{own} got the lock out of order");
+        call(client, Request::Delete { path: own, version: ANY_VERSION }).await.map(drop)
+    };
+    Schedule::For(duration).run_with(clients, acquire_and_release).await
+}
+
+/// Creates each directory and its children with one multi.
+async fn fill(address: SocketAddr, directories: usize) -> Result<()> {
+    let create_directory = async |directory: usize| {
+        let children = (0..CHILDREN).map(|child| path(directory, child));
+        let paths = [format!("/d{directory:04}")].into_iter().chain(children);
+        let operations = Operations(paths.map(|path| create(path, PERSISTENT)).collect());
+        let mut client = connect(address, new_session()).await?;
+        // The read fails if the multi was rolled back.
+        for request in [Request::Multi { operations }, get(path(directory, 0)), Request::CloseSession] {
+            call(&mut client, request).await?;
+        }
+        Ok(())
+    };
+    Schedule::Count(directories as u64).run(4, create_directory).await.map(drop)
+}
+
+fn new_session() -> ConnectRequest {
+    ConnectRequest { timeout_ms: SESSION_TIMEOUT_MS, password: vec![0; 16].into(), ..ConnectRequest::default() }
+}
+
+async fn connect(address: SocketAddr, session: ConnectRequest) -> Result<Client> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    let client = Client::connect(stream, session, false).await.context("cannot open a session")?;
+    ensure!(client.session.timeout_ms > 0, "the session has expired");
+    Ok(client)
+}
+
+async fn connect_all(address: SocketAddr, sessions: Vec<ConnectRequest>) -> Result<Vec<Client>> {
+    let clients = RefCell::new(Vec::new());
+    let open = async |n: usize| {
+        let client = connect(address, sessions[n].clone()).await?;
+        clients.borrow_mut().push(client);
+        Ok(())
+    };
+    Schedule::Count(sessions.len() as u64).run(CONNECTS_IN_FLIGHT, open).await?;
+    Ok(clients.into_inner())
+}
+
+async fn call(client: &mut Client, request: Request) -> Result<Response> {
+    let opcode = request.tag();
+    let response = client.call(request).await.with_context(|| format!("operation {opcode} got no reply"))?;
+    ensure!(response.header.error == 0, "operation {opcode} failed with {}", response.header.error);
+    Ok(response)
+}
+
+fn path(directory: usize, child: usize) -> String {
+    format!("/d{directory:04}/n{child:04}")
+}
+
+fn random_path(directories: usize) -> String {
+    path(fastrand::usize(..directories), fastrand::usize(..CHILDREN))
+}
+
+fn create(path: String, flags: i32) -> Request {
+    Request::Create { node: NewNode { path, data: Some(VALUE.into()), acl: Acl::world(Acl::ALL), flags } }
+}
+
+fn get(path: String) -> Request {
+    Request::GetData { path, watch: false }
+}
+
+fn set(path: String) -> Request {
+    Request::SetData { path, data: Some(VALUE.into()), version: ANY_VERSION }
+}
