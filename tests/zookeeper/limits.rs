@@ -6,7 +6,7 @@ use meridian_gateway_zookeeper::{
     proto::{Acl, Error, Identity, MultiHeader, NewNode, Operations, Request},
 };
 use meridian_testkit::ports;
-use meridian_tests::{pki::Authority, plain_http};
+use meridian_tests::{gateway::run_cli, pki::Authority, plain_http};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio::net::TcpStream;
 
@@ -39,7 +39,7 @@ async fn requests_beyond_a_limit_fail_and_write_nothing() -> Result<()> {
 }
 
 #[tokio::test]
-async fn client_certificate_is_an_x509_identity() -> Result<()> {
+async fn client_certificate_is_an_x509_identity_also_for_imports() -> Result<()> {
     let etcd = start_etcd().await?;
     let ca = Authority::new(etcd.dir(), "ca")?;
     let server = ca.issue("server")?;
@@ -58,5 +58,15 @@ async fn client_certificate_is_an_x509_identity() -> Result<()> {
     let private = Request::Create { node: NewNode { acl, ..node("/private", PERSISTENT) } };
     run(&mut connect_as("ann").await?, &[private, get("/private")]).await?;
     assert_eq!(code(&mut connect_as("bob").await?, get("/private")).await?, Error::NoAuth as i32);
+
+    let (_target, target) = start_gateway(etcd.endpoint(0), &format!("prefix = \"copy/\"\n{settings}")).await?;
+    let (ann, login) = (ca.issue_user("ann")?, etcd.dir().join("login"));
+    std::fs::write(&login, SUPERUSER)?;
+    let line = format!(
+        "zookeeper import --from {address} --to {target} --from-ca {0} --to-ca {0} --cert {1} --key {2} --to-auth-file {3}",
+        ca.file().display(), ann.cert.display(), ann.key.display(), login.display()
+    );
+    let (exit_code, output) = run_cli(&Vec::from_iter(line.split(' ')), &[])?;
+    assert!(exit_code == Some(0) && output.contains("Compared 2 nodes"), "{output}");
     Ok(())
 }

@@ -4,6 +4,7 @@
 mod differential;
 mod fixture;
 mod limits;
+mod monitoring;
 mod moves;
 mod programs;
 mod recipes;

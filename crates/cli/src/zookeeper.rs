@@ -85,6 +85,10 @@ pub(crate) async fn run(command: Command) -> Result<Exit> {
 
 impl Import {
     async fn run(&self) -> Result<()> {
+        ensure!(
+            self.cert.is_none() || self.from_ca.is_some() || self.to_ca.is_some(),
+            "--cert is set, but neither connection uses TLS. Pass --from-ca or --to-ca."
+        );
         let source = self
             .connect(
                 &self.from,

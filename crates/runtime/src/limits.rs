@@ -128,6 +128,11 @@ impl Default for ClientLimits {
 }
 
 impl ClientLimits {
+    /// Returns the limit of one resource.
+    pub fn get(&self, resource: Resource) -> Limit {
+        self.limits[resource as usize]
+    }
+
     /// Replaces the limit of one resource.
     #[must_use]
     pub fn with(mut self, resource: Resource, limit: Limit) -> Self {

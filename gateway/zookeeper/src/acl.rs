@@ -18,7 +18,7 @@ pub(crate) const SUPERUSER: &str = "super";
 
 /// Limits of one node's ACL, which every access has to search.
 const ENTRIES_MAX: usize = 128;
-const BYTES_MAX: usize = 16 << 10;
+pub(crate) const BYTES_MAX: usize = 16 << 10;
 
 static OPEN: LazyLock<Bytes> = LazyLock::new(|| Acl::world(Acl::ALL).to_bytes());
 

@@ -1,6 +1,6 @@
 //! Four-letter words, and their JSON form at `/commands/NAME`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fs, time::SystemTime};
 
 use bytes::Bytes;
 use http::{Response, StatusCode, header, request::Parts};
@@ -8,26 +8,31 @@ use meridian_runtime::browser::Verdict;
 use serde_json::{Value, json};
 
 use crate::{
-    frontend::{Frontend, Traffic},
-    store::{EPHEMERALS, NODES},
+    frontend::Frontend,
+    peer::{Peer, Traffic},
+    store::{EPHEMERALS, NODES, SESSIONS, parse_id},
 };
 
 /// Clients detect features by this version, and some parse the date with a strict pattern.
 const VERSION: &str = concat!("3.8.0-meridian-", env!("CARGO_PKG_VERSION"), ", built on 01/01/1970 00:00 UTC");
 
 /// Each word and its long name.
-const COMMANDS: [(&str, &str); 14] = [
+const COMMANDS: [(&str, &str); 18] = [
     ("conf", "configuration"),
     ("cons", "connections"),
     ("crst", "connection_stat_reset"),
+    ("dirs", "dirs"),
     ("dump", "dump"),
     ("envi", "environment"),
+    ("gtmk", "get_trace_mask"),
+    ("hash", "hash"),
     ("isro", "is_read_only"),
     ("mntr", "monitor"),
     ("ruok", "ruok"),
     ("srst", "stat_reset"),
     ("srvr", "server_stats"),
     ("stat", "stats"),
+    ("stmk", "set_trace_mask"),
     ("wchc", "watches"),
     ("wchp", "watches_by_path"),
     ("wchs", "watch_summary"),
@@ -38,6 +43,13 @@ const LISTING_BYTES_MAX: usize = 8 << 20;
 
 /// A command's result as text and as JSON.
 type Report = (String, Value);
+
+/// `stat` shows fewer fields of a connection than `cons`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    Brief,
+    Full,
+}
 
 /// Returns the reply to a word, or `None` if there is no such word.
 pub(crate) fn four_letter_word(frontend: &Frontend, word: &str) -> Option<String> {
@@ -64,13 +76,15 @@ pub(crate) fn respond(frontend: &Frontend, request: &Parts) -> Response<Bytes> {
 
 fn run(frontend: &Frontend, word: &str) -> Result<Report, (StatusCode, String)> {
     let Frontend { config, state, writer, .. } = frontend;
-    let hex = |session: i64| format!("{session:#x}");
     Ok(match word {
         "" => return Err((StatusCode::NOT_FOUND, "Unknown command".to_owned())),
         _ if !config.commands.iter().any(|enabled| enabled == word || enabled == "*") => {
             return Err((StatusCode::FORBIDDEN, format!("{word} is not executed because it is not in the whitelist.")));
         }
         "ruok" => ("imok".to_owned(), json!({})),
+        // What ZooKeeper reports with tracing and digests turned off.
+        "gtmk" | "stmk" => ("0".to_owned(), json!({ "tracemask": 0 })),
+        "hash" => (String::new(), json!({ "digests": [] })),
         "envi" => {
             let fields = json!({ "zookeeper.version": VERSION, "host.name": writer.engine.node() });
             (format!("Environment:\n{}", lines(&fields, "", "=")), fields)
@@ -81,32 +95,36 @@ fn run(frontend: &Frontend, word: &str) -> Result<Report, (StatusCode, String)> 
         }
         "isro" if writer.is_cut_off() => ("ro".to_owned(), json!({ "read_only": true })),
         "isro" => ("rw".to_owned(), json!({ "read_only": false })),
-        "conf" => {
-            let (port, min, max) = (frontend.address.port(), config.min_session_timeout.as_millis(), config.max_session_timeout.as_millis());
-            (
-                format!("clientPort={port}\ntickTime=2000\nminSessionTimeout={min}\nmaxSessionTimeout={max}\nserverId=0\n"),
-                json!({ "client_port": port, "tick_time": 2000, "min_session_timeout": min, "max_session_timeout": max, "server_id": 0 }),
-            )
+        "conf" => configuration(frontend),
+        "dirs" => {
+            let data = writer.engine.status().replica_bytes;
+            let fields = json!({ "datadir_size": data, "logdir_size": state.journal.read().backlog_bytes });
+            (lines(&fields, "", ": "), fields)
         }
         "mntr" => {
             let mut fields = monitor(frontend);
+            fields["approximate_data_size"] = writer.engine.status().replica_bytes.into();
+            if let Some((open, max)) = file_descriptors() {
+                fields["open_file_descriptor_count"] = open.into();
+                fields["max_file_descriptor_count"] = max.into();
+            }
             let text = format!("zk_version\t{VERSION}\n{}", lines(&fields, "zk_", "\t"));
             fields["version"] = VERSION.into();
             (text, fields)
         }
         "srvr" => server_stats(frontend, (String::new(), json!({}))),
         "stat" => {
-            let (text, fields) = connections(frontend);
+            let (text, fields) = connections(frontend, Detail::Brief);
             server_stats(frontend, (format!("Clients:\n{text}"), fields))
         }
-        "cons" => connections(frontend),
+        "cons" => connections(frontend, Detail::Full),
         "srst" => {
             *frontend.traffic.lock() = Traffic::default();
             ("Server stats reset.\n".to_owned(), json!({}))
         }
         "crst" => {
             for peer in state.sessions.lock().connections.values() {
-                peer.update(|shared| (shared.received, shared.sent) = (0, 0));
+                peer.shared.lock().traffic = Traffic::default();
             }
             ("Connection stats reset.\n".to_owned(), json!({}))
         }
@@ -117,27 +135,57 @@ fn run(frontend: &Frontend, word: &str) -> Result<Report, (StatusCode, String)> 
                 json!({ "num_connections": connections, "num_paths": paths, "num_total_watches": watches }),
             )
         }
-        "wchc" => listing("session_id_to_watched_paths", state.watches.lock().list().map(|(id, path)| (hex(id), path.to_owned()))),
-        "wchp" => listing("path_to_session_ids", state.watches.lock().list().map(|(id, path)| (path.to_owned(), hex(id)))),
-        _ => {
-            let names = state.journal.read().store.names(EPHEMERALS);
-            let nodes = names.iter().filter_map(|name| name.split_at_checked(16));
-            let nodes = nodes.map(|(id, path)| (format!("0x{}", id.trim_start_matches('0')), path.to_owned()));
-            let (text, fields) = listing("session_id_to_ephemeral_paths", nodes);
-            (format!("ephemeral nodes dump:\n{text}"), fields)
+        "wchc" => {
+            let sessions = group(state.watches.lock().list(), |id, path| (id, path));
+            let text = sessions.iter().map(|(id, paths)| format!("{id:#x}\n\t{}\n", paths.join("\n\t")));
+            (String::from_iter(text) + "\n", json!({ "session_id_to_watched_paths": sessions }))
         }
+        "wchp" => {
+            let paths = group(state.watches.lock().list(), |id, path| (path, id));
+            let text = paths.iter().map(|(path, ids)| format!("{path}\n{}", String::from_iter(ids.iter().map(|id| format!("\t{id:#x}\n")))));
+            (String::from_iter(text) + "\n", json!({ "path_to_session_ids": paths }))
+        }
+        _ => dump(frontend),
     })
 }
 
-fn monitor(frontend: &Frontend) -> Value {
+fn configuration(Frontend { config, address, connections_per_client, .. }: &Frontend) -> Report {
+    let settings = [
+        ("clientPort", "client_port", json!(address.port())),
+        ("tickTime", "tick_time", json!(2000)),
+        ("maxClientCnxns", "max_client_cnxns", json!(connections_per_client)),
+        ("minSessionTimeout", "min_session_timeout", json!(config.min_session_timeout.as_millis())),
+        ("maxSessionTimeout", "max_session_timeout", json!(config.max_session_timeout.as_millis())),
+        ("serverId", "server_id", json!(0)),
+    ];
+    let text = settings.iter().map(|(name, _, value)| format!("{name}={value}\n")).collect();
+    (text, settings.into_iter().map(|(_, name, value)| (name, value)).collect())
+}
+
+fn dump(frontend: &Frontend) -> Report {
+    let names = frontend.state.journal.read().store.names(EPHEMERALS);
+    let nodes = names.iter().filter_map(|name| parse_id(name.get(..16)?).zip(name.get(16..)));
+    let sessions = group(nodes, |id, path| (id, path));
+    let mut text = format!("ephemeral nodes dump:\nSessions with Ephemerals ({}):\n", sessions.len());
+    text.extend(sessions.iter().map(|(id, paths)| format!("{id:#x}:\n\t{}\n", paths.join("\n\t"))));
+    (text, json!({ "session_id_to_ephemeral_paths": sessions }))
+}
+
+/// Returns the number of open files and its limit, on Linux.
+fn file_descriptors() -> Option<(usize, u64)> {
+    let limits = fs::read_to_string("/proc/self/limits").ok()?;
+    let max = limits.split_once("Max open files")?.1.split_whitespace().next()?;
+    Some((fs::read_dir("/proc/self/fd").ok()?.count(), max.parse().ok()?))
+}
+
+pub(crate) fn monitor(frontend: &Frontend) -> Value {
     let (state, traffic) = (&frontend.state, *frontend.traffic.lock());
     let journal = state.journal.read();
     let connections = &state.sessions.lock().connections;
-    let average_us = traffic.latency_sum.as_micros() / u128::from(traffic.latency_samples.max(1));
     json!({
         "server_state": if frontend.writer.is_cut_off() { "read-only" } else { "standalone" },
         "min_latency": traffic.latency_min.unwrap_or_default().as_millis(),
-        "avg_latency": average_us as f64 / 1000.0,
+        "avg_latency": traffic.average_latency_us() as f64 / 1000.0,
         "max_latency": traffic.latency_max.as_millis(),
         "packets_received": traffic.received,
         "packets_sent": traffic.sent,
@@ -147,13 +195,15 @@ fn monitor(frontend: &Frontend) -> Value {
         // ZooKeeper counts the root twice.
         "znode_count": journal.store.count(NODES) + 1,
         "ephemerals_count": journal.store.count(EPHEMERALS),
+        "global_sessions": journal.store.count(SESSIONS),
         "watch_count": state.watches.lock().counts().2,
         "uptime": state.uptime_ms(),
     })
 }
 
 fn server_stats(frontend: &Frontend, (clients, mut fields): Report) -> Report {
-    let stats = monitor(frontend);
+    let mut stats = monitor(frontend);
+    stats["num_alive_client_connections"] = stats["num_alive_connections"].clone();
     let text = format!(
         "Zookeeper version: {VERSION}\n{clients}Latency min/avg/max: {}/{}/{}\nReceived: {}\nSent: {}\n\
          Connections: {}\nOutstanding: {}\nZxid: {:#x}\nMode: {}\nNode count: {}\n",
@@ -175,38 +225,79 @@ fn server_stats(frontend: &Frontend, (clients, mut fields): Report) -> Report {
     (text, fields)
 }
 
-fn connections(frontend: &Frontend) -> Report {
+fn connections(frontend: &Frontend, detail: Detail) -> Report {
     let peers: Vec<_> = frontend.state.sessions.lock().connections.values().cloned().collect();
-    let reports = peers.iter().map(|peer| {
-        let shared = peer.shared.lock();
-        let (address, session, timeout) = (peer.address, peer.session, peer.timeout.as_millis());
-        let (queued, received, sent) = (shared.in_flight, shared.received, shared.sent);
-        let fields = json!({
-            "remote_socket_address": address,
-            "outstanding_requests": queued,
-            "packets_received": received,
-            "packets_sent": sent,
-            "session_id": session,
-            "session_timeout": timeout,
-        });
-        (format!(" /{address}[1](queued={queued},recved={received},sent={sent},sid={session:#x},to={timeout})\n"), fields)
-    });
-    let (text, fields): (String, Vec<_>) = reports.unzip();
-    (text + "\n", json!({ "connections": fields }))
+    let (text, list): (String, Vec<_>) = peers.iter().map(|peer| connection(peer, detail)).unzip();
+    let mut fields = json!({ "connections": [], "secure_connections": [] });
+    fields[if frontend.config.tls.is_some() { "secure_connections" } else { "connections" }] = list.into();
+    (text + "\n", fields)
 }
 
-/// Groups pairs by their first element.
-fn listing(name: &str, pairs: impl Iterator<Item = (String, String)>) -> Report {
+/// Tools match the text with patterns that need every field, in this order.
+fn connection(peer: &Peer, detail: Detail) -> Report {
+    let unix_ms = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+    let shared = peer.shared.lock();
+    let traffic = &shared.traffic;
+    let figures = [
+        ("queued", "outstanding_requests", json!(shared.in_flight)),
+        ("recved", "packets_received", json!(traffic.received)),
+        ("sent", "packets_sent", json!(traffic.sent)),
+        ("sid", "session_id", json!(peer.session)),
+        ("lop", "last_operation", json!(operation_name(shared.last_opcode))),
+        ("est", "established", json!(unix_ms(peer.established))),
+        ("to", "session_timeout", json!(peer.timeout.as_millis())),
+        ("lcxid", "last_cxid", json!(shared.last_reply.0)),
+        ("lzxid", "last_zxid", json!(shared.last_reply.1)),
+        ("lresp", "last_response_time", json!(traffic.last_response.map_or(0, unix_ms))),
+        ("llat", "last_latency", json!(traffic.latency_last.as_millis())),
+        ("minlat", "min_latency", json!(traffic.latency_min.unwrap_or_default().as_millis())),
+        ("avglat", "avg_latency", json!(traffic.average_latency_us() / 1000)),
+        ("maxlat", "max_latency", json!(traffic.latency_max.as_millis())),
+    ];
+    let (mut text, mut fields) = (Vec::new(), json!({ "remote_socket_address": peer.address, "interest_ops": 1 }));
+    for (label, name, value) in figures.into_iter().take_while(|(label, ..)| detail == Detail::Full || *label != "sid") {
+        text.push(match value.as_i64() {
+            Some(id) if label.ends_with("id") => format!("{label}={id:#x}"),
+            _ => format!("{label}={}", plain(&value)),
+        });
+        fields[name] = value;
+    }
+    (format!(" /{}[1]({})\n", peer.address, text.join(",")), fields)
+}
+
+/// Returns ZooKeeper's abbreviation for a common opcode.
+fn operation_name(opcode: i32) -> &'static str {
+    match opcode {
+        0 => "SESS",
+        1 | 15 | 19 | 21 => "CREA",
+        2 => "DELE",
+        3 => "EXIS",
+        4 => "GETD",
+        5 => "SETD",
+        6 => "GETA",
+        7 => "SETA",
+        8 | 12 => "GETC",
+        9 => "SYNC",
+        11 => "PING",
+        14 => "MULT",
+        101 | 105 => "SETW",
+        _ => "NA",
+    }
+}
+
+/// Groups pairs of a session and a path by the element that `order` puts first.
+fn group<'a, K: Ord, V>(pairs: impl Iterator<Item = (i64, &'a str)>, order: fn(i64, String) -> (K, V)) -> BTreeMap<K, Vec<V>> {
     let (mut groups, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0);
-    for (group, item) in pairs {
-        bytes += group.len() + item.len();
+    for (id, path) in pairs {
+        // A session id takes about 20 characters.
+        bytes += 20 + path.len();
         if bytes > LISTING_BYTES_MAX {
             break;
         }
-        groups.entry(group).or_default().push(item);
+        let (key, item) = order(id, path.to_owned());
+        groups.entry(key).or_default().push(item);
     }
-    let text = groups.iter().map(|(group, items)| format!("{group}\n\t{}\n", items.join("\n\t")));
-    (text.collect(), json!({ name: groups }))
+    groups
 }
 
 fn lines(fields: &Value, prefix: &str, separator: &str) -> String {

@@ -27,8 +27,8 @@ use crate::{
 };
 
 /// Maximum time for the first message, and for the reply to it.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
-const GREETING_BYTES_MAX: u32 = 1024;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDSHAKE_BYTES_MAX: u32 = 1024;
 
 /// How long a closing connection discards input. Unread input would reset the connection, and the
 /// client could lose the last reply.
@@ -45,7 +45,7 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn serve(frontend: &Frontend, mut client: Connection) {
     // The protocol has no error for too many connections.
-    if !client.account.is_rejected() && converse(frontend, &mut client).await.is_some() {
+    if !client.account.is_rejected() && dispatch(frontend, &mut client).await.is_some() {
         let linger = async {
             client.stream.shutdown().await?;
             tokio::io::copy(&mut client.stream, &mut tokio::io::sink()).await
@@ -54,19 +54,19 @@ pub(crate) async fn serve(frontend: &Frontend, mut client: Connection) {
     }
 }
 
-/// Returns `None` if the connection must be dropped at once.
-async fn converse(frontend: &Frontend, client: &mut Connection) -> Option<()> {
-    let length = timeout(GREETING_TIMEOUT, client.stream.read_u32()).await.ok()?.ok()?;
-    if length > GREETING_BYTES_MAX {
+/// Serves a four-letter word or a session. Returns `None` if the connection must be dropped at once.
+async fn dispatch(frontend: &Frontend, client: &mut Connection) -> Option<()> {
+    let length = timeout(HANDSHAKE_TIMEOUT, client.stream.read_u32()).await.ok()?.ok()?;
+    if length > HANDSHAKE_BYTES_MAX {
         let text = admin::four_letter_word(frontend, str::from_utf8(&length.to_be_bytes()).ok()?)?;
         let _charge = client.account.charge(Resource::ResponseBytes, text.len().saturating_sub(FREE_BYTES)).ok()?;
-        return greet(client, text.as_bytes()).await;
+        return send_first_reply(client, text.as_bytes()).await;
     }
-    let mut greeting = vec![0; length as usize];
-    timeout(GREETING_TIMEOUT, client.stream.read_exact(&mut greeting)).await.ok()?.ok()?;
-    let mut greeting = Bytes::from(greeting);
-    let request = decode(&mut greeting).ok()?;
-    let flag = decode::<bool>(&mut greeting).ok();
+    let mut message = vec![0; length as usize];
+    timeout(HANDSHAKE_TIMEOUT, client.stream.read_exact(&mut message)).await.ok()?.ok()?;
+    let mut message = Bytes::from(message);
+    let request = decode(&mut message).ok()?;
+    let flag = decode::<bool>(&mut message).ok();
     let mode = if flag == Some(true) { Mode::AllowsReadOnly } else { Mode::Strict };
     let (registration, response) = match Box::pin(handshake::open(frontend, client, request, mode)).await {
         Ok((registration, response)) => (Some(registration), response),
@@ -83,15 +83,15 @@ async fn converse(frontend: &Frontend, client: &mut Connection) -> Option<()> {
     let read_only = registration.as_ref().is_some_and(|registration| registration.mode == Mode::ReadOnly);
     let mut out = Vec::new();
     encode_frame((response, Raw(flag.map(|_| u8::from(read_only)).as_slice())), &mut out);
-    greet(client, &out).await?;
+    send_first_reply(client, &out).await?;
     match registration {
-        Some(registration) => exchange(frontend, client, &registration).await,
+        Some(registration) => serve_session(frontend, client, &registration).await,
         None => Some(()),
     }
 }
 
-async fn greet(client: &mut Connection, bytes: &[u8]) -> Option<()> {
-    timeout(GREETING_TIMEOUT, send(&mut client.stream, bytes, &mut 0)).await.ok()?.ok()
+async fn send_first_reply(client: &mut Connection, bytes: &[u8]) -> Option<()> {
+    timeout(HANDSHAKE_TIMEOUT, send(&mut client.stream, bytes, &mut 0)).await.ok()?.ok()
 }
 
 /// Writes and flushes `bytes`. Cancel safe, because `sent` records the progress.
@@ -105,7 +105,7 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8], sent: &mut u
     stream.flush().await
 }
 
-async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &Registration<'_>) -> Option<()> {
+async fn serve_session(frontend: &Frontend, client: &mut Connection, registration: &Registration<'_>) -> Option<()> {
     let (peer, mode) = (&registration.peer, registration.mode);
     let (mut reader, mut writer) = tokio::io::split(&mut client.stream);
     let mut pipeline = Pipeline::new(frontend, peer, mode);
@@ -118,6 +118,9 @@ async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &R
     loop {
         let oldest = pipeline.waiting_since();
         let blocked = if sync.is_some() { Blocked::Sync } else { pipeline.run() };
+        if blocked == Blocked::Scheduler {
+            tokio::task::yield_now().await;
+        }
         if blocked == Blocked::Sync && sync.is_none() {
             sync = Some(Box::pin(frontend.sync()));
         }
@@ -128,9 +131,11 @@ async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &R
         } else if output.bytes.is_empty() {
             match take_output(frontend, peer) {
                 Ok(taken) if !taken.bytes.is_empty() => {
-                    let mut traffic = frontend.traffic.lock();
-                    traffic.sent += taken.messages;
-                    oldest.inspect(|received| traffic.record_latency(received.elapsed()));
+                    let latency = oldest.map(|received| received.elapsed());
+                    frontend.traffic.lock().record_sent(taken.messages, latency);
+                    let shared = &mut *peer.shared.lock();
+                    shared.traffic.record_sent(taken.messages, latency);
+                    shared.last_opcode = pipeline.last_opcode;
                     output = taken;
                 }
                 Ok(_) if phase == Phase::Closing || (input.ended && blocked == Blocked::Idle) => return Some(()),
@@ -143,14 +148,6 @@ async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &R
         let may_read = !input.ended && pipeline.queued_bytes < QUEUED_BYTES;
         tokio::select! {
             biased;
-            result = send(&mut writer, &output.bytes, &mut sent), if !output.bytes.is_empty() => {
-                result.ok()?;
-                (output, sent) = (Output::new(&peer.account), 0);
-                if !input.ended && !may_read {
-                    // The client's pings are waiting in the socket.
-                    peer.shared.lock().last_contact = Instant::now();
-                }
-            }
             () = &mut tick => {
                 if matches!(blocked, Blocked::Writes | Blocked::Sync | Blocked::Grace) {
                     pipeline.answer_delayed_pings();
@@ -169,7 +166,17 @@ async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &R
                     frontend.requests.increment(count);
                     frontend.traffic.lock().received += count;
                     let shared = &mut *peer.shared.lock();
-                    (shared.received, shared.last_contact) = (shared.received + count, Instant::now());
+                    shared.traffic.received += count;
+                    shared.last_contact = Instant::now();
+                }
+            }
+            // After reading, so that a long run of replies does not hide the client's pings.
+            result = send(&mut writer, &output.bytes, &mut sent), if !output.bytes.is_empty() => {
+                result.ok()?;
+                (output, sent) = (Output::new(&peer.account), 0);
+                if !input.ended && !may_read {
+                    // The client's pings are waiting in the socket.
+                    peer.shared.lock().last_contact = Instant::now();
                 }
             }
             () = peer.changed.notified() => {}

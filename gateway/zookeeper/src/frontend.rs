@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::{
-    peer::{FREE_BYTES, Peer, Phase},
+    peer::{FREE_BYTES, Peer, Phase, Traffic},
     state::State,
     writer::{POLL_INTERVAL, Submission, Writer},
 };
@@ -38,29 +38,10 @@ pub struct Config {
     pub commands: Vec<String>,
 }
 
-/// The traffic figures that `srvr` and `mntr` report.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Traffic {
-    pub(crate) received: u64,
-    pub(crate) sent: u64,
-    pub(crate) latency_samples: u64,
-    pub(crate) latency_sum: Duration,
-    pub(crate) latency_min: Option<Duration>,
-    pub(crate) latency_max: Duration,
-}
-
-impl Traffic {
-    pub(crate) fn record_latency(&mut self, latency: Duration) {
-        self.latency_samples += 1;
-        self.latency_sum += latency;
-        self.latency_min = Some(self.latency_min.unwrap_or(latency).min(latency));
-        self.latency_max = self.latency_max.max(latency);
-    }
-}
-
 pub(crate) struct Frontend {
     pub(crate) config: Config,
     pub(crate) address: SocketAddr,
+    pub(crate) connections_per_client: usize,
     pub(crate) state: Arc<State>,
     pub(crate) writer: Writer,
     pub(crate) submissions: mpsc::Sender<Submission>,

@@ -11,15 +11,16 @@ use crate::{
     command::{self, Command},
     frontend::Frontend,
     jute::Encode,
+    metrics::REJECTED,
     peer::{Output, Peer, Phase},
     proto::{ConnectRequest, ConnectResponse, Error, Identity},
     sessions::{hash_password, random_id, random_password},
-    state::State,
+    state::{EXPIRY_DELAY, State},
     tree::{Caller, Session, Transaction},
     writer::POLL_INTERVAL,
 };
 
-/// How long a client waits for a gateway that cannot serve it, before it is left to try another.
+/// Maximum wait for the gateway to become ready. The connection then closes, and the client tries another.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a connection may do while the gateway is cut off from the home.
@@ -50,7 +51,8 @@ impl Drop for Registration<'_> {
     }
 }
 
-/// The client must be told of `SessionExpired`. After any other error it tries another gateway.
+/// Opens or resumes a session. The caller reports `SessionExpired` to the client, and closes the connection
+/// after any other error.
 pub(crate) async fn open<'a>(
     frontend: &'a Frontend,
     client: &Connection,
@@ -72,7 +74,7 @@ pub(crate) async fn open<'a>(
             frontend.sync().await;
         }
     };
-    timeout(READY_TIMEOUT, ready).await.or(Err(Error::ConnectionLoss))?;
+    timeout(READY_TIMEOUT, ready).await.map_err(|_| reject(if writer.is_ready() { "stale" } else { "not_ready" }))?;
     if mode == Mode::AllowsReadOnly && writer.is_cut_off() {
         mode = Mode::ReadOnly;
     }
@@ -88,10 +90,16 @@ pub(crate) async fn open<'a>(
         attach_locally(&registration, &caller, is_new, request.last_zxid)?;
     } else {
         let resumed = resume(frontend, &registration.peer, caller, request.last_zxid);
-        timeout(registration.peer.timeout, resumed).await.or(Err(Error::ConnectionLoss))??;
+        timeout(registration.peer.timeout, resumed).await.map_err(|_| reject("write_failed"))??;
         wait_for_grace_period(state, &registration.peer).await;
     }
     Ok((registration, ConnectResponse { protocol_version: 0, timeout_ms, session: id, password }))
+}
+
+/// Counts a rejected handshake, because the protocol cannot report the reason to the client.
+fn reject(reason: &'static str) -> Error {
+    metrics::counter!(REJECTED, "reason" => reason).increment(1);
+    Error::ConnectionLoss
 }
 
 /// Delays an owner of ephemeral nodes after a failover, and keeps its session alive. The former home
@@ -102,7 +110,7 @@ async fn wait_for_grace_period(state: &State, peer: &Peer) {
         Session::load(&journal.store, peer.session).is_some_and(|session| session.ephemerals > 0) && journal.failover_in_grace().is_some()
     };
     while peer.is_open() && must_wait() {
-        peer.shared.lock().last_contact = Instant::now();
+        peer.shared.lock().last_contact = Instant::now() + EXPIRY_DELAY;
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -123,7 +131,7 @@ fn attach_locally(registration: &Registration<'_>, caller: &Caller, is_new: bool
     let (store, zxid) = (&journal.store, journal.position.zxid);
     // Only the home can confirm that ephemeral nodes still exist.
     if last_zxid > zxid || Session::load(store, caller.id).is_some_and(|session| session.ephemerals > 0) {
-        return Err(Error::ConnectionLoss);
+        return Err(reject("stale"));
     }
     if !is_new {
         command::resume(&mut Transaction::new(store, zxid.saturating_add(1), 0), caller, last_zxid)?;
@@ -147,5 +155,5 @@ async fn resume(frontend: &Frontend, peer: &Arc<Peer>, caller: Caller, last_zxid
         }
         peer.changed.notified().await;
     }
-    Err(Error::ConnectionLoss)
+    Err(reject("write_failed"))
 }

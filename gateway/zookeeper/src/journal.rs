@@ -12,16 +12,21 @@ use meridian_revlog::topology::{self, Topology};
 use crate::{
     command::Command,
     jute::{decode, records},
-    proto::Reply,
+    proto::{Error, Reply},
     store::{CHECKPOINT, FAILOVER, GAPS, GATEWAYS, JOURNAL, Store, WRITES_BYTES_MAX, Writes, id_key, value_of},
     tree::{Event, Transaction},
 };
 
-/// What a step counts towards the backlog in addition to its writes.
+/// The memory of a step without its writes.
 const STEP_BYTES: usize = 128;
 
 /// Limits how many zxids one entry can skip.
 const EPOCH_STEP_MAX: i64 = 1 << 20;
+
+/// A small request can rewrite nodes with large ACLs, and every gateway keeps the results in memory.
+/// What requests write beyond this multiple of their own size is limited per entry.
+const AMPLIFICATION_MAX: usize = 16;
+const EXCESS_BYTES_MAX: i64 = 4 << 20;
 
 records! {
     /// The start of a journal entry. Commands follow until the end of the value.
@@ -40,6 +45,21 @@ records! {
         entry: Bytes,
         /// The number of its commands that were executed.
         commands: i32,
+        /// What they wrote beyond [`AMPLIFICATION_MAX`].
+        excess_bytes: i64,
+    }
+}
+
+impl Position {
+    /// Counts a request's writes towards the limit of its entry. Returns false if they do not fit.
+    fn admit(&mut self, request_bytes: usize, writes: &Writes) -> bool {
+        let excess = writes.bytes.saturating_sub(AMPLIFICATION_MAX * request_bytes);
+        let total = self.excess_bytes.saturating_add(excess as i64);
+        let fits = total <= EXCESS_BYTES_MAX;
+        if fits {
+            self.excess_bytes = total;
+        }
+        fits
     }
 }
 
@@ -74,7 +94,7 @@ pub(crate) struct Journal {
     /// The size of the entries and writes that wait for a checkpoint.
     pub(crate) backlog_bytes: usize,
     steps: VecDeque<Step>,
-    /// The built-in nodes, until the first entry takes them over. An unused tree has no keys.
+    /// The built-in nodes, which are stored with the first entry. An unused tree has no keys.
     initial: Writes,
 }
 
@@ -130,15 +150,25 @@ impl Journal {
         if self.position.entry != key {
             self.position.entry = key.to_owned().into();
             self.position.commands = 0;
+            self.position.excess_bytes = 0;
         }
         let mut writes = std::mem::take(&mut self.initial);
         self.enter_epoch(header.epoch, &mut writes);
-        let commands = std::iter::from_fn(|| decode::<Command>(&mut input).ok());
-        for command in commands.skip(self.position.commands as usize) {
+        let commands = std::iter::from_fn(|| {
+            let remaining = input.len();
+            Some((decode::<Command>(&mut input).ok()?, remaining - input.len()))
+        });
+        for (command, bytes) in commands.skip(self.position.commands as usize) {
             // The last writes of an entry are recorded below, together with its deletion.
             self.record(revision, writes, 0);
             let mut txn = Transaction::new(&self.store, self.position.zxid.saturating_add(1), header.time_ms);
-            let reply = command.execute(&mut txn);
+            let mut reply = command.execute(&mut txn);
+            if matches!(&command, Command::Request { request, .. } if request.is_write())
+                && !self.position.admit(bytes, &txn.writes)
+            {
+                txn.roll_back();
+                reply = Err(Error::Throttled);
+            }
             let Transaction { zxid, events, .. } = txn;
             writes = txn.writes;
             self.position.zxid = zxid;
@@ -180,9 +210,9 @@ impl Journal {
         (self.store.load(FAILOVER) != Some(epoch)).then_some(epoch)
     }
 
-    /// Returns the key of the oldest entry.
-    pub(crate) fn oldest_entry(&self) -> Option<&Bytes> {
-        self.steps.front().map(|step| &step.position.entry)
+    /// Returns the oldest position that no checkpoint covers.
+    pub(crate) fn oldest_pending(&self) -> Option<&Position> {
+        self.steps.front().map(|step| &step.position)
     }
 
     pub(crate) fn checkpoint(&self) -> Option<Checkpoint> {

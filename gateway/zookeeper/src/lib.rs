@@ -33,6 +33,6 @@ mod writer;
 pub use acl::digest_identity;
 pub use frontend::Config;
 pub use metrics::describe_metrics;
-pub use server::serve;
+pub use server::{FrontendHandle, serve};
 pub use simulation::fuzz;
 pub use state::State;

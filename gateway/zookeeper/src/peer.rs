@@ -3,7 +3,7 @@
 use std::{
     net::SocketAddr,
     sync::Arc,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use meridian_runtime::limits::{Account, Charge, Resource};
@@ -36,6 +36,7 @@ pub(crate) struct Peer {
     pub(crate) connection: i64,
     pub(crate) timeout: Duration,
     pub(crate) address: SocketAddr,
+    pub(crate) established: SystemTime,
     pub(crate) account: Arc<Account>,
     pub(crate) caller: RwLock<Caller>,
     pub(crate) shared: Mutex<Shared>,
@@ -55,8 +56,40 @@ pub(crate) struct Shared {
     /// The result of the `Resume` command.
     pub(crate) resumed: Option<Reply>,
     pub(crate) last_contact: Instant,
+    pub(crate) traffic: Traffic,
+    pub(crate) last_opcode: i32,
+    /// The xid and zxid of the last reply, except for those with a reserved xid, such as pings.
+    pub(crate) last_reply: (i32, i64),
+}
+
+/// The figures that four-letter words report for one connection, or for all.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Traffic {
     pub(crate) received: u64,
     pub(crate) sent: u64,
+    pub(crate) latency_samples: u64,
+    pub(crate) latency_sum: Duration,
+    pub(crate) latency_min: Option<Duration>,
+    pub(crate) latency_max: Duration,
+    pub(crate) latency_last: Duration,
+    pub(crate) last_response: Option<SystemTime>,
+}
+
+impl Traffic {
+    /// `latency` is that of the oldest request that the messages answer.
+    pub(crate) fn record_sent(&mut self, messages: u64, latency: Option<Duration>) {
+        self.sent += messages;
+        let Some(latency) = latency else { return };
+        self.latency_samples += 1;
+        self.latency_sum += latency;
+        self.latency_min = Some(self.latency_min.unwrap_or(latency).min(latency));
+        self.latency_max = self.latency_max.max(latency);
+        (self.latency_last, self.last_response) = (latency, Some(SystemTime::now()));
+    }
+
+    pub(crate) fn average_latency_us(&self) -> u128 {
+        self.latency_sum.as_micros() / u128::from(self.latency_samples.max(1))
+    }
 }
 
 /// Encoded replies and events, charged to the client until they are dropped.
@@ -81,8 +114,9 @@ impl Peer {
             creates_ephemeral: false,
             resumed: None,
             last_contact: Instant::now(),
-            received: 0,
-            sent: 0,
+            traffic: Traffic::default(),
+            last_opcode: 0,
+            last_reply: (0, 0),
         };
         Some(Arc::new(Self {
             _charge: account.charge(Resource::Watches, 1).ok()?,
@@ -90,6 +124,7 @@ impl Peer {
             connection: caller.session.connection,
             timeout: caller.session.timeout(),
             address,
+            established: SystemTime::now(),
             account,
             caller: RwLock::new(caller),
             shared: Mutex::new(shared),
@@ -98,12 +133,14 @@ impl Peer {
     }
 
     /// Queues a message. A client that leaves too much unread is disconnected.
-    fn send(&self, message: impl Encode) {
+    fn send(&self, header: ReplyHeader, body: impl Encode) {
         let shared = &mut *self.shared.lock();
         if shared.phase == Phase::Open {
             let Output { bytes, messages, charge } = &mut shared.output;
-            encode_frame(message, bytes);
-            shared.sent += 1;
+            if header.xid >= 0 {
+                shared.last_reply = (header.xid, header.zxid);
+            }
+            encode_frame((header, body), bytes);
             *messages += 1;
             if charge.resize(bytes.len().saturating_sub(FREE_BYTES)).is_err() {
                 tracing::debug!(client = %self.address, "ZooKeeper connection closed: response_bytes limit reached");
@@ -115,7 +152,7 @@ impl Peer {
 
     pub(crate) fn reply(&self, xid: i32, zxid: i64, reply: &Reply) {
         let error = reply.as_ref().err().map_or(0, |error| *error as i32);
-        self.send((ReplyHeader { xid, zxid, error }, Raw(reply.as_deref().unwrap_or_default())));
+        self.send(ReplyHeader { xid, zxid, error }, Raw(reply.as_deref().unwrap_or_default()));
         if matches!(reply, Err(Error::SessionExpired | Error::SessionMoved | Error::AuthFailed)) {
             self.close(Phase::Closing);
         }
@@ -123,7 +160,7 @@ impl Peer {
 
     pub(crate) fn notify(&self, kind: EventType, path: &str) {
         let header = ReplyHeader { xid: EVENT_XID, zxid: -1, error: 0 };
-        self.send((header, ((kind as i32, SYNC_CONNECTED), path)));
+        self.send(header, ((kind as i32, SYNC_CONNECTED), path));
         self.changed.notify_one();
     }
 

@@ -26,14 +26,14 @@ use crate::{
 /// Requests wait while this much output is queued.
 const OUTPUT_BYTES: usize = 64 << 10;
 
-/// Requests executed before other tasks get a turn.
-const TURN_REQUESTS: usize = 256;
+/// A connection executes requests for this long before it yields to other tasks.
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
-/// Every write carries the connection's identities.
+/// Limits of a connection's identities, which are copied into each of its writes.
 const IDENTITIES_MAX: usize = 32;
 const IDENTITY_BYTES_MAX: usize = 512;
 
-/// Reads never fail for a staleness that a short pause of the home can cause.
+/// Reads tolerate at least this much staleness, so that a short pause of the home does not fail them.
 const STALENESS_LIMIT_MIN: Duration = Duration::from_secs(10);
 
 /// A ping keeps its place among the requests for at least this long.
@@ -70,11 +70,17 @@ impl Frame {
 /// What the next request waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Blocked {
-    /// There is none.
+    /// No request is queued.
     Idle,
+    /// The time slice is used up.
+    Scheduler,
+    /// The client has to read earlier replies.
     Output,
+    /// Earlier writes have not been executed yet.
     Writes,
+    /// The replica has to catch up with the home.
     Sync,
+    /// The replica is being loaded or rewound.
     Replica,
     /// The grace period after a failover.
     Grace,
@@ -91,11 +97,12 @@ pub(crate) struct Pipeline<'a> {
     /// When the first of the writes in flight was received.
     writing_since: Option<Instant>,
     last_progress: Instant,
+    pub(crate) last_opcode: i32,
 }
 
 impl<'a> Pipeline<'a> {
     pub(crate) fn new(frontend: &'a Frontend, peer: &'a Arc<Peer>, mode: Mode) -> Self {
-        Self { frontend, peer, mode, queue: VecDeque::new(), queued_bytes: 0, synced: None, writing_since: None, last_progress: Instant::now() }
+        Self { frontend, peer, mode, queue: VecDeque::new(), queued_bytes: 0, synced: None, writing_since: None, last_progress: Instant::now(), last_opcode: 0 }
     }
 
     pub(crate) fn push(&mut self, frame: Frame) {
@@ -105,7 +112,10 @@ impl<'a> Pipeline<'a> {
 
     fn pop(&mut self) {
         self.last_progress = Instant::now();
-        self.queued_bytes -= self.queue.pop_front().map_or(0, |frame| frame.size());
+        if let Some(frame) = self.queue.pop_front() {
+            self.queued_bytes -= frame.size();
+            self.last_opcode = frame.opcode;
+        }
     }
 
     /// Returns when the oldest unanswered request was received.
@@ -133,12 +143,13 @@ impl<'a> Pipeline<'a> {
 
     /// Executes requests until one has to wait.
     pub(crate) fn run(&mut self) -> Blocked {
-        for _ in 0..TURN_REQUESTS {
+        let deadline = Instant::now() + TIME_SLICE;
+        while self.last_progress < deadline {
             if let Err(blocked) = self.step() {
                 return blocked;
             }
         }
-        Blocked::Output
+        Blocked::Scheduler
     }
 
     fn step(&mut self) -> Result<(), Blocked> {
@@ -174,8 +185,7 @@ impl<'a> Pipeline<'a> {
             Ok(write) if write.is_write() && is_read_only() => Err(Error::NotReadOnly),
             Ok(write) if write.creates_ephemeral() && journal.failover_in_grace().is_some() => return Err(Blocked::Grace),
             Ok(write) if write.is_write() => {
-                // A write that changes nothing is a linearizable read. Clients without
-                // permissions therefore cannot fill the journal.
+                // A write that changes nothing is a linearizable read, and needs no journal entry.
                 let mut trial = Transaction::new(store, position.zxid, 0);
                 let reply = execute_request(&mut trial, &peer.caller.read(), write);
                 if !trial.writes.values.is_empty() {

@@ -1,6 +1,6 @@
 //! The requests that a gateway answers from its own state: reads and watch management.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::{Duration, Instant}};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -14,6 +14,9 @@ use crate::{
     tree::{Node, descendants_prefix},
     watches::{ANY, CHILDREN, DATA, Kinds, PERSISTENT, RECURSIVE, Watches},
 };
+
+/// The replica cannot advance during a multi-read, and a small one can scan millions of keys or ACL entries.
+const MULTI_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reads<'a> {
     pub(crate) store: &'a Store,
@@ -89,8 +92,11 @@ impl Reads<'_> {
         if operations.iter().any(Request::is_write) {
             return Err(Error::Marshalling);
         }
-        let mut out = Vec::new();
+        let (mut out, started) = (Vec::new(), Instant::now());
         for operation in operations {
+            if started.elapsed() > MULTI_TIMEOUT {
+                return Err(Error::Marshalling);
+            }
             let mut operation = operation.clone();
             // ZooKeeper ignores the flag here.
             if let Request::GetData { watch, .. } | Request::GetChildren { watch, .. } = &mut operation {

@@ -49,7 +49,7 @@ pub(crate) struct Reaper<'a> {
     records: (i64, HashMap<i64, Session>),
     /// Each gateway's last heartbeat, and when it was first seen.
     heartbeats: HashMap<i64, (Revision, Instant)>,
-    /// Connections that got a session record only after they had gone, and when that was first seen.
+    /// Connections that closed before their session record was stored, and the start of their timeout.
     orphans: HashMap<i64, Instant>,
 }
 
@@ -117,7 +117,12 @@ impl<'a> Reaper<'a> {
                 work.heartbeat |= session.ephemerals > 0;
                 let last_contact = match sessions.live.get(&id) {
                     Some(peer) => peer.shared.lock().last_contact,
-                    None => *orphans.entry(connection).or_insert(*self.orphans.get(&connection).unwrap_or(&now)),
+                    // A delayed `Resume` can take a session from the gateway that its client uses. If
+                    // that gateway is cut off, it needs the usual delay to stop answering.
+                    None => {
+                        let start = self.orphans.get(&connection).copied();
+                        *orphans.entry(connection).or_insert(start.unwrap_or(now + EXPIRY_DELAY))
+                    }
                 };
                 if silence(last_contact) > session.timeout() {
                     sessions.live.get(&id).inspect(|peer| peer.close(Phase::Aborted));

@@ -1,6 +1,6 @@
 //! Starts the frontend's listeners and background tasks.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
@@ -9,10 +9,11 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use meridian_engine::Engine;
 use meridian_runtime::{
-    TaskGroup,
+    StopReport, TaskGroup,
     accept::{self, Connection, Server},
-    limits::{self, LimitExceeded, Limiter},
+    limits::{self, LimitExceeded, Limiter, Resource},
 };
+use serde_json::{Value, json};
 use tokio::{net::TcpListener, sync::mpsc};
 
 use crate::{
@@ -24,11 +25,50 @@ use crate::{
     writer::Writer,
 };
 
-/// An open connection has at most one submission.
+/// Capacity of the writer's queue. An open connection has at most one submission in it.
 const SUBMISSIONS_MAX: usize = 1 << 17;
 
 const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP_HEADER_BYTES_MAX: usize = 16 << 10;
+
+/// A running frontend.
+#[derive(Clone)]
+pub struct FrontendHandle {
+    server: Server,
+    frontend: Arc<Frontend>,
+}
+
+impl FrontendHandle {
+    /// Returns the address of the client port.
+    pub fn listen(&self) -> SocketAddr {
+        self.frontend.address
+    }
+
+    /// Returns the frontend's section of `/status.json`.
+    pub fn status(&self) -> Value {
+        let figures = admin::monitor(&self.frontend);
+        json!({
+            "listen": self.listen(),
+            "mode": if self.frontend.writer.is_cut_off() { "read-only" } else { "read-write" },
+            "connections": figures["num_alive_connections"],
+            "watches": figures["watch_count"],
+            "nodes": figures["znode_count"],
+            "ephemerals": figures["ephemerals_count"],
+            "zxid": figures["last_processed_zxid"],
+            "backlog_bytes": self.frontend.state.journal.read().backlog_bytes,
+        })
+    }
+
+    /// Returns what needs an operator's attention.
+    pub fn problem(&self) -> Option<String> {
+        Some(format!("ZooKeeper writes fail at the home: {}", self.frontend.writer.recent_error()?))
+    }
+
+    /// Closes the ports and waits for running requests. Sessions can resume at another gateway.
+    pub async fn drain(&self, timeout: Duration) -> StopReport {
+        self.server.drain(timeout).await
+    }
+}
 
 /// Serves clients on `listener`, and commands on `http`. `engine` must derive `state`.
 pub fn serve(
@@ -39,11 +79,12 @@ pub fn serve(
     state: Arc<State>,
     limiter: &Arc<Limiter>,
     tasks: &TaskGroup,
-) -> io::Result<Server> {
+) -> io::Result<FrontendHandle> {
     let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX);
     let frontend = Arc::new(Frontend {
         config,
         address: listener.local_addr()?,
+        connections_per_client: limiter.config().get(Resource::Connections).per_client,
         writer: Writer::new(engine, Arc::clone(&state)),
         state,
         submissions,
@@ -65,11 +106,12 @@ pub fn serve(
         let frontend = Arc::clone(&frontend);
         server.listen(http, frontend.config.http_tls.clone(), limiter, move |client| serve_http(Arc::clone(&frontend), client));
     }
+    let handle = FrontendHandle { server: server.clone(), frontend: Arc::clone(&frontend) };
     server.listen(listener, frontend.config.tls.clone(), limiter, move |client| {
         let frontend = Arc::clone(&frontend);
         async move { connection::serve(&frontend, client).await }
     });
-    Ok(server)
+    Ok(handle)
 }
 
 async fn serve_http(frontend: Arc<Frontend>, Connection { stream, account, draining, .. }: Connection) {

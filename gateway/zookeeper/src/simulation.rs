@@ -167,6 +167,44 @@ mod tests {
     }
 
     #[test]
+    fn small_requests_cannot_fill_the_memory_with_copies_of_large_acls() {
+        let mut simulation = Simulation::new();
+        let mut acl = Acl::world(Acl::ALL);
+        acl.push(Acl { permissions: Acl::READ, identity: Identity::new("x509", "=".repeat(16_000)) });
+        let command = |request| Command::Request { caller: caller(1, 1), xid: 1, request };
+        let paths = (0..300).map(|number| format!("/{number}"));
+        let nodes = paths.clone().map(|path| NewNode { path, data: None, acl: acl.clone(), flags: 0 });
+        simulation.append(0, nodes.map(|node| command(Request::Create { node })));
+        while simulation.checkpoint().is_some() {}
+
+        let update = |path| command(Request::SetData { path, data: None, version: -1 });
+        let results = simulation.append(0, paths.cycle().take(1000).map(update).chain([create(caller(2, 1), "/lock", 1)]));
+        assert!(simulation.journal.backlog_bytes < 6 << 20);
+        assert_eq!(results[999].reply, Err(Error::Throttled));
+        assert!(results[1000].reply.is_ok());
+        while simulation.checkpoint().is_some() {
+            simulation.assert_restart_agrees();
+        }
+        simulation.run(update("/0".to_owned())).unwrap();
+    }
+
+    #[test]
+    fn forged_records_block_neither_checkpoints_nor_the_reaper() {
+        let mut simulation = Simulation::new();
+        simulation.append(0, [create(caller(1, 1), "/a", 0), create(caller(1, 1), "/a/lock", 1)]);
+        simulation.checkpoint();
+        let mut forged = Writes::default();
+        forged.put("nodes//a".to_owned(), Node { acl: vec![0; 1535 << 10].into(), ..Node::default() });
+        forged.put("sessions/+00000000000000A".to_owned(), Session::default());
+        simulation.commit(forged);
+        simulation.run(Command::Expire { id: 1, connection: 1 }).unwrap();
+        while let Some(bytes) = simulation.checkpoint() {
+            assert!(bytes < 1500 << 10);
+        }
+        assert_eq!(simulation.journal.store.load_all::<Session>("sessions/"), []);
+    }
+
+    #[test]
     fn delayed_commands_of_an_earlier_connection_have_no_effect() {
         let mut simulation = Simulation::new();
         simulation.run(resume(1, 0)).unwrap();

@@ -95,7 +95,9 @@ impl State {
                     if reply.is_ok() {
                         sessions.attach(&peer);
                     }
-                    peer.update(|shared| (shared.resumed, shared.last_contact) = (Some(reply), Instant::now()));
+                    // As in `Reaper::check_sessions`, the client may have abandoned this connection.
+                    let timeout_start = Instant::now() + EXPIRY_DELAY;
+                    peer.update(|shared| (shared.resumed, shared.last_contact) = (Some(reply), timeout_start));
                 }
             }
             Command::Expire { id, .. } => {

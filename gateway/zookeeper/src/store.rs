@@ -35,8 +35,10 @@ pub(crate) fn id_key(directory: &str, id: i64) -> String {
     format!("{directory}{id:016x}")
 }
 
+/// Accepts only what [`id_key`] produces. No command could delete a key with another spelling.
 pub(crate) fn parse_id(name: &str) -> Option<i64> {
-    i64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16)
+    let is_canonical = name.len() == 16 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    i64::from_str_radix(name, 16).ok().filter(|_| is_canonical)
 }
 
 /// Returns a record's value without copying it.

@@ -247,7 +247,7 @@ impl<'a> Transaction<'a> {
         Ok(out.into())
     }
 
-    fn roll_back(&mut self) {
+    pub(crate) fn roll_back(&mut self) {
         *self = Self::new(self.store, self.zxid, self.time_ms);
     }
 
@@ -387,7 +387,9 @@ impl<'a> Transaction<'a> {
     }
 
     pub(crate) fn node(&self, path: &str) -> Result<Node, Error> {
-        self.load(&node_key(path)).ok_or(Error::NoNode)
+        // No gateway writes a larger ACL, and the end of a session could not copy it into a checkpoint.
+        let node = self.load::<Node>(&node_key(path));
+        node.filter(|node| node.acl.len() <= acl::BYTES_MAX).ok_or(Error::NoNode)
     }
 
     pub(crate) fn load<T: Decode>(&self, key: &str) -> Option<T> {

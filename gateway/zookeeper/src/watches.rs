@@ -2,6 +2,7 @@
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
+    hash::{BuildHasher, Hash, Hasher, RandomState},
     sync::Arc,
     time::Instant,
 };
@@ -12,7 +13,7 @@ use crate::{
     acl,
     peer::Peer,
     proto::{Acl, Error, EventType},
-    tree::Event,
+    tree::{Event, validate_path},
 };
 
 /// A set of the watch kinds below.
@@ -30,6 +31,7 @@ const HISTORY_BYTES_MAX: usize = 8 << 20;
 pub(crate) struct Watches {
     by_path: HashMap<Arc<str>, HashMap<i64, Kinds>>,
     by_connection: HashMap<i64, Watcher>,
+    recursive: AncestorFilter,
     history: VecDeque<(i64, Instant, Event)>,
     history_bytes: usize,
 }
@@ -37,6 +39,44 @@ pub(crate) struct Watches {
 struct Watcher {
     peer: Arc<Peer>,
     paths: HashMap<Arc<str>, Charge>,
+}
+
+/// Counts the paths of recursive watches by their hash. One pass over a path hashes all of its
+/// ancestors, whereas looking each of them up takes quadratic time.
+#[derive(Default)]
+struct AncestorFilter {
+    keys: RandomState,
+    counts: HashMap<u64, usize>,
+}
+
+impl AncestorFilter {
+    /// Returns the ancestors of `path` and then `path` itself, with their hashes.
+    fn hashes<'a>(&self, path: &'a str) -> impl Iterator<Item = (&'a str, u64)> + use<'a> {
+        let (mut hasher, mut start) = (self.keys.build_hasher(), 0);
+        path.split_terminator('/').map(move |name| {
+            name.hash(&mut hasher);
+            let end = start + name.len();
+            start = end + 1;
+            (&path[..end.max(1)], hasher.finish())
+        })
+    }
+
+    fn adjust(&mut self, path: &str, added: isize) {
+        let Some((_, hash)) = self.hashes(path).last() else { return };
+        let count = self.counts.entry(hash).or_default();
+        *count = count.saturating_add_signed(added);
+        if *count == 0 {
+            self.counts.remove(&hash);
+        }
+    }
+
+    /// Returns the paths where an event can trigger watches, each with the kinds that fire there.
+    fn candidates<'a>(&'a self, event: &'a Event) -> impl Iterator<Item = (&'a str, Kinds)> {
+        let (path, kinds) = (event.path.as_str(), triggered_kinds(event.kind));
+        let ancestors = (kinds & RECURSIVE != 0 && !self.counts.is_empty()).then(|| self.hashes(path));
+        let watched = ancestors.into_iter().flatten().filter(|(_, hash)| self.counts.contains_key(hash));
+        watched.map(|(ancestor, _)| (ancestor, RECURSIVE)).chain([(path, kinds)])
+    }
 }
 
 impl Watches {
@@ -48,7 +88,11 @@ impl Watches {
             let charge = peer.account.charge(Resource::Watches, 1 + path.len() / 256);
             watcher.paths.insert(Arc::clone(&path), charge.or(Err(Error::Throttled))?);
         }
-        *self.by_path.entry(path).or_default().entry(peer.connection).or_default() |= kinds;
+        let registered = self.by_path.entry(Arc::clone(&path)).or_default().entry(peer.connection).or_default();
+        if kinds & !*registered & RECURSIVE != 0 {
+            self.recursive.adjust(&path, 1);
+        }
+        *registered |= kinds;
         Ok(())
     }
 
@@ -60,14 +104,19 @@ impl Watches {
     pub(crate) fn remove(&mut self, connection: i64, path: &str, kinds: Kinds) {
         let Some(watchers) = self.by_path.get_mut(path) else { return };
         let Some(registered) = watchers.get_mut(&connection) else { return };
+        if kinds & *registered & RECURSIVE != 0 {
+            self.recursive.adjust(path, -1);
+        }
         *registered &= !kinds;
         if *registered == 0 {
             watchers.remove(&connection);
+            release_capacity(watchers);
             if watchers.is_empty() {
                 self.by_path.remove(path);
             }
             if let Some(watcher) = self.by_connection.get_mut(&connection) {
                 watcher.paths.remove(path);
+                release_capacity(&mut watcher.paths);
             }
         }
     }
@@ -81,7 +130,7 @@ impl Watches {
     /// Sends an event once to each connection that watches it. Returns their number.
     pub(crate) fn trigger(&mut self, zxid: i64, now: Instant, event: Event) -> usize {
         let mut connections = Vec::new();
-        for (path, kinds) in matching_watches(&event) {
+        for (path, kinds) in self.recursive.candidates(&event) {
             let watchers = self.by_path.get(path).into_iter().flatten();
             connections.extend(watchers.filter(|(_, registered)| *registered & kinds != 0).map(|(id, _)| *id));
         }
@@ -110,9 +159,14 @@ impl Watches {
         // received the events from before its connection broke.
         let is_old = |zxid: i64, time: &Instant| zxid <= last_zxid || time.elapsed() > 2 * peer.timeout;
         let start = self.history.partition_point(|(zxid, time, _)| is_old(*zxid, time));
-        let mut fired = HashSet::new();
+        let (mut fired, mut recursive) = (HashSet::new(), AncestorFilter::default());
+        for (path, kinds) in &restored {
+            if kinds & RECURSIVE != 0 && validate_path(path).is_ok() {
+                recursive.adjust(path, 1);
+            }
+        }
         for (.., event) in self.history.range(start..) {
-            if matching_watches(event).any(|(path, kinds)| restored.get(path).is_some_and(|own| own & kinds != 0)) {
+            if recursive.candidates(event).any(|(path, kinds)| restored.get(path).is_some_and(|own| own & kinds != 0)) {
                 deliver(peer, event);
                 if let Some(kinds) = restored.get_mut(event.path.as_str())
                     && *kinds & triggered_kinds(event.kind) & DATA != 0
@@ -156,9 +210,43 @@ fn triggered_kinds(event: EventType) -> Kinds {
     }
 }
 
-/// Returns the event's path and its ancestors, each with the kinds of watches that fire there.
-fn matching_watches(event: &Event) -> impl Iterator<Item = (&str, Kinds)> {
-    let (path, kinds) = (event.path.as_str(), triggered_kinds(event.kind));
-    let slashes = path.match_indices('/').filter(move |_| kinds & RECURSIVE != 0);
-    slashes.map(move |(index, _)| (&path[..index.max(1)], RECURSIVE)).chain([(path, kinds)])
+/// Shrinks a map that is mostly empty. The client limits count only the watches that exist.
+fn release_capacity<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
+    if map.capacity() > 8 * (map.len() + 2) {
+        map.shrink_to(2 * map.len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn peer() -> Arc<Peer> {
+        let address = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+        let account = meridian_runtime::limits::Limiter::new(Default::default()).account(address.ip());
+        Peer::new(Default::default(), address, account).unwrap()
+    }
+
+    #[test]
+    fn removed_watches_release_their_memory() {
+        let (mut watches, peer) = (Watches::default(), peer());
+        let paths = Vec::from_iter((0..2000).map(|number| format!("/{number}")));
+        for path in paths.iter().chain(&paths) {
+            watches.add(&peer, path, RECURSIVE).unwrap();
+        }
+        paths.iter().for_each(|path| watches.remove(0, path, ANY));
+        assert!(watches.by_connection[&0].paths.capacity() < 100);
+        assert!(watches.recursive.counts.is_empty());
+    }
+
+    #[test]
+    fn event_on_a_deep_path_looks_up_only_watched_ancestors() {
+        let (mut watches, peer) = (Watches::default(), peer());
+        for path in ["/", "/a/a", "/aa", "", "é"] {
+            watches.add(&peer, path, RECURSIVE).unwrap();
+        }
+        let event = Event { kind: EventType::Created, path: "/a".repeat(2000), acl: Default::default() };
+        let paths = Vec::from_iter(watches.recursive.candidates(&event).map(|(path, _)| path));
+        assert_eq!(paths, ["/", "/a/a", &event.path]);
+    }
 }

@@ -46,7 +46,7 @@ const BACKLOG_BYTES_MAX: usize = 32 << 20;
 const CHECKPOINT_DELAY: Duration = Duration::from_millis(250);
 const CHECKPOINT_BYTES: usize = 4 << 20;
 
-/// Any other gateway does so after one to two times this delay.
+/// If it does not, another gateway takes over after one to two times this delay.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 
 /// Longer than a hub queues writes during a switchover.
@@ -80,7 +80,8 @@ pub(crate) enum WriteError {
 pub(crate) struct Writer {
     pub(crate) engine: Arc<Engine>,
     pub(crate) state: Arc<State>,
-    last_warning: Mutex<Option<Instant>>,
+    /// The error of the last write, if it failed, and when an error was last logged.
+    last_failure: Mutex<(Option<String>, Option<Instant>)>,
 }
 
 pub(crate) fn unix_ms() -> i64 {
@@ -89,7 +90,7 @@ pub(crate) fn unix_ms() -> i64 {
 
 impl Writer {
     pub(crate) fn new(engine: Arc<Engine>, state: Arc<State>) -> Self {
-        Self { engine, state, last_warning: Mutex::default() }
+        Self { engine, state, last_failure: Mutex::default() }
     }
 
     /// Returns whether the replica may be served.
@@ -103,6 +104,12 @@ impl Writer {
 
     pub(crate) fn is_staler_than(&self, limit: Duration) -> bool {
         self.engine.staleness().is_none_or(|staleness| staleness > limit + self.engine.probe_interval())
+    }
+
+    /// Returns why writes fail, if one has failed recently and none has succeeded since.
+    pub(crate) fn recent_error(&self) -> Option<String> {
+        let (error, logged) = self.last_failure.lock().clone();
+        error.filter(|_| logged.is_some_and(|time| time.elapsed() < 2 * WARNING_INTERVAL))
     }
 
     /// Appends the submitted commands to the journal.
@@ -202,17 +209,25 @@ impl Writer {
     pub(crate) async fn run_checkpoints(&self) {
         let own_entries = self.entry_prefix();
         let takeover_delay = TAKEOVER_DELAY.mul_f64(1.0 + fastrand::f64());
-        // The stored checkpoint, since when entries have waited for the next, and whether that was sent.
+        // The revision of the stored checkpoint, the start of the wait for the next one, and whether this
+        // gateway has already sent that one.
         let (mut revision, mut since, mut sent) = (Revision::ZERO, Instant::now(), false);
+        // A takeover covers the whole backlog up to this zxid, which can take many checkpoints.
+        let mut takeover_zxid = 0;
         loop {
             sleep(if sent { BATCH_DELAY } else { POLL_INTERVAL }).await;
             let checkpoint = {
                 let journal = self.state.journal.read();
                 gauge!(BACKLOG).set(journal.backlog_bytes as f64);
-                if journal.checkpoint_revision != revision || journal.oldest_entry().is_none() {
+                if journal.checkpoint_revision != revision || journal.oldest_pending().is_none() {
                     (revision, since, sent) = (journal.checkpoint_revision, Instant::now(), false);
                 }
-                let is_own = journal.oldest_entry().is_some_and(|key| key.starts_with(own_entries.as_bytes()));
+                if since.elapsed() >= takeover_delay {
+                    takeover_zxid = journal.position.zxid;
+                }
+                let is_own = journal.oldest_pending().is_some_and(|oldest| {
+                    oldest.entry.starts_with(own_entries.as_bytes()) || oldest.zxid < takeover_zxid
+                });
                 let delay = match journal.backlog_bytes {
                     _ if sent || !is_own => takeover_delay,
                     CHECKPOINT_BYTES.. => Duration::ZERO,
@@ -264,17 +279,21 @@ impl Writer {
         };
         let operations: Vec<_> = writes.values.into_iter().map(operation).collect();
         let error = match timeout(COMMIT_TIMEOUT, self.engine.cluster().transact(guards, &operations)).await {
-            Ok(Ok(result)) => return result.succeeded.then_some(()).ok_or(WriteError::Retryable),
+            Ok(Ok(result)) => {
+                self.last_failure.lock().0 = None;
+                return result.succeeded.then_some(()).ok_or(WriteError::Retryable);
+            }
             Ok(Err(error)) if error.outcome == Outcome::NotSent => return Err(WriteError::Retryable),
             Ok(Err(error)) => error.message,
             Err(elapsed) => elapsed.to_string(),
         };
         counter!(HOME_ERRORS).increment(1);
-        let mut last_warning = self.last_warning.lock();
-        if last_warning.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
-            *last_warning = Some(Instant::now());
+        let (last_error, logged) = &mut *self.last_failure.lock();
+        if logged.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+            *logged = Some(Instant::now());
             tracing::warn!(%error, "ZooKeeper write failed at the home");
         }
+        *last_error = Some(error);
         Err(WriteError::Failed)
     }
 }

@@ -81,6 +81,10 @@ pub(super) fn page(status: &Value) -> Option<String> {
     if status["listen"].is_string() {
         page.gateway(status);
     }
+    let clients = "{listen}, {mode}, {connections} connections, {watches} watches";
+    let tree = "{nodes} nodes, {ephemerals} ephemeral, zxid {zxid}, backlog {backlog_bytes}";
+    page.row("zookeeper", fill(&status["zookeeper"], clients));
+    page.row("", fill(&status["zookeeper"], tree));
     if status["link"].is_object() {
         page.link(&status["link"]);
         page.peers(&status["link"]);

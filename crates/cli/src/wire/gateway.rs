@@ -17,10 +17,10 @@ use meridian_gateway_consul::{
     rtt::{NoRttSource, RttSource},
 };
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendStatus};
+use meridian_gateway_zookeeper::FrontendHandle as ZooKeeperHandle;
 use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
     TaskGroup,
-    accept::Server,
     admin::{Readiness, Routes},
     browser::BrowserPolicy,
     limits::{ClientLimits, Limiter},
@@ -81,7 +81,7 @@ pub(crate) struct GatewayView {
     upstream: Upstream,
     etcd: Option<(FrontendHandle, SocketAddr)>,
     consul: Option<ConsulView>,
-    zookeeper: Option<(Server, SocketAddr)>,
+    zookeeper: Option<ZooKeeperHandle>,
     mirror: Option<MirrorView>,
     moving: Option<MoveView>,
     ready_staleness: Duration,
@@ -198,7 +198,7 @@ impl Gateway {
         };
         let zookeeper = async {
             match view.zookeeper.clone() {
-                Some((server, _)) => all_ended("ZooKeeper frontend", &server.drain(drain).await),
+                Some(frontend) => all_ended("ZooKeeper frontend", &frontend.drain(drain).await),
                 None => true,
             }
         };
@@ -236,7 +236,7 @@ impl GatewayView {
     }
 
     pub(crate) fn zookeeper(&self) -> Option<SocketAddr> {
-        self.zookeeper.as_ref().map(|(_, listen)| *listen)
+        self.zookeeper.as_ref().map(ZooKeeperHandle::listen)
     }
 
     pub(crate) fn engine(&self) -> &Engine {
@@ -342,6 +342,7 @@ impl GatewayView {
             all.extend(status::member_problems("local etcd", &members));
         }
         all.extend(self.moving.iter().flat_map(|moving| moving.site.problems()));
+        all.extend(self.zookeeper.as_ref().and_then(ZooKeeperHandle::problem));
         all
     }
 
@@ -368,6 +369,7 @@ impl GatewayView {
                 dns: consul.dns,
                 door: consul.reader.status(),
             }),
+            zookeeper: self.zookeeper.as_ref().map(ZooKeeperHandle::status),
             rejected_topology_records: self.engine.trust().rejected(),
             link: self.link(),
             mirror: self.mirror_status(),

@@ -43,6 +43,8 @@ pub(super) struct NodeStatus {
     pub(super) door: Option<FrontendStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) consul: Option<ConsulReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) zookeeper: Option<serde_json::Value>,
     /// Topology records that this node has ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) rejected_topology_records: Option<RejectedRecords>,

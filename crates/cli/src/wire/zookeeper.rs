@@ -1,15 +1,15 @@
 //! Builds the ZooKeeper frontend from its configuration.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::Result;
 use meridian_conf::{Conf, ZooKeeper};
 use meridian_engine::{Derived, Engine};
-use meridian_gateway_zookeeper::{Config, State, serve};
+use meridian_gateway_zookeeper::{Config, FrontendHandle, State, serve};
 use meridian_keyspace::KeyScope;
 use meridian_runtime::{
     TaskGroup,
-    accept::{self, Server},
+    accept,
     limits::Limiter,
     tls::Protocol,
 };
@@ -61,21 +61,10 @@ impl ZooKeeperPlan {
         engine: &Arc<Engine>,
         limiter: &Arc<Limiter>,
         tasks: &TaskGroup,
-    ) -> Result<(Server, SocketAddr)> {
+    ) -> Result<FrontendHandle> {
         let listen = self.listener.local_addr()?;
         tracing::info!(%listen, "serving ZooKeeper clients");
-        Ok((
-            serve(
-                self.config,
-                self.listener,
-                self.http,
-                Arc::clone(engine),
-                self.state,
-                limiter,
-                tasks,
-            )?,
-            listen,
-        ))
+        Ok(serve(self.config, self.listener, self.http, Arc::clone(engine), self.state, limiter, tasks)?)
     }
 }
 
