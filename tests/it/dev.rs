@@ -241,20 +241,23 @@ async fn run_tour() -> Result<()> {
         [out.stdout, out.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
     let output = output.concat();
     ensure!(out.status.success(), "{}: {output}", out.status);
-    for scene in [
+    for expected in [
         "watch received hello",
         "eu is now the home",
         "in order, without a gap",
         "ap is now the home",
         "writes resumed",
         "get orphan through its gateway: not found",
-        "2 revisions are lost, with 2 keys",
+        // The tour checks their number, which may include the background writer's last writes.
+        "revisions are lost",
+        r#""greeting": "hello" -> "only eu has this""#,
+        r#""orphan": (absent) -> "and this""#,
         "eu   caught up",
         "all three clusters hold the same",
     ] {
         ensure!(
-            output.contains(scene),
-            "{scene:?} is missing from:\n{output}"
+            output.contains(expected),
+            "{expected:?} is missing from:\n{output}"
         );
     }
     Ok(())

@@ -251,7 +251,7 @@ async fn check_history(
         let acknowledged = report.acknowledged.len();
         ensure!(
             acknowledged > 10,
-            "only {acknowledged} writes: this proves nothing"
+            "only {acknowledged} writes: the test is inconclusive"
         );
         println!(
             "{acknowledged} writes acknowledged, {} refused, {} with an unknown outcome, the longest took {:?}",

@@ -54,7 +54,7 @@ async fn hold(sites: &Sites) -> Result<()> {
         let client = client.clone();
         async move { client.lock(second).await }
     });
-    eventually(TIMEOUT, "the second one waits", || async {
+    eventually(TIMEOUT, "the second client waits", || async {
         let found = client.range(request::list(&"mutex/".into())).await?;
         ensure!(found.kvs.len() == 2, "not yet");
         anyhow::Ok(())
@@ -104,7 +104,7 @@ async fn hold(sites: &Sites) -> Result<()> {
         client
             .put(put)
             .await
-            .context("a lease without keys is here")?;
+            .context("a lease without keys exists")?;
     }
 
     // The lock holder and the leader are unchanged.
@@ -125,9 +125,9 @@ async fn hold(sites: &Sites) -> Result<()> {
         value: "still".into(),
     };
     client.proclaim(proclaim).await?;
-    ensure!(!waiting.is_finished(), "two hold the lock");
+    ensure!(!waiting.is_finished(), "two clients hold the lock");
     client.unlock(UnlockRequest { key: held.key }).await?;
-    let second = within(STAGE_TIMEOUT, "the second one has the lock", waiting).await???;
+    let second = within(STAGE_TIMEOUT, "the second client has the lock", waiting).await???;
     let found = client.range(request::get(second.key)).await?;
     expect::same(
         "the lock's lease",
@@ -150,7 +150,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     expect::same("the renewed lease's key", found.count, 1)?;
     eventually(
         STAGE_TIMEOUT,
-        "the other lease has ended at the new home",
+        "the other lease has expired at the new home",
         || async {
             let home: Client = sites.site("eu").cluster.connect(0)?;
             let leases = home.lease_leases(LeaseLeasesRequest {}).await?.leases;

@@ -26,6 +26,10 @@ pub(crate) fn show(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
+pub(crate) fn show_warning(text: &str) {
+    let _ = writeln!(std::io::stderr(), "warning: {text}");
+}
+
 pub(crate) fn show_error(text: &str) {
     let _ = writeln!(std::io::stderr(), "error: {text}");
 }

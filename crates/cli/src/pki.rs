@@ -15,7 +15,7 @@ use meridian_delegate::NodeName;
 pub(crate) use authority::{Privilege, Subject};
 pub(crate) use directory::{CaDirectory, Existing, NodeFiles};
 
-use crate::command::{Exit, show};
+use crate::command::{Exit, show, show_warning};
 
 /// The directory that the example configurations use.
 const DEFAULT_DIR: &str = ".meridian/pki";
@@ -182,7 +182,16 @@ fn issue(options: Issue) -> Result<String> {
         days: options.days,
     };
     let dir = absolute(&options.dir).context("invalid --dir")?;
-    let files = CaDirectory::open(&dir)?.issue(&subject, Existing::from_force(options.force))?;
+    let ca = CaDirectory::open(&dir)?;
+    let widens = ca.would_widen(&subject);
+    let files = ca.issue(&subject, Existing::from_force(options.force))?;
+    if widens {
+        show_warning(&format!(
+            "the previous certificate of {} was restricted to key prefixes, and the new one allows more \
+             keys. To keep the restriction, issue it again with the previous --prefix options",
+            subject.node
+        ));
+    }
     Ok(describe_files(&subject, &files) + &config_snippet(&subject, &files))
 }
 

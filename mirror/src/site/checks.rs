@@ -184,7 +184,7 @@ pub(super) async fn check_direct_writes(
     let mut writes = cx.hub.direct_writes().await;
     writes.retain(|write| write.revision.get() >= base);
     let writes: Vec<DirectWrite> = stream::iter(writes)
-        .map(|write| unless_lease_end(&cx.local.cluster, write))
+        .map(|write| skip_lease_expiry(&cx.local.cluster, write))
         .buffered(CONCURRENCY)
         .filter_map(std::future::ready)
         .collect()
@@ -227,7 +227,7 @@ pub(super) async fn check_direct_writes(
 }
 
 /// Drops a delete unless its key is known to have had no lease.
-async fn unless_lease_end(cluster: &Cluster, write: DirectWrite) -> Option<DirectWrite> {
+async fn skip_lease_expiry(cluster: &Cluster, write: DirectWrite) -> Option<DirectWrite> {
     if !write.is_delete {
         return Some(write);
     }

@@ -230,7 +230,7 @@ impl Context {
         self.mirror.lock().divergence
     }
 
-    /// Returns why the cluster is not a copy of the home. The state file answers until the mirror has
+    /// Returns why the cluster is not a copy of the home. Uses the state file until the mirror has
     /// compared the two.
     pub(super) fn mismatch(&self) -> Option<String> {
         match self.tracker().and_then(|tracker| tracker.mismatch_reason()) {

@@ -187,7 +187,7 @@ impl Lockout {
     /// Returns the number of the new request.
     fn request_if(
         &self,
-        request_if: Target,
+        target: Target,
         condition: impl FnOnce(&Request) -> bool,
     ) -> Option<u64> {
         let mut number = None;
@@ -197,7 +197,7 @@ impl Lockout {
             }
             *now = Request {
                 number: now.number + 1,
-                target: request_if,
+                target,
                 may_unlock: false,
             };
             number = Some(now.number);
@@ -287,6 +287,7 @@ fn describe(error: CallError) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
+    use meridian_home::Outcome;
     use meridian_revlog::topology::Topology;
 
     use super::*;
@@ -320,11 +321,20 @@ mod tests {
         (now.number, now.target)
     }
 
+    #[test]
+    fn grant_that_timed_out_may_still_take_effect() {
+        let is_final = |code, outcome| CallError::new(code, "failed", outcome).is_final();
+        assert!(is_final(Code::Unavailable, Outcome::NotSent));
+        assert!(is_final(Code::PermissionDenied, Outcome::Rejected));
+        assert!(!is_final(Code::Unavailable, Outcome::Rejected));
+        assert!(!is_final(Code::Unavailable, Outcome::Unknown));
+    }
+
     #[tokio::test]
     async fn late_unlock_is_ignored_after_demotion() {
         let lockout = Lockout::new(None);
         lockout.unlock().await;
-        assert_eq!(requested(&lockout), (0, Target::Unchanged),);
+        assert_eq!(requested(&lockout), (0, Target::Unchanged));
         lockout.allow_unlock();
         lockout.unlock().await;
         assert_eq!(requested(&lockout), (1, Target::Unlocked));

@@ -41,7 +41,7 @@ pub(super) enum Event {
     Read(Option<(Topology, Revision)>, Revision),
     /// The read failed and will be retried.
     ReadFailed,
-    /// The record that is being written, with its signature. Precedes [`Event::WriteOutcome`].
+    /// The record that is being written, with its signature. Precedes [`Event::Wrote`].
     Signed(Topology),
     /// The hub has a new certificate, so the home must sign its record again.
     CertificateChanged,

@@ -331,7 +331,7 @@ mod tests {
         let none = read(&site.cluster).await.unwrap();
         assert!(none.record.is_none());
         let WriteOutcome::Applied(at) = site.write(&first(), Revision::ZERO, None).await else {
-            panic!("there is none yet");
+            panic!("the first write was not applied");
         };
         let refused = site.write(&first(), Revision::ZERO, None).await;
         assert_eq!(refused, WriteOutcome::Conflict);
@@ -423,7 +423,7 @@ mod tests {
         };
         let both = async {
             tokio::select! {
-                () = watching => panic!("it does not end"),
+                () = watching => panic!("the watch ended"),
                 () = writing => {}
             }
         };

@@ -47,7 +47,7 @@ impl Contents {
         let is_later = self
             .record
             .as_ref()
-            .is_none_or(|contents| record.supersedes(contents));
+            .is_none_or(|saved| record.supersedes(saved));
         record.epoch > self.epoch
             || (record.epoch == self.epoch
                 && !matches!(record.phase, Phase::Fenced { .. })

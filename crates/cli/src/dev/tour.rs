@@ -41,7 +41,7 @@ pub(super) async fn run(round_trip: Duration) -> Result<Exit> {
     let metrics = Metrics::install("tour", "tour")?;
     wire::describe_metrics();
     let result = tokio::select! {
-        result = play(dir.path().to_owned(), round_trip, metrics, &root) => result,
+        result = run_sites(dir.path().to_owned(), round_trip, metrics, &root) => result,
         _ = signals.next() => {
             show("stopped");
             return Ok(Exit::Interrupted);
@@ -56,7 +56,7 @@ pub(super) async fn run(round_trip: Duration) -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-async fn play(
+async fn run_sites(
     dir: std::path::PathBuf,
     round_trip: Duration,
     metrics: Metrics,
@@ -77,10 +77,10 @@ async fn steps(world: &mut World) -> Result<()> {
     writes_and_watches(world).await?;
     let writer = Writer::start(world.sites[AP].gateway_client()?);
     switchover(world, &writer).await?;
-    let lost = cut_and_fail_over(world, &writer).await?;
+    let lost = failover(world, &writer).await?;
     return_of_old_home(world, lost).await?;
     rebuild(world).await?;
-    all_equal(world, writer.next_write().await?.written).await
+    check_clusters_equal(world, writer.next_write().await?.written).await
 }
 
 async fn writes_and_watches(world: &World) -> Result<()> {
@@ -120,12 +120,13 @@ async fn switchover(world: &World, writer: &Writer) -> Result<()> {
         stats.written, stats.refused, stats.longest
     ));
     show(&format!(
-        "   us   watch received {seen} of them in order, without a gap or an error"
+        "   us   watch received {seen} of them in order, without a gap ({} reconnects)",
+        watch.reconnects
     ));
     Ok(())
 }
 
-async fn cut_and_fail_over(world: &mut World, writer: &Writer) -> Result<u64> {
+async fn failover(world: &mut World, writer: &Writer) -> Result<u64> {
     show("\n3. Failover: eu's hub fails, and its cluster accepts two writes that no standby gets");
     world.sites[EU].stop_hub().await;
     let client = world.sites[EU].cluster_client()?;
@@ -178,7 +179,7 @@ async fn rebuild(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-async fn all_equal(world: &World, written: u64) -> Result<()> {
+async fn check_clusters_equal(world: &World, written: u64) -> Result<()> {
     let at = world.sites[AP]
         .cluster_client()?
         .read_index()
@@ -217,7 +218,7 @@ async fn wait_for_revision(site: &world::Site, revision: Revision) -> Result<()>
         anyhow::Ok(())
     };
     let reached = tokio::time::timeout(STEP_TIMEOUT, reaching).await;
-    reached.with_context(|| format!("{} does not reach revision {revision}", site.region))?
+    reached.with_context(|| format!("{} did not reach revision {revision}", site.region))?
 }
 
 /// Waits until `home` leads and `others` mirror it.
@@ -239,7 +240,7 @@ async fn wait_for_stage(world: &World, site: usize, stage: &str) -> Result<()> {
     wait_until(&world.sites[site], stage, |status| status["stage"] == stage).await
 }
 
-async fn wait_until(site: &world::Site, what: &str, holds: impl Fn(&Value) -> bool) -> Result<()> {
+async fn wait_until(site: &world::Site, what: &str, condition: impl Fn(&Value) -> bool) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         let result = fetch::get(&site.admin, "/move.json").await;
@@ -247,7 +248,7 @@ async fn wait_until(site: &world::Site, what: &str, holds: impl Fn(&Value) -> bo
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
         let status: Value = status.unwrap_or_default();
-        if holds(&status) {
+        if condition(&status) {
             return Ok(());
         }
         ensure!(

@@ -10,6 +10,7 @@ use rcgen::{
     PKCS_ECDSA_P256_SHA256, RevokedCertParams, SanType, SerialNumber,
 };
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject};
+use x509_parser::extensions::GeneralName;
 
 pub(super) const AUTHORITY_DAYS: u32 = 3650;
 const AUTHORITY_NAME: &str = "Meridian development authority";
@@ -32,6 +33,30 @@ pub(crate) enum Privilege {
     /// A gateway that may access only keys with these prefixes.
     Restricted(Vec<String>),
     Hub,
+}
+
+impl Privilege {
+    /// Returns whether `certificate` (PEM) is restricted to prefixes, and `self` allows other keys.
+    pub(super) fn exceeds_prefixes_of(&self, certificate: &str) -> Result<bool> {
+        let der = CertificateDer::from_pem_slice(certificate.as_bytes())?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
+        let names = parsed.subject_alternative_name()?;
+        let names = names.iter().flat_map(|names| &names.value.general_names);
+        let allowed = Vec::from_iter(names.filter_map(|name| match name {
+            GeneralName::URI(uri) if uri.starts_with(&prefix_uri(b"")) => Some(*uri),
+            _ => None,
+        }));
+        // Each byte is encoded separately, so the URIs compare like the prefixes.
+        let is_allowed = |prefix: &String| {
+            let uri = prefix_uri(prefix.as_bytes());
+            allowed.iter().any(|old| uri.starts_with(*old))
+        };
+        Ok(match self {
+            _ if allowed.is_empty() => false,
+            Self::Restricted(prefixes) => !prefixes.iter().all(is_allowed),
+            Self::Node | Self::Hub => true,
+        })
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +83,7 @@ impl Authority {
         let params = authority_params()?;
         let cert = params
             .self_signed(&key)
-            .context("sign the authority's certificate")?;
+            .context("sign the CA certificate")?;
         let issued = Issued {
             cert: cert.pem(),
             key: key.serialize_pem(),
@@ -69,9 +94,9 @@ impl Authority {
 
     /// Loads a CA that [`Authority::create`] created, and checks that the key matches the certificate.
     pub(super) fn open(files: &Issued) -> Result<Self> {
-        let key = KeyPair::from_pem(&files.key).context("read the authority's key")?;
+        let key = KeyPair::from_pem(&files.key).context("read the CA key")?;
         let cert = CertificateDer::from_pem_slice(files.cert.as_bytes())
-            .context("read the authority's certificate")?;
+            .context("read the CA certificate")?;
         let params = authority_params()?;
         let expected = params.self_signed(&key).context("use the CA key")?;
         let (_, expected) = x509_parser::parse_x509_certificate(expected.der())?;

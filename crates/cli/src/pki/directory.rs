@@ -87,6 +87,13 @@ impl CaDirectory {
         Ok(files)
     }
 
+    /// Returns whether `subject` may access keys that the node's existing certificate excludes.
+    pub(super) fn would_widen(&self, subject: &Subject) -> bool {
+        let existing = read(&files_of(&self.dir, subject).cert);
+        // A missing or damaged certificate must not prevent issuing a new one.
+        existing.is_ok_and(|pem| subject.privilege.exceeds_prefixes_of(&pem).unwrap_or(false))
+    }
+
     /// Adds the certificate in the file `certificate` to the revocation list.
     pub(super) fn revoke(&self, certificate: &Path) -> Result<()> {
         let path = self.crl();

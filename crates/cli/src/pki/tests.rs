@@ -44,7 +44,7 @@ fn in_days(days: u64) -> UnixTime {
 }
 
 /// Returns whether `leaf` is valid for the server `name` in `days` days.
-fn serves(ca: &Path, leaf: &Path, name: &'static str, days: u64) -> bool {
+fn is_valid_server(ca: &Path, leaf: &Path, name: &'static str, days: u64) -> bool {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = WebPkiServerVerifier::builder_with_provider(roots(ca), provider)
         .build()
@@ -56,7 +56,7 @@ fn serves(ca: &Path, leaf: &Path, name: &'static str, days: u64) -> bool {
 }
 
 /// Returns whether `leaf` is a valid client certificate.
-fn admits(ca: &Path, leaf: &Path) -> bool {
+fn is_valid_client(ca: &Path, leaf: &Path) -> bool {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(ca), provider)
         .build()
@@ -80,12 +80,12 @@ fn only_hub_certificates_have_the_hub_name() {
         (&hub, "meridian://us/hub-1"),
         (&gateway, "meridian://eu/gateway-1"),
     ] {
-        assert!(serves(&files.ca, &files.cert, "node.meridian.internal", 0));
-        assert!(admits(&files.ca, &files.cert));
+        assert!(is_valid_server(&files.ca, &files.cert, "node.meridian.internal", 0));
+        assert!(is_valid_client(&files.ca, &files.cert));
         assert!(contains(&files.cert, uri), "{uri}");
     }
-    assert!(serves(&hub.ca, &hub.cert, "hub.meridian.internal", 0));
-    assert!(!serves(
+    assert!(is_valid_server(&hub.ca, &hub.cert, "hub.meridian.internal", 0));
+    assert!(!is_valid_server(
         &gateway.ca,
         &gateway.cert,
         "hub.meridian.internal",
@@ -99,8 +99,8 @@ fn certificates_expire() {
     let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
     let files = ca.issue(&gateway(), Existing::Keep).unwrap();
     let name = "node.meridian.internal";
-    assert!(serves(&files.ca, &files.cert, name, 29));
-    assert!(!serves(&files.ca, &files.cert, name, 31));
+    assert!(is_valid_server(&files.ca, &files.cert, name, 29));
+    assert!(!is_valid_server(&files.ca, &files.cert, name, 31));
 }
 
 #[test]
@@ -110,17 +110,17 @@ fn other_ca_rejects_the_certificate() {
         .each_ref()
         .map(|dir| CaDirectory::create(dir.path(), Existing::Keep).unwrap());
     let files = one.issue(&gateway(), Existing::Keep).unwrap();
-    assert!(!admits(&other.ca(), &files.cert));
+    assert!(!is_valid_client(&other.ca(), &files.cert));
 }
 
 #[test]
-fn an_authority_that_was_opened_again_signs_as_before() {
+fn reopened_ca_issues_valid_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let first = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
     let before = first.issue(&hub(), Existing::Keep).unwrap();
     let again = CaDirectory::open(dir.path()).unwrap();
     let after = again.issue(&gateway(), Existing::Keep).unwrap();
-    assert!(admits(&before.ca, &after.cert));
+    assert!(is_valid_client(&before.ca, &after.cert));
     meridian_runtime::tls::server_config(&after.cert, &after.key, Some(&after.ca)).unwrap();
 }
 
@@ -160,7 +160,7 @@ fn files_are_overwritten_only_with_force() {
     assert!(text.contains("--force overwrites"), "{text}");
     assert!(ca.issue(&hub(), Existing::Keep).is_err());
     assert_eq!(read(), before);
-    assert!(!dir.path().join("eu").exists(),);
+    assert!(!dir.path().join("eu").exists());
 
     init(Init {
         dir: dir.path().to_owned(),
@@ -173,7 +173,7 @@ fn files_are_overwritten_only_with_force() {
 }
 
 #[test]
-fn an_authority_with_the_key_of_another_is_refused() {
+fn mismatched_ca_key_is_rejected() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     for dir in &dirs {
         CaDirectory::create(dir.path(), Existing::Keep).unwrap();
@@ -223,5 +223,28 @@ fn nodes_are_named_by_region_and_name() {
     assert_eq!((&*node.region, &*node.name), ("eu", "gateway-1"));
     for text in ["gateway-1", "/a", "eu/", "eu/a/b", "../a", "e u/a"] {
         assert!(node_name(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn renewal_that_widens_a_prefix_restriction_is_detected() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
+    let restricted = |prefixes: &str| Subject {
+        privilege: Privilege::Restricted(prefixes.split(',').map(str::to_owned).collect()),
+        ..gateway()
+    };
+    assert!(!ca.would_widen(&gateway()));
+    ca.issue(&gateway(), Existing::Keep).unwrap();
+    assert!(!ca.would_widen(&gateway()));
+    ca.issue(&restricted("a/,b c/"), Existing::Replace).unwrap();
+    assert!(ca.would_widen(&gateway()));
+    for (prefixes, widens) in [
+        ("a/,b c/", false),
+        ("a/x", false),
+        ("a", true),
+        ("a/,c/", true),
+    ] {
+        assert_eq!(ca.would_widen(&restricted(prefixes)), widens, "{prefixes}");
     }
 }

@@ -373,8 +373,8 @@ mod tests {
                 value: format!("{n}").into(),
                 lease: LeaseId::NONE,
             };
-            let facts = cluster.transact(&[], &[put]).await.unwrap().header;
-            revisions.push(facts.revision);
+            let header = cluster.transact(&[], &[put]).await.unwrap().header;
+            revisions.push(header.revision);
         }
         (cluster, revisions[0], revisions[WRITES - 1])
     }

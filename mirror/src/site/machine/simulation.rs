@@ -292,7 +292,7 @@ impl World {
                     let is_base = base == number(node.log.len()).get();
                     assert!(
                         is_base || self.bug == Bug::WrongBase,
-                        "an epoch begins elsewhere"
+                        "an epoch started at the wrong revision"
                     );
                 }
             }
@@ -375,7 +375,7 @@ impl World {
         }
         node.log.push(entry.clone());
         node.guard = node.log.len();
-        assert_eq!(node.log.len(), n, "a mirror's revision landed elsewhere");
+        assert_eq!(node.log.len(), n, "a mirrored write got the wrong revision");
         if !matches!(entry, Entry::Write(_)) && node.up {
             let run = node.run;
             self.net.push(Message::Read(at, run));

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_home::{
-    RangeChanges,
+    RangeChanges, WatchError,
     cluster::{Cluster, WriteOp},
 };
 use meridian_keyspace::{Change, KeyRange, LeaseId, Revision};
@@ -21,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 const TIMEOUT: Duration = Duration::from_secs(30);
+const RECONNECTS_MAX: u32 = 3;
 
 /// The key that [`Writer`] writes.
 pub(super) const COUNTER: &str = "counter";
@@ -37,6 +38,11 @@ pub(super) async fn put(client: &Cluster, key: &str, value: &str) -> Result<Revi
 
 /// A watch of one key.
 pub(super) struct Watch {
+    client: Cluster,
+    range: KeyRange,
+    /// The first revision that [`Watch::next`] has not returned.
+    from: Revision,
+    pub(super) reconnects: u32,
     changes: RangeChanges,
     waiting: VecDeque<Change>,
 }
@@ -47,7 +53,11 @@ impl Watch {
         let from = client.read_index().await?.revision.next();
         let range = KeyRange::from_wire(key.as_bytes(), b"");
         Ok(Self {
-            changes: client.home().watch_range(range, from).await?,
+            changes: client.home().watch_range(range.clone(), from).await?,
+            client: client.clone(),
+            range,
+            from,
+            reconnects: 0,
             waiting: VecDeque::new(),
         })
     }
@@ -55,11 +65,19 @@ impl Watch {
     pub(super) async fn next(&mut self) -> Result<(Revision, String)> {
         while self.waiting.is_empty() {
             let batch = timeout(TIMEOUT, self.changes.next()).await?;
-            self.waiting
-                .extend(batch.context("the watch ended")??.changes);
+            match batch.context("the watch ended")? {
+                // This watch requires a leader, so the gateway ends it if a move takes over 3 s.
+                Err(WatchError::Call(_)) if self.reconnects < RECONNECTS_MAX => {
+                    self.reconnects += 1;
+                    let home = self.client.home();
+                    self.changes = home.watch_range(self.range.clone(), self.from).await?;
+                }
+                batch => self.waiting.extend(batch?.changes),
+            }
         }
-        let change = self.waiting.pop_front().context("a change")?;
-        let event = change.events.first().context("an event")?;
+        let change = self.waiting.pop_front().context("the watch returned no change")?;
+        self.from = change.revision.next();
+        let event = change.events.first().context("a change has no event")?;
         let value = String::from_utf8_lossy(event.record.fields().value).into_owned();
         Ok((change.revision, value))
     }

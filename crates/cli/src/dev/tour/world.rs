@@ -50,9 +50,9 @@ pub(super) struct Site {
     /// The address of the proxy in front of the hub.
     public_address: SocketAddr,
     proxy: Option<TaskGroup>,
-    cluster_at: SocketAddr,
-    gateway_at: SocketAddr,
-    admin_at: SocketAddr,
+    cluster_address: SocketAddr,
+    gateway_address: SocketAddr,
+    admin_address: SocketAddr,
     pub(super) admin: AdminClient,
     cluster: Option<(Gateway, TaskGroup)>,
     hub: Option<(Node, TaskGroup)>,
@@ -144,7 +144,7 @@ impl Site {
             days: NODE_DAYS,
         };
         let files = ca.issue(&subject, Existing::Replace)?;
-        let (cluster_at, gateway_at, admin_at) = (free_tcp()?, free_tcp()?, free_tcp()?);
+        let (cluster_address, gateway_address, admin_address) = (free_tcp()?, free_tcp()?, free_tcp()?);
         Ok(Self {
             region,
             dir: dir.join(region),
@@ -152,10 +152,10 @@ impl Site {
             table: table.to_owned(),
             public_address,
             proxy: None,
-            cluster_at,
-            gateway_at,
-            admin_at,
-            admin: AdminClient::new(admin_at.to_string().parse()?),
+            cluster_address,
+            gateway_address,
+            admin_address,
+            admin: AdminClient::new(admin_address.to_string().parse()?),
             cluster: None,
             hub: None,
             calls: root.child("calls"),
@@ -168,19 +168,19 @@ impl Site {
             dir,
             files: NodeFiles { ca, cert, key },
             table,
-            cluster_at,
-            gateway_at,
-            admin_at,
+            cluster_address,
+            gateway_address,
+            admin_address,
             ..
         } = self;
         let (node, state) = (free_udp()?, dir.join("site"));
         let text = format!(
             "[node]\nname = \"hub\"\nregion = \"{region}\"\ndrain_timeout = \"1s\"\n\n\
-             [home]\nendpoints = [\"http://{cluster_at}\"]\n\n[hub]\nlisten = \"{hub}\"\n\n\
+             [home]\nendpoints = [\"http://{cluster_address}\"]\n\n[hub]\nlisten = \"{hub}\"\n\n\
              [link]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n\
              [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{node}\"\npeer_wait = \"1s\"\n\n\
-             [move.sites]\n{table}\n[gateway.etcd]\nlisten = \"{gateway_at}\"\n\n\
-             [admin]\nlisten = \"{admin_at}\"\n",
+             [move.sites]\n{table}\n[gateway.etcd]\nlisten = \"{gateway_address}\"\n\n\
+             [admin]\nlisten = \"{admin_address}\"\n",
             REGIONS[0],
         );
         // The user's MERIDIAN__ variables are meant for their own nodes.
@@ -193,14 +193,14 @@ impl Site {
 
     pub(super) async fn start_cluster(&mut self) -> Result<()> {
         let tasks = TaskGroup::root(format!("cluster-{}", self.region));
-        let url = format!("http://{}", self.cluster_at);
+        let url = format!("http://{}", self.cluster_address);
         let home = open_home(self.dir.join("cluster"), vec![url.clone()], &tasks).await?;
         let plan = GatewayPlan {
             zookeeper: None,
             limits: Default::default(),
             engine: EngineConfig::new(format!("cluster-{}", self.region), self.region),
             etcd: Some(EtcdPlan {
-                listener: accept::bind(self.cluster_at)?,
+                listener: accept::bind(self.cluster_address)?,
                 tls: None,
                 browsers: Default::default(),
                 advertise: vec![url],
@@ -242,11 +242,11 @@ impl Site {
     }
 
     pub(super) fn cluster_client(&self) -> Result<Cluster> {
-        self.client(self.cluster_at)
+        self.client(self.cluster_address)
     }
 
     pub(super) fn gateway_client(&self) -> Result<Cluster> {
-        self.client(self.gateway_at)
+        self.client(self.gateway_address)
     }
 
     fn client(&self, at: SocketAddr) -> Result<Cluster> {
