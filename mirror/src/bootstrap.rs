@@ -22,7 +22,6 @@ pub use download::{
 pub use error::{BootstrapError, MemberError};
 pub use plan::{Bootstrapped, Plan, SnapshotInfo};
 pub(crate) use restore::drill_restore_arguments;
-pub use restore::shell_command;
-pub use restore::{BootstrapOptions, Commands, Fetch, LocalMembers, Member};
+pub use restore::{BootstrapOptions, Commands, Fetch, LocalMembers, Member, shell_command};
 pub use snapshot::fuzz_database;
 pub use tool::Tool;

@@ -34,7 +34,8 @@ pub(crate) async fn track_compactions(tracker: StatusTracker, home: Cluster, sta
             Ok(compacted) => compactions.observe(compacted.get(), status.home_revision),
             Err(error) => tracing::debug!(%error, "cannot read the home's compacted revision"),
         }
-        let mirrored = tracker.status().mirrored_revision;
+        let status = tracker.status();
+        let mirrored = status.mirrored_revision;
         // Keep the history of a broken standby for the operator to inspect.
         let may_compact = status.mode == Mode::Parity && !status.state.needs_bootstrap();
         if let Some(revision) = compactions.standby_target(mirrored).filter(|_| may_compact) {

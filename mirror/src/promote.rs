@@ -199,7 +199,7 @@ pub fn fuzz_record(value: &[u8]) {
     let _ = JournalEntry::decode(value);
 }
 
-/// Without renewals, the first leases would expire before the last ones are restored.
+/// Renews leases during `work`, so that the first do not expire before the last are restored.
 async fn renew_during<T, E>(
     standby: &Cluster,
     only: Option<&Mutex<BTreeSet<LeaseId>>>,

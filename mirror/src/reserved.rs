@@ -40,7 +40,7 @@ pub fn checkpoint(name: &str) -> Vec<u8> {
 /// Counts the calls of [`report_ignored`].
 pub(crate) const IGNORED_METRIC: &str = "meridian_reserved_keys_ignored_total";
 
-/// Reports a reserved key or lease whose contents Meridian did not write. The log is thinned out,
+/// Reports a reserved key or lease whose contents Meridian did not write. Logging is rate-limited,
 /// because the writer controls how often this happens.
 pub(crate) fn report_ignored(key: &[u8], reason: &'static str) {
     static COUNT: AtomicU64 = AtomicU64::new(1);

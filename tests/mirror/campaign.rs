@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::CompactionRequest;
-use meridian_tests::{campaign::Campaign as Told, wait::eventually};
+use meridian_tests::{campaign::Campaign as Options, wait::eventually};
 
 use crate::{
     FAULTS, REVISIONS_MIN, STALL_TIMEOUT, WRITES_PER_SECOND, compare,
@@ -31,7 +31,7 @@ pub(crate) struct Campaign {
     rng: fastrand::Rng,
     /// The faults remaining in this round.
     due: Vec<Fault>,
-    figures: BTreeMap<String, Vec<Duration>>,
+    catch_ups: BTreeMap<String, Vec<Duration>>,
     /// The last revision compared.
     compared: i64,
 }
@@ -42,37 +42,37 @@ pub(crate) struct Summary {
     pub(crate) revisions: i64,
     writes: u64,
     took: Duration,
-    figures: BTreeMap<String, Vec<Duration>>,
+    catch_ups: BTreeMap<String, Vec<Duration>>,
 }
 
 impl Campaign {
-    pub(crate) fn new(world: World, options: Told) -> Result<Self> {
+    pub(crate) fn new(world: World, options: Options) -> Result<Self> {
         let seed = options.seed;
-        let pace = if options.is_timed() {
+        let rate = if options.is_timed() {
             WRITES_PER_SECOND
         } else {
             WRITES_PER_SECOND / 4
         };
-        let workload = Workload::start(&world.home.endpoints(), pace, seed)?;
+        let workload = Workload::start(&world.home.endpoints(), rate, seed)?;
         Ok(Self {
             world,
             workload,
             rng: fastrand::Rng::with_seed(seed),
             due: Vec::new(),
-            figures: BTreeMap::new(),
+            catch_ups: BTreeMap::new(),
             compared: 0,
         })
     }
 
     /// Injects faults until the time or count limit is reached, then compares everything.
-    pub(crate) async fn run(&mut self, options: Told, most: u64) -> Result<Summary> {
+    pub(crate) async fn run(&mut self, options: Options, limit: u64) -> Result<Summary> {
         let started = Instant::now();
         let first = self.world.mark().await?;
         self.compared = first;
         let mut faults = 0;
-        while faults < most && !options.is_over(started) {
+        while faults < limit && !options.is_over(started) {
             let fault = self.next_fault();
-            self.one(faults, fault, options.is_timed())
+            self.inject(faults, fault, options.is_timed())
                 .await
                 .with_context(|| format!("{faults}: {fault:?}"))?;
             faults += 1;
@@ -81,8 +81,8 @@ impl Campaign {
                 self.compact().await?;
             }
         }
-        if most >= FAULTS {
-            eventually(STALL_TIMEOUT, "enough is written", || async {
+        if limit >= FAULTS {
+            eventually(STALL_TIMEOUT, "enough revisions exist", || async {
                 let written = self.world.mark().await? - first;
                 ensure!(written > REVISIONS_MIN, "{written} revisions");
                 anyhow::Ok(())
@@ -97,7 +97,7 @@ impl Campaign {
             revisions: self.compared - first,
             writes,
             took: started.elapsed(),
-            figures: std::mem::take(&mut self.figures),
+            catch_ups: std::mem::take(&mut self.catch_ups),
         })
     }
 
@@ -111,28 +111,28 @@ impl Campaign {
                 .collect();
             self.rng.shuffle(&mut self.due);
         }
-        self.due.pop().expect("there are kinds")
+        self.due.pop().expect("a round is never empty")
     }
 
-    async fn one(&mut self, number: u64, fault: Fault, is_long: bool) -> Result<()> {
-        let most = if is_long && self.rng.u8(..4) == 0 {
+    async fn inject(&mut self, number: u64, fault: Fault, is_long: bool) -> Result<()> {
+        let limit = if is_long && self.rng.u8(..4) == 0 {
             LONG_FAULT_MAX_MS
         } else {
             FAULT_MAX_MS
         };
-        let time = Duration::from_millis(self.rng.u64(100..most));
+        let time = Duration::from_millis(self.rng.u64(100..limit));
         println!("{number}: {fault:?} for {time:?}");
         fault.inject(&mut self.world, time, &mut self.rng).await?;
-        let over = Instant::now();
+        let reverted = Instant::now();
         let revision = self.world.mark().await?;
         let caught_up = self.world.wait_for_revision(revision, STALL_TIMEOUT).await;
         if caught_up.is_err() {
             caught_up.with_context(|| self.world.log_tails())?;
         }
-        self.figures
+        self.catch_ups
             .entry(format!("{fault:?}"))
             .or_default()
-            .push(over.elapsed());
+            .push(reverted.elapsed());
         Ok(())
     }
 
@@ -147,10 +147,10 @@ impl Campaign {
         for mirror in &mut self.world.mirrors {
             ensure!(!mirror.machine.has_ended(), "a mirror exited");
             let log = mirror.machine.log();
-            let wrong = log
+            let error = log
                 .lines()
                 .find(|line| line.contains("ERROR") || line.contains("panicked"));
-            ensure!(wrong.is_none(), "the mirror logged: {wrong:?}");
+            ensure!(error.is_none(), "the mirror logged: {error:?}");
         }
         Ok(())
     }
@@ -186,10 +186,10 @@ impl Campaign {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "catch-up time after a fault in ms: n, median, max")?;
-        for (kind, times) in &self.figures {
+        for (kind, times) in &self.catch_ups {
             let mut times = times.clone();
             times.sort_unstable();
-            let at = |place: usize| times[place].as_millis();
+            let at = |index: usize| times[index].as_millis();
             writeln!(
                 f,
                 "  {kind:<24} {:>4} {:>6} {:>6}",

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use meridian_etcd_api::etcdserverpb::{MemberListRequest, MoveLeaderRequest};
 use meridian_tests::{cluster::Cluster, wan::Gate};
+use tokio::time::sleep;
 
 use crate::world::World;
 
@@ -87,29 +88,29 @@ impl Fault {
         match self {
             Self::KillMirror => {
                 mirror.machine.kill();
-                last(time).await;
+                sleep(time).await;
                 mirror.machine.launch()?;
             }
             Self::KillMirrorRepeatedly => {
                 for _ in 0..KILLS {
                     mirror.machine.kill();
                     mirror.machine.launch()?;
-                    last(Duration::from_millis(rng.u64(..KILLS_PAUSE_MS))).await;
+                    sleep(Duration::from_millis(rng.u64(..KILLS_PAUSE_MS))).await;
                 }
             }
             Self::FreezeMirror => {
                 mirror.machine.freeze()?;
-                last(time).await;
+                sleep(time).await;
                 mirror.machine.thaw()?;
             }
             Self::CutHome | Self::StallHome => {
                 mirror.gate_home(self.gate());
-                last(time).await;
+                sleep(time).await;
                 mirror.gate_home(Gate::Open);
             }
             Self::CutStandby | Self::StallStandby => {
                 mirror.gate_standby(self.gate());
-                last(time).await;
+                sleep(time).await;
                 mirror.gate_standby(Gate::Open);
             }
             Self::KillStandbyLeader => kill(&mut world.standby, time).await?,
@@ -131,9 +132,9 @@ impl Fault {
             Self::TwoMirrors => {
                 other.machine.launch()?;
                 other.machine.ready().await?;
-                last(time).await;
+                sleep(time).await;
                 mirror.machine.kill();
-                last(time).await;
+                sleep(time).await;
                 mirror.machine.launch()?;
                 other.machine.terminate()?;
                 other.machine.stopped().await?;
@@ -150,21 +151,17 @@ impl Fault {
     }
 }
 
-async fn last(time: Duration) {
-    tokio::time::sleep(time).await;
-}
-
 async fn kill(cluster: &mut Cluster, time: Duration) -> Result<()> {
     let leader = cluster.leader().await?;
     cluster.kill(leader);
-    last(time).await;
+    sleep(time).await;
     cluster.restart(leader)?;
     cluster.wait_healthy(leader).await
 }
 
 async fn freeze(cluster: &Cluster, member: usize, time: Duration) -> Result<()> {
     cluster.pause(member)?;
-    last(time).await;
+    sleep(time).await;
     cluster.resume(member)
 }
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    campaign::{Campaign as Told, env_number},
+    campaign::{Campaign as Options, env_number},
     release::Release,
 };
 
@@ -49,13 +49,13 @@ fn release() -> Result<&'static Release> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn standby_matches_the_home_after_all_faults() -> Result<()> {
-    let options = Told::from_env();
-    let most = env_number("MERIDIAN_FAULTS");
-    let most = most.unwrap_or(if options.is_timed() { u64::MAX } else { FAULTS });
+    let options = Options::from_env();
+    let faults_max = env_number("MERIDIAN_FAULTS");
+    let faults_max = faults_max.unwrap_or(if options.is_timed() { u64::MAX } else { FAULTS });
     println!("MERIDIAN_SEED={}", options.seed);
     run(
         options,
-        most,
+        faults_max,
         World::start(release()?, 3, raft_proposals(options)).await?,
     )
     .await
@@ -69,7 +69,7 @@ async fn the_oldest_release_is_mirrored_too() -> Result<()> {
         println!("skipped: only one release of etcd is installed");
         return Ok(());
     }
-    let options = Told::from_env();
+    let options = Options::from_env();
     run(
         options,
         3,
@@ -80,19 +80,19 @@ async fn the_oldest_release_is_mirrored_too() -> Result<()> {
 }
 
 /// Decides whether the mirror sends raft proposals or pipelined transactions.
-fn raft_proposals(options: Told) -> bool {
+fn raft_proposals(options: Options) -> bool {
     options.seed.is_multiple_of(2)
 }
 
-async fn run(options: Told, most: u64, world: World) -> Result<()> {
+async fn run(options: Options, faults_max: u64, world: World) -> Result<()> {
     let mut campaign = Campaign::new(world, options)?;
-    let ended = campaign.run(options, most).await;
-    let ended = ended.with_context(|| campaign.world.log_tails())?;
-    println!("{ended}");
+    let summary = campaign.run(options, faults_max).await;
+    let summary = summary.with_context(|| campaign.world.log_tails())?;
+    println!("{summary}");
     ensure!(
-        ended.revisions > REVISIONS_MIN || ended.faults < FAULTS,
+        summary.revisions > REVISIONS_MIN || summary.faults < FAULTS,
         "only {} revisions were written",
-        ended.revisions
+        summary.revisions
     );
     Ok(())
 }

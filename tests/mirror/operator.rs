@@ -214,8 +214,8 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
 /// Puts the largest value that the home accepts, and returns the revision.
 async fn largest(home: &Client) -> Result<i64> {
     // Start at etcd's default request limit, minus the overhead of a put.
-    for beside in 8..200 {
-        let value = vec![b'v'; 1_572_864 - beside];
+    for overhead in 8..200 {
+        let value = vec![b'v'; 1_572_864 - overhead];
         match home.put(request::put("largest", value)).await {
             Ok(response) => return expect::revision(response.header.as_ref()),
             Err(status) => expect::same("the refusal", status.code(), Code::InvalidArgument)?,

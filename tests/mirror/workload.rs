@@ -39,7 +39,7 @@ const LEASES_MAX: usize = 20;
 
 #[derive(Debug)]
 pub(crate) struct Workload {
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -47,7 +47,7 @@ pub(crate) struct Workload {
 impl Workload {
     /// Starts one writer per member, and one for large prefix deletes.
     pub(crate) fn start(urls: &[String], writes_per_second: u32, seed: u64) -> Result<Self> {
-        let (over, done) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
+        let (stop, done) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
         let mut tasks = Vec::new();
         for number in 0..=urls.len() {
             let clients = urls.iter().map(|url| Client::connect(url));
@@ -56,7 +56,7 @@ impl Workload {
                 turn: number,
                 rng: fastrand::Rng::with_seed(seed.wrapping_add(number as u64)),
                 leases: Vec::new(),
-                over: over.clone(),
+                stop: stop.clone(),
                 done: done.clone(),
             };
             tasks.push(if number == urls.len() {
@@ -65,12 +65,12 @@ impl Workload {
                 tokio::spawn(writer.work(Duration::from_secs(1) / writes_per_second))
             });
         }
-        Ok(Self { over, done, tasks })
+        Ok(Self { stop, done, tasks })
     }
 
     /// Stops the writers and returns the number of acknowledged writes.
     pub(crate) async fn end(&mut self) -> Result<u64> {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
             within(TIMEOUT, "a writer ends", task).await??;
         }
@@ -83,21 +83,21 @@ struct Writer {
     turn: usize,
     rng: fastrand::Rng,
     leases: Vec<i64>,
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
 }
 
 impl Writer {
     fn is_stopped(&self) -> bool {
-        self.over.load(Ordering::Relaxed)
+        self.stop.load(Ordering::Relaxed)
     }
 
     fn client(&self) -> Client {
         self.clients[self.turn % self.clients.len()].clone()
     }
 
-    async fn work(mut self, every: Duration) {
-        let mut clock = tokio::time::interval(every);
+    async fn work(mut self, interval: Duration) {
+        let mut clock = tokio::time::interval(interval);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !self.is_stopped() {
             clock.tick().await;
@@ -146,7 +146,7 @@ impl Writer {
             500..580 => drop(client.delete(request::delete(self.key())).await?),
             580..700 => drop(client.txn(self.mixed_txn()).await?),
             700..770 => self.short_lived_key(&client).await?,
-            770..790 => drop(client.txn(self.long()).await?),
+            770..790 => drop(client.txn(self.wide_txn()).await?),
             790..794 => drop(client.txn(self.nested()).await?),
             794..810 => {
                 let prefix = format!("k/{:02}", self.rng.u64(..KEYS / 10));
@@ -185,7 +185,7 @@ impl Writer {
         request::txn(ops.collect())
     }
 
-    fn long(&mut self) -> TxnRequest {
+    fn wide_txn(&mut self) -> TxnRequest {
         let turn = self.rng.u8(..3);
         let value = self.value();
         let puts =
@@ -242,8 +242,8 @@ impl Writer {
         if self.leases.is_empty() {
             return Ok(());
         }
-        let place = self.rng.usize(..self.leases.len());
-        let id = self.leases.swap_remove(place);
+        let index = self.rng.usize(..self.leases.len());
+        let id = self.leases.swap_remove(index);
         client.lease_revoke(LeaseRevokeRequest { id }).await?;
         Ok(())
     }
@@ -255,7 +255,7 @@ const LARGE_DELETE_INTERVAL: Duration = Duration::from_secs(8);
 
 const KEY_PADDING: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-fn many(n: u64) -> Bytes {
+fn long_key(n: u64) -> Bytes {
     format!("many/{}/{n:05}", KEY_PADDING.repeat(6)).into()
 }
 
@@ -268,7 +268,7 @@ impl Writer {
         while !self.is_stopped() {
             clock.tick().await;
             for first in (0..LARGE_PREFIX_KEYS).step_by(TXN_PUTS as usize) {
-                let puts = (first..first + TXN_PUTS).map(|n| request::op_put(many(n), "m"));
+                let puts = (first..first + TXN_PUTS).map(|n| request::op_put(long_key(n), "m"));
                 let client = self.client();
                 let txn = client.txn(request::txn(puts.collect()));
                 match tokio::time::timeout(WRITE_TIMEOUT, txn).await {
@@ -276,7 +276,7 @@ impl Writer {
                     Ok(Err(_)) | Err(_) => self.turn += 1,
                 }
             }
-            let stays = self.rng.u64(..LARGE_PREFIX_KEYS);
+            let spared = self.rng.u64(..LARGE_PREFIX_KEYS);
             let range = |key: Bytes, range_end: Bytes| {
                 request::op_delete(DeleteRangeRequest {
                     key,
@@ -285,10 +285,10 @@ impl Writer {
                 })
             };
             let ops = match self.rng.bool() {
-                true => vec![range(many(0), many(LARGE_PREFIX_KEYS))],
+                true => vec![range(long_key(0), long_key(LARGE_PREFIX_KEYS))],
                 false => vec![
-                    range(many(0), many(stays)),
-                    range(many(stays + 1), many(LARGE_PREFIX_KEYS)),
+                    range(long_key(0), long_key(spared)),
+                    range(long_key(spared + 1), long_key(LARGE_PREFIX_KEYS)),
                 ],
             };
             drop(self.client().txn(request::txn(ops)).await);

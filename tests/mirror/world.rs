@@ -39,7 +39,7 @@ impl World {
     ) -> Result<Self> {
         let plan = EtcdConfig::new(release, members);
         let home = Cluster::start(&plan).await?;
-        history(&home.connect(0)?).await?;
+        write_history(&home.connect(0)?).await?;
         let standby = standby::restored(&home, &plan.flag(STANDBY_LIMIT_FLAG)).await?;
         let mut world = Self::between(home, standby, raft_proposals).await?;
         world.mirrors[0].machine.launch()?;
@@ -84,7 +84,7 @@ impl World {
                 match within(CALL_TIMEOUT, "a put", put).await {
                     Ok(Ok(response)) => return expect::revision(response.header.as_ref()),
                     Ok(Err(status)) => last_error = status.into(),
-                    Err(late) => last_error = late,
+                    Err(error) => last_error = error,
                 }
             }
             Err(last_error)
@@ -122,14 +122,14 @@ pub(crate) async fn current_revision(cluster: &Cluster) -> Result<i64> {
         match within(CALL_TIMEOUT, "a read", client.range(request::get("any"))).await {
             Ok(Ok(response)) => return expect::revision(response.header.as_ref()),
             Ok(Err(status)) => last_error = status.into(),
-            Err(late) => last_error = late,
+            Err(error) => last_error = error,
         }
     }
     Err(last_error)
 }
 
 /// Writes the home's history before the bootstrap: versions, deletes, unusual keys and leases.
-async fn history(home: &Client) -> Result<()> {
+async fn write_history(home: &Client) -> Result<()> {
     for n in 0..200 {
         home.put(request::put(format!("old/{n:03}"), format!("value {n}")))
             .await?;

@@ -198,15 +198,16 @@ fn dev(dir: &Path) -> Command {
 }
 
 /// Reads lines up to one that begins with `start`.
-fn read_until(stdout: &mut BufReader<ChildStdout>, start: &str) -> Vec<String> {
+fn read_until(stdout: &mut BufReader<ChildStdout>, start: &str) -> Option<Vec<String>> {
     let mut lines = Vec::new();
     loop {
         let mut line = String::new();
-        let read = stdout.read_line(&mut line).unwrap();
-        assert!(read > 0, "it ended before {start:?}, after {lines:#?}");
+        if stdout.read_line(&mut line).unwrap() == 0 {
+            return None;
+        }
         lines.push(line.trim_end().to_owned());
         if line.starts_with(start) {
-            return lines;
+            return Some(lines);
         }
     }
 }
@@ -247,7 +248,9 @@ impl Dev {
             .spawn()
             .unwrap();
         let mut stdout = BufReader::new(child.stdout.take().unwrap());
-        let lines = read_until(&mut stdout, "us: revision ");
+        let Some(lines) = read_until(&mut stdout, "us: revision ") else {
+            panic!("exited at startup: {:?}", child.wait_with_output());
+        };
         Self {
             child,
             stdout,

@@ -159,8 +159,7 @@ impl BootstrapOptions {
     }
 
     /// The cluster token for a snapshot. etcd derives the cluster id from it, so a rebuilt cluster
-    /// differs
-    /// from its predecessor, and members restored from different snapshots reject each other.
+    /// differs from its predecessor. Members restored from different snapshots reject each other.
     fn token_for(&self, sha256: &str) -> String {
         format!("{}-{sha256:.8}", self.token)
     }

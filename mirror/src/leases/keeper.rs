@@ -22,7 +22,7 @@ use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, RwLock},
-    time::sleep,
+    time::{self, sleep},
 };
 use tonic::Code;
 
@@ -49,7 +49,7 @@ const SYNC_IDLE_FACTOR: u32 = 20;
 const SYNCS_PER_STANDBY_LIST: u32 = 4;
 const SYNC_FAILURES_BEFORE_WARNING: u32 = 8;
 
-/// Hides the round trip to the home.
+/// Each grant first reads the TTL from the home, which takes a WAN round trip.
 const CONCURRENT_GRANTS: usize = 64;
 const CONCURRENT_CALLS: usize = 32;
 const CONFIRMATIONS_PER_SYNC: usize = 512;
@@ -69,7 +69,7 @@ const MARKER_MISSES_MAX: u32 = 3;
 /// What the keeper may do on the standby.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
-    /// It could be any cluster. Leases are renewed only if it has a parity marker.
+    /// The standby could be any cluster. Leases are renewed only if it has a parity marker.
     Unchecked,
     /// The standby has passed the mirror's checks.
     Admitted,
@@ -578,12 +578,14 @@ impl LeaseKeeper {
 
 /// The time since which all calls to the home have failed.
 #[derive(Default)]
-struct HomeHealth(Mutex<Option<Instant>>);
+struct HomeHealth(Mutex<Option<time::Instant>>);
 
 impl HomeHealth {
     fn record<T>(&self, result: Result<T, CallError>) -> Result<T, CallError> {
         let mut since = self.0.lock();
-        *since = result.is_err().then(|| since.unwrap_or_else(Instant::now));
+        *since = result
+            .is_err()
+            .then(|| since.unwrap_or_else(time::Instant::now));
         result
     }
 
@@ -626,7 +628,7 @@ mod tests {
         let fail = || health.record::<()>(Err(unavailable("down"))).unwrap_err();
         fail();
         assert!(!health.is_lost());
-        *health.0.lock() = Some(Instant::now() - HOME_LOST_TIMEOUT - SYNC_INTERVAL);
+        *health.0.lock() = Some(time::Instant::now() - HOME_LOST_TIMEOUT - SYNC_INTERVAL);
         fail();
         assert!(health.is_lost());
         health.record(Ok(())).unwrap();

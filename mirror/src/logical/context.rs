@@ -217,7 +217,7 @@ impl Context {
     }
 
     /// Repeats a call to the standby until it succeeds. The status shows the failures.
-    pub(super) async fn persist<T, F>(
+    pub(super) async fn retry<T, F>(
         &self,
         phase: Phase,
         request_bytes: usize,
@@ -247,7 +247,7 @@ impl Context {
         let mut read = RangeRead::of(range);
         read.limit = limit;
         let call = || self.standby.range(read.clone());
-        self.persist(Phase::Copying, 0, call).await
+        self.retry(Phase::Copying, 0, call).await
     }
 
     pub(super) async fn home_header(&self) -> Result<ResponseHeader, Stop> {
@@ -260,7 +260,7 @@ impl Context {
         home: Option<&ResponseHeader>,
     ) -> Result<Option<Record>, LogicalError> {
         let call = || self.standby.get(&self.checkpoint_key);
-        let (standby, record) = self.persist(Phase::Copying, 0, call).await;
+        let (standby, record) = self.retry(Phase::Copying, 0, call).await;
         let id = standby.cluster_id;
         if id != 0 && home.is_some_and(|home| home.cluster_id == id) {
             return Err(LogicalError::SameCluster { id });
@@ -272,7 +272,7 @@ impl Context {
     pub(super) async fn check_not_promoted(&self) -> Result<(), LogicalError> {
         let name = self.config.name.clone();
         let call = || is_promoted(&self.standby, Some(&name));
-        if self.persist(Phase::Copying, 0, call).await {
+        if self.retry(Phase::Copying, 0, call).await {
             return Err(LogicalError::Promoted { name });
         }
         Ok(())
@@ -351,7 +351,7 @@ impl Context {
     /// Returns the configured hold, or the standby's effective hold if that is shorter.
     pub(super) async fn max_checkpoint_age(&self) -> Duration {
         let call = || current_logical_hold(&self.standby);
-        let hold = self.persist(Phase::Copying, 0, call).await;
+        let hold = self.retry(Phase::Copying, 0, call).await;
         let hold = hold.map_or(Duration::MAX, Hold::duration);
         hold.min(self.config.stale_after)
     }

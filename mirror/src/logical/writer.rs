@@ -167,7 +167,7 @@ async fn write(
     };
     let mut is_retry = false;
     let call = || attempt(mem::replace(&mut is_retry, true));
-    let revision = context.persist(next.phase, bytes, call).await?;
+    let revision = context.retry(next.phase, bytes, call).await?;
     metrics::counter!(TRANSACTIONS).increment(1);
     metrics::counter!(OPERATIONS).increment(request.ops.len() as u64);
     Ok((next, revision))

@@ -137,7 +137,8 @@ fn continues_run(previous: &WriteOp, next: &WriteOp) -> bool {
     low < high && !(&low[..]..=&high[..]).contains(&GUARD)
 }
 
-/// An unbounded delete must be replayed as such, or etcd would reject the put that follows it.
+/// Returns the operations that repeat `records`. An unbounded delete must be replayed as such, or
+/// etcd would reject the put that follows it.
 ///
 /// If it also deletes the guard, later puts get a sub-revision one higher than at the home.
 /// `HashKV` shows that until those keys are written again.

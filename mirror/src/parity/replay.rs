@@ -41,7 +41,7 @@ use crate::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const MEMBER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A former leader still works, but forwards every request.
+/// How often to look for a new leader. A follower is slower, because it forwards every request.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const FAILURE_DELAY: Duration = Duration::from_millis(50);
@@ -55,7 +55,8 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 const SWEEP_BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A change of users or roles fails one batch of proposals. A closed port fails them all, slowly.
+/// The pause after failed proposals. It starts short, because a change of users or roles fails only
+/// one batch. It grows long, because an unreachable peer port makes every batch time out.
 const PROPOSAL_BACKOFF: Retry = Retry::with_delays(1000, 300_000);
 const QUEUE_REVISIONS: usize = 1024;
 const QUEUE_BYTES: usize = 8 << 20;

@@ -25,7 +25,10 @@ use crate::{
     retry::{Failure, NO_SPACE_MESSAGE},
 };
 
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
+/// etcd sends a past revision together with up to 999 later ones, which can take long. If this
+/// timeout is too short, a mirror with a large backlog never starts.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A home that is paused for a switchover does not respond to the check at all.
 const PAUSED_HOME_TIMEOUT: Duration = Duration::from_secs(2);
@@ -210,7 +213,7 @@ async fn has_same_commit(source: &Source, standby: &Cluster, at: Revision) -> Re
         commit_at(standby, at, None),
     );
     let timed_out = |_| Stop::Unavailable(format!("reading revision {at} timed out"));
-    let both = timeout(HISTORY_TIMEOUT, both).await.map_err(timed_out)?;
+    let both = timeout(COMMIT_TIMEOUT, both).await.map_err(timed_out)?;
     let (Ok(Some(home)), Ok(Some(copy))) = both else {
         return Ok(false);
     };
@@ -234,7 +237,7 @@ async fn describe_foreign_write(standby: &Cluster, from: Revision) -> String {
         }
         Ok::<_, LogError>(None)
     };
-    let Commit { revision, records } = match timeout(HISTORY_TIMEOUT, search).await {
+    let Commit { revision, records } = match timeout(SEARCH_TIMEOUT, search).await {
         Ok(Ok(Some(commit))) => commit,
         Ok(Err(error)) => return format!("cannot read its history from revision {from}: {error}"),
         Ok(Ok(None)) | Err(_) => return format!("no foreign write found since revision {from}"),

@@ -1,5 +1,5 @@
-//! Compares users, roles and permissions. They cannot be mirrored, because passwords are
-//! unreadable.
+//! Compares users, roles and permissions. They cannot be mirrored, because etcd does not reveal
+//! passwords.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

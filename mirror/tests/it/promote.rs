@@ -163,7 +163,7 @@ async fn promotion_resumes_after_a_failure_at_any_call() {
             }
             match run(&standby).await {
                 Ok(_) | Err(PromoteError::AlreadyPromoted) => assert_promoted(&standby).await,
-                Err(error) => panic!("cut after {calls} calls: {error}"),
+                Err(error) => panic!("interrupted after {calls} calls: {error}"),
             }
             for lease in 1..=4 {
                 standby.lease_revoke(LeaseId::new(lease)).await.unwrap();
@@ -198,6 +198,30 @@ async fn concurrent_client_writes_are_preserved() {
         left.remove(2);
         assert_eq!(all(&standby).await, left);
     }
+}
+
+#[tokio::test]
+async fn promoted_lease_expires_unless_a_client_renews_it() {
+    const TTL: i64 = 5;
+    let each = standbys().await.into_iter().map(async |standby| {
+        standby
+            .grant(MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
+            .await;
+        for (key, lease) in [("abandoned", 1), ("renewed", 2)] {
+            standby.grant(lease, TTL + HOLD).await;
+            standby.put_leased(key, "v", lease).await;
+        }
+        run(&standby).await.unwrap();
+        eventually("the abandoned lease expires", async || {
+            let renewals = standby.lease_keep_alive(&[LeaseId::new(2)]).await;
+            assert_eq!(renewals.unwrap()[0].ttl, TTL);
+            !standby.has("abandoned").await
+        })
+        .await;
+        assert!(standby.has("renewed").await);
+        assert_eq!(standby.lease(1).await, None);
+    });
+    join_all(each).await;
 }
 
 #[tokio::test]
@@ -497,7 +521,7 @@ async fn lease_id_reused_while_the_mirror_is_down_gets_the_new_ttl() {
         assert_eq!(
             standby.revision().await,
             before,
-            "no lease makes a revision"
+            "lease changes must not create revisions"
         );
         stop_tasks(tasks).await;
         let promoted = run(&standby).await.unwrap();

@@ -1,4 +1,5 @@
 //! `meridian mirror bootstrap`.
+
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -38,8 +39,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NAME=URL", value_delimiter = ',', required = true)]
     member: Vec<Member>,
     /// Restore into this directory, with one subdirectory per member if there are several. Without
-    /// it,
-    /// the restore commands are printed
+    /// it, the restore commands are printed
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Restore only these members [default: all]. All members must use the same snapshot file: see

@@ -100,8 +100,7 @@ async fn watch(options: &Options, first: String) -> Result<Exit> {
 }
 
 fn live_display() -> ProgressBar {
-    let style =
-        ProgressStyle::with_template("the template is valid").expect("a template without fields");
+    let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
     let bar = ProgressBar::new_spinner().with_style(style);
     bar.set_draw_target(indicatif::ProgressDrawTarget::stdout());
     bar
