@@ -48,7 +48,7 @@ tables! {
         discovery_max_stale: Duration = or("0s", duration("0s", "1day")),
         /// Accepted tokens. Without them, clients are not authenticated.
         tokens: Vec<Secret> = or_empty(list(secret())),
-        /// Allows a non-loopback `http` address, or `user`, without `tokens`.
+        /// Makes `tokens` optional even if `http` is not a loopback address or `user` is set.
         allow_open: bool = or(false, boolean()),
         /// The catalog node of this machine. Defaults to `node.name`. Only gateways on the same machine
         /// may share it.

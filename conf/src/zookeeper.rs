@@ -16,7 +16,7 @@ tables! {
     pub struct ZooKeeper checked by check {
         /// Listen address for clients.
         listen: SocketAddr = or("127.0.0.1:2181", address()),
-        /// Listen address for the HTTP form of the four-letter words. It is disabled without one.
+        /// Listen address for the HTTP form of the four-letter words. Disabled by default.
         http: Option<SocketAddr> = optional(address()),
         /// TLS on both ports.
         tls: Option<ServerTls> = optional_table(server_tls),

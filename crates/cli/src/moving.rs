@@ -64,7 +64,7 @@ region's standby are lost. The failover is refused if the loss exceeds --accept-
 unknown and no loss was accepted. Lost revisions can be counted only for a few seconds after the \
 last contact with the home; after that, also give a time.
 
-With two regions, a failed home looks the same as a network partition. Make sure that the home is \
+From another site, a failed home looks the same as a network partition. Make sure that the home is \
 down or cut off from its clients.
 
 When the former home returns, `meridian move lost-tail` lists the lost writes and `meridian move \

@@ -204,6 +204,8 @@ pub(super) struct Replay<'a> {
     context: &'a Context,
     target: Target,
     intake: Intake,
+    /// The standby's cluster id. A rebuild changes it.
+    cluster_id: u64,
     /// The standby's last confirmed revision. The queue starts with the next one.
     revision: Revision,
     guard: Guard,
@@ -225,6 +227,7 @@ impl<'a> Replay<'a> {
             context,
             target: Target::choose(context).await,
             intake,
+            cluster_id: state.cluster_id,
             revision: state.revision,
             guard: state.guard.clone(),
             queue: Queue {
@@ -454,6 +457,11 @@ impl<'a> Replay<'a> {
     /// Reads the standby's state, and continues from there if it is the predicted one.
     async fn resync(&mut self) -> Result<(), Stop> {
         let (state, had_outage) = self.read_standby().await?;
+        if state.cluster_id != self.cluster_id {
+            return Err(Stop::Unavailable(
+                "the standby was rebuilt; checking it again".into(),
+            ));
+        }
         let (confirmed, actual) = (self.revision, state.revision);
         if actual < confirmed {
             return Err(Stop::Unavailable(format!(

@@ -192,7 +192,7 @@ pub(super) async fn check_direct_writes(
     let (region, minutes) = (&cx.config.region, DIRECT_WRITE_WINDOW.as_secs() / 60);
     let Some(last) = writes.last() else {
         return Ok(format!(
-            "all writes came through the hub (in the last {minutes} minutes, or since it began to lead)"
+            "all writes came through the hub (the check covers at most the last {minutes} minutes)"
         ));
     };
     let mut keys = Vec::new();

@@ -136,6 +136,7 @@ impl Fitness {
         };
         let hours = unix_now().saturating_sub(last.at_unix) / 3600;
         let ago = match hours / 24 {
+            0 if hours == 0 => "less than an hour ago".to_owned(),
             0 => format!("{hours} h ago"),
             days => format!("{days} days ago"),
         };

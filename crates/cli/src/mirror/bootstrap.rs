@@ -237,8 +237,8 @@ fn describe_result(done: &Bootstrapped, config: &Path, endpoints_key: &str) -> S
     }
     lines.extend(member_commands(commands));
     lines.push(format!(
-        "then set {endpoints_key} in {0} to the members' client URLs. Start the \
-             mirror before the home compacts revision {1}:\n  meridian run --config {0}",
+        "{endpoints_key} in {0} must list the members' client URLs. Unless the node is already \
+         running, start it before the home compacts revision {1}:\n  meridian run --config {0}",
         config.display(),
         ready.revision.next()
     ));
@@ -248,7 +248,7 @@ fn describe_result(done: &Bootstrapped, config: &Path, endpoints_key: &str) -> S
 fn member_commands(commands: &[Commands]) -> Vec<String> {
     let mut lines = Vec::new();
     for member in commands {
-        lines.push(format!("on the machine of {}:", member.member));
+        lines.push(format!("run on the machine of member {}:", member.member));
         let all = member.restore.iter().chain([&member.start]);
         lines.extend(all.map(|command| format!("  {command}")));
     }

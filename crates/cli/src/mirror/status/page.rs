@@ -20,18 +20,22 @@ pub(crate) fn rows(status: &MirrorStatus, now: u64) -> Vec<(&'static str, String
     let (own, mirrored) = (status.standby_revision, status.mirrored_revision);
     let standby = format!("revision {own}, mirrored up to {mirrored}");
     let (home, copy) = (status.hold.home_compacted, status.hold.standby_compacted);
-    let compacted = format!("home to revision {home}, standby to {copy}");
+    let compacted = format!("home to revision {home}, standby to revision {copy}");
     let verified = match &status.last_verify {
-        None => "not since startup; run `meridian mirror verify`".to_owned(),
+        None => "no result; run `meridian mirror verify`".to_owned(),
         Some(last) => {
             let age = whole_seconds(now.saturating_sub(last.at_unix) as f64);
             format!("{} ({age} ago)", last.result)
         }
     };
+    let home_revision = match status.home_revision {
+        0 => "revision unknown".to_owned(),
+        revision => format!("revision {revision}"),
+    };
     let mut rows = vec![
         ("mirror", format!("{}, {mode}", status.name)),
         ("state", describe_state(status.state, &status.reason)),
-        ("home", format!("revision {}", status.home_revision)),
+        ("home", home_revision),
         ("standby", standby),
         ("lag", lag(status)),
         ("leases", format!("{} held", status.leases_held)),
