@@ -170,7 +170,7 @@ impl Etcd {
 
 impl Gateway {
     fn check(&self, section: &mut Section<'_>) {
-        // The engine has one login, so a frontend without its own would use the other's.
+        // Both frontends share the engine's single etcd login.
         if let (Some(consul), Some(zookeeper)) = (&self.consul, &self.zookeeper)
             && consul.login != zookeeper.login
         {

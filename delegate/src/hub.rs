@@ -262,7 +262,7 @@ impl Hub {
             role: LinkRole::Hub,
             source: "home".to_owned(),
             regions: Some(regions),
-            posture: self.server.admission.label(),
+            hub_role: self.server.admission.label(),
             ..self.local.link_status()
         }
     }

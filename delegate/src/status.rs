@@ -59,8 +59,8 @@ pub struct LinkStatus {
     pub snapshot: Option<SnapshotProgress>,
     pub peers: Vec<PeerStatus>,
     /// A hub's role: `leading`, `holding`, `standing_by`, `outranked` or `unknown`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub posture: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none", rename = "posture")]
+    pub hub_role: Option<&'static str>,
     /// The nodes that are connected to a hub.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub regions: Option<Vec<RegionStatus>>,

@@ -5,4 +5,4 @@ mod links;
 mod moves;
 mod replica;
 mod sim;
-mod world;
+mod fixture;

@@ -168,12 +168,12 @@ async fn token_grants_the_permissions_of_its_roles(ctx: CaseContext) -> Result<(
     )?;
     let list = root.user_list(AuthUserListRequest {}).await?;
     expect::same("users", list.users, ["eve", "root"])?;
-    let eves = root
+    let user_info = root
         .user_get(AuthUserGetRequest {
             name: "eve".to_owned(),
         })
         .await?;
-    expect::same("roles", eves.roles, ["guest"])
+    expect::same("roles", user_info.roles, ["guest"])
 }
 
 async fn is_refused(client: &Client, key: &'static str, code: &str) -> Result<()> {
@@ -261,8 +261,8 @@ async fn disabling_restores_anonymous_access(ctx: CaseContext) -> Result<()> {
 async fn member_list_requires_a_login(ctx: CaseContext) -> Result<()> {
     let target = enabled(&ctx).await?;
     let list = || MemberListRequest::default();
-    let anybody = login(&target, "eve").await?.member_list(list()).await?;
-    ensure!(!anybody.members.is_empty(), "no member");
+    let as_non_root = login(&target, "eve").await?.member_list(list()).await?;
+    ensure!(!as_non_root.members.is_empty(), "no member");
     let anonymous = target.connect()?.member_list(list()).await;
     expect::refused(anonymous, Code::InvalidArgument, NO_USER)
 }

@@ -4,7 +4,7 @@ use crate::prelude::*;
 
 cases!("http";
     Exclusive: version_names_server_and_cluster, health_reports_true, other_methods_are_not_allowed_on_version,
-        unknown_path_is_not_found, watch_streams_json_lines, refused_watch_is_a_line, keepalive_is_a_line,
+        unknown_path_is_not_found, watch_streams_json_lines, refused_watch_returns_a_json_line, keepalive_returns_a_json_line,
         locks_and_elections, one_connection_serves_many_calls;
     Shared: readiness_probes_are_served;
 );
@@ -102,7 +102,7 @@ async fn watch_streams_json_lines(ctx: CaseContext) -> Result<()> {
     expect::same("type", &event["type"], &json!("DELETE"))
 }
 
-async fn refused_watch_is_a_line(ctx: CaseContext) -> Result<()> {
+async fn refused_watch_returns_a_json_line(ctx: CaseContext) -> Result<()> {
     let create = json!({"key": b64(ctx.key("b")), "range_end": b64(ctx.key("a"))});
     let line = watch(&ctx, create).await?.next().await?;
     let result = &line["result"];
@@ -120,7 +120,7 @@ async fn refused_watch_is_a_line(ctx: CaseContext) -> Result<()> {
     )
 }
 
-async fn keepalive_is_a_line(ctx: CaseContext) -> Result<()> {
+async fn keepalive_returns_a_json_line(ctx: CaseContext) -> Result<()> {
     let id = ctx.client()?.grant(3600).await?;
     let body = json!({"ID": id.to_string()}).to_string();
     let mut lines = JsonLines::post(ctx.target.address(), "/v3/lease/keepalive", &body).await?;

@@ -5,7 +5,7 @@ use crate::prelude::*;
 cases!("lease";
     Exclusive: server_chooses_an_id, chosen_id_is_kept, id_is_granted_once, short_ttl_is_raised,
         longest_ttl_is_nine_billion_seconds, longer_ttl_is_refused, time_to_live_of_a_lease,
-        time_to_live_lists_keys_when_asked, time_to_live_of_an_unknown_lease_is_minus_one,
+        time_to_live_lists_keys_on_request, time_to_live_of_an_unknown_lease_is_minus_one,
         revoking_deletes_the_keys_in_one_revision, revoking_without_keys_uses_no_revision,
         revoking_an_unknown_lease_is_refused, leases_are_listed, key_belongs_to_its_latest_lease,
         negative_id_is_accepted;
@@ -125,7 +125,7 @@ async fn time_to_live_of_a_lease(ctx: CaseContext) -> Result<()> {
     Ok(())
 }
 
-async fn time_to_live_lists_keys_when_asked(ctx: CaseContext) -> Result<()> {
+async fn time_to_live_lists_keys_on_request(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let id = client.grant(3600).await?;
     for name in ["b", "a", "c"] {

@@ -105,7 +105,7 @@ async fn zero_byte_to_zero_byte_is_everything(ctx: CaseContext) -> Result<()> {
     let found: Vec<Bytes> = response.kvs.iter().map(|kv| kv.key.clone()).collect();
     expect::same("sorted", found.is_sorted(), true)?;
     for key in ctx.keys(&["a", "b", "c"]) {
-        expect::same("holds our keys", found.contains(&key), true)?;
+        expect::same("contains the test's keys", found.contains(&key), true)?;
     }
     expect::same("count", response.count, i64::try_from(found.len())?)
 }
@@ -229,8 +229,8 @@ async fn count_only_ignores_the_limit(ctx: CaseContext) -> Result<()> {
 
 async fn keys_are_bytes_in_byte_order(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let odd: [&[u8]; 6] = [b"\0", b"\x01\xff", b" ", b"\x7f", b"\x80", b"\xff\xff"];
-    for tail in odd.iter().rev() {
+    let suffixes: [&[u8]; 6] = [b"\0", b"\x01\xff", b" ", b"\x7f", b"\x80", b"\xff\xff"];
+    for tail in suffixes.iter().rev() {
         let key = [&ctx.prefix()[..], tail].concat();
         client.write(key, tail.to_vec()).await?;
     }
@@ -239,7 +239,7 @@ async fn keys_are_bytes_in_byte_order(ctx: CaseContext) -> Result<()> {
     expect::same(
         "values in key order",
         values,
-        odd.map(Bytes::from_static).to_vec(),
+        suffixes.map(Bytes::from_static).to_vec(),
     )
 }
 
@@ -271,13 +271,13 @@ async fn serializable_read_matches_an_earlier_linearizable_one(ctx: CaseContext)
     let client = put_abc(&ctx).await?;
     // After a linearizable read, the connection must not see an older state.
     let fresh = client.range(request::list(&ctx.prefix())).await?;
-    let settled = client
+    let local = client
         .range(RangeRequest {
             serializable: true,
             ..request::list(&ctx.prefix())
         })
         .await?;
-    expect::same("keys", settled.kvs, fresh.kvs)
+    expect::same("keys", local.kvs, fresh.kvs)
 }
 
 async fn pages_at_one_revision_are_consistent(ctx: CaseContext) -> Result<()> {

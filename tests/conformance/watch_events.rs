@@ -4,10 +4,10 @@ use crate::prelude::*;
 
 cases!("watch_events";
     Exclusive: put_event_has_the_full_key_value, delete_event_has_only_key_and_revision,
-        prev_kv_is_the_value_before, prev_kv_comes_only_when_asked, every_change_comes_once_in_order,
+        prev_kv_is_the_value_before, prev_kv_is_sent_only_on_request, every_change_comes_once_in_order,
         revision_arrives_in_one_response, large_revision_arrives_in_one_response,
         direct_writes_to_the_home_are_delivered, each_watch_gets_its_own_events,
-        recreated_key_starts_at_version_one, big_revisions_split_only_when_asked, header_is_never_behind,
+        recreated_key_starts_at_version_one, large_revisions_are_fragmented_only_on_request, header_is_never_behind,
         single_key_watch_ignores_other_keys, prefix_watch_selects_matching_keys,
         end_of_zero_byte_is_to_the_last_key, empty_key_to_zero_byte_is_everything, puts_can_be_filtered_out,
         deletions_can_be_filtered_out, all_can_be_filtered_out;
@@ -82,7 +82,7 @@ async fn prev_kv_is_the_value_before(ctx: CaseContext) -> Result<()> {
     expect::same("prev_kv", found, states)
 }
 
-async fn prev_kv_comes_only_when_asked(ctx: CaseContext) -> Result<()> {
+async fn prev_kv_is_sent_only_on_request(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "1").await?;
     let mut watch = WatchStream::open(&client);
@@ -225,7 +225,7 @@ async fn recreated_key_starts_at_version_one(ctx: CaseContext) -> Result<()> {
     )
 }
 
-async fn big_revisions_split_only_when_asked(ctx: CaseContext) -> Result<()> {
+async fn large_revisions_are_fragmented_only_on_request(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     // 1.4 MB of new values and 1.4 MB of previous values exceed etcd's fragment size of 2 MiB.
     let puts = |fill: u8| {

@@ -80,10 +80,10 @@ async fn frontend_with_an_etcd_user_works_with_authentication_enabled() -> Resul
     let lines = users::login_config(directory.path(), "password", PASSWORD)?;
     for same_user in ["", &lines] {
         let open = format!("allow_open = true\n{same_user}");
-        let lent = ConsulGateway::start(&with_home(&home, &lines), &open).await;
+        let open_gateway = ConsulGateway::start(&with_home(&home, &lines), &open).await;
         let error = format!(
             "{:#}",
-            lent.err().context("anonymous clients act as the node")?
+            open_gateway.err().context("anonymous clients act as the node")?
         );
         ensure!(error.contains("would act as this node"), "{error}");
     }
@@ -114,8 +114,8 @@ async fn frontend_with_an_etcd_user_works_with_authentication_enabled() -> Resul
         .get("/v1/kv/lock?stale&token=0c7d3a2e-1f0b")
         .await?;
     expect::same("stale", &stale[0]["Value"], &json!("eQ=="))?;
-    let nobody = own.gateway.connect()?.range(request::get("x")).await;
-    ensure!(nobody.is_err(), "an etcd client without a user was served");
+    let without_user = own.gateway.connect()?.range(request::get("x")).await;
+    ensure!(without_user.is_err(), "an etcd client without a user was served");
     Ok(())
 }
 
@@ -125,12 +125,12 @@ async fn frontend_without_user_password_or_tokens_serves_nothing() -> Result<()>
     let directory = tempfile::tempdir().context("create a directory")?;
     let right = users::login_config(directory.path(), "right", PASSWORD)?;
     let wrong = users::login_config(directory.path(), "wrong", "not that one")?;
-    let nobody = ConsulGateway::start(&with_home(&home, ""), "").await?;
+    let without_user = ConsulGateway::start(&with_home(&home, ""), "").await?;
     let wrong = format!("{}\nallow_open = true", wrong.replacen("root", "consul", 1));
-    let mistaken = ConsulGateway::start(&with_home(&home, &right), &wrong).await?;
+    let wrong_password = ConsulGateway::start(&with_home(&home, &right), &wrong).await?;
     // Without tokens, anyone could act as its user.
     let without_tokens = ConsulGateway::start(&with_home(&home, &right), "").await?;
-    let all = [&nobody, &mistaken, &without_tokens];
+    let all = [&without_user, &wrong_password, &without_tokens];
     for gateway in all {
         gateway.consul.put("/v1/kv/a", "1").await?;
     }
@@ -179,7 +179,7 @@ async fn frontend_behind_a_hub_uses_its_own_user() -> Result<()> {
     wait_for_auth(node.machine.admin).await?;
     wait_until_readable(consul, "/v1/catalog/nodes").await?;
     exercise_api(consul).await.context("over the link")?;
-    let nobody = node.connect()?.range(request::get("x")).await;
-    ensure!(nobody.is_err(), "an etcd client without a user was served");
+    let without_user = node.connect()?.range(request::get("x")).await;
+    ensure!(without_user.is_err(), "an etcd client without a user was served");
     Ok(())
 }

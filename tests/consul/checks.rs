@@ -52,7 +52,7 @@ async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -
     let eu = regions.eu.consul;
     let home_has = |status: &'static str| async move {
         let found = eu.get("/v1/health/checks/web?dc=us").await?;
-        let all = found.as_array().context("a list")?;
+        let all = found.as_array().context("expected a list")?;
         let right = all.iter().all(|check| check["Status"] == status);
         ensure!(right && !all.is_empty(), "{found}");
         anyhow::Ok(())

@@ -170,18 +170,18 @@ async fn configured_tokens_are_required() -> Result<()> {
     )?;
     let plan = plan(&cluster.endpoint(0), "dc2", 1);
     let closed = ConsulGateway::start(&plan, "tokens = [\"a-secret-token\"]").await?;
-    let ask = |path: &'static str| closed.consul.request(Method::GET, path, "");
+    let fetch = |path: &'static str| closed.consul.request(Method::GET, path, "");
     expect::same(
         "without",
-        ask("/v1/kv/a").await?.status,
+        fetch("/v1/kv/a").await?.status,
         StatusCode::FORBIDDEN,
     )?;
     expect::same(
         "wrong",
-        ask("/v1/kv/a?token=other").await?.status,
+        fetch("/v1/kv/a?token=other").await?.status,
         StatusCode::FORBIDDEN,
     )?;
-    let right = ask("/v1/kv/a?token=a-secret-token").await?;
+    let right = fetch("/v1/kv/a?token=a-secret-token").await?;
     expect::same("right", right.status, StatusCode::NOT_FOUND)
 }
 

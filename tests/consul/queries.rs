@@ -267,7 +267,7 @@ async fn queries_are_global_and_each_region_prefers_itself() -> Result<()> {
         expect_region(us, "us", 0)
     })
     .await?;
-    eventually(TIMEOUT, "so does its neighbour", || {
+    eventually(TIMEOUT, "the second gateway of us returns local instances", || {
         expect_region(regions.us[1].consul, "us", 0)
     })
     .await?;
@@ -328,7 +328,7 @@ async fn response_header_reports_a_stale_region() -> Result<()> {
         );
         Ok(())
     };
-    eventually(TIMEOUT, "eu falls silent", silent).await
+    eventually(TIMEOUT, "eu is reported as stale", silent).await
 }
 
 #[tokio::test]

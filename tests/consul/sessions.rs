@@ -80,7 +80,7 @@ async fn expired_session_releases_its_locks() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_critical_check_ends_its_sessions_and_a_lock_delay_holds() -> Result<()> {
+async fn critical_check_invalidates_sessions_and_starts_the_lock_delay() -> Result<()> {
     let regions = TwoRegions::start().await?;
     let [one, two] = [regions.us[0].consul, regions.us[1].consul];
     let node = |status: &str| {
@@ -119,7 +119,7 @@ async fn a_critical_check_ends_its_sessions_and_a_lock_delay_holds() -> Result<(
 }
 
 #[tokio::test]
-async fn two_gateways_that_end_a_session_at_once_end_it_once() -> Result<()> {
+async fn concurrent_session_destroys_apply_once() -> Result<()> {
     let regions = TwoRegions::start().await?;
     let [one, two] = [regions.us[0].consul, regions.us[1].consul];
     for behavior in ["release", "delete"] {

@@ -102,7 +102,7 @@ async fn read_back(read: &Client, key: &str, revision: i64) -> Result<bool> {
     if kv.is_none() && home_may_be_stale() {
         return Ok(false);
     }
-    let kv = kv.with_context(|| format!("{key} of revision {revision} is not there"))?;
+    let kv = kv.with_context(|| format!("{key} of revision {revision} is missing"))?;
     ensure!(kv.mod_revision == revision, "{key}: {kv:?}, not {revision}");
     Ok(true)
 }
@@ -128,7 +128,7 @@ pub(crate) async fn verify(regions: &Regions, callers: Callers) -> Result<()> {
                 "{key} was written twice: {kv:?}"
             );
             if let Some(revision) = acks {
-                let kv = kv.with_context(|| format!("{key} was acknowledged and is not there"))?;
+                let kv = kv.with_context(|| format!("{key} was acknowledged but is missing"))?;
                 expect::same(&key, kv.mod_revision, *revision)?;
             }
         }

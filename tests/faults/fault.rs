@@ -16,12 +16,12 @@ const STALE_READ_WINDOW: Duration = Duration::from_secs(4);
 
 /// Whether etcd itself may serve stale linearizable reads, as a resumed leader can (etcd #20418).
 pub(crate) fn home_may_be_stale() -> bool {
-    let frozen = *ETCD_FROZEN.lock().expect("no panic under this lock");
+    let frozen = *ETCD_FROZEN.lock().expect("the lock is not poisoned");
     frozen.is_some_and(|at| at.elapsed() < STALE_READ_WINDOW)
 }
 
 fn note_frozen() {
-    *ETCD_FROZEN.lock().expect("no panic under this lock") = Some(Instant::now());
+    *ETCD_FROZEN.lock().expect("the lock is not poisoned") = Some(Instant::now());
 }
 
 /// A fault, with the indexes of the affected hubs, nodes or etcd members.

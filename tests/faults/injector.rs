@@ -88,11 +88,11 @@ impl<'a> Injector<'a> {
         for region in ["eu", "ap", "sa"] {
             delegates.push(self.regions.delegate(region).await?);
         }
-        let fault = self.draw(&delegates).await?;
+        let fault = self.random_fault(&delegates).await?;
         let kind = fault.kind(&delegates);
         self.elections += u64::from(fault.may_elect());
         if self.rng.u8(..OVERLAP_ONE_IN) == 0 {
-            let other = self.draw(&delegates).await?;
+            let other = self.random_fault(&delegates).await?;
             if fault.can_overlap(&other) {
                 println!("{number}: {kind} {fault:?} and {other:?}");
                 self.elections += u64::from(other.may_elect());
@@ -109,7 +109,7 @@ impl<'a> Injector<'a> {
         Ok(1)
     }
 
-    async fn draw(&mut self, delegates: &[usize]) -> Result<Fault> {
+    async fn random_fault(&mut self, delegates: &[usize]) -> Result<Fault> {
         let node = self.rng.usize(..self.regions.nodes.len());
         let hub = self.rng.usize(..self.regions.hubs.len());
         let delegate = delegates[self.rng.usize(..delegates.len())];
@@ -136,7 +136,7 @@ impl<'a> Injector<'a> {
         let region = self.regions.nodes[delegate].region.clone();
         let mut members = self.regions.nodes_in(&region);
         members.retain(|n| *n != delegate);
-        let member = self.rng.choice(members).context("a member")?;
+        let member = self.rng.choice(members).context("the region has no other member")?;
         Ok(Fault::Partition(delegate, member))
     }
 
@@ -183,8 +183,8 @@ impl<'a> Injector<'a> {
         includes: impl Fn(usize) -> bool,
     ) -> Result<()> {
         let revision = Writers::mark(&self.regions.cluster.endpoints()).await?;
-        let home_was_away = kind.starts_with("etcd");
-        let since = if home_was_away { Instant::now() } else { since };
+        let is_etcd_fault = kind.starts_with("etcd");
+        let since = if is_etcd_fault { Instant::now() } else { since };
         let awaited = self
             .watchers
             .iter()

@@ -369,7 +369,7 @@ async fn actions_need_an_operators_token_or_certificate() -> Result<()> {
 }
 
 #[tokio::test]
-async fn command_line_sends_no_token_to_a_stranger() -> Result<()> {
+async fn cli_sends_no_token_to_another_process() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     let [admin] = ports::free()?;

@@ -161,7 +161,7 @@ async fn resumed_watch_has_no_gap_and_no_duplicate() -> Result<()> {
 }
 
 #[tokio::test]
-async fn restarted_gateway_shows_nothing_older_than_it_did() -> Result<()> {
+async fn reads_are_monotonic_across_a_restart() -> Result<()> {
     let mut region = Region::start("").await?;
     let client = region.gateway.connect()?;
     let mut last_revision = 0;
@@ -169,7 +169,7 @@ async fn restarted_gateway_shows_nothing_older_than_it_did() -> Result<()> {
         let put = client.put(request::put("k", round.to_string())).await?;
         last_revision = last_revision.max(expect::revision(put.header.as_ref())?);
         region.gateway.restart()?;
-        let local = eventually(TIMEOUT, "it serves again", || {
+        let local = eventually(TIMEOUT, "the gateway serves requests again", || {
             client.range(crate::region::local("k"))
         });
         let response = local.await?;

@@ -22,7 +22,7 @@ use serde_json::Value;
 const KEYS: i64 = 40;
 
 /// Returns the report and the exit code.
-fn survey(endpoints: &[String], more: &[&str]) -> Result<(Value, Option<i32>)> {
+fn survey(endpoints: &[String], extra_args: &[&str]) -> Result<(Value, Option<i32>)> {
     let Output {
         status,
         stdout,
@@ -30,7 +30,7 @@ fn survey(endpoints: &[String], more: &[&str]) -> Result<(Value, Option<i32>)> {
     } = Command::new(gateway::binary())
         .args(["move", "survey", "--json", "--endpoints"])
         .arg(endpoints.join(","))
-        .args(more)
+        .args(extra_args)
         .output()?;
     let report = serde_json::from_slice(&stdout);
     let report = report.with_context(|| String::from_utf8_lossy(&stderr).into_owned())?;
@@ -41,9 +41,9 @@ fn survey(endpoints: &[String], more: &[&str]) -> Result<(Value, Option<i32>)> {
 }
 
 /// Repeats the survey until `answered` members respond in time.
-async fn answered_by(endpoints: &[String], more: &[&str], answered: i64) -> Result<Value> {
+async fn wait_for_responses(endpoints: &[String], extra_args: &[&str], answered: i64) -> Result<Value> {
     eventually(TIMEOUT, "all surviving members respond", || async {
-        let (report, _) = survey(endpoints, more)?;
+        let (report, _) = survey(endpoints, extra_args)?;
         expect::same("answered", report["answered"].as_i64(), Some(answered))?;
         anyhow::Ok(report)
     })
@@ -51,7 +51,7 @@ async fn answered_by(endpoints: &[String], more: &[&str], answered: i64) -> Resu
 }
 
 /// Waits until member `n` has no leader.
-async fn leaderless(cluster: &Cluster, n: usize) -> Result<()> {
+async fn wait_for_no_leader(cluster: &Cluster, n: usize) -> Result<()> {
     eventually(TIMEOUT, "the survivor has no leader", || async {
         let (report, code) = survey(&[cluster.endpoint(n)], &[])?;
         ensure!(report["verdict"] == "lost", "{report}");
@@ -64,8 +64,8 @@ async fn leaderless(cluster: &Cluster, n: usize) -> Result<()> {
 fn run_commands(commands: &Value, release: &Release, log: &Path) -> Result<Process> {
     let bin_dir = release.etcd.parent().context("no parent directory")?;
     let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH")?);
-    for line in commands.as_array().context("a list")? {
-        let line = line.as_str().context("a text")?;
+    for line in commands.as_array().context("expected a list")? {
+        let line = line.as_str().context("expected a string")?;
         if line.starts_with('#') {
             continue;
         }
@@ -110,7 +110,7 @@ async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
             .await?;
         revision = put.header.context("no header")?.revision;
     }
-    eventually(TIMEOUT, "it serves", || async {
+    eventually(TIMEOUT, "the cluster serves requests", || async {
         let (report, code) = survey(&cluster.endpoints(), &[])?;
         ensure!(report["verdict"] == "serving", "{report}");
         expect::same("exit code", code, Some(0))
@@ -121,12 +121,12 @@ async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
     cluster.kill(3);
     let survivors = [cluster.endpoint(0), cluster.endpoint(1)];
     for n in [0, 1] {
-        leaderless(&cluster, n).await?;
+        wait_for_no_leader(&cluster, n).await?;
     }
     let dead = cluster.endpoint(2);
     let endpoints: Vec<_> = survivors.iter().cloned().chain([dead]).collect();
     let standby = (revision - 3).to_string();
-    let report = answered_by(&endpoints, &["--standby-revision", &standby], 2).await?;
+    let report = wait_for_responses(&endpoints, &["--standby-revision", &standby], 2).await?;
     let field = |key: &str| report[key].as_i64();
     expect::same("voters", field("voters"), Some(4))?;
     expect::same("quorum", field("quorum"), Some(3))?;
@@ -139,10 +139,10 @@ async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
     );
 
     let newest = field("newest").and_then(|n| usize::try_from(n).ok());
-    let newest = newest.context("the newest")?;
+    let newest = newest.context("the report names no newest member")?;
     let dir = cluster.dir().join(format!("m{newest}"));
     let dir = dir.to_str().context("the path is not UTF-8")?;
-    let report = answered_by(&survivors, &["--data-dir", dir], 2).await?;
+    let report = wait_for_responses(&survivors, &["--data-dir", dir], 2).await?;
     for n in [0, 1] {
         cluster.stop(n).await?;
     }

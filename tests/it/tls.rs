@@ -126,7 +126,7 @@ async fn home_certificate_with_a_common_name_is_refused_at_start_and_on_reload()
     let mut gateway = Gateway::start(&plan).await?;
     std::fs::copy(&root.key, &own.key)?;
     std::fs::copy(&root.cert, &own.cert)?;
-    // Without gateway.auth.client_cert_auth, the client's own common name counts for nothing either.
+    // Without gateway.auth.client_cert_auth, the client's own common name is ignored too.
     let named = fixture.frontend.issue_user("root")?;
     let client = Client::connect_tls(&url(&gateway), &fixture.frontend.file(), Some(&named))?;
     let mut tries = 0;

@@ -11,7 +11,7 @@ use meridian_tests::{
     wait::eventually,
 };
 
-use crate::{STALL_TIMEOUT, release, world};
+use crate::{STALL_TIMEOUT, release, fixture};
 
 /// Starts a mirror that logs in to the home as this user.
 async fn mirror(
@@ -57,7 +57,7 @@ async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
     put.lease = lease;
     let expected = root.put(put).await?.header.context("a header")?.revision;
     eventually(STALL_TIMEOUT, "the standby has it", || async {
-        let at = world::current_revision(&standby).await?;
+        let at = fixture::current_revision(&standby).await?;
         ensure!(at == expected, "it is at {at}, not {expected}");
         Ok(())
     })

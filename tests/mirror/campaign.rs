@@ -14,7 +14,7 @@ use crate::{
     FAULTS, REVISIONS_MIN, STALL_TIMEOUT, WRITES_PER_SECOND, compare,
     fault::{ALL, Fault},
     workload::Workload,
-    world::World,
+    fixture::Fixture,
 };
 
 /// The clusters are compared after this many faults.
@@ -26,7 +26,7 @@ const LONG_FAULT_MAX_MS: u64 = 6_000;
 
 #[derive(Debug)]
 pub(crate) struct Campaign {
-    pub(crate) world: World,
+    pub(crate) fixture: Fixture,
     workload: Workload,
     rng: fastrand::Rng,
     /// The faults remaining in this round.
@@ -46,16 +46,16 @@ pub(crate) struct Summary {
 }
 
 impl Campaign {
-    pub(crate) fn new(world: World, options: Options) -> Result<Self> {
+    pub(crate) fn new(fixture: Fixture, options: Options) -> Result<Self> {
         let seed = options.seed;
         let rate = if options.is_timed() {
             WRITES_PER_SECOND
         } else {
             WRITES_PER_SECOND / 4
         };
-        let workload = Workload::start(&world.home.endpoints(), rate, seed)?;
+        let workload = Workload::start(&fixture.home.endpoints(), rate, seed)?;
         Ok(Self {
-            world,
+            fixture,
             workload,
             rng: fastrand::Rng::with_seed(seed),
             due: Vec::new(),
@@ -67,7 +67,7 @@ impl Campaign {
     /// Injects faults until the time or count limit is reached, then compares everything.
     pub(crate) async fn run(&mut self, options: Options, limit: u64) -> Result<Summary> {
         let started = Instant::now();
-        let first = self.world.mark().await?;
+        let first = self.fixture.mark().await?;
         self.compared = first;
         let mut faults = 0;
         while faults < limit && !options.is_over(started) {
@@ -83,7 +83,7 @@ impl Campaign {
         }
         if limit >= FAULTS {
             eventually(STALL_TIMEOUT, "enough revisions exist", || async {
-                let written = self.world.mark().await? - first;
+                let written = self.fixture.mark().await? - first;
                 ensure!(written > REVISIONS_MIN, "{written} revisions");
                 anyhow::Ok(())
             })
@@ -104,7 +104,7 @@ impl Campaign {
     /// Returns the next fault. Each round has every kind once, in random order.
     fn next_fault(&mut self) -> Fault {
         if self.due.is_empty() {
-            let members = self.world.home.size();
+            let members = self.fixture.home.size();
             self.due = ALL
                 .into_iter()
                 .filter(|fault| fault.is_tolerable(members))
@@ -122,12 +122,12 @@ impl Campaign {
         };
         let time = Duration::from_millis(self.rng.u64(100..limit));
         println!("{number}: {fault:?} for {time:?}");
-        fault.inject(&mut self.world, time, &mut self.rng).await?;
+        fault.inject(&mut self.fixture, time, &mut self.rng).await?;
         let reverted = Instant::now();
-        let revision = self.world.mark().await?;
-        let caught_up = self.world.wait_for_revision(revision, STALL_TIMEOUT).await;
+        let revision = self.fixture.mark().await?;
+        let caught_up = self.fixture.wait_for_revision(revision, STALL_TIMEOUT).await;
         if caught_up.is_err() {
-            caught_up.with_context(|| self.world.log_tails())?;
+            caught_up.with_context(|| self.fixture.log_tails())?;
         }
         self.catch_ups
             .entry(format!("{fault:?}"))
@@ -138,13 +138,13 @@ impl Campaign {
 
     /// Compares the revisions since the last comparison.
     async fn compare(&mut self) -> Result<()> {
-        let until = self.world.mark().await?;
-        self.world.wait_for_revision(until, STALL_TIMEOUT).await?;
+        let until = self.fixture.mark().await?;
+        self.fixture.wait_for_revision(until, STALL_TIMEOUT).await?;
         let between = self.rng.i64(self.compared..=until);
-        let output = compare::equal(&self.world, self.compared, between, until).await?;
+        let output = compare::equal(&self.fixture, self.compared, between, until).await?;
         println!("   {output}");
         self.compared = until;
-        for mirror in &mut self.world.mirrors {
+        for mirror in &mut self.fixture.mirrors {
             ensure!(!mirror.machine.has_ended(), "a mirror exited");
             let log = mirror.machine.log();
             let error = log
@@ -158,7 +158,7 @@ impl Campaign {
     /// Occasionally compacts the revisions that have been compared.
     async fn compact(&mut self) -> Result<()> {
         if self.rng.bool() {
-            let client = self.world.home.connect(self.world.home.leader().await?)?;
+            let client = self.fixture.home.connect(self.fixture.home.leader().await?)?;
             let request = CompactionRequest {
                 revision: self.compared,
                 physical: false,
@@ -170,12 +170,12 @@ impl Campaign {
 
     /// Compares the hashes and the leases.
     async fn final_checks(&mut self) -> Result<()> {
-        let mirror = &self.world.mirrors[0];
+        let mirror = &self.fixture.mirrors[0];
         mirror.wait_for_state("following", STALL_TIMEOUT).await?;
-        println!("   {}", compare::equal_hashes(&self.world, mirror).await?);
+        println!("   {}", compare::equal_hashes(&self.fixture, mirror).await?);
         println!(
             "   {} leases equal",
-            compare::equal_leases(&self.world).await?
+            compare::equal_leases(&self.fixture).await?
         );
         let status = mirror.status().await?;
         println!("   transactions out of order: {}", status["refused"]);

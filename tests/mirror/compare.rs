@@ -13,7 +13,7 @@ use meridian_tests::{
     watching::WatchStream,
 };
 
-use crate::{STALL_TIMEOUT, world::World};
+use crate::{STALL_TIMEOUT, fixture::Fixture};
 
 /// Only the standby has this key.
 const GUARD: &[u8] = b"meridian/v1/mirror/guard";
@@ -128,9 +128,9 @@ async fn same_history(home: &Client, standby: &Client, from: i64, until: i64) ->
 }
 
 /// Compares the events in a range of revisions, and the keys at three of them. Returns a summary.
-pub(crate) async fn equal(world: &World, from: i64, between: i64, until: i64) -> Result<String> {
-    let home = world.home.connect(world.home.leader().await?)?;
-    let standby = world.standby.connect(world.standby.leader().await?)?;
+pub(crate) async fn equal(fixture: &Fixture, from: i64, between: i64, until: i64) -> Result<String> {
+    let home = fixture.home.connect(fixture.home.leader().await?)?;
+    let standby = fixture.standby.connect(fixture.standby.leader().await?)?;
     let events = same_history(&home, &standby, from, until).await?;
     let mut last = 0;
     for revision in [between, until] {
@@ -142,13 +142,13 @@ pub(crate) async fn equal(world: &World, from: i64, between: i64, until: i64) ->
 }
 
 /// Checks that `verify --hashkv`, the API and etcdctl report one hash for all members.
-pub(crate) async fn equal_hashes(world: &World, mirror: &Mirror) -> Result<String> {
+pub(crate) async fn equal_hashes(fixture: &Fixture, mirror: &Mirror) -> Result<String> {
     let report = mirror.verify(&["--hashkv"]).await?;
     let text = report.to_string();
     let hashes = &report["hashkv"];
     let revision = hashes["revision"].as_i64().with_context(|| text.clone())?;
     let mut seen = BTreeSet::new();
-    for cluster in [&world.home, &world.standby] {
+    for cluster in [&fixture.home, &fixture.standby] {
         for member in 0..cluster.size() {
             let client = cluster.connect(member)?;
             // A lagging member does not have the revision yet.
@@ -194,9 +194,9 @@ fn etcdctl_hash(cluster: &Cluster, revision: i64) -> Result<(u32, i64)> {
 }
 
 /// Waits until all members list the same leases, apart from the marker.
-pub(crate) async fn equal_leases(world: &World) -> Result<usize> {
+pub(crate) async fn equal_leases(fixture: &Fixture) -> Result<usize> {
     eventually(LEASES_TIMEOUT, "both have the same leases", || async {
-        let (home, standby) = (leases(&world.home).await?, leases(&world.standby).await?);
+        let (home, standby) = (leases(&fixture.home).await?, leases(&fixture.standby).await?);
         let home = common_leases("home", &home)?;
         let standby = common_leases("standby", &standby)?;
         let missing: Vec<_> = home.difference(standby).collect();
@@ -222,7 +222,7 @@ async fn leases(cluster: &Cluster) -> Result<Vec<BTreeSet<i64>>> {
 }
 
 fn common_leases<'a>(side: &str, lists: &'a [BTreeSet<i64>]) -> Result<&'a BTreeSet<i64>> {
-    let first = lists.first().context("a member")?;
+    let first = lists.first().context("the region has no other member")?;
     for list in lists {
         let differing: Vec<_> = first.symmetric_difference(list).collect();
         ensure!(

@@ -7,7 +7,7 @@ use meridian_etcd_api::etcdserverpb::{MemberListRequest, MoveLeaderRequest};
 use meridian_tests::{cluster::Cluster, wan::Gate};
 use tokio::time::sleep;
 
-use crate::world::World;
+use crate::fixture::Fixture;
 
 pub(crate) const KINDS: usize = 15;
 
@@ -80,11 +80,11 @@ impl Fault {
     /// Injects the fault, waits for `time`, and reverts it.
     pub(crate) async fn inject(
         self,
-        world: &mut World,
+        fixture: &mut Fixture,
         time: Duration,
         rng: &mut fastrand::Rng,
     ) -> Result<()> {
-        let [mirror, other] = &mut world.mirrors;
+        let [mirror, other] = &mut fixture.mirrors;
         match self {
             Self::KillMirror => {
                 mirror.machine.kill();
@@ -113,22 +113,22 @@ impl Fault {
                 sleep(time).await;
                 mirror.gate_standby(Gate::Open);
             }
-            Self::KillStandbyLeader => kill(&mut world.standby, time).await?,
-            Self::KillHomeLeader => kill(&mut world.home, time).await?,
+            Self::KillStandbyLeader => kill(&mut fixture.standby, time).await?,
+            Self::KillHomeLeader => kill(&mut fixture.home, time).await?,
             Self::FreezeHomeLeader => {
-                let leader = world.home.leader().await?;
-                freeze(&world.home, leader, time).await?;
+                let leader = fixture.home.leader().await?;
+                freeze(&fixture.home, leader, time).await?;
             }
             Self::FreezeStandbyLeader => {
-                let leader = world.standby.leader().await?;
-                freeze(&world.standby, leader, time).await?;
+                let leader = fixture.standby.leader().await?;
+                freeze(&fixture.standby, leader, time).await?;
             }
             Self::FreezeStandbyMember => {
-                let next = world.standby.leader().await? + 1;
-                freeze(&world.standby, next % world.standby.size(), time).await?;
+                let next = fixture.standby.leader().await? + 1;
+                freeze(&fixture.standby, next % fixture.standby.size(), time).await?;
             }
-            Self::MoveStandbyLeader => move_leader(&world.standby, rng).await?,
-            Self::MoveHomeLeader => move_leader(&world.home, rng).await?,
+            Self::MoveStandbyLeader => move_leader(&fixture.standby, rng).await?,
+            Self::MoveHomeLeader => move_leader(&fixture.home, rng).await?,
             Self::TwoMirrors => {
                 other.machine.launch()?;
                 other.machine.ready().await?;

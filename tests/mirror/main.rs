@@ -13,7 +13,7 @@ mod compare;
 mod fault;
 mod operator;
 mod workload;
-mod world;
+mod fixture;
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use meridian_tests::{
 };
 
 use campaign::Campaign;
-use world::World;
+use fixture::Fixture;
 
 /// By default, a run has one fault of each kind.
 const FAULTS: u64 = fault::KINDS as u64;
@@ -56,7 +56,7 @@ async fn standby_matches_the_home_after_all_faults() -> Result<()> {
     run(
         options,
         faults_max,
-        World::start(release()?, 3, raft_proposals(options)).await?,
+        Fixture::start(release()?, 3, raft_proposals(options)).await?,
     )
     .await
     .with_context(|| format!("MERIDIAN_SEED={}", options.seed))
@@ -73,7 +73,7 @@ async fn the_oldest_release_is_mirrored_too() -> Result<()> {
     run(
         options,
         3,
-        World::start(oldest, 1, !raft_proposals(options)).await?,
+        Fixture::start(oldest, 1, !raft_proposals(options)).await?,
     )
     .await
     .with_context(|| format!("MERIDIAN_SEED={}", options.seed))
@@ -84,10 +84,10 @@ fn raft_proposals(options: Options) -> bool {
     options.seed.is_multiple_of(2)
 }
 
-async fn run(options: Options, faults_max: u64, world: World) -> Result<()> {
-    let mut campaign = Campaign::new(world, options)?;
+async fn run(options: Options, faults_max: u64, fixture: Fixture) -> Result<()> {
+    let mut campaign = Campaign::new(fixture, options)?;
     let summary = campaign.run(options, faults_max).await;
-    let summary = summary.with_context(|| campaign.world.log_tails())?;
+    let summary = summary.with_context(|| campaign.fixture.log_tails())?;
     println!("{summary}");
     ensure!(
         summary.revisions > REVISIONS_MIN || summary.faults < FAULTS,

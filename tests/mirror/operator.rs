@@ -15,20 +15,20 @@ use tonic::Code;
 
 use crate::{
     STALL_TIMEOUT,
-    world::{STANDBY_LIMIT_FLAG, World, current_revision},
+    fixture::{STANDBY_LIMIT_FLAG, Fixture, current_revision},
 };
 
 /// How long a stopped mirror is observed. It checks the standby again every five seconds.
 const OBSERVATION_TIME: Duration = Duration::from_secs(6);
 
 /// Starts two single-member clusters, without starting the mirror.
-async fn pair(flags: &[&str]) -> Result<World> {
+async fn pair(flags: &[&str]) -> Result<Fixture> {
     let plan = EtcdConfig::new(Release::newest()?, 1);
     let home = Cluster::start(&plan).await?;
     write(&home.connect(0)?, "before", 50).await?;
     let plan = flags.iter().fold(plan, |plan, flag| plan.flag(flag));
     let standby = standby::restored(&home, &plan).await?;
-    World::between(home, standby, true).await
+    Fixture::between(home, standby, true).await
 }
 
 /// Writes keys and returns the last revision.
@@ -44,24 +44,24 @@ async fn write(client: &Client, prefix: &str, keys: u32) -> Result<i64> {
 }
 
 /// Asserts that writes to the home change neither the standby nor the mirror's state.
-async fn assert_stays_stopped(world: &World, state: &str) -> Result<()> {
-    let before = current_revision(&world.standby).await?;
-    write(&world.home.connect(0)?, "later", 20).await?;
+async fn assert_stays_stopped(fixture: &Fixture, state: &str) -> Result<()> {
+    let before = current_revision(&fixture.standby).await?;
+    write(&fixture.home.connect(0)?, "later", 20).await?;
     tokio::time::sleep(OBSERVATION_TIME).await;
     expect::same(
         "the standby's revision",
-        current_revision(&world.standby).await?,
+        current_revision(&fixture.standby).await?,
         before,
     )?;
-    let status = world.mirrors[0].status().await?;
+    let status = fixture.mirrors[0].status().await?;
     ensure!(status["state"] == state, "{status}");
     Ok(())
 }
 
-fn assert_reason(status: &serde_json::Value, words: &[&str]) -> Result<()> {
+fn assert_reason(status: &serde_json::Value, fragments: &[&str]) -> Result<()> {
     let reason = status["reason"].as_str().context("a reason")?;
-    for word in words {
-        ensure!(reason.contains(word), "no {word:?} in: {reason}");
+    for fragment in fragments {
+        ensure!(reason.contains(fragment), "no {fragment:?} in: {reason}");
     }
     println!("{reason}");
     Ok(())
@@ -69,44 +69,44 @@ fn assert_reason(status: &serde_json::Value, words: &[&str]) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
-    let mut world = pair(&[STANDBY_LIMIT_FLAG]).await?;
-    world.mirrors[0].machine.launch()?;
-    world.mirrors[0].machine.ready().await?;
-    let (home, standby) = (world.home.connect(0)?, world.standby.connect(0)?);
+    let mut fixture = pair(&[STANDBY_LIMIT_FLAG]).await?;
+    fixture.mirrors[0].machine.launch()?;
+    fixture.mirrors[0].machine.ready().await?;
+    let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
     let caught_up = write(&home, "a", 100).await?;
-    world.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
+    fixture.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
     let foreign = write(&standby, "foreign", 1).await?;
     expect::same("the foreign revision", foreign, caught_up + 1)?;
     write(&home, "b", 100).await?;
-    let status = world.mirrors[0]
+    let status = fixture.mirrors[0]
         .wait_for_state("diverged", STALL_TIMEOUT)
         .await?;
     let first = format!("the first foreign revision is {foreign} (put \"foreign/0\")");
-    let written = current_revision(&world.standby).await?;
+    let written = current_revision(&fixture.standby).await?;
     let revisions = format!("matched the home at revision {caught_up}, but not at {written}");
     assert_reason(&status, &[&first])?;
     if written != foreign {
         assert_reason(&status, &[&revisions])?;
     }
     ensure!(written <= foreign + 1, "{written} after {foreign}");
-    assert_stays_stopped(&world, "diverged").await?;
-    world.mirrors[0].machine.kill();
-    world.mirrors[0].machine.launch()?;
-    let status = world.mirrors[0]
+    assert_stays_stopped(&fixture, "diverged").await?;
+    fixture.mirrors[0].machine.kill();
+    fixture.mirrors[0].machine.launch()?;
+    let status = fixture.mirrors[0]
         .wait_for_state("diverged", STALL_TIMEOUT)
         .await?;
     assert_reason(&status, &[&first, "meridian mirror bootstrap"])?;
-    assert_stays_stopped(&world, "diverged").await
+    assert_stays_stopped(&fixture, "diverged").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unrelated_cluster_is_refused_as_a_standby() -> Result<()> {
-    let mut world = pair(&[STANDBY_LIMIT_FLAG]).await?;
-    let (home, standby) = (world.home.connect(0)?, world.standby.connect(0)?);
+    let mut fixture = pair(&[STANDBY_LIMIT_FLAG]).await?;
+    let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
     // The standby is ahead of the home.
     let ahead = write(&standby, "theirs", 3).await?;
-    world.mirrors[0].machine.launch()?;
-    let status = world.mirrors[0]
+    fixture.mirrors[0].machine.launch()?;
+    let status = fixture.mirrors[0]
         .wait_for_state("needs-bootstrap", STALL_TIMEOUT)
         .await?;
     assert_reason(
@@ -115,27 +115,27 @@ async fn unrelated_cluster_is_refused_as_a_standby() -> Result<()> {
     )?;
     expect::same(
         "the standby's revision",
-        current_revision(&world.standby).await?,
+        current_revision(&fixture.standby).await?,
         ahead,
     )?;
     // Now it has the same revision and number of keys, but different keys.
     write(&home, "ours", 5).await?;
     let reported = eventually(STALL_TIMEOUT, "the difference is reported", || async {
-        let status = world.mirrors[0].status().await?;
+        let status = fixture.mirrors[0].status().await?;
         assert_reason(&status, &["theirs/0"]).map(|()| status)
     });
     ensure!(
         reported.await?["state"] == "needs-bootstrap",
         "it is refused"
     );
-    assert_stays_stopped(&world, "needs-bootstrap").await
+    assert_stays_stopped(&fixture, "needs-bootstrap").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn comparison_detects_a_different_byte_version_or_order() -> Result<()> {
-    let world = pair(&[]).await?;
-    let (home, standby) = (world.home.connect(0)?, world.standby.connect(0)?);
-    let mut compared = current_revision(&world.home).await?;
+    let fixture = pair(&[]).await?;
+    let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
+    let mut compared = current_revision(&fixture.home).await?;
     for (ours, theirs) in MISMATCHES {
         for (key, value) in ours {
             home.put(request::put(*key, *value)).await?;
@@ -143,9 +143,9 @@ async fn comparison_detects_a_different_byte_version_or_order() -> Result<()> {
         for (key, value) in theirs {
             standby.put(request::put(*key, *value)).await?;
         }
-        let until = current_revision(&world.home).await?;
-        expect::same("revisions", current_revision(&world.standby).await?, until)?;
-        let output = crate::compare::equal(&world, compared + 1, until, until).await;
+        let until = current_revision(&fixture.home).await?;
+        expect::same("revisions", current_revision(&fixture.standby).await?, until)?;
+        let output = crate::compare::equal(&fixture, compared + 1, until, until).await;
         ensure!(
             output.is_err(),
             "{ours:?} and {theirs:?} are not the same: {output:?}"
@@ -170,21 +170,21 @@ const MISMATCHES: [(Puts, Puts); 3] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Result<()> {
-    let mut world = pair(&[]).await?;
-    world.mirrors[0].machine.launch()?;
-    world.mirrors[0].machine.ready().await?;
-    let home = world.home.connect(0)?;
+    let mut fixture = pair(&[]).await?;
+    fixture.mirrors[0].machine.launch()?;
+    fixture.mirrors[0].machine.ready().await?;
+    let home = fixture.home.connect(0)?;
     let before = write(&home, "a", 10).await?;
     let largest = largest(&home).await?;
     ensure!(largest == before + 1, "one revision");
     write(&home, "b", 10).await?;
-    let status = world.mirrors[0]
+    let status = fixture.mirrors[0]
         .wait_for_state("blocked", STALL_TIMEOUT)
         .await?;
     assert_reason(&status, &["--max-request-bytes=", &largest.to_string()])?;
     expect::same(
         "the standby's revision",
-        current_revision(&world.standby).await?,
+        current_revision(&fixture.standby).await?,
         before,
     )?;
     let needed = status["reason"].as_str().unwrap_or_default();
@@ -193,20 +193,20 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
         .nth(1)
         .context("a value")?;
     let needed: String = needed.chars().take_while(char::is_ascii_digit).collect();
-    world.standby.stop(0).await?;
-    world
+    fixture.standby.stop(0).await?;
+    fixture
         .standby
         .add_flag(&format!("--max-request-bytes={needed}"));
-    world.standby.restart(0)?;
-    world.standby.wait_healthy(0).await?;
+    fixture.standby.restart(0)?;
+    fixture.standby.wait_healthy(0).await?;
     let caught_up = write(&home, "c", 10).await?;
-    world.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
-    world.mirrors[0]
+    fixture.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
+    fixture.mirrors[0]
         .wait_for_state("following", STALL_TIMEOUT)
         .await?;
     println!(
         "{}",
-        crate::compare::equal(&world, 2, before, caught_up).await?
+        crate::compare::equal(&fixture, 2, before, caught_up).await?
     );
     Ok(())
 }

@@ -242,8 +242,8 @@ impl Writer {
         if self.leases.is_empty() {
             return Ok(());
         }
-        let index = self.rng.usize(..self.leases.len());
-        let id = self.leases.swap_remove(index);
+        let position = self.rng.usize(..self.leases.len());
+        let id = self.leases.swap_remove(position);
         client.lease_revoke(LeaseRevokeRequest { id }).await?;
         Ok(())
     }

@@ -37,7 +37,7 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
 enum Victim {
-    Nobody,
+    None,
     HomeHub,
     TargetHub,
     OtherHub,
@@ -55,7 +55,7 @@ const VICTIMS: [Victim; 8] = [
     Victim::TargetMember,
     Victim::Gateway,
     Victim::OtherHub,
-    Victim::Nobody,
+    Victim::None,
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -64,16 +64,16 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
     let mut rng = fastrand::Rng::with_seed(campaign.seed);
-    let mut world = Sites::start(&SitesPlan::new(1)).await?;
-    let from = world.mark("us").await?;
-    let followers = start_watchers(&world, from);
-    let leases = leased(&world).await?;
-    let urls: Vec<String> = world.nodes.iter().map(|node| node.endpoint()).collect();
+    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
+    let from = sites.mark("us").await?;
+    let followers = start_watchers(&sites, from);
+    let leases = leased(&sites).await?;
+    let urls: Vec<String> = sites.nodes.iter().map(|node| node.endpoint()).collect();
     let registers = Registers::new(urls, campaign.seed, 3, REGISTER_TIMEOUT);
     let clients: Vec<_> = (0..3)
         .map(|client| tokio::spawn(registers::run_client(Arc::clone(&registers), client)))
         .collect();
-    let writers: Vec<Writer> = (world.nodes.iter())
+    let writers: Vec<Writer> = (sites.nodes.iter())
         .map(|node| Writer::start(&node.region, &node.endpoint()))
         .collect();
     let started = std::time::Instant::now();
@@ -92,20 +92,20 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
             _ => VICTIMS[rng.usize(..VICTIMS.len())],
         };
         let after = Duration::from_millis(rng.u64(..KILL_DELAY_MAX_MS));
-        interrupted(&mut world, (home, to), victim, after)
+        interrupted(&mut sites, (home, to), victim, after)
             .await
             .with_context(|| format!("{turn}: {home} to {to}, {victim:?} after {after:?}"))?;
-        let now = wait_settled(&world)
+        let now = wait_settled(&sites)
             .await
             .with_context(|| format!("{turn}: {home} to {to}, {victim:?} after {after:?}"))
-            .with_context(|| world.log_tails())?;
+            .with_context(|| sites.log_tails())?;
         println!("{turn}: {home} to {to}, {victim:?} killed after {after:?}: {now} is home");
         home = now;
         for region in REGIONS {
-            world
+            sites
                 .mark(region)
                 .await
-                .with_context(|| world.log_tails())?;
+                .with_context(|| sites.log_tails())?;
         }
     }
     registers.stop();
@@ -120,14 +120,14 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
     for writer in writers {
         all.push(writer.end().await?);
     }
-    check_history(&world, home, from, followers, &all).await?;
-    assert_leases(&world.site(home).cluster.connect(0)?, &leases).await
+    check_history(&sites, home, from, followers, &all).await?;
+    assert_leases(&sites.site(home).cluster.connect(0)?, &leases).await
 }
 
 /// Creates a leased key through each gateway.
-async fn leased(world: &Sites) -> Result<Vec<i64>> {
+async fn leased(sites: &Sites) -> Result<Vec<i64>> {
     let mut leases = Vec::new();
-    for node in &world.nodes {
+    for node in &sites.nodes {
         let client = node.connect()?;
         let lease = client.lease_grant(request::lease(TTL)).await?.id;
         let mut put = request::put(format!("leased/{lease}"), "x");
@@ -154,25 +154,25 @@ async fn assert_leases(home: &Client, leases: &[i64]) -> Result<()> {
 
 /// Starts a move, then kills and restarts `victim`.
 async fn interrupted(
-    world: &mut Sites,
+    sites: &mut Sites,
     (home, to): (&str, &str),
     victim: Victim,
     after: Duration,
 ) -> Result<()> {
-    let mut command = world.site(home).spawn_move(&["switchover", "--to", to])?;
+    let mut command = sites.site(home).spawn_move(&["switchover", "--to", to])?;
     // The delay is part of the fault, not a wait for a state.
     tokio::time::sleep(after).await;
     let other = REGIONS.into_iter().find(|r| *r != home && *r != to);
     match victim {
-        Victim::Nobody => {}
+        Victim::None => {}
         Victim::Command => command.kill().await?,
-        Victim::HomeHub => restart_hub(world.site_mut(home))?,
-        Victim::TargetHub => restart_hub(world.site_mut(to))?,
-        Victim::OtherHub => restart_hub(world.site_mut(other.context("a third region")?))?,
-        Victim::HomeMember => restart_member(world.site_mut(home)).await?,
-        Victim::TargetMember => restart_member(world.site_mut(to)).await?,
+        Victim::HomeHub => restart_hub(sites.site_mut(home))?,
+        Victim::TargetHub => restart_hub(sites.site_mut(to))?,
+        Victim::OtherHub => restart_hub(sites.site_mut(other.context("a third region")?))?,
+        Victim::HomeMember => restart_member(sites.site_mut(home)).await?,
+        Victim::TargetMember => restart_member(sites.site_mut(to)).await?,
         Victim::Gateway => {
-            let node = &mut world.nodes[0].machine;
+            let node = &mut sites.nodes[0].machine;
             node.kill();
             node.launch()?;
         }
@@ -192,14 +192,14 @@ async fn restart_member(site: &mut Site) -> Result<()> {
 }
 
 /// Waits until one site leads and the others follow. Returns the home.
-async fn wait_settled(world: &Sites) -> Result<&'static str> {
+async fn wait_settled(sites: &Sites) -> Result<&'static str> {
     eventually(
         STAGE_TIMEOUT,
         "one site leads and all others follow",
         || async {
             let mut leads = Vec::new();
             for region in REGIONS {
-                let status = world.site(region).status().await?;
+                let status = sites.site(region).status().await?;
                 match status["stage"].as_str() {
                     Some("leading") if status["record"]["phase"] == "open" => leads.push(region),
                     Some("following") => {
@@ -217,17 +217,17 @@ async fn wait_settled(world: &Sites) -> Result<&'static str> {
 }
 
 async fn check_history(
-    world: &Sites,
+    sites: &Sites,
     home: &str,
     from: i64,
     followers: Vec<Watcher>,
     all: &[WriteReport],
 ) -> Result<()> {
-    let until = world.mark(home).await?;
-    world.wait_for_revision(&REGIONS, until).await?;
-    let client = world.site(home).cluster.connect(0)?;
+    let until = sites.mark(home).await?;
+    sites.wait_for_revision(&REGIONS, until).await?;
+    let client = sites.site(home).cluster.connect(0)?;
     for region in REGIONS {
-        let other = world.site(region).cluster.connect(0)?;
+        let other = sites.site(region).cluster.connect(0)?;
         let same = assert_equal(&client, &other, until).await;
         same.with_context(|| format!("{home} and {region}"))?;
     }

@@ -30,13 +30,13 @@ const AHEAD: i64 = 30;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     let _permit = permit().await;
-    let mut world = Sites::start(&SitesPlan::new(1)).await?;
-    let kept = world.mark("us").await?;
-    world.wait_for_revision(&REGIONS, kept).await?;
+    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
+    let kept = sites.mark("us").await?;
+    sites.wait_for_revision(&REGIONS, kept).await?;
     // The home is cut off, but still acknowledges writes.
-    world.site("us").gate(Gate::Blackhole);
+    sites.site("us").gate(Gate::Blackhole);
     let mut lost = BTreeSet::new();
-    let home = world.site("us").cluster.connect(0)?;
+    let home = sites.site("us").cluster.connect(0)?;
     for n in 0..LOST {
         let put = home.put(request::put(format!("lost/{n}"), format!("only at us {n}")));
         let revision = expect::revision(put.await?.header.as_ref())?;
@@ -47,10 +47,10 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     let revision = expect::revision(put.header.as_ref())?;
     lost.insert((revision, "mark".to_owned(), "at the old home".to_owned()));
     drop(home);
-    world.site_mut("us").machine.kill();
-    world.site_mut("us").cluster.kill(0);
+    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").cluster.kill(0);
 
-    let eu = world.site("eu");
+    let eu = sites.site("eu");
     let refused = eu.run_move(&["failover", "--to", "eu"]).await?;
     ensure!(
         !refused.success && refused.output.contains("--accept-loss"),
@@ -76,32 +76,32 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
         "{}",
         failed_over
             .expect_success()
-            .with_context(|| world.log_tails())?
+            .with_context(|| sites.log_tails())?
     );
-    let written = world.mark("ap").await?;
+    let written = sites.mark("ap").await?;
     println!(
         "first write at another region {:?} after the command",
         took.elapsed()
     );
-    world
+    sites
         .site("eu")
         .wait_for_stage("leading", STAGE_TIMEOUT)
         .await?;
-    world.wait_for_revision(&["eu", "ap"], written).await?;
+    sites.wait_for_revision(&["eu", "ap"], written).await?;
 
     // The former home returns as a standby and lists what was lost.
-    world.site("us").gate(Gate::Open);
-    world.site_mut("us").cluster.restart(0)?;
-    world.site_mut("us").cluster.wait_healthy(0).await?;
-    world.site_mut("us").machine.launch()?;
-    world
+    sites.site("us").gate(Gate::Open);
+    sites.site_mut("us").cluster.restart(0)?;
+    sites.site_mut("us").cluster.wait_healthy(0).await?;
+    sites.site_mut("us").machine.launch()?;
+    sites
         .site("us")
         .wait_for_stage("following", STAGE_TIMEOUT)
         .await?;
-    let through_us = world.nodes[0].connect()?;
+    let through_us = sites.nodes[0].connect()?;
     let found = retry_unavailable(|| through_us.range(request::get("lost/0"))).await?;
     ensure!(found.kvs.is_empty(), "a lost write is served: {found:?}");
-    let tail = world
+    let tail = sites
         .site("us")
         .run_move(&["lost-tail", "--json"])
         .await?
@@ -118,8 +118,8 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     );
 
     let (eu, ap) = (
-        world.site("eu").cluster.connect(0)?,
-        world.site("ap").cluster.connect(0)?,
+        sites.site("eu").cluster.connect(0)?,
+        sites.site("ap").cluster.connect(0)?,
     );
     assert_equal(&eu, &ap, written).await?;
     eventually(TIMEOUT, "the gateway of us has what eu wrote", || async {

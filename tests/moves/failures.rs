@@ -72,11 +72,11 @@ async fn a_start_logs_no_warning_and_idle_sites_log_nothing() -> Result<()> {
     Ok(())
 }
 
-async fn is_quiet(world: &Sites) -> Result<()> {
+async fn is_quiet(sites: &Sites) -> Result<()> {
     let logs = || -> String {
-        let sites = world.sites.iter().map(|site| site.machine.log());
-        sites
-            .chain(world.nodes.iter().map(|node| node.machine.log()))
+        let hub_logs = sites.sites.iter().map(|site| site.machine.log());
+        hub_logs
+            .chain(sites.nodes.iter().map(|node| node.machine.log()))
             .collect()
     };
     let mut last_change = (0, std::time::Instant::now());
@@ -86,11 +86,11 @@ async fn is_quiet(world: &Sites) -> Result<()> {
             last_change = (length, std::time::Instant::now());
         }
         let is_quiet = last_change.1.elapsed().as_secs() >= 3;
-        std::future::ready(is_quiet.then_some(()).ok_or_else(|| world.log_tails()))
+        std::future::ready(is_quiet.then_some(()).ok_or_else(|| sites.log_tails()))
     })
     .await?;
     let logs = logs();
-    // An etcd release with known defects deserves its warning.
+    // A warning about an etcd release with known bugs is expected.
     let lines = logs
         .lines()
         .filter(|line| !line.to_lowercase().contains("upgrade to 3."));

@@ -44,12 +44,12 @@ async fn start() -> Result<Sites> {
     .await
 }
 
-fn etcd(world: &Sites, region: &str) -> Result<Client> {
-    world.site(region).cluster.connect(0)
+fn etcd(sites: &Sites, region: &str) -> Result<Client> {
+    sites.site(region).cluster.connect(0)
 }
 
-fn state_file(world: &Sites, region: &str) -> PathBuf {
-    world.dir().join(format!("{region}-state/site.json"))
+fn state_file(sites: &Sites, region: &str) -> PathBuf {
+    sites.dir().join(format!("{region}-state/site.json"))
 }
 
 fn forged(epoch: u64, phase: &Value) -> Value {
@@ -73,40 +73,40 @@ async fn signed_record(etcd: &Client) -> Result<Value> {
 }
 
 /// Every gateway accepts writes, every standby equals the home, and the lease has its own TTL.
-async fn assert_healthy(world: &Sites, home: &str, epoch: u64) -> Result<()> {
-    let home_etcd = etcd(world, home)?;
+async fn assert_healthy(sites: &Sites, home: &str, epoch: u64) -> Result<()> {
+    let home_etcd = etcd(sites, home)?;
     let record = signed_record(&home_etcd)
         .await
-        .with_context(|| world.log_tails())?;
+        .with_context(|| sites.log_tails())?;
     ensure!(
         record["epoch"] == epoch && record["home"] == home,
         "{record}"
     );
     for region in REGIONS {
-        let revision = world
+        let revision = sites
             .mark(region)
             .await
-            .with_context(|| world.log_tails())?;
-        world.wait_for_revision(&REGIONS, revision).await?;
-        assert_equal(&home_etcd, &etcd(world, region)?, revision).await?;
+            .with_context(|| sites.log_tails())?;
+        sites.wait_for_revision(&REGIONS, revision).await?;
+        assert_equal(&home_etcd, &etcd(sites, region)?, revision).await?;
     }
-    world.wait_settled(home).await?;
+    sites.wait_settled(home).await?;
     let id = home_etcd.range(request::get("old/leased")).await?.kvs[0].lease;
     let lease = home_etcd.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false });
     assert_eq!(lease.await?.granted_ttl, 3600);
     Ok(())
 }
 
-async fn switch(world: &Sites, from: &str, to: &str) -> Result<()> {
+async fn switch(sites: &Sites, from: &str, to: &str) -> Result<()> {
     // A checkpoint looks like a logical mirror into the home, which is a direct writer.
     let args = ["switchover", "--to", to, "--allow-direct-writes"];
-    let moved = world.site(from).run_move(&args).await?.expect_success();
-    moved.map(drop).with_context(|| world.log_tails())
+    let moved = sites.site(from).run_move(&args).await?.expect_success();
+    moved.map(drop).with_context(|| sites.log_tails())
 }
 
 /// Writes a promotion of `region`'s cluster that could never finish.
-async fn forge_promotion(world: &Sites, home: &Client, region: &str) -> Result<()> {
-    let leased = etcd(world, region)?
+async fn forge_promotion(sites: &Sites, home: &Client, region: &str) -> Result<()> {
+    let leased = etcd(sites, region)?
         .range(request::get("old/leased"))
         .await?;
     let cluster_id = leased.header.context("a header")?.cluster_id;
@@ -120,8 +120,8 @@ async fn forge_promotion(world: &Sites, home: &Client, region: &str) -> Result<(
     Ok(())
 }
 
-fn restart(world: &mut Sites, region: &str) -> Result<()> {
-    let hub = &mut world.site_mut(region).machine;
+fn restart(sites: &mut Sites, region: &str) -> Result<()> {
+    let hub = &mut sites.site_mut(region).machine;
     hub.kill();
     hub.launch()
 }
@@ -129,8 +129,8 @@ fn restart(world: &mut Sites, region: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<()> {
     let _permit = permit().await;
-    let mut world = start().await?;
-    let (us, eu) = (etcd(&world, "us")?, etcd(&world, "eu")?);
+    let mut sites = start().await?;
+    let (us, eu) = (etcd(&sites, "us")?, etcd(&sites, "eu")?);
     let handed = json!({"handed": {"to": "eu", "id": "x"}});
     let values = [
         Bytes::new(),
@@ -154,8 +154,8 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     for id in MARKER_LEASES {
         us.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
     }
-    assert_healthy(&world, "us", 1).await?;
-    for machine in [&world.site("us").machine, &world.site("eu").machine] {
+    assert_healthy(&sites, "us", 1).await?;
+    for machine in [&sites.site("us").machine, &sites.site("eu").machine] {
         let status = machine.status().await?;
         ensure!(
             status["rejected_topology_records"]["count"].as_u64() > Some(0),
@@ -165,10 +165,10 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
         let metrics = plain_http::get(machine.admin, "/metrics").await?.body;
         ensure!(str::from_utf8(&metrics)?.contains("meridian_topology_rejected_total{"));
     }
-    switch(&world, "us", "eu").await?;
-    assert_healthy(&world, "eu", 2).await?;
+    switch(&sites, "us", "eu").await?;
+    assert_healthy(&sites, "eu", 2).await?;
     ensure!(
-        world
+        sites
             .site("eu")
             .machine
             .log()
@@ -183,29 +183,29 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
         - 1;
     let handover = eu.range(before).await?.kvs[0].value.clone();
     eu.put(request::put(TOPOLOGY, handover.clone())).await?;
-    assert_healthy(&world, "eu", 2).await?;
+    assert_healthy(&sites, "eu", 2).await?;
 
     // The home's hub finds forged keys when it starts, and again when it becomes a standby.
-    world.site_mut("eu").machine.kill();
+    sites.site_mut("eu").machine.kill();
     eu.put(request::put(TOPOLOGY, handover)).await?;
-    forge_promotion(&world, &eu, "eu").await?;
-    world.site_mut("eu").machine.launch()?;
-    assert_healthy(&world, "eu", 2).await?;
-    switch(&world, "eu", "us").await?;
-    assert_healthy(&world, "us", 3).await?;
+    forge_promotion(&sites, &eu, "eu").await?;
+    sites.site_mut("eu").machine.launch()?;
+    assert_healthy(&sites, "eu", 2).await?;
+    switch(&sites, "eu", "us").await?;
+    assert_healthy(&sites, "us", 3).await?;
 
     // A standby finds them when it starts, and again when it is promoted.
-    forge_promotion(&world, &us, "ap").await?;
-    assert_healthy(&world, "us", 3).await?;
-    restart(&mut world, "ap")?;
-    assert_healthy(&world, "us", 3).await?;
-    switch(&world, "us", "ap").await?;
-    assert_healthy(&world, "ap", 4).await?;
+    forge_promotion(&sites, &us, "ap").await?;
+    assert_healthy(&sites, "us", 3).await?;
+    restart(&mut sites, "ap")?;
+    assert_healthy(&sites, "us", 3).await?;
+    switch(&sites, "us", "ap").await?;
+    assert_healthy(&sites, "ap", 4).await?;
 
     // The home is lost, and a forged record is the last revision on both sides.
-    let ap = etcd(&world, "ap")?;
+    let ap = etcd(&sites, "ap")?;
     for region in REGIONS {
-        world.site_mut(region).machine.kill();
+        sites.site_mut(region).machine.kill();
     }
     let forgery = [
         request::op_put(TOPOLOGY, "x"),
@@ -215,17 +215,17 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
         etcd.txn(request::txn(forgery.to_vec())).await?;
     }
     ap.put(request::put("only-at-ap", "x")).await?;
-    world.site_mut("eu").machine.launch()?;
-    world
+    sites.site_mut("eu").machine.launch()?;
+    sites
         .site("eu")
         .wait_for_stage("following", STAGE_TIMEOUT)
         .await?;
     let args = ["failover", "--to", "eu", "--accept-loss", "any"];
-    world.site("eu").run_move(&args).await?.expect_success()?;
-    world.mark("eu").await?;
-    world.site_mut("ap").machine.launch()?;
+    sites.site("eu").run_move(&args).await?.expect_success()?;
+    sites.mark("eu").await?;
+    sites.site_mut("ap").machine.launch()?;
     eventually(STAGE_TIMEOUT, "the lost write is listed", || async {
-        let listed = world
+        let listed = sites
             .site("ap")
             .run_move(&["lost-tail"])
             .await?
@@ -236,10 +236,10 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     .await
 }
 
-async fn repair(world: &Sites, region: &str, home: &str) -> Result<()> {
+async fn repair(sites: &Sites, region: &str, home: &str) -> Result<()> {
     let output = tokio::process::Command::new(binary())
         .args(["move", "repair", "--yes", "--home", home, "--config"])
-        .arg(world.site(region).machine.file())
+        .arg(sites.site(region).machine.file())
         .output()
         .await?;
     ensure!(
@@ -253,61 +253,61 @@ async fn repair(world: &Sites, region: &str, home: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> Result<()> {
     let _permit = permit().await;
-    let mut world = start().await?;
-    switch(&world, "us", "eu").await?;
-    assert_healthy(&world, "eu", 2).await?;
-    let eu = etcd(&world, "eu")?;
+    let mut sites = start().await?;
+    switch(&sites, "us", "eu").await?;
+    assert_healthy(&sites, "eu", 2).await?;
+    let eu = etcd(&sites, "eu")?;
     let old = signed_record(&eu).await?["signature"]["certificates"].take();
-    world
+    sites
         .authority
         .issue_node(&NodeCertificate::hub("eu", "hub-0"))?;
     eventually(
         STAGE_TIMEOUT,
         "a standby stores the new signature",
         || async {
-            let state: Value = serde_json::from_slice(&fs::read(state_file(&world, "us"))?)?;
+            let state: Value = serde_json::from_slice(&fs::read(state_file(&sites, "us"))?)?;
             ensure!(state["epoch"] == 2 && state["record"]["signature"]["certificates"] != old);
             anyhow::Ok(())
         },
     )
     .await?;
-    let refused = repair(&world, "eu", "eu").await.unwrap_err().to_string();
+    let refused = repair(&sites, "eu", "eu").await.unwrap_err().to_string();
     ensure!(refused.contains("Stop the hub"), "{refused}");
 
     // What an attack on an earlier release leaves: no signature, and a forged epoch everywhere.
     let mut unsigned = signed_record(&eu).await?;
     unsigned["signature"].take();
     let absurd = forged(u64::MAX, &json!("open"));
-    world.nodes.iter_mut().for_each(|node| node.machine.kill());
+    sites.nodes.iter_mut().for_each(|node| node.machine.kill());
     for region in REGIONS {
-        world.site_mut(region).machine.kill();
+        sites.site_mut(region).machine.kill();
         let state = json!({"v": 1, "epoch": u64::MAX, "record": absurd});
-        fs::write(state_file(&world, region), state.to_string())?;
+        fs::write(state_file(&sites, region), state.to_string())?;
     }
-    fs::write(state_file(&world, "ap"), "{")?;
+    fs::write(state_file(&sites, "ap"), "{")?;
     eu.delete(request::delete(TOPOLOGY)).await?;
     for record in [unsigned, absurd] {
         eu.put(request::put(TOPOLOGY, record.to_string())).await?;
     }
-    world.site_mut("eu").machine.launch()?;
+    sites.site_mut("eu").machine.launch()?;
     eventually(STAGE_TIMEOUT, "the home asks for a repair", || async {
-        let status = world.site("eu").status().await?.to_string();
+        let status = sites.site("eu").status().await?.to_string();
         ensure!(status.contains("meridian move repair"), "{status}");
         anyhow::Ok(())
     })
     .await?;
-    world.site_mut("eu").machine.kill();
-    let refused = repair(&world, "us", "us").await.unwrap_err().to_string();
+    sites.site_mut("eu").machine.kill();
+    let refused = repair(&sites, "us", "us").await.unwrap_err().to_string();
     ensure!(refused.contains("makes eu the home"), "{refused}");
-    repair(&world, "eu", "eu").await?;
-    repair(&world, "ap", "eu").await?;
-    for (site, node) in world.sites.iter_mut().zip(&mut world.nodes) {
+    repair(&sites, "eu", "eu").await?;
+    repair(&sites, "ap", "eu").await?;
+    for (site, node) in sites.sites.iter_mut().zip(&mut sites.nodes) {
         site.machine.launch()?;
         node.machine.launch()?;
     }
-    assert_healthy(&world, "eu", 2).await?;
+    assert_healthy(&sites, "eu", 2).await?;
 
-    let file = state_file(&world, "eu");
+    let file = state_file(&sites, "eu");
     for path in [
         file.with_file_name(""),
         file.with_extension("json.bak"),
@@ -326,20 +326,20 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
 async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_deleted()
 -> Result<()> {
     let _permit = permit().await;
-    let mut world = start().await?;
-    let before = fs::read(state_file(&world, "us"))?;
-    switch(&world, "us", "eu").await?;
+    let mut sites = start().await?;
+    let before = fs::read(state_file(&sites, "us"))?;
+    switch(&sites, "us", "eu").await?;
     // No other node can report the new epoch.
-    world.nodes.iter_mut().for_each(|node| node.machine.kill());
+    sites.nodes.iter_mut().for_each(|node| node.machine.kill());
     for region in REGIONS {
-        world.site_mut(region).machine.kill();
+        sites.site_mut(region).machine.kill();
     }
-    fs::write(state_file(&world, "us"), before)?;
-    etcd(&world, "us")?
+    fs::write(state_file(&sites, "us"), before)?;
+    etcd(&sites, "us")?
         .delete(request::delete(TOPOLOGY))
         .await?;
-    world.site_mut("us").machine.launch()?;
-    world
+    sites.site_mut("us").machine.launch()?;
+    sites
         .site("us")
         .wait_for_stage("following", STAGE_TIMEOUT)
         .await

@@ -156,7 +156,7 @@ async fn hold(sites: &Sites) -> Result<()> {
             let leases = home.lease_leases(LeaseLeasesRequest {}).await?.leases;
             ensure!(leases.iter().all(|lease| lease.id != left), "not expired");
             let found = client.range(request::get("held/left")).await?;
-            ensure!(found.count == 0, "its key is there");
+            ensure!(found.count == 0, "the lease's key still exists");
             anyhow::Ok(())
         },
     )

@@ -82,8 +82,8 @@ async fn run_without_faults(
 }
 
 /// Starts a watcher of the writers' keys at each gateway.
-pub(crate) fn start_watchers(world: &Sites, from: i64) -> Vec<Watcher> {
-    let nodes = world.nodes.iter();
+pub(crate) fn start_watchers(sites: &Sites, from: i64) -> Vec<Watcher> {
+    let nodes = sites.nodes.iter();
     nodes
         .map(|node| Watcher::start(&node.machine.name, &node.endpoint(), PREFIX, from))
         .collect()

@@ -21,38 +21,38 @@ async fn repeated_switchovers_are_invisible_to_clients() -> Result<()> {
     let _permit = permit().await;
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
-    without_faults(async |world| {
-        switch_repeatedly(world, fastrand::Rng::with_seed(campaign.seed)).await
+    without_faults(async |sites| {
+        switch_repeatedly(sites, fastrand::Rng::with_seed(campaign.seed)).await
     })
     .await
 }
 
-async fn switch_repeatedly(world: &Sites, mut rng: fastrand::Rng) -> Result<()> {
-    let from = world.mark("us").await?;
-    let followers = start_watchers(world, from);
-    let writers = world
+async fn switch_repeatedly(sites: &Sites, mut rng: fastrand::Rng) -> Result<()> {
+    let from = sites.mark("us").await?;
+    let followers = start_watchers(sites, from);
+    let writers = sites
         .nodes
         .iter()
         .map(|node| Writer::start(&node.region, &node.endpoint()));
     let writers: Vec<Writer> = writers.collect();
     let mut home = "us";
-    let mut terms = raft_terms(world).await?;
+    let mut terms = raft_terms(sites).await?;
     for turn in 0..env_number("MERIDIAN_MOVES").unwrap_or(MOVES) {
         let others: Vec<&str> = REGIONS.into_iter().filter(|r| *r != home).collect();
         let to = others[rng.usize(..others.len())];
-        let moved = world
+        let moved = sites
             .site(home)
             .run_move(&["switchover", "--to", to])
             .await?;
-        let output = moved.expect_success().with_context(|| world.log_tails())?;
+        let output = moved.expect_success().with_context(|| sites.log_tails())?;
         println!("{turn}: {home} to {to}\n{output}");
-        world.wait_settled(to).await?;
+        sites.wait_settled(to).await?;
         home = to;
         // Every gateway must write at the new home before the next move.
         for region in REGIONS {
-            world.mark(region).await?;
+            sites.mark(region).await?;
         }
-        let before = std::mem::replace(&mut terms, raft_terms(world).await?);
+        let before = std::mem::replace(&mut terms, raft_terms(sites).await?);
         ensure!(
             terms.iter().min() > before.iter().max(),
             "raft terms went from {before:?} to {terms:?}"
@@ -67,14 +67,14 @@ async fn switch_repeatedly(world: &Sites, mut rng: fastrand::Rng) -> Result<()> 
         println!("{region}: {count} writes, the longest took {longest:?}");
         report.assert_all_acknowledged().with_context(|| region)?;
     }
-    check_history(world, home, from, followers, &all).await?;
-    check_verification(world, home).await
+    check_history(sites, home, from, followers, &all).await?;
+    check_verification(sites, home).await
 }
 
 /// The raft term in a forwarded and in a local response of every gateway.
-async fn raft_terms(world: &Sites) -> Result<Vec<u64>> {
+async fn raft_terms(sites: &Sites) -> Result<Vec<u64>> {
     let mut terms = Vec::new();
-    for node in &world.nodes {
+    for node in &sites.nodes {
         let client = node.connect()?;
         terms.push(client.status(Default::default()).await?.raft_term);
         let header = client.range(request::get("term")).await?.header;
@@ -84,13 +84,13 @@ async fn raft_terms(world: &Sites) -> Result<Vec<u64>> {
 }
 
 /// The checks of a switchover show the target's last verification.
-async fn check_verification(world: &Sites, home: &str) -> Result<()> {
-    let standby = world.sites.iter().find(|site| site.region != home);
+async fn check_verification(sites: &Sites, home: &str) -> Result<()> {
+    let standby = sites.sites.iter().find(|site| site.region != home);
     let standby = standby.context("two sites")?;
     let output = standby.run_verify().await?.expect_success()?;
     println!("{output}");
     let to = standby.region.as_str();
-    let home = world.site(home);
+    let home = sites.site(home);
     let checked = home
         .run_move(&["switchover", "--to", to, "--dry-run"])
         .await?
@@ -110,17 +110,17 @@ async fn check_verification(world: &Sites, home: &str) -> Result<()> {
 
 /// Checks that each acknowledged write was applied once and reached every cluster and watcher.
 async fn check_history(
-    world: &Sites,
+    sites: &Sites,
     home: &str,
     from: i64,
     followers: Vec<Watcher>,
     all: &[WriteReport],
 ) -> Result<()> {
-    let until = world.mark(home).await?;
-    world.wait_for_revision(&REGIONS, until).await?;
-    let client = world.site(home).cluster.connect(0)?;
+    let until = sites.mark(home).await?;
+    sites.wait_for_revision(&REGIONS, until).await?;
+    let client = sites.site(home).cluster.connect(0)?;
     for region in REGIONS {
-        let other = world.site(region).cluster.connect(0)?;
+        let other = sites.site(region).cluster.connect(0)?;
         assert_equal(&client, &other, until)
             .await
             .with_context(|| format!("{home} and {region}"))?;

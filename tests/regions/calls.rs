@@ -83,7 +83,7 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
         .await?;
         if !is_written {
             // On an overloaded machine, the node can drop the hub before it sends the write.
-            ensure!(keys < 10, "no write gets to the home");
+            ensure!(keys < 10, "no write reached the home");
             restore_wan(&regions);
             regions.wait_settled("eu").await?;
             continue;

@@ -31,20 +31,20 @@ impl Fixture {
     }
 
     /// Expects a log line at the hub that contains all `words`, and that the node does not become ready.
-    async fn expect_rejection(&self, n: usize, words: &[&str]) -> Result<()> {
+    async fn expect_rejection(&self, n: usize, fragments: &[&str]) -> Result<()> {
         let hub = &self.regions.hubs[0].machine;
-        wait_for_log("the hub", || hub.log(), words).await?;
+        wait_for_log("the hub", || hub.log(), fragments).await?;
         let ready = meridian_tests::plain_http::get(self.node(n).machine.admin, "/readyz").await?;
         ensure!(!ready.status.is_success(), "the node is ready");
         Ok(())
     }
 }
 
-async fn wait_for_log(who: &str, log: impl Fn() -> String, words: &[&str]) -> Result<()> {
-    let what = format!("{who} logs {words:?}");
+async fn wait_for_log(who: &str, log: impl Fn() -> String, fragments: &[&str]) -> Result<()> {
+    let what = format!("{who} logs {fragments:?}");
     eventually(TIMEOUT, &what, || {
         let log = log();
-        let has_all = |line: &str| words.iter().all(|word| line.contains(word));
+        let has_all = |line: &str| fragments.iter().all(|fragment| line.contains(fragment));
         let found = log.lines().any(has_all);
         let tail: Vec<String> = log.lines().rev().take(8).map(str::to_owned).collect();
         std::future::ready(if found { Ok(()) } else { Err(tail.join("\n")) })

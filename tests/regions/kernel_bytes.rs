@@ -63,14 +63,14 @@ async fn measure(cable: &VethPair, gateways: usize) -> Result<(InterfaceStats, I
     let home = cable
         .near
         .inside(move || home(at.0, address.into(), hub_at, writes));
-    let (ready, readied) = oneshot::channel();
+    let (ready, ready_receiver) = oneshot::channel();
     let (leave, left) = oneshot::channel();
     let here = (at.1, cable.far.address.into());
     let region = cable
         .far
         .inside(move || async move { region(here, listens.await?, gateways, ready, left).await });
     let measuring = async {
-        readied.await.context("the region is ready")?;
+        ready_receiver.await.context("the region is ready")?;
         let start = cable.far.stats()?;
         let (done, written) = oneshot::channel();
         write.send((0, done)).await?;

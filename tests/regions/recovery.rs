@@ -53,14 +53,14 @@ fn from_now_on() -> Result<Effect> {
     })
 }
 
-struct World {
+struct Fixture {
     regions: Regions,
     watchers: Vec<Watcher>,
     from: i64,
     load: Writers,
 }
 
-impl World {
+impl Fixture {
     async fn start(hubs: usize) -> Result<Self> {
         let far = Conditions::half_of(Duration::from_millis(220));
         let plan = RegionsPlan::new(&[("eu", 3), ("ap", 1)])?
@@ -112,15 +112,15 @@ fn report_slow(times: &[(&str, Duration)]) {
 
 /// Injects and repairs each fault in turn.
 async fn run_faults(hubs: usize, faults: &[(&'static str, Fault, Fault)]) -> Result<()> {
-    let (mut world, mut times) = (World::start(hubs).await?, Vec::new());
+    let (mut fixture, mut times) = (Fixture::start(hubs).await?, Vec::new());
     for (what, fault, repair) in faults {
-        times.push((*what, world.after(what, *fault).await?));
-        world.after("  repaired", *repair).await?;
+        times.push((*what, fixture.after(what, *fault).await?));
+        fixture.after("  repaired", *repair).await?;
         for region in ["eu", "ap"] {
-            world.regions.wait_settled(region).await?;
+            fixture.regions.wait_settled(region).await?;
         }
     }
-    world.end().await?;
+    fixture.end().await?;
     report_slow(&times);
     Ok(())
 }

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn read_before_the_first_write_is_nothing() {
+    fn register_is_empty_before_the_first_write() {
         assert_violated(&[op(1, 2, Read(Some(1))), op(3, 4, Write(1))]);
         assert_violated(&[op(1, 2, Write(1)), op(3, 4, Read(None))]);
     }
@@ -372,12 +372,12 @@ mod tests {
     }
 
     #[test]
-    fn value_that_nobody_wrote_is_found() {
+    fn read_of_an_unwritten_value_is_detected() {
         assert_violated(&[op(1, 2, Write(1)), op(3, 4, Read(Some(9)))]);
     }
 
     #[test]
-    fn two_swaps_of_one_value_cannot_both_hold() {
+    fn two_swaps_of_one_value_cannot_both_succeed() {
         assert_violated(&[
             op(1, 2, Write(1)),
             op(3, 9, swap(Some(1), 2, true)),
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_swap_may_go_either_way() {
+    fn unknown_swap_may_succeed_or_fail() {
         for found in [1, 2] {
             assert_linearizable(&[
                 op(1, 2, Write(1)),

@@ -240,7 +240,7 @@ pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()
                     .unwrap_or(0);
                 ensure!(
                     newest <= revision,
-                    "a key of {newest} under a header of {revision}"
+                    "mod revision {newest} exceeds the header's revision {revision}"
                 );
                 last_revision = revision;
                 answered += 1;

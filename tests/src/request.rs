@@ -131,14 +131,6 @@ pub fn unchanged_since(key: impl Into<Bytes>, revision: i64) -> Compare {
 
 /// Returns the range end that selects all keys that start with `prefix`.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.last_mut() {
-        if *last < u8::MAX {
-            *last += 1;
-            return end.into();
-        }
-        end.pop();
-    }
     // A single zero byte means that the range has no upper limit.
-    Bytes::from_static(b"\0")
+    meridian_keyspace::prefix_end(prefix).map_or(Bytes::from_static(b"\0"), Bytes::from)
 }

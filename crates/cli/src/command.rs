@@ -85,7 +85,7 @@ pub(crate) struct Signals {
 
 impl Signals {
     pub(crate) fn listen() -> Result<Self> {
-        let open = |kind| signal(kind).context("listen for signals");
+        let open = |kind| signal(kind).context("cannot listen for signals");
         Ok(Self {
             terminate: open(SignalKind::terminate())?,
             interrupt: open(SignalKind::interrupt())?,

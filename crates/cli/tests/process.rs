@@ -1,7 +1,7 @@
 //! Runs the binary as scripts and service managers do: exit codes, error messages and signals. Needs no etcd.
 #![expect(
     clippy::unwrap_used,
-    reason = "a test may stop at a broken expectation"
+    reason = "tests panic on failure"
 )]
 
 use std::{

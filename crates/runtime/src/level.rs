@@ -23,10 +23,10 @@ pub struct Level {
 
 /// The deadline passed before a [`Level`] reached the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("timed out at {reached} while waiting for {wanted}")]
+#[error("timed out at {reached} while waiting for {target}")]
 pub struct NotReached {
     /// The target.
-    pub wanted: i64,
+    pub target: i64,
     /// The value at the deadline.
     pub reached: i64,
 }
@@ -80,7 +80,7 @@ impl Level {
         match self.get() {
             reached if reached >= target => Ok(reached),
             reached => Err(NotReached {
-                wanted: target,
+                target,
                 reached,
             }),
         }
@@ -161,7 +161,7 @@ mod tests {
         assert_eq!(
             error,
             NotReached {
-                wanted: 9,
+                target: 9,
                 reached: 2
             }
         );

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_panic_is_a_failure_and_cancels_the_root_when_nobody_handles_it() {
+    async fn unhandled_panic_cancels_the_root_group() {
         let root = TaskGroup::root("node");
         root.child("frontends")
             .spawn("connection", async { panic!("expected in this test") });

@@ -18,7 +18,7 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command
         .stdin(Stdio::null())
         .status()
-        .with_context(|| format!("start `{}`", command_line(command)))?;
+        .with_context(|| format!("cannot start `{}`", command_line(command)))?;
     check_status(command, status)
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn run_within(
     let mut child = command
         .stdin(Stdio::null())
         .spawn()
-        .with_context(|| format!("start `{}`", command_line(command)))?;
+        .with_context(|| format!("cannot start `{}`", command_line(command)))?;
     loop {
         if let Some(status) = child.try_wait()? {
             return check_status(command, status);
@@ -71,7 +71,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .stdin(Stdio::null())
         .output()
-        .with_context(|| format!("start `{}`", command_line(command)))?;
+        .with_context(|| format!("cannot start `{}`", command_line(command)))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     check_status(command, output.status).with_context(|| stderr.trim().to_owned())?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -88,10 +88,10 @@ fn check_status(command: &Command, status: ExitStatus) -> Result<()> {
 
 /// Formats `command`, with its environment, so that it can be pasted into a shell.
 pub(crate) fn command_line(command: &Command) -> String {
-    let set = command
+    let variables = command
         .get_envs()
         .filter_map(|(name, value)| Some((name, value?)));
-    let set = set.map(|(name, value)| format!("{}={}", name.display(), quoted(value)));
+    let variables = variables.map(|(name, value)| format!("{}={}", name.display(), quoted(value)));
     let program = Path::new(command.get_program());
     let program = if program.file_name() == Some(OsStr::new("cargo")) {
         Path::new("cargo")
@@ -101,7 +101,7 @@ pub(crate) fn command_line(command: &Command) -> String {
     let words = std::iter::once(program.as_os_str())
         .chain(command.get_args())
         .map(quoted);
-    set.chain(words).collect::<Vec<_>>().join(" ")
+    variables.chain(words).collect::<Vec<_>>().join(" ")
 }
 
 fn quoted(word: &OsStr) -> String {

@@ -42,7 +42,7 @@ pub(crate) struct Options {
     pub(crate) required_only: bool,
 }
 
-/// Both functions take the tools directory.
+/// A program to install. Both functions take the tools directory.
 struct Tool {
     name: &'static str,
     is_installed: fn(&Path) -> bool,

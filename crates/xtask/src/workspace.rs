@@ -37,7 +37,7 @@ impl Workspace {
             .other_options(["--locked".to_owned()])
             .no_deps()
             .exec()
-            .context("read `cargo metadata`")?;
+            .context("cannot read `cargo metadata`")?;
         Ok(Self {
             root: metadata.workspace_root.clone().into(),
             cargo,

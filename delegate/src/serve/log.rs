@@ -166,7 +166,7 @@ async fn check_history(
     let local = replica.and_then(|replica| replica.read(|keyspace| write.is_in(keyspace)));
     match (local, &server.home) {
         (Some(true), _) | (None, None) => Ok(()),
-        // Either side may be the outdated one. The subscriber turns to a hub, which can decide.
+        // Either side may be the outdated one. The subscriber falls back to a hub, which can decide.
         (Some(false), None) => Err(RejectReason::Behind),
         (Some(false), Some(_)) => Err(RejectReason::OtherCluster),
         (None, Some(home)) => match timeout(HISTORY_TIMEOUT, home.has_lost(write)).await {

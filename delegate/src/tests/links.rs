@@ -8,7 +8,7 @@ use meridian_runtime::TaskGroup;
 
 use super::{
     forwarder::Forwarder,
-    world::{Node, Setup, World},
+    fixture::{Node, Setup, Fixture},
 };
 use crate::{
     link::{Endpoint, StreamKind, wire},
@@ -21,10 +21,10 @@ fn by_role(mut nodes: Vec<Node>) -> Vec<Node> {
     nodes
 }
 
-async fn region(world: &World, hubs: &[&str], names: &[&str]) -> Vec<Node> {
+async fn region(fixture: &Fixture, hubs: &[&str], names: &[&str]) -> Vec<Node> {
     let nodes: Vec<Node> = names
         .iter()
-        .map(|name| world.node("eu", name, hubs))
+        .map(|name| fixture.node("eu", name, hubs))
         .collect();
     for node in &nodes {
         node.loaded().await;
@@ -57,43 +57,43 @@ async fn wait_for_one_delegate(nodes: &[Node]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_applies_each_revision_once() {
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
-    let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
-    let elsewhere = world.node("ap", "gw-1", &[&hub.address]);
-    world.write(150).await;
-    let joiner = world.node("eu", "gw-4", &[&hub.address]);
-    world.write(150).await;
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
+    let nodes = region(&fixture, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
+    let elsewhere = fixture.node("ap", "gw-1", &[&hub.address]);
+    fixture.write(150).await;
+    let joiner = fixture.node("eu", "gw-4", &[&hub.address]);
+    fixture.write(150).await;
     for node in nodes.iter().chain([&elsewhere, &joiner]) {
-        world.assert_converges(&node.replica).await;
+        fixture.assert_converges(&node.replica).await;
         assert_eq!(node.replica.rebuilt(), 0);
     }
-    world.assert_converges(&hub.replica).await;
+    fixture.assert_converges(&hub.replica).await;
     eventually("no member bypasses its delegate", || {
         hub.hub.status().direct_members == 0
     })
     .await;
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_continue_while_their_delegate_restarts() {
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
-    let mut nodes = region(&world, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
-    world.write(20).await;
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
+    let mut nodes = region(&fixture, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
+    fixture.write(20).await;
     let gone = nodes.remove(0);
     let name = gone.name.clone();
     gone.stop().await;
-    world.write(40).await;
+    fixture.write(40).await;
     for node in &nodes {
-        world.assert_converges(&node.replica).await;
+        fixture.assert_converges(&node.replica).await;
     }
     wait_for_one_delegate(&nodes).await;
-    nodes.push(world.node("eu", &name, &[&hub.address]));
-    world.write(20).await;
+    nodes.push(fixture.node("eu", &name, &[&hub.address]));
+    fixture.write(20).await;
     for node in &nodes {
-        world.assert_converges(&node.replica).await;
+        fixture.assert_converges(&node.replica).await;
         assert_eq!(node.replica.rebuilt(), 0);
     }
     wait_for_one_delegate(&nodes).await;
@@ -106,12 +106,12 @@ async fn members_continue_while_their_delegate_restarts() {
             .is_some_and(|region| region.nodes.len() == 3)
     })
     .await;
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_behind_the_window_catches_up_from_etcd_history() {
-    let world = World::with(Setup {
+    let fixture = Fixture::with(Setup {
         window_bytes: 1 << 20,
         history: WindowLimits {
             revisions: 5,
@@ -119,23 +119,23 @@ async fn node_behind_the_window_catches_up_from_etcd_history() {
         },
     })
     .await;
-    let hub = world.hub("hub-1").await;
+    let hub = fixture.hub("hub-1").await;
     let proxy = Forwarder::open(&hub.address).await;
-    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    let node = fixture.node("eu", "gw-1", &[&proxy.address]);
     node.loaded().await;
     proxy.cut();
     eventually("the node drops the hub", || node.status().hub.is_none()).await;
-    world.write_large(150).await;
-    world.assert_converges(&hub.replica).await;
+    fixture.write_large(150).await;
+    fixture.assert_converges(&hub.replica).await;
     proxy.restore();
-    world.assert_converges(&node.replica).await;
+    fixture.assert_converges(&node.replica).await;
     assert_eq!(node.replica.rebuilt(), 0);
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_behind_a_compaction_loads_a_snapshot() {
-    let world = World::with(Setup {
+    let fixture = Fixture::with(Setup {
         window_bytes: 1 << 20,
         history: WindowLimits {
             revisions: 5,
@@ -143,42 +143,42 @@ async fn node_behind_a_compaction_loads_a_snapshot() {
         },
     })
     .await;
-    let hub = world.hub("hub-1").await;
+    let hub = fixture.hub("hub-1").await;
     let proxy = Forwarder::open(&hub.address).await;
-    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    let node = fixture.node("eu", "gw-1", &[&proxy.address]);
     node.loaded().await;
     proxy.cut();
     eventually("the node drops the hub", || node.status().hub.is_none()).await;
-    world.write_large(150).await;
-    world.compact().await;
-    world.assert_converges(&hub.replica).await;
+    fixture.write_large(150).await;
+    fixture.compact().await;
+    fixture.assert_converges(&hub.replica).await;
     proxy.restore();
-    world.assert_converges(&node.replica).await;
+    fixture.assert_converges(&node.replica).await;
     assert_eq!(node.replica.rebuilt(), 1);
-    world.write(10).await;
-    world.assert_converges(&node.replica).await;
-    world.stop().await;
+    fixture.write(10).await;
+    fixture.assert_converges(&node.replica).await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_snapshot_resumes() {
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
-    world.write_large(160).await;
-    world.assert_converges(&hub.replica).await;
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
+    fixture.write_large(160).await;
+    fixture.assert_converges(&hub.replica).await;
     let proxy = Forwarder::open(&hub.address).await;
     // Cut in the middle of 10 MB of incompressible data.
     proxy.cut_after(5 << 20);
-    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    let node = fixture.node("eu", "gw-1", &[&proxy.address]);
     eventually("the path is cut", || proxy.is_cut()).await;
-    world.write(5).await;
+    fixture.write(5).await;
     proxy.restore();
     eventually("the snapshot resumes", || {
         let snapshot = node.status().snapshot;
         snapshot.is_some_and(|snapshot| snapshot.resumed > 0) || node.replica.is_loaded()
     })
     .await;
-    world.assert_converges(&node.replica).await;
+    fixture.assert_converges(&node.replica).await;
     assert_eq!((node.replica.snapshots(), node.replica.rebuilt()), (1, 0));
     // The first half was not sent again.
     assert!(
@@ -186,15 +186,15 @@ async fn interrupted_snapshot_resumes() {
         "{}",
         proxy.response_bytes()
     );
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_fail_over_to_the_second_hub() {
-    let world = World::new().await;
-    let (first, second) = (world.hub("hub-1").await, world.hub("hub-2").await);
+    let fixture = Fixture::new().await;
+    let (first, second) = (fixture.hub("hub-1").await, fixture.hub("hub-2").await);
     let nodes = region(
-        &world,
+        &fixture,
         &[&first.address, &second.address],
         &["gw-1", "gw-2"],
     )
@@ -205,45 +205,45 @@ async fn nodes_fail_over_to_the_second_hub() {
         eventually(hub, move || region.iter().all(is_there))
     };
     all_at("us/hub-1").await;
-    world.write(20).await;
+    fixture.write(20).await;
     first.stop().await;
-    world.write(20).await;
+    fixture.write(20).await;
     for node in &nodes {
-        world.assert_converges(&node.replica).await;
+        fixture.assert_converges(&node.replica).await;
         assert_eq!(node.replica.rebuilt(), 0);
     }
     all_at("us/hub-2").await;
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_resumes_after_hub_restart() {
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
     let proxy = Forwarder::open(&hub.address).await;
-    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    let node = fixture.node("eu", "gw-1", &[&proxy.address]);
     node.loaded().await;
     proxy.cut();
     hub.stop().await;
-    world.write(30).await;
-    let again = world.hub("hub-1").await;
+    fixture.write(30).await;
+    let again = fixture.hub("hub-1").await;
     proxy.set_target(&again.address);
     proxy.restore();
-    world.write(10).await;
-    world.assert_converges(&node.replica).await;
+    fixture.write(10).await;
+    fixture.assert_converges(&node.replica).await;
     assert_eq!(node.replica.rebuilt(), 0);
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_refuse_a_node_of_another_region() {
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
-    let node = world.node("eu", "gw-1", &[&hub.address]);
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
+    let node = fixture.node("eu", "gw-1", &[&hub.address]);
     node.loaded().await;
     let stranger = crate::testing::node("ap", "gw-9");
     let tasks = TaskGroup::root("stranger");
-    let config = world.pki.issue(&stranger, CertKind::Member);
+    let config = fixture.pki.issue(&stranger, CertKind::Member);
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
     let endpoint = Endpoint::open(Some(listen), &config, &stranger, &tasks).unwrap();
     let target = crate::testing::node("eu", "gw-1");
@@ -259,34 +259,34 @@ async fn members_refuse_a_node_of_another_region() {
         "{reason}"
     );
     tasks.stop(TIMEOUT).await;
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_measure_their_rtt() {
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
-    let eu = world.node("eu", "gw-1", &[&hub.address]);
-    let ap = world.node("ap", "gw-2", &[&hub.address]);
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
+    let eu = fixture.node("eu", "gw-1", &[&hub.address]);
+    let ap = fixture.node("ap", "gw-2", &[&hub.address]);
     eu.loaded().await;
     ap.loaded().await;
-    let ranging = eu.node.rtt_monitor();
+    let rtt_monitor = eu.node.rtt_monitor();
     let target = crate::testing::node("ap", "gw-2");
-    ranging.set_targets(vec![(target.clone(), ap.address())]);
+    rtt_monitor.set_targets(vec![(target.clone(), ap.address())]);
     eventually("a measurement", || {
-        ranging.measured().iter().any(|(node, _)| *node == target)
+        rtt_monitor.measured().iter().any(|(node, _)| *node == target)
     })
     .await;
-    ranging.set_targets(Vec::new());
-    eventually("no measurement", || ranging.measured().is_empty()).await;
-    world.stop().await;
+    rtt_monitor.set_targets(Vec::new());
+    eventually("no measurement", || rtt_monitor.measured().is_empty()).await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_returns_the_status_of_all_nodes() {
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
-    let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2"]).await;
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
+    let nodes = region(&fixture, &[&hub.address], &["gw-1", "gw-2"]).await;
     let expected =
         ["eu/gw-1", "eu/gw-2", "us/hub-1"].map(|name| (name.to_owned(), Ok(format!("\"{name}\""))));
     for node in &nodes {
@@ -308,22 +308,22 @@ async fn any_node_returns_the_status_of_all_nodes() {
     let requests = (0..50).map(|_| nodes[0].node.status_all());
     let responses = futures_util::future::join_all(requests).await;
     assert!(responses.into_iter().all(|all| all.unwrap().len() == 3));
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_subscriber_does_not_block_others() {
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
-    let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2"]).await;
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
+    let nodes = region(&fixture, &[&hub.address], &["gw-1", "gw-2"]).await;
     let slow = crate::testing::node("eu", "slow");
     let tasks = TaskGroup::root("slow");
-    let mut config = world.pki.issue(&slow, CertKind::Member);
+    let mut config = fixture.pki.issue(&slow, CertKind::Member);
     config.window_bytes = 64 << 10;
     let endpoint = Endpoint::open(None, &config, &slow, &tasks).unwrap();
     let link = endpoint.connect_hub(&hub.address).await.unwrap();
     let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
-    let from = world.revision().await.next();
+    let from = fixture.revision().await.next();
     let subscribe = wire::Subscribe {
         from: from.get(),
         ..Default::default()
@@ -331,11 +331,11 @@ async fn stalled_subscriber_does_not_block_others() {
     send.message(&subscribe).await.unwrap();
     let reply: wire::LogReply = recv.message_within(TIMEOUT).await.unwrap();
     reply.into_result().unwrap();
-    world.write_large(60).await;
+    fixture.write_large(60).await;
     for node in &nodes {
-        world.assert_converges(&node.replica).await;
+        fixture.assert_converges(&node.replica).await;
     }
-    let to = world.revision().await;
+    let to = fixture.revision().await;
     let (mut frames, mut decoder, mut expected) = (FrameReader::default(), Decoder::new(), from);
     let reading = async {
         while expected <= to {
@@ -350,17 +350,17 @@ async fn stalled_subscriber_does_not_block_others() {
     };
     tokio::time::timeout(TIMEOUT, reading).await.unwrap();
     tasks.stop(TIMEOUT).await;
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hub_removes_stopped_nodes() {
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
     let proxy = Forwarder::open(&hub.address).await;
     for round in 0..4 {
         let nodes: Vec<Node> = (0..3)
-            .map(|n| world.node("eu", &format!("gw-{round}-{n}"), &[&proxy.address]))
+            .map(|n| fixture.node("eu", &format!("gw-{round}-{n}"), &[&proxy.address]))
             .collect();
         eventually("the nodes have joined", || {
             let regions = hub.hub.status().regions.unwrap();
@@ -378,18 +378,18 @@ async fn hub_removes_stopped_nodes() {
         .await;
         eventually("the links are closed", || hub.hub.status().peers.is_empty()).await;
     }
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test]
 async fn clean_shutdown_logs_no_warnings() {
     let (warnings, _guard) = LogCapture::begin();
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
-    let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
-    world.write(10).await;
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
+    let nodes = region(&fixture, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
+    fixture.write(10).await;
     for node in &nodes {
-        world.assert_converges(&node.replica).await;
+        fixture.assert_converges(&node.replica).await;
     }
     // An overloaded machine can cause warnings before the shutdown.
     warnings.text();
@@ -397,18 +397,18 @@ async fn clean_shutdown_logs_no_warnings() {
         node.stop().await;
     }
     hub.stop().await;
-    world.stop().await;
+    fixture.stop().await;
     assert_eq!(warnings.text(), "");
 }
 
 #[tokio::test]
 async fn node_with_a_rejected_certificate_backs_off() {
     let (warnings, _guard) = LogCapture::begin();
-    let world = World::new().await;
-    let hub = world.hub("hub-1").await;
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
     let me = crate::testing::node("eu", "gw-1");
     let config = crate::NodeConfig {
-        link: world.pki.issue_expired(&me, CertKind::Member),
+        link: fixture.pki.issue_expired(&me, CertKind::Member),
         me,
         hubs: vec![hub.address.clone()],
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
@@ -424,5 +424,5 @@ async fn node_with_a_rejected_certificate_backs_off() {
         .await;
     }
     assert!(started.elapsed().as_secs() >= 1);
-    world.stop().await;
+    fixture.stop().await;
 }

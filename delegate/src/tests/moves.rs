@@ -188,7 +188,7 @@ fn record(sites: &[&Site], home: &Site, former: Option<&Topology>, base: i64) ->
             .iter()
             .map(|site| (site.region.clone(), vec![site.address()]))
             .collect(),
-        places: Vec::new(),
+        site_slots: Vec::new(),
         signature: None,
     })
 }
@@ -590,7 +590,7 @@ async fn hub_stops_serving_when_it_sees_a_newer_epoch() {
         .unwrap_err();
     assert_ne!(error.outcome, Outcome::Rejected);
     assert_eq!(us.cluster.head(), head, "nothing reached the old home");
-    assert_eq!(us.hub.status().posture, Some("outranked"));
+    assert_eq!(us.hub.status().hub_role, Some("outranked"));
     assert_eq!(us.hub.topologies().borrow().as_ref(), Some(&second));
     eventually("the node has the new record", || {
         remote.node.topologies().borrow().as_ref() == Some(&second)
@@ -713,7 +713,7 @@ async fn a_gateway_certificate_cannot_stop_a_hub_or_report_a_sites_mirror() {
     .await;
     assert_eq!(*us.hub.site_mirror_position("ap").borrow(), None);
     assert!(!us.hub.has_hub_right(&me));
-    assert_eq!(us.hub.status().posture, Some("leading"));
+    assert_eq!(us.hub.status().hub_role, Some("leading"));
     put(&*us.hub.home(), "after", TIMEOUT).await.unwrap();
     tasks.stop(TIMEOUT).await;
     sites.stop().await;

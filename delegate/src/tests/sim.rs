@@ -10,9 +10,9 @@ mod net;
 mod node;
 mod relay;
 mod scenario;
-mod world;
+mod simulator;
 
-use self::world::Bug;
+use self::simulator::Bug;
 
 /// The default. Set `MERIDIAN_SEEDS` for a longer run.
 const SEEDS: u64 = 60;

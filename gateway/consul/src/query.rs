@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn exact_names_go_before_the_longest_prefix_and_case_does_not_matter() {
+    fn exact_name_takes_precedence_over_prefixes_ignoring_case() {
         let queries = queries();
         assert_eq!(found(&queries, "sTATIC"), (uuid(1), "fixed".to_owned()));
         assert_eq!(found(&queries, "static2"), (uuid(2), "static2".to_owned()));
@@ -237,7 +237,7 @@ mod tests {
             ResolveError::TemplateById
         );
         assert_eq!(queries.resolve("").unwrap_err(), ResolveError::EmptyName);
-        // No such id: the catch-all takes it for a name.
+        // An unknown id is treated as a name, which the catch-all template matches.
         assert_eq!(found(&queries, &uuid(9)).0, uuid(2));
     }
 

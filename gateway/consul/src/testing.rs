@@ -150,12 +150,12 @@ impl Fixture {
 
     pub(crate) fn resolve(&self, name: &str) -> Resolved {
         let found = self.catalog.read(|index| index.queries.resolve(name));
-        found.expect("the query is there")
+        found.expect("the query exists")
     }
 
     /// Makes a region's last report `since` old.
     pub(crate) fn silence(&self, region: &str, since: Duration) {
-        let at = Instant::now().checked_sub(since).expect("long enough up");
+        let at = Instant::now().checked_sub(since).expect("the uptime exceeds the age");
         self.update_regions(BTreeMap::from([(region.into(), at)]));
     }
 

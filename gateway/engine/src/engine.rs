@@ -374,7 +374,7 @@ impl Engine {
         Revision::new(self.writes.acknowledged.load(SeqCst))
     }
 
-    /// Whether the replica lacks an acknowledged write, and the home can be asked instead.
+    /// Whether the replica lacks an acknowledged write, and the home can serve the read instead.
     #[inline]
     pub fn misses_acknowledged_write(&self) -> bool {
         self.acknowledged() > self.revision()

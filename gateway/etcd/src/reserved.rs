@@ -97,7 +97,7 @@ pub(crate) async fn check(call: &Call<'_>, key: &[u8], end: &[u8]) -> Result<Hid
     Overlap::of(key, end).enforce(call).await
 }
 
-/// Decodes a request, and makes sure that the home decodes the same from `message`.
+/// Decodes a request, and canonicalizes `message` so that the home cannot parse it differently.
 ///
 /// A message with redundant fields is longer than its canonical form, which then replaces it. This
 /// holds only for messages without enums: a negative enum value can be shorter than its canonical form.
@@ -156,7 +156,7 @@ pub(crate) async fn revoke_lease(call: &Call<'_>, mut message: Bytes) -> UnaryRe
     forward::unary(call, message).await
 }
 
-/// Whether revoking a lease would delete reserved keys. The home is asked, because the replica may lag.
+/// Whether revoking a lease would delete reserved keys. Queries the home, because the replica may lag.
 async fn holds_reserved_keys(call: &Call<'_>, id: i64) -> Result<bool, Failure> {
     let request = LeaseTimeToLiveRequest { id, keys: true }.encode_to_vec();
     let denied =

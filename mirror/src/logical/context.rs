@@ -170,7 +170,7 @@ pub(super) enum History {
     Intact,
     /// It cannot be checked any more, or an operator has accepted the loss in a failover.
     NeedsCopy(&'static str),
-    /// Revisions were lost, and nobody has agreed to remove them from the standby too.
+    /// Revisions were lost, and no operator has agreed to remove them from the standby too.
     Lost(String),
 }
 

@@ -127,7 +127,7 @@ pub(super) enum Input {
     Wrote(WriteOutcome, Option<CallError>),
     Promoted(Promoted),
     PersistFailed(String),
-    /// From the drain with this number.
+    /// An event of the drain task with this sequence number.
     Drain(u64, DrainEvent),
     /// A move has passed its checks.
     Start(Move),

@@ -281,7 +281,7 @@ impl ChaosHome {
         self.recorded.lock().push(call.clone());
         let mut open = self.open.subscribe();
         let opened = open.wait_for(|open| *open).await.is_ok();
-        assert!(opened, "the way holds the sender");
+        assert!(opened, "self owns the sender");
         match self.random_delivery() {
             Delivery::Normal => self.inner.unary(call).await,
             Delivery::Delayed(time) => {

@@ -3,12 +3,12 @@
 //! Only writes that a failover reports may be lost, the clusters must be equal at every revision, and at most
 //! one site may lead in an epoch.
 
-mod failing;
+mod failover;
 mod faulty;
 mod hub;
-mod killing;
+mod crashes;
 mod link;
 mod lockout;
-mod moving;
-mod troubled;
-mod world;
+mod switchover;
+mod etcd_failures;
+mod fixture;

@@ -104,7 +104,7 @@ impl Deployment {
         dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
         let authority = Authority::new(dir.path(), "link-ca")?;
         let between = Conditions::default();
-        let places = vec![
+        let prepared_sites = vec![
             PreparedSite::new("us", home, between, 1)?,
             PreparedSite::new("eu", standby, between, 2)?,
         ];
@@ -114,7 +114,7 @@ impl Deployment {
             move_lines: "lease_hold = \"10m\"".to_owned(),
         };
         let mut this = Self {
-            sites: Site::launch(places, &plan, &authority, dir.path())?,
+            sites: Site::launch(prepared_sites, &plan, &authority, dir.path())?,
             nodes: Vec::new(),
             direct,
             leader,

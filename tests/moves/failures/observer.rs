@@ -1,4 +1,4 @@
-//! Records what clients of one gateway see, and what each node's status says.
+//! Records what clients of one gateway see, and what each node's status reports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -60,7 +60,7 @@ impl Journal {
     }
 
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("the lock is not poisoned")
     }
 
     pub(super) fn note(&self, text: String) {
@@ -69,9 +69,9 @@ impl Journal {
 
     /// Waits until four more writes are acknowledged.
     pub(super) async fn wait_for_writes(&self) -> Result<()> {
-        let wanted = self.lock().acknowledged.len() + 4;
+        let expected = self.lock().acknowledged.len() + 4;
         poll("writes are acknowledged", async || {
-            ensure!(self.lock().acknowledged.len() >= wanted);
+            ensure!(self.lock().acknowledged.len() >= expected);
             Ok(())
         })
         .await

@@ -85,12 +85,12 @@ impl PreparedSite {
 impl Site {
     /// Starts the hubs of all sites without waiting for them.
     pub fn launch(
-        places: Vec<PreparedSite>,
+        prepared_sites: Vec<PreparedSite>,
         plan: &SitePlan,
         authority: &Authority,
         dir: &Path,
     ) -> Result<Vec<Self>> {
-        let hubs: BTreeMap<String, SocketAddr> = places
+        let hubs: BTreeMap<String, SocketAddr> = prepared_sites
             .iter()
             .map(|prepared| (prepared.region.clone(), prepared.hub()))
             .collect();
@@ -130,7 +130,7 @@ impl Site {
                 client,
             })
         };
-        places.into_iter().map(site).collect()
+        prepared_sites.into_iter().map(site).collect()
     }
 
     /// Returns the URL of the hub's own etcd frontend.

@@ -255,14 +255,14 @@ mod tests {
             reorder: 0.1,
             ..Conditions::default()
         };
-        let dues: Vec<Instant> = deliveries(9, conditions)
+        let arrival_times: Vec<Instant> = deliveries(9, conditions)
             .iter()
             .map(|delivery| match delivery {
                 Delivery::Once(due) => *due,
                 Delivery::Lost | Delivery::Twice(..) => panic!("{delivery:?}"),
             })
             .collect();
-        let overtaken = dues.windows(2).filter(|two| two[0] > two[1]).count();
+        let overtaken = arrival_times.windows(2).filter(|two| two[0] > two[1]).count();
         assert!((700..1_300).contains(&overtaken), "{overtaken}");
     }
 
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_passes_a_shut_gate() {
+    fn closed_gate_drops_all_packets() {
         for gate in [Gate::Blackhole, Gate::Cut] {
             let deliveries = deliveries(1, Conditions::default().with_gate(gate));
             assert!(

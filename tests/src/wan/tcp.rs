@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_are_counted_each_way() -> Result<()> {
+    async fn bytes_are_counted_per_direction() -> Result<()> {
         let (wan, mut near, mut far) = connect().await?;
         near.write_all(&[1; 3_000]).await?;
         far.read_exact(&mut [0; 3_000]).await?;

@@ -36,7 +36,7 @@ impl Links {
             link,
             window_bytes: WINDOW_BYTES,
         };
-        let hub = Hub::start(config, home.clone(), home, &self.tasks).context("start the hub")?;
+        let hub = Hub::start(config, home.clone(), home, &self.tasks).context("cannot start the hub")?;
         Ok(Upstream::of_hub(Arc::new(hub)))
     }
 
@@ -59,7 +59,7 @@ impl Links {
             link,
             window_bytes: WINDOW_BYTES,
         };
-        let node = Node::start(config, &self.tasks).context("start the link")?;
+        let node = Node::start(config, &self.tasks).context("cannot start the link")?;
         // Other regions measure the same round trip to this one.
         let proxy = wan::start(ANY_PORT, node.local_addr(), round_trip / 2, &self.tasks);
         node.set_rtt_address(proxy.await?.to_string());

@@ -217,7 +217,7 @@ impl Region {
         let gateway = Gateway::start(plan, upstream, &root.child(name))?;
         let routes = gateway.view().routes(metrics.clone());
         let admin = admin::serve(Listener::Tcp(admin), Access::default(), routes)
-            .context("start an admin port")?;
+            .context("cannot start an admin port")?;
         Ok(Self {
             name,
             listen,
@@ -251,7 +251,7 @@ pub(super) async fn open_home(
     let opened = tokio::task::spawn_blocking(move || EmbeddedHome::open(config, &tasks)).await;
     // Flattened, because the message already includes its source.
     let home = opened
-        .context("open the home")?
+        .context("cannot open the home")?
         .map_err(|error| anyhow!("--dir: {error}"))?;
     Ok(home)
 }

@@ -6,14 +6,14 @@ use meridian_home::Home;
 use meridian_mirror::{MirrorConfig, MirrorMode};
 use meridian_runtime::TaskGroup;
 
-use crate::wire::{MirrorEnds, MirrorPlan, MirrorView, Upstream, Verification, source, standby_of};
+use crate::wire::{MirrorEnds, MirrorPlan, MirrorView, Upstream, Verification, source, embedded_standby};
 
 const LEASE_HOLD: Duration = Duration::from_secs(3600);
 
 pub(super) fn mirror(upstream: &Upstream, standby: Arc<dyn Home>, tasks: &TaskGroup) -> MirrorView {
     let ends = MirrorEnds {
         source: source(upstream, None),
-        standby: standby_of(standby),
+        standby: embedded_standby(standby),
     };
     let plan = MirrorPlan {
         drill_record: None,

@@ -2,7 +2,7 @@
 //! process.
 
 mod clients;
-mod world;
+mod demo;
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use crate::{
     wire::{self, COMPONENT_STOP_TIMEOUT},
 };
 use clients::{COUNTER, Watch, Writer, put};
-use world::World;
+use demo::Demo;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -66,28 +66,28 @@ async fn run_sites(
     show(&format!(
         "Three regions, {apart} apart, each with its own cluster. us is the home; eu and ap are standbys."
     ));
-    let mut world = World::start(dir, round_trip, metrics, root).await?;
-    let result = steps(&mut world).await;
-    world.stop().await;
+    let mut demo = Demo::start(dir, round_trip, metrics, root).await?;
+    let result = steps(&mut demo).await;
+    demo.stop().await;
     result
 }
 
-async fn steps(world: &mut World) -> Result<()> {
-    wait_settled(world, US, &[EU, AP]).await?;
-    writes_and_watches(world).await?;
-    let writer = Writer::start(world.sites[AP].gateway_client()?);
-    switchover(world, &writer).await?;
-    let lost = failover(world, &writer).await?;
-    return_of_old_home(world, lost).await?;
-    rebuild(world).await?;
-    check_clusters_equal(world, writer.next_write().await?.written).await
+async fn steps(demo: &mut Demo) -> Result<()> {
+    wait_settled(demo, US, &[EU, AP]).await?;
+    writes_and_watches(demo).await?;
+    let writer = Writer::start(demo.sites[AP].gateway_client()?);
+    switchover(demo, &writer).await?;
+    let lost = failover(demo, &writer).await?;
+    return_of_old_home(demo, lost).await?;
+    rebuild(demo).await?;
+    check_clusters_equal(demo, writer.next_write().await?.written).await
 }
 
-async fn writes_and_watches(world: &World) -> Result<()> {
+async fn writes_and_watches(demo: &Demo) -> Result<()> {
     show("\n1. A write in one region, watches in the others");
-    let eu = Watch::of(&world.sites[EU].gateway_client()?, "greeting").await?;
-    let ap = Watch::of(&world.sites[AP].gateway_client()?, "greeting").await?;
-    let (start, client) = (Instant::now(), world.sites[US].gateway_client()?);
+    let eu = Watch::of(&demo.sites[EU].gateway_client()?, "greeting").await?;
+    let ap = Watch::of(&demo.sites[AP].gateway_client()?, "greeting").await?;
+    let (start, client) = (Instant::now(), demo.sites[US].gateway_client()?);
     let revision = put(&client, "greeting", "hello").await?;
     show(&format!(
         "   us   put greeting=hello: revision {revision}, {} ms",
@@ -107,12 +107,12 @@ async fn writes_and_watches(world: &World) -> Result<()> {
     Ok(())
 }
 
-async fn switchover(world: &World, writer: &Writer) -> Result<()> {
+async fn switchover(demo: &Demo, writer: &Writer) -> Result<()> {
     show("\n2. Switchover from us to eu, while a client in ap keeps writing");
-    let mut watch = Watch::of(&world.sites[US].gateway_client()?, COUNTER).await?;
+    let mut watch = Watch::of(&demo.sites[US].gateway_client()?, COUNTER).await?;
     sleep(WARM_UP).await;
-    run_move(world, US, "switchover&to=eu").await?;
-    wait_settled(world, EU, &[US, AP]).await?;
+    run_move(demo, US, "switchover&to=eu").await?;
+    wait_settled(demo, EU, &[US, AP]).await?;
     let stats = writer.next_write().await?;
     let seen = watch.count_consecutive(stats.written).await?;
     show(&format!(
@@ -126,10 +126,10 @@ async fn switchover(world: &World, writer: &Writer) -> Result<()> {
     Ok(())
 }
 
-async fn failover(world: &mut World, writer: &Writer) -> Result<u64> {
+async fn failover(demo: &mut Demo, writer: &Writer) -> Result<u64> {
     show("\n3. Failover: eu's hub fails, and its cluster accepts two writes that no standby gets");
-    world.sites[EU].stop_hub().await;
-    let client = world.sites[EU].cluster_client()?;
+    demo.sites[EU].stop_hub().await;
+    let client = demo.sites[EU].cluster_client()?;
     let mut newest = Revision::ZERO;
     for (key, value) in [("greeting", "only eu has this"), ("orphan", "and this")] {
         let revision = put(&client, key, value).await?;
@@ -137,28 +137,28 @@ async fn failover(world: &mut World, writer: &Writer) -> Result<u64> {
         show(&format!("   eu   put {key}={value:?}: revision {revision}"));
     }
     let start = Instant::now();
-    run_move(world, AP, "failover&to=ap&accept_loss=1h").await?;
+    run_move(demo, AP, "failover&to=ap&accept_loss=1h").await?;
     writer.next_write().await?;
     show(&format!(
         "   ap   writes resumed {} ms after the command",
         ms(start)
     ));
     // The lost revisions may include a last write from the client in ap.
-    let status = fetch::get(&world.sites[AP].admin, "/move.json").await?;
+    let status = fetch::get(&demo.sites[AP].admin, "/move.json").await?;
     let status: Value = serde_json::from_str(&status)?;
     let base = status["record"]["base"].as_i64();
     Ok((newest.get() + 1 - base.context("ap has no topology record")?).unsigned_abs())
 }
 
-async fn return_of_old_home(world: &mut World, lost: u64) -> Result<()> {
+async fn return_of_old_home(demo: &mut Demo, lost: u64) -> Result<()> {
     show("\n4. eu returns, steps down before it serves a request, and lists its lost writes");
-    world.start_hub(EU).await?;
-    wait_for_stage(world, EU, "following").await?;
-    let client = world.sites[EU].gateway_client()?;
+    demo.start_hub(EU).await?;
+    wait_for_stage(demo, EU, "following").await?;
+    let client = demo.sites[EU].gateway_client()?;
     let (_, found) = client.get(b"orphan").await?;
     ensure!(found.is_none(), "a lost write is served");
     show("   eu   get orphan through its gateway: not found");
-    let revisions = run_move(world, EU, "lost-tail").await?;
+    let revisions = run_move(demo, EU, "lost-tail").await?;
     ensure!(
         revisions == lost,
         "{revisions} revisions are listed, but {lost} were lost"
@@ -166,12 +166,12 @@ async fn return_of_old_home(world: &mut World, lost: u64) -> Result<()> {
     Ok(())
 }
 
-async fn rebuild(world: &mut World) -> Result<()> {
+async fn rebuild(demo: &mut Demo) -> Result<()> {
     show("\n5. Rebuild: eu's cluster is erased and becomes a standby of ap");
-    world.sites[EU].reset_cluster().await?;
-    world.start_hub(EU).await?;
+    demo.sites[EU].reset_cluster().await?;
+    demo.start_hub(EU).await?;
     let start = Instant::now();
-    wait_settled(world, AP, &[US, EU]).await?;
+    wait_settled(demo, AP, &[US, EU]).await?;
     show(&format!(
         "   eu   caught up {} ms after its hub started",
         ms(start)
@@ -179,14 +179,14 @@ async fn rebuild(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-async fn check_clusters_equal(world: &World, written: u64) -> Result<()> {
-    let at = world.sites[AP]
+async fn check_clusters_equal(demo: &Demo, written: u64) -> Result<()> {
+    let at = demo.sites[AP]
         .cluster_client()?
         .read_index()
         .await?
         .revision;
     let mut all = Vec::new();
-    for site in &world.sites {
+    for site in &demo.sites {
         wait_for_revision(site, at).await?;
         let read = RangeRead {
             at: Some(at),
@@ -209,7 +209,7 @@ async fn check_clusters_equal(world: &World, written: u64) -> Result<()> {
     Ok(())
 }
 
-async fn wait_for_revision(site: &world::Site, revision: Revision) -> Result<()> {
+async fn wait_for_revision(site: &demo::Site, revision: Revision) -> Result<()> {
     let client = site.cluster_client()?;
     let reaching = async {
         while client.read_index().await?.revision < revision {
@@ -222,10 +222,10 @@ async fn wait_for_revision(site: &world::Site, revision: Revision) -> Result<()>
 }
 
 /// Waits until `home` leads and `others` mirror it.
-async fn wait_settled(world: &World, home: usize, others: &[usize]) -> Result<()> {
-    wait_for_stage(world, home, "leading").await?;
+async fn wait_settled(demo: &Demo, home: usize, others: &[usize]) -> Result<()> {
+    wait_for_stage(demo, home, "leading").await?;
     for other in others {
-        let site = &world.sites[*other];
+        let site = &demo.sites[*other];
         wait_until(site, "its mirror follows", |status| {
             status["stage"] == "following"
                 && status["mirror"]["state"] == "following"
@@ -236,11 +236,11 @@ async fn wait_settled(world: &World, home: usize, others: &[usize]) -> Result<()
     Ok(())
 }
 
-async fn wait_for_stage(world: &World, site: usize, stage: &str) -> Result<()> {
-    wait_until(&world.sites[site], stage, |status| status["stage"] == stage).await
+async fn wait_for_stage(demo: &Demo, site: usize, stage: &str) -> Result<()> {
+    wait_until(&demo.sites[site], stage, |status| status["stage"] == stage).await
 }
 
-async fn wait_until(site: &world::Site, what: &str, condition: impl Fn(&Value) -> bool) -> Result<()> {
+async fn wait_until(site: &demo::Site, what: &str, condition: impl Fn(&Value) -> bool) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         let result = fetch::get(&site.admin, "/move.json").await;
@@ -261,7 +261,7 @@ async fn wait_until(site: &world::Site, what: &str, condition: impl Fn(&Value) -
 }
 
 /// Runs a `meridian move` query against a site. Returns the number of lost revisions that it lists.
-async fn run_move(world: &World, site: usize, query: &str) -> Result<u64> {
+async fn run_move(demo: &Demo, site: usize, query: &str) -> Result<u64> {
     let args = query.replace('&', " --").replace('=', " ");
     show(&format!("   $ meridian move {}", args.replace('_', "-")));
     let mut lost = 0;
@@ -271,7 +271,7 @@ async fn run_move(world: &World, site: usize, query: &str) -> Result<u64> {
         Ok(())
     };
     let query = query.parse().map_err(anyhow::Error::msg)?;
-    moving::request(&world.sites[site].admin, &query, print).await?;
+    moving::request(&demo.sites[site].admin, &query, print).await?;
     Ok(lost)
 }
 

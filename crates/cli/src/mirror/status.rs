@@ -63,7 +63,7 @@ fn render(options: &Options, document: &str) -> Result<String> {
     if options.json {
         return Ok(document.trim_end().to_owned());
     }
-    let page = page::of(document);
+    let page = page::from_json(document);
     page.with_context(|| format!("{} did not return a mirror status", options.admin))
 }
 

@@ -122,7 +122,7 @@ fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Resul
     if request.hashkv {
         bail!(NO_HASHKV);
     }
-    let own = wire::of_site(conf, tasks)?.context("a site needs [home]")?;
+    let own = wire::site_cluster(conf, tasks)?.context("a site needs [home]")?;
     Ok(Verification::between(&home, &own))
 }
 

@@ -40,7 +40,7 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
     let (Roles::Hub { hub, .. }, Some(moving), Some(own)) = (
         &conf.roles,
         conf.roles.moving(),
-        wire::of_site(conf, tasks)?,
+        wire::site_cluster(conf, tasks)?,
     ) else {
         let file = options.config.display();
         bail!("{file} has no [move]. Use the configuration of a site's hub");

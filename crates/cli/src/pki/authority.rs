@@ -83,7 +83,7 @@ impl Authority {
         let params = authority_params()?;
         let cert = params
             .self_signed(&key)
-            .context("sign the CA certificate")?;
+            .context("cannot sign the CA certificate")?;
         let issued = Issued {
             cert: cert.pem(),
             key: key.serialize_pem(),
@@ -94,13 +94,13 @@ impl Authority {
 
     /// Loads a CA that [`Authority::create`] created, and checks that the key matches the certificate.
     pub(super) fn open(files: &Issued) -> Result<Self> {
-        let key = KeyPair::from_pem(&files.key).context("read the CA key")?;
+        let key = KeyPair::from_pem(&files.key).context("cannot read the CA key")?;
         let cert = CertificateDer::from_pem_slice(files.cert.as_bytes())
-            .context("read the CA certificate")?;
+            .context("cannot read the CA certificate")?;
         let params = authority_params()?;
-        let expected = params.self_signed(&key).context("use the CA key")?;
+        let expected = params.self_signed(&key).context("cannot use the CA key")?;
         let (_, expected) = x509_parser::parse_x509_certificate(expected.der())?;
-        let (_, actual) = x509_parser::parse_x509_certificate(&cert).context("parse ca.crt")?;
+        let (_, actual) = x509_parser::parse_x509_certificate(&cert).context("cannot parse ca.crt")?;
         if actual.subject().as_raw() != expected.subject().as_raw() {
             bail!("ca.crt was not created by `meridian pki init`");
         }
@@ -127,8 +127,8 @@ impl Authority {
         let mut revoked_certs = Vec::new();
         if let Some(previous) = previous {
             let der = CertificateRevocationListDer::from_pem_slice(previous.as_bytes())
-                .context("parse ca.crl")?;
-            let (_, list) = x509_parser::parse_x509_crl(&der).context("parse ca.crl")?;
+                .context("cannot parse ca.crl")?;
+            let (_, list) = x509_parser::parse_x509_crl(&der).context("cannot parse ca.crl")?;
             let entries = list.iter_revoked_certificates();
             revoked_certs.extend(
                 entries.map(|old| entry(old.raw_serial(), old.revocation_date.to_datetime())),
@@ -136,9 +136,9 @@ impl Authority {
         }
         if let Some(certificate) = certificate {
             let der = CertificateDer::from_pem_slice(certificate.as_bytes())
-                .context("parse the certificate")?;
+                .context("cannot parse the certificate")?;
             let (_, parsed) =
-                x509_parser::parse_x509_certificate(&der).context("parse the certificate")?;
+                x509_parser::parse_x509_certificate(&der).context("cannot parse the certificate")?;
             let new = entry(parsed.raw_serial(), validity.not_before + CLOCK_SLACK);
             if revoked_certs
                 .iter()
@@ -157,7 +157,7 @@ impl Authority {
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let signed = list.signed_by(&self.issuer).and_then(|list| list.pem());
-        signed.context("sign the revocation list")
+        signed.context("cannot sign the revocation list")
     }
 
     /// Issues a node certificate with a new key.
@@ -190,7 +190,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         let cert = params
             .signed_by(&key, &self.issuer)
-            .with_context(|| format!("sign the certificate of {node}"))?;
+            .with_context(|| format!("cannot sign the certificate of {node}"))?;
         Ok(Issued {
             cert: cert.pem(),
             key: key.serialize_pem(),
@@ -199,7 +199,7 @@ impl Authority {
 }
 
 fn new_key() -> Result<KeyPair> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("create a key")
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("cannot create a key")
 }
 
 fn authority_params() -> Result<CertificateParams> {

@@ -165,7 +165,7 @@ fn read(path: &Path) -> Result<String> {
 
 fn write_pair(cert: &Path, key: &Path, issued: &Issued, existing: Existing) -> Result<()> {
     if let Some(parent) = cert.parent() {
-        fs::create_dir_all(parent).with_context(|| format!("create {}", parent.display()))?;
+        fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
     }
     write(key, &issued.key, KEY_MODE, existing)?;
     write(cert, &issued.cert, CERT_MODE, existing)
@@ -183,6 +183,6 @@ fn write(path: &Path, text: &str, mode: u32, existing: Existing) -> Result<()> {
             Existing::Keep => file.persist_noclobber(path)?,
         })
     };
-    write().with_context(|| format!("write {}", path.display()))?;
+    write().with_context(|| format!("cannot write {}", path.display()))?;
     Ok(())
 }

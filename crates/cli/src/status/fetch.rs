@@ -146,7 +146,7 @@ async fn text(body: Incoming) -> Result<String> {
     let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
     let body = body
         .map_err(|error| anyhow!(error))
-        .context("read the response")?;
+        .context("cannot read the response")?;
     String::from_utf8(body.to_bytes().into()).context("the response is not text")
 }
 
@@ -281,7 +281,7 @@ impl AdminClient {
                         .await
                         .map_err(|error| match error.kind() {
                             std::io::ErrorKind::PermissionDenied => anyhow!(error).context(Denied),
-                            _ => anyhow!(error).context("connect"),
+                            _ => anyhow!(error).context("cannot connect"),
                         })?;
                 return Ok(unix_channel(stream, &path, token));
             }
@@ -289,7 +289,7 @@ impl AdminClient {
         let host = endpoint.host();
         let addresses: Vec<_> = lookup_host((host, endpoint.port()))
             .await
-            .context("resolve the host name")?
+            .context("cannot resolve the host name")?
             .collect();
         if token.is_none() && self.admin_cert.is_none() {
             for address in &addresses {
@@ -311,7 +311,7 @@ impl AdminClient {
         );
         let stream = TcpStream::connect(&addresses[..])
             .await
-            .context("connect")?;
+            .context("cannot connect")?;
         let stream = match use_tls {
             true => self.handshake(host, stream).await.context(Denied)?,
             false => Box::new(stream),

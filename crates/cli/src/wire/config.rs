@@ -145,7 +145,7 @@ pub(super) fn link_config(link: &Link) -> LinkConfig {
 /// The signer and verifier of topology records, for a command that starts no node.
 pub(crate) fn trust(conf: &Conf) -> Result<Trust> {
     match conf.roles.link() {
-        Some(link) => link_config(link).trust().context("use [link]"),
+        Some(link) => link_config(link).trust().context("cannot use [link]"),
         None => Ok(Trust::without_ca()),
     }
 }
@@ -175,7 +175,7 @@ pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
 pub(crate) fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
     let of_mirror = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
     let of_node = || conf.roles.home().and_then(|home| home.login.as_ref());
-    read_login(of_mirror.or_else(of_node)).context("log in at the home")
+    read_login(of_mirror.or_else(of_node)).context("cannot log in at the home")
 }
 
 /// The etcd user of the Consul frontend: its own, or that of `[home]` if its clients need a token.
@@ -185,7 +185,7 @@ pub(super) fn consul_login(conf: &Conf) -> Result<Option<Credentials>> {
     };
     let of_node = conf.roles.home().and_then(|home| home.login.as_ref());
     let of_node = of_node.filter(|_| !consul.tokens.is_empty());
-    read_login(consul.login.as_ref().or(of_node)).context("read the Consul frontend's login")
+    read_login(consul.login.as_ref().or(of_node)).context("cannot read the Consul frontend's login")
 }
 
 /// Reports a configuration in which Consul clients without a token would act as the node's user.
@@ -233,11 +233,11 @@ fn credentials(login: &Login) -> Result<Credentials> {
         password_file,
     } = login;
     let shown = password_file.display();
-    let bytes = fs::metadata(password_file).with_context(|| format!("read {shown}"))?;
+    let bytes = fs::metadata(password_file).with_context(|| format!("cannot read {shown}"))?;
     if bytes.len() > PASSWORD_BYTES_MAX {
         bail!("{shown} is too large for a password file; it must contain only the password");
     }
-    let text = fs::read_to_string(password_file).with_context(|| format!("read {shown}"))?;
+    let text = fs::read_to_string(password_file).with_context(|| format!("cannot read {shown}"))?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         bail!("{shown} is empty; write the password of {user} into it");

@@ -269,7 +269,7 @@ impl ConsulFrontend {
             http, dns, dns_tls, ..
         } = ports;
         let dns = DnsServer::start(dns, dns_tls, zone, resolvers, limiter, tasks);
-        let dns = dns.context("start DNS")?.address();
+        let dns = dns.context("cannot start DNS")?.address();
         settings
             .checks
             .protected
@@ -283,7 +283,7 @@ impl ConsulFrontend {
         let http =
             meridian_gateway_consul::serve(config, Arc::clone(engine), catalog, regions, tasks);
         Ok(Self {
-            http: http.context("get the listener's address")?,
+            http: http.context("cannot get the listener's address")?,
             dns,
         })
     }

@@ -363,11 +363,11 @@ impl GatewayView {
             listen: self.listen(),
             engine: self.engine.status(),
             connections: etcd.as_ref().map_or(0, |etcd| etcd.connections),
-            door: etcd,
+            frontend: etcd,
             consul: self.consul.as_ref().map(|consul| ConsulReport {
                 http: consul.http,
                 dns: consul.dns,
-                door: consul.reader.status(),
+                frontend: consul.reader.status(),
             }),
             zookeeper: self.zookeeper.as_ref().map(ZooKeeperHandle::status),
             rejected_topology_records: self.engine.trust().rejected(),
@@ -397,7 +397,7 @@ fn start_etcd(
         let configured = api.peers;
         api.peers = Arc::new(move || [configured(), links.region_gateways()].concat());
     }
-    let listen = listener.local_addr().context("get the listener's address")?;
+    let listen = listener.local_addr().context("cannot get the listener's address")?;
     let config = FrontendConfig {
         limiter: Arc::clone(limiter),
         listener,

@@ -42,14 +42,14 @@ impl HomeClient {
                 ..
             } => {
                 let hubs = hubs_elsewhere(moving, &me.region);
-                Self::linked(link, (&me, hubs), home_login, tasks).context("open [link]")
+                Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open [link]")
             }
             Roles::Direct { home, .. }
             | Roles::Hub {
                 home, moving: None, ..
             } => {
-                let config = remote_config(home).context("use [home]")?;
-                let home = RemoteHome::connect(config, tasks).context("use [home]")?;
+                let config = remote_config(home).context("cannot use [home]")?;
+                let home = RemoteHome::connect(config, tasks).context("cannot use [home]")?;
                 let home = Cluster::new(home as Arc<dyn Home>, home_login);
                 Ok(Self {
                     snapshots: Box::new(DirectSnapshots(home.clone())),
@@ -58,7 +58,7 @@ impl HomeClient {
             }
             Roles::Region { link, uplink, .. } => {
                 let hubs = uplink.hubs.iter().map(ToString::to_string).collect();
-                Self::linked(link, (&me, hubs), home_login, tasks).context("open [link]")
+                Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open [link]")
             }
         }
     }

@@ -52,7 +52,7 @@ impl MirrorPlan {
     ) -> Result<Self> {
         let ends = MirrorEnds {
             source: source(upstream, home_login.clone()),
-            standby: standby(&mirror.standby, tasks).context("use [mirror.standby]")?,
+            standby: standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?,
         };
         Ok(Self {
             config: mirror_config(mirror)?,

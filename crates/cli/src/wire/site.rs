@@ -72,13 +72,13 @@ impl Site {
         let cluster = Cluster::new(home.clone(), home_login.clone());
         let record = timeout(sole_hub::PROBE_TIMEOUT, hub_role::read_record(&cluster)).await;
         let record = record.ok().and_then(Result::ok).flatten();
-        let hub = Arc::new(Hub::start(config, home.clone(), home, tasks).context("open [hub]")?);
+        let hub = Arc::new(Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?);
         hub.set_role(&Role::Unknown);
         let record = record.and_then(|stored| hub.trust().read_key(&stored));
         let addresses = hubs_of(moving).remove(&region).unwrap_or_default();
         sole_hub::enforce(Arc::clone(&hub), region, addresses, record, tasks).await?;
         let node =
-            Node::start_with(node_config, hub.trust().clone(), tasks).context("open [move]")?;
+            Node::start_with(node_config, hub.trust().clone(), tasks).context("cannot open [move]")?;
         hub.set_uplink(&node);
         tracing::info!(listen = %hub.local_addr(), other_sites = hubs.join(","), "site started");
         let site = Arc::new(Self {
@@ -108,9 +108,9 @@ impl Site {
             anyhow::bail!("a site requires [home] and [move]");
         };
         let config = site_config(conf, moving, self.hub.trust().clone());
-        let own: Standby = standby::standby(home, tasks).context("use [home]")?;
+        let own: Standby = standby::standby(home, tasks).context("cannot use [home]")?;
         let hub = Arc::clone(self) as Arc<dyn SiteHub>;
-        let driver = SiteHandle::start(config, hub, own, tasks).context("start [move]")?;
+        let driver = SiteHandle::start(config, hub, own, tasks).context("cannot start [move]")?;
         let position = driver.clone();
         self.node
             .set_site_mirror(Arc::new(move || position.position()));
@@ -187,7 +187,7 @@ impl Links for Site {
         match self.leads() {
             true => self.hub.status(),
             false => LinkStatus {
-                posture: self.hub.status().posture,
+                hub_role: self.hub.status().hub_role,
                 ..self.node.status()
             },
         }

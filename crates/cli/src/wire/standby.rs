@@ -40,7 +40,7 @@ pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> So
 }
 
 /// Uses an in-process home as the standby.
-pub(crate) fn standby_of(home: Arc<dyn Home>) -> Standby {
+pub(crate) fn embedded_standby(home: Arc<dyn Home>) -> Standby {
     let cluster = Cluster::new(home, None);
     Standby {
         members: vec![cluster.clone()],
@@ -49,9 +49,9 @@ pub(crate) fn standby_of(home: Arc<dyn Home>) -> Standby {
 }
 
 /// Connects to the site's own cluster. Returns `None` if `conf` is not a site's.
-pub(crate) fn of_site(conf: &Conf, tasks: &TaskGroup) -> Result<Option<Standby>> {
+pub(crate) fn site_cluster(conf: &Conf, tasks: &TaskGroup) -> Result<Option<Standby>> {
     let own = conf.roles.home().filter(|_| conf.roles.moving().is_some());
-    own.map(|own| standby(own, tasks).context("use [home]"))
+    own.map(|own| standby(own, tasks).context("cannot use [home]"))
         .transpose()
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn standby(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standb
         let home = RemoteHome::connect(config, tasks)?;
         Ok(Cluster::new(home, credentials))
     };
-    let one = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
+    let connect_member = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
         let single_member = ClusterConf {
             endpoints: vec![endpoint.clone()],
             ..cluster.clone()
@@ -76,9 +76,9 @@ pub(crate) fn standby(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standb
         };
         let tls = peers.tls.as_ref().map(remote_tls);
         let port = PeerPort::new(&peers.endpoints[index].to_string(), tls, tasks);
-        Ok(member.with_peer_port(port.context("use the peer endpoints")?))
+        Ok(member.with_peer_port(port.context("cannot use the peer endpoints")?))
     };
-    let members = cluster.endpoints.iter().enumerate().map(one);
+    let members = cluster.endpoints.iter().enumerate().map(connect_member);
     Ok(Standby {
         cluster: connect(remote_config(cluster)?)?,
         members: members.collect::<Result<_>>()?,

@@ -40,7 +40,8 @@ pub(super) struct NodeStatus {
     #[serde(flatten)]
     pub(super) engine: EngineStatus,
     /// The etcd frontend's counters.
-    pub(super) door: Option<FrontendStatus>,
+    #[serde(rename = "door")]
+    pub(super) frontend: Option<FrontendStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) consul: Option<ConsulReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,7 +63,7 @@ pub(super) struct ConsulReport {
     pub(super) http: SocketAddr,
     pub(super) dns: Option<SocketAddr>,
     #[serde(flatten)]
-    pub(super) door: ConsulStatus,
+    pub(super) frontend: ConsulStatus,
 }
 
 impl NodeStatus {

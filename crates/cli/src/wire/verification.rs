@@ -86,11 +86,11 @@ impl FromStr for VerifyRequest {
 impl VerifyRequest {
     pub(crate) fn query(self) -> String {
         let Self { hashkv, continuous } = self;
-        let words = [(hashkv, "hashkv"), (continuous, "continuous")];
-        let words = words
+        let params = [(hashkv, "hashkv"), (continuous, "continuous")];
+        let params = params
             .into_iter()
             .filter_map(|(request, word)| request.then_some(word));
-        words.collect::<Vec<_>>().join("&")
+        params.collect::<Vec<_>>().join("&")
     }
 }
 

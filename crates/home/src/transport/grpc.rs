@@ -79,7 +79,7 @@ impl Service<Request<tonic::body::Body>> for Channel {
                 Err(error) if error.message().is_some() => {
                     Err(TransportError::NotSent(error_chain(&error.into_error())))
                 }
-                Err(error) => Err(TransportError::of_sent(&error.into_error())),
+                Err(error) => Err(TransportError::after_send(&error.into_error())),
             }
         })
     }
@@ -189,7 +189,7 @@ pub(crate) enum TransportError {
 }
 
 impl TransportError {
-    pub(crate) fn of_sent(error: &hyper::Error) -> Self {
+    pub(crate) fn after_send(error: &hyper::Error) -> Self {
         let text = error_chain(error);
         let h2 = error
             .source()

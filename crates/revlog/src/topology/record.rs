@@ -84,8 +84,8 @@ pub struct Topology {
     pub sites: BTreeMap<String, Vec<String>>,
     /// All current and former sites. A region's index is its slot for failover epochs. Empty while it equals
     /// the keys of `sites`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub places: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty", rename = "places")]
+    pub site_slots: Vec<String>,
     /// The signature of the home's hub. Records that are derived from this one do not inherit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Box<Signature>>,
@@ -195,7 +195,7 @@ impl Topology {
             turn: 0,
             succession: Vec::new(),
             sites,
-            places: Vec::new(),
+            site_slots: Vec::new(),
             signature: None,
         };
         first.succession.push(first.entry(false));
@@ -238,34 +238,34 @@ impl Topology {
     }
 
     fn slot(&self, region: &str) -> u64 {
-        let places = self.slots();
-        let slot = places.iter().position(|known| known == region);
-        slot.unwrap_or(places.len()) as u64 % SLOTS_MAX
+        let site_slots = self.slots();
+        let slot = site_slots.iter().position(|known| known == region);
+        slot.unwrap_or(site_slots.len()) as u64 % SLOTS_MAX
     }
 
     fn slots(&self) -> Vec<String> {
-        match self.places.is_empty() {
+        match self.site_slots.is_empty() {
             true => self.sites.keys().cloned().collect(),
-            false => self.places.clone(),
+            false => self.site_slots.clone(),
         }
     }
 
     /// Replaces the sites. Removed sites keep their slots, because a node may still have an older record.
     pub fn with_sites(&self, sites: &BTreeMap<String, Vec<String>>) -> Self {
-        let mut places = self.slots();
-        let new = sites.keys().filter(|region| !places.contains(region));
-        places.extend(new.cloned().collect::<Vec<_>>());
-        if places.iter().eq(sites.keys()) {
-            places.clear();
+        let mut site_slots = self.slots();
+        let new = sites.keys().filter(|region| !site_slots.contains(region));
+        site_slots.extend(new.cloned().collect::<Vec<_>>());
+        if site_slots.iter().eq(sites.keys()) {
+            site_slots.clear();
         }
         Self {
             sites: sites.clone(),
-            places,
+            site_slots,
             ..self.unsigned()
         }
     }
 
-    /// Returns this epoch's next record. A fence or a rollback starts a new turn.
+    /// Returns this epoch's next record. A fence or a rollback increments `turn`.
     pub fn with_phase(&self, phase: Phase) -> Self {
         let turn = match phase {
             Phase::Open | Phase::Fenced { .. } => self.turn.saturating_add(1),
@@ -389,7 +389,7 @@ impl Topology {
     /// The listed epochs with their first revisions, in ascending order.
     pub fn bases(&self) -> impl Iterator<Item = (Epoch, Revision)> {
         let now = (self.epoch(), Revision::new(self.base));
-        let former = self.succession.iter().filter(|of| of.epoch < self.epoch);
+        let former = self.succession.iter().filter(|entry| entry.epoch < self.epoch);
         former
             .map(|former| (Epoch::new(former.epoch), Revision::new(former.base)))
             .chain([now])
@@ -501,7 +501,7 @@ mod tests {
         assert!(
             first
                 .with_sites(&sites(["eu", "us", "zz"]))
-                .places
+                .site_slots
                 .is_empty()
         );
     }
@@ -554,7 +554,7 @@ mod tests {
 
     #[test]
     fn inconsistent_records_are_rejected() {
-        let odd: [fn(&mut Topology); 6] = [
+        let corruptions: [fn(&mut Topology); 6] = [
             |r| r.epoch = 0,
             |r| r.base = -1,
             |r| r.home.clear(),
@@ -562,9 +562,9 @@ mod tests {
             |r| r.epoch = 1,
             |r| r.home = "us".to_owned(),
         ];
-        for spoil in odd {
+        for corrupt in corruptions {
             let mut record = record();
-            spoil(&mut record);
+            corrupt(&mut record);
             let refused = Topology::parse(&record.to_bytes());
             assert!(
                 matches!(refused, Err(TopologyError::Invalid(_))),

@@ -420,13 +420,13 @@ impl Subscriber {
     }
 }
 
-struct World {
+struct Simulator {
     window: Window,
     sources: Vec<Source>,
     subscribers: Vec<Subscriber>,
 }
 
-impl World {
+impl Simulator {
     fn new(limit_bytes: usize, group_raw_bytes: usize, codec: Codec) -> Self {
         let source = |number: u64| {
             let config = EncoderConfig {
@@ -505,14 +505,14 @@ proptest! {
         group_raw_bytes in 100..1500_usize,
         codec in crate::sample::codecs(),
     ) {
-        let mut world = World::new(limit_bytes, group_raw_bytes, codec);
+        let mut simulator = Simulator::new(limit_bytes, group_raw_bytes, codec);
         for step in steps {
-            world.step(step);
+            simulator.step(step);
         }
         // A reader may only have access to a group that has not caught up yet.
-        let caught_up = world.window.groups.back().is_none_or(|group| group.last() == rev(world.now()));
-        let now = world.now();
-        let World { window, subscribers, .. } = &mut world;
+        let caught_up = simulator.window.groups.back().is_none_or(|group| group.last() == rev(simulator.now()));
+        let now = simulator.now();
+        let Simulator { window, subscribers, .. } = &mut simulator;
         for subscriber in subscribers {
             let reachable = window.seek(rev(subscriber.applied + 1), None).is_ok();
             // One batch per read.

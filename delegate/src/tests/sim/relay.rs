@@ -70,7 +70,7 @@ impl Relay {
                 }
                 io.send(conn, Msg::Positioned(stream, at));
                 let end = self.window.seek(at.revision.next(), None);
-                end.expect("the end is there")
+                end.expect("the end of the window is always seekable")
             }
         };
         self.readers.insert((conn, stream), cursor);

@@ -14,7 +14,7 @@ use meridian_keyspace::Revision;
 
 use super::{
     net::Pid,
-    world::{Bug, Layout, Role, World},
+    simulator::{Bug, Layout, Role, Simulator},
 };
 use crate::machine::source::Source;
 
@@ -46,7 +46,7 @@ pub(crate) struct Outcome {
 }
 
 struct Scenario {
-    world: World,
+    simulator: Simulator,
     steps: Vec<String>,
     slowest: Duration,
 }
@@ -61,9 +61,9 @@ pub(crate) fn run_faults(seed: u64, change: impl FnOnce(&mut Layout)) -> Outcome
     change(&mut layout);
     let bug = layout.bug;
     let steps = vec![format!("{layout:?}")];
-    let world = World::new(rng.u64(..), layout);
+    let simulator = Simulator::new(rng.u64(..), layout);
     let mut scenario = Scenario {
-        world,
+        simulator,
         steps,
         slowest: Duration::ZERO,
     };
@@ -84,13 +84,13 @@ pub(crate) fn run_moves(seed: u64) -> Outcome {
     let mut layout = Layout::random(&mut rng);
     layout.hubs = rng.usize(2..4);
     let steps = vec![format!("{layout:?}")];
-    let world = World::new(rng.u64(..), layout);
+    let simulator = Simulator::new(rng.u64(..), layout);
     let mut scenario = Scenario {
-        world,
+        simulator,
         steps,
         slowest: Duration::ZERO,
     };
-    scenario.world.move_home(Pid(0));
+    scenario.simulator.move_home(Pid(0));
     scenario.warm_up();
     scenario.moves(&mut rng);
     scenario.finish()
@@ -105,17 +105,17 @@ impl Scenario {
                 self.expect_recovery(&format!("{fault:?}"), Some(fault));
                 self.run(Duration::from_millis(rng.u64(0..2000)));
             }
-            let hubs: Vec<Pid> = self.world.pids().take(self.world.layout.hubs).collect();
+            let hubs: Vec<Pid> = self.simulator.pids().take(self.simulator.layout.hubs).collect();
             let candidates = hubs
                 .into_iter()
-                .filter(|hub| Some(*hub) != self.world.leader && self.is_running(*hub));
+                .filter(|hub| Some(*hub) != self.simulator.leader && self.is_running(*hub));
             let candidates: Vec<Pid> = candidates.collect();
-            if !self.world.violations.is_empty() || candidates.is_empty() {
+            if !self.simulator.violations.is_empty() || candidates.is_empty() {
                 return;
             }
             let leader = candidates[rng.usize(0..candidates.len())];
             self.record(&format!("the home moves to {leader:?}"));
-            self.world.move_home(leader);
+            self.simulator.move_home(leader);
             // Nodes that are cut off from the new leader need not recover yet.
             self.expect_recovery_in("the move", fault, BTreeSet::new());
             self.run(Duration::from_millis(rng.u64(0..4000)));
@@ -142,20 +142,20 @@ impl Scenario {
     }
 
     fn run(&mut self, length: Duration) {
-        let end = self.world.now + length;
-        self.world.run_until(end);
+        let end = self.simulator.now + length;
+        self.simulator.run_until(end);
     }
 
     fn single(&mut self, rng: &mut Rng) {
         for _ in 0..rng.usize(2..5) {
-            if !self.world.violations.is_empty() {
+            if !self.simulator.violations.is_empty() {
                 return;
             }
             let fault = self.random_fault(rng);
             self.begin(fault);
             self.expect_recovery(&format!("{fault:?}"), Some(fault));
             self.run(Duration::from_millis(rng.u64(0..4000)));
-            if !self.world.violations.is_empty() {
+            if !self.simulator.violations.is_empty() {
                 return;
             }
             self.end(fault);
@@ -174,7 +174,7 @@ impl Scenario {
             } else {
                 let fault = self.random_fault(rng);
                 // At most one fault per process, so that ending one does not end another.
-                let pids = |fault: Fault| fault.pids(&self.world);
+                let pids = |fault: Fault| fault.pids(&self.simulator);
                 if !active
                     .iter()
                     .any(|other| pids(*other).iter().any(|pid| pids(fault).contains(pid)))
@@ -188,14 +188,14 @@ impl Scenario {
         for fault in active {
             self.end(fault);
         }
-        self.world.net.loss_per_mille = 0;
+        self.simulator.net.loss_per_mille = 0;
         self.expect_recovery("the end of all faults", None);
         self.expect_steady_state();
     }
 
     fn random_fault(&self, rng: &mut Rng) -> Fault {
-        let hubs = self.world.layout.hubs;
-        let nodes: Vec<Pid> = self.world.pids().skip(hubs).collect();
+        let hubs = self.simulator.layout.hubs;
+        let nodes: Vec<Pid> = self.simulator.pids().skip(hubs).collect();
         let delegates: Vec<Pid> = nodes
             .iter()
             .copied()
@@ -211,7 +211,7 @@ impl Scenario {
             _ => node,
         };
         let other = self
-            .world
+            .simulator
             .pids()
             .filter(|pid| *pid != node && self.may_talk(node, *pid));
         let other: Vec<Pid> = other.collect();
@@ -228,12 +228,12 @@ impl Scenario {
     }
 
     fn may_talk(&self, a: Pid, b: Pid) -> bool {
-        let region = |pid: Pid| &self.world.processes[pid.0].name.region;
-        self.world.is_hub(b) || region(a) == region(b)
+        let region = |pid: Pid| &self.simulator.processes[pid.0].name.region;
+        self.simulator.is_hub(b) || region(a) == region(b)
     }
 
     fn is_delegate(&self, pid: Pid) -> bool {
-        self.world
+        self.simulator
             .node(pid)
             .is_some_and(|node| node.chooser.serving().is_some())
     }
@@ -241,15 +241,15 @@ impl Scenario {
     fn begin(&mut self, fault: Fault) {
         self.record(&format!("begins {fault:?}"));
         match fault {
-            Fault::Kill(pid) => self.world.kill(pid),
-            Fault::Leave(pid) => self.world.leave(pid),
-            Fault::Pause(pid) => self.world.pause(pid),
+            Fault::Kill(pid) => self.simulator.kill(pid),
+            Fault::Leave(pid) => self.simulator.leave(pid),
+            Fault::Pause(pid) => self.simulator.pause(pid),
             Fault::Cut(..) | Fault::CutFromHubs(_) | Fault::CutFromRegion(_) => {
-                for (a, b) in fault.cuts(&self.world) {
-                    self.world.cut(a, b);
+                for (a, b) in fault.cuts(&self.simulator) {
+                    self.simulator.cut(a, b);
                 }
             }
-            Fault::SlowFollow(pid, pace) => self.world.processes[pid.0].slow = Some(pace),
+            Fault::SlowFollow(pid, pace) => self.simulator.processes[pid.0].slow = Some(pace),
             Fault::StuckRelay(pid) => self.set_stuck(pid, true),
         }
     }
@@ -257,20 +257,20 @@ impl Scenario {
     fn end(&mut self, fault: Fault) {
         self.record(&format!("ends {fault:?}"));
         match fault {
-            Fault::Kill(pid) | Fault::Leave(pid) => self.world.start(pid),
-            Fault::Pause(pid) => self.world.resume(pid),
+            Fault::Kill(pid) | Fault::Leave(pid) => self.simulator.start(pid),
+            Fault::Pause(pid) => self.simulator.resume(pid),
             Fault::Cut(..) | Fault::CutFromHubs(_) | Fault::CutFromRegion(_) => {
-                for (a, b) in fault.cuts(&self.world) {
-                    self.world.heal(a, b);
+                for (a, b) in fault.cuts(&self.simulator) {
+                    self.simulator.heal(a, b);
                 }
             }
-            Fault::SlowFollow(pid, _) => self.world.processes[pid.0].slow = None,
+            Fault::SlowFollow(pid, _) => self.simulator.processes[pid.0].slow = None,
             Fault::StuckRelay(pid) => self.set_stuck(pid, false),
         }
     }
 
     fn set_stuck(&mut self, pid: Pid, is_stuck: bool) {
-        if let Role::Node(node) = &mut self.world.processes[pid.0].role {
+        if let Role::Node(node) = &mut self.simulator.processes[pid.0].role {
             node.relay.is_stuck = is_stuck;
         }
     }
@@ -283,23 +283,23 @@ impl Scenario {
 
     /// Nodes in the `united` regions must also recover if they reach a hub only through a neighbour.
     fn expect_recovery_in(&mut self, what: &str, fault: Option<Fault>, united: BTreeSet<String>) {
-        let target = self.world.head.next();
-        let started = self.world.now;
+        let target = self.simulator.head.next();
+        let started = self.simulator.now;
         let waiting = |scenario: &Self| scenario.waiting(target, fault, &united);
         let step = Duration::from_millis(50);
-        if !self.world.violations.is_empty() {
+        if !self.simulator.violations.is_empty() {
             return;
         }
-        while self.world.now < started + RECOVERY_TIMEOUT && self.world.violations.is_empty() {
+        while self.simulator.now < started + RECOVERY_TIMEOUT && self.simulator.violations.is_empty() {
             self.run(step);
             if waiting(self).is_empty() {
-                self.slowest = self.slowest.max(self.world.now - started);
+                self.slowest = self.slowest.max(self.simulator.now - started);
                 return;
             }
         }
         for pid in waiting(self) {
-            let name = self.world.processes[pid.0].name.clone();
-            self.world.violations.push(format!(
+            let name = self.simulator.processes[pid.0].name.clone();
+            self.simulator.violations.push(format!(
                 "{name} has nothing new {RECOVERY_TIMEOUT:?} after {what}"
             ));
         }
@@ -307,7 +307,7 @@ impl Scenario {
 
     fn united_regions(&self) -> BTreeSet<String> {
         let mut regions: BTreeMap<String, (BTreeSet<_>, usize)> = BTreeMap::new();
-        for node in self.world.pids().filter_map(|pid| self.world.node(pid)) {
+        for node in self.simulator.pids().filter_map(|pid| self.simulator.node(pid)) {
             let (hubs, copies) = regions.entry(node.name.region.clone()).or_default();
             hubs.insert(node.hubs.in_use());
             *copies += usize::from(node.reads_from_hub());
@@ -328,12 +328,12 @@ impl Scenario {
     ) -> Vec<Pid> {
         let is_faulty = |pid| matches!(fault, Some(Fault::SlowFollow(slow, _)) if slow == pid);
         let nodes = self
-            .world
+            .simulator
             .pids()
             .filter(|pid| self.can_receive_log(*pid, united) && !is_faulty(*pid));
         nodes
             .filter(|pid| {
-                self.world
+                self.simulator
                     .node(*pid)
                     .is_some_and(|node| node.position() < target)
             })
@@ -341,56 +341,56 @@ impl Scenario {
     }
 
     fn can_receive_log(&self, pid: Pid, united: &BTreeSet<String>) -> bool {
-        let region = |pid: Pid| &self.world.processes[pid.0].name.region;
+        let region = |pid: Pid| &self.simulator.processes[pid.0].name.region;
         let through = |other: Pid| {
             other != pid
                 && region(other) == region(pid)
                 && self.is_running(other)
-                && !self.world.net.is_cut(pid, other)
+                && !self.simulator.net.is_cut(pid, other)
                 && self.reaches_hub(other)
         };
-        let is_node = self.world.node(pid).is_some() && self.is_running(pid);
+        let is_node = self.simulator.node(pid).is_some() && self.is_running(pid);
         let is_united = united.contains(region(pid));
-        is_node && (self.reaches_hub(pid) || (is_united && self.world.pids().any(through)))
+        is_node && (self.reaches_hub(pid) || (is_united && self.simulator.pids().any(through)))
     }
 
     fn is_running(&self, pid: Pid) -> bool {
-        let process = &self.world.processes[pid.0];
+        let process = &self.simulator.processes[pid.0];
         !process.is_paused && !matches!(process.role, Role::Down)
     }
 
     fn reaches_hub(&self, pid: Pid) -> bool {
-        let hubs = self.world.pids().take(self.world.layout.hubs);
-        let leads = |hub: Pid| self.world.leader.is_none_or(|leader| leader == hub);
+        let hubs = self.simulator.pids().take(self.simulator.layout.hubs);
+        let leads = |hub: Pid| self.simulator.leader.is_none_or(|leader| leader == hub);
         hubs.into_iter()
-            .any(|hub| leads(hub) && self.is_running(hub) && !self.world.net.is_cut(pid, hub))
+            .any(|hub| leads(hub) && self.is_running(hub) && !self.simulator.net.is_cut(pid, hub))
     }
 
     /// Expects one WAN copy per region, and every node at the head revision.
     fn expect_steady_state(&mut self) {
-        if !self.world.violations.is_empty() {
+        if !self.simulator.violations.is_empty() {
             return;
         }
-        let started = self.world.now;
-        while self.world.now < started + SETTLE_TIMEOUT && self.world.violations.is_empty() {
+        let started = self.simulator.now;
+        while self.simulator.now < started + SETTLE_TIMEOUT && self.simulator.violations.is_empty() {
             self.run(Duration::from_secs(1));
             if self.extra_copies().is_empty() {
                 break;
             }
         }
         let extra = self.extra_copies();
-        self.world.violations.extend(extra);
-        self.world.is_writing = false;
+        self.simulator.violations.extend(extra);
+        self.simulator.is_writing = false;
         self.run(RECOVERY_TIMEOUT);
-        let head = self.world.head;
+        let head = self.simulator.head;
         self.check_all_nodes("the end", |_, revision| revision == head);
     }
 
     fn extra_copies(&self) -> Vec<String> {
         let mut extra = Vec::new();
-        for index in 0..self.world.layout.regions.len() {
+        for index in 0..self.simulator.layout.regions.len() {
             let region = format!("region{index}");
-            let nodes = self.world.pids().filter_map(|pid| self.world.node(pid));
+            let nodes = self.simulator.pids().filter_map(|pid| self.simulator.node(pid));
             let of: Vec<_> = nodes.filter(|node| node.name.region == region).collect();
             let copies = of.iter().filter(|node| node.reads_from_hub()).count();
             if copies != 1 || of.iter().any(|node| !node.is_settled()) {
@@ -402,14 +402,14 @@ impl Scenario {
     }
 
     fn check_all_nodes(&mut self, when: &str, condition: impl Fn(Pid, Revision) -> bool) {
-        for pid in self.world.pids() {
-            let Some(node) = self.world.node(pid) else {
+        for pid in self.simulator.pids() {
+            let Some(node) = self.simulator.node(pid) else {
                 continue;
             };
             let at = node.position();
             if node.continuity.is_none() || !condition(pid, at) {
-                let fault = format!("{} is at {at} of {} at {when}", node.name, self.world.head);
-                self.world.violations.push(fault);
+                let fault = format!("{} is at {at} of {} at {when}", node.name, self.simulator.head);
+                self.simulator.violations.push(fault);
             }
         }
     }
@@ -417,25 +417,25 @@ impl Scenario {
     fn record(&mut self, what: &str) {
         let line = format!(
             "{} ms, revision {}: {what}",
-            self.world.now.as_millis(),
-            self.world.head
+            self.simulator.now.as_millis(),
+            self.simulator.head
         );
-        self.world.trace.note(|| line.clone());
+        self.simulator.trace.note(|| line.clone());
         self.steps.push(line);
     }
 
     fn finish(mut self) -> Outcome {
-        for pid in self.world.pids() {
+        for pid in self.simulator.pids() {
             let position = self
-                .world
+                .simulator
                 .node(pid)
                 .map(|node| (node.position(), node.applied));
-            self.world.trace.hash_in((pid, position));
+            self.simulator.trace.hash_in((pid, position));
         }
         Outcome {
-            hash: self.world.trace.hash(),
-            trace: self.world.trace.lines().to_vec(),
-            violations: self.world.violations,
+            hash: self.simulator.trace.hash(),
+            trace: self.simulator.trace.lines().to_vec(),
+            violations: self.simulator.violations,
             slowest: self.slowest,
             steps: self.steps,
         }
@@ -443,16 +443,16 @@ impl Scenario {
 }
 
 impl Fault {
-    fn cuts(self, world: &World) -> Vec<(Pid, Pid)> {
-        let region = |pid: Pid| &world.processes[pid.0].name.region;
+    fn cuts(self, simulator: &Simulator) -> Vec<(Pid, Pid)> {
+        let region = |pid: Pid| &simulator.processes[pid.0].name.region;
         match self {
             Self::Cut(a, b) => vec![(a, b)],
-            Self::CutFromHubs(node) => world
+            Self::CutFromHubs(node) => simulator
                 .pids()
-                .take(world.layout.hubs)
+                .take(simulator.layout.hubs)
                 .map(|hub| (node, hub))
                 .collect(),
-            Self::CutFromRegion(node) => world
+            Self::CutFromRegion(node) => simulator
                 .pids()
                 .filter(|pid| *pid != node && region(*pid) == region(node))
                 .map(|pid| (node, pid))
@@ -465,7 +465,7 @@ impl Fault {
         }
     }
 
-    fn pids(self, world: &World) -> Vec<Pid> {
+    fn pids(self, simulator: &Simulator) -> Vec<Pid> {
         match self {
             Self::Kill(pid)
             | Self::Leave(pid)
@@ -473,7 +473,7 @@ impl Fault {
             | Self::SlowFollow(pid, _)
             | Self::StuckRelay(pid) => vec![pid],
             Self::Cut(..) | Self::CutFromHubs(_) | Self::CutFromRegion(_) => self
-                .cuts(world)
+                .cuts(simulator)
                 .into_iter()
                 .flat_map(|(a, b)| [a, b])
                 .collect(),

@@ -129,7 +129,7 @@ impl Request {
         Ok(region)
     }
 
-    /// Returns the client's machine.
+    /// Returns the Consul agent that represents the client's machine.
     pub(super) fn agent(&self) -> Agent {
         Agent::for_client(
             &self.store,

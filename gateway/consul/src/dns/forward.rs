@@ -175,7 +175,7 @@ mod tests {
         let pending = resolvers.forward(&packet, Transport::Udp);
         let reply = Message::from_vec(&pending.await.expect("a reply")).expect("it decodes");
         assert_eq!(reply.metadata.id, 4711);
-        assert_eq!(reply.queries.len(), 1, "clients look for their question");
+        assert_eq!(reply.queries.len(), 1, "the response repeats the question");
         reply
     }
 

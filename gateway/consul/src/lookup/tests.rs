@@ -215,7 +215,7 @@ fn stale_policy_applies_to_the_requested_region() {
 }
 
 #[test]
-fn nearness_sorts_by_coordinates_and_puts_the_node_itself_first() {
+fn near_sorts_by_distance_with_the_origin_first() {
     let fixture = Fixture::new();
     for (node, at) in [("n1", 0.010), ("n2", 0.001), ("n3", 0.005)] {
         fixture.register(web("us", node, &format!("10.0.0.{}", &node[1..])));

@@ -27,7 +27,7 @@ const QUEUE_CHANGES_MAX: usize = 1 << 16;
 /// Bytes taken at a time. This keeps a response below the 4 MiB that most gRPC clients accept.
 const TAKE_BYTES: usize = 512 << 10;
 
-/// Unread responses to create and cancel requests at which further requests wait.
+/// Maximum number of unread create and cancel responses. Further requests wait.
 const CONTROL_MESSAGES_MAX: usize = 1024;
 
 /// Identifies a watcher in the dispatcher. Slots are reused, serial numbers are not.
@@ -56,7 +56,7 @@ struct State {
     charge: Option<Charge>,
     /// The number of items taken so far.
     taken: u64,
-    /// Watchers that must catch up, each with the value of `taken` at which its earlier events are sent.
+    /// Watchers that must catch up. Each starts when `taken` reaches its number, after its queued events.
     lagging: VecDeque<(Handle, u64)>,
     canceled: Vec<(WatchId, Handle, Cancellation)>,
 }

@@ -287,7 +287,7 @@ impl Home for FaultyHome {
             name: "root".to_owned(),
             roles: vec!["root".to_owned()],
         };
-        // With a token TTL of zero, the home is asked about every watch.
+        // With a token TTL of zero, the home authorizes every watch.
         Ok(AuthPolicy {
             version: 1,
             users: vec![root],

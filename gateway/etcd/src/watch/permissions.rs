@@ -120,7 +120,7 @@ impl Client {
                 false => Verdict::Denied(DENIED.to_owned()),
             });
         }
-        let verdict = self.ask_home(create).await?;
+        let verdict = self.check_at_home(create).await?;
         let is_allowed = matches!(verdict, Verdict::AllowedAt(_));
         if is_allowed && !auth.access_now(&self.identity).is_some_and(permits) {
             // The grant is newer than the local policy, which would cancel the watch.
@@ -129,7 +129,7 @@ impl Client {
         Ok(verdict)
     }
 
-    async fn ask_home(&self, create: &WatchCreateRequest) -> Result<Verdict, Failure> {
+    async fn check_at_home(&self, create: &WatchCreateRequest) -> Result<Verdict, Failure> {
         let message = Bytes::from(permission_txn(create).encode_to_vec());
         let is_old = |error: &CallError| error.message == EtcdError::AUTH_OLD_REVISION.message();
         let (mut backoff, mut retries) = (Backoff::new(MIN_BACKOFF, MAX_BACKOFF), 0);

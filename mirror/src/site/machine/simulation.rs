@@ -20,11 +20,11 @@ enum Bug {
 #[derive(Clone, Copy, PartialEq)]
 enum Operator {
     /// Fails over only while no move is in progress.
-    Careful,
+    Sequential,
     /// Fails over during a single switchover.
-    Hasty,
+    Overlapping,
     /// Fails over at any site and any time, repeatedly.
-    Careless,
+    Unrestricted,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -71,7 +71,7 @@ impl Node {
     }
 }
 
-struct World {
+struct Simulator {
     nodes: Vec<Node>,
     net: Vec<Message>,
     random: fastrand::Rng,
@@ -94,7 +94,7 @@ fn number(at: usize) -> Revision {
     Revision::new(i64::try_from(at).unwrap())
 }
 
-impl World {
+impl Simulator {
     fn new(seed: u64, bug: Bug, operator: Operator) -> Self {
         let node = |name: &str| Node {
             site: Machine::new(versioned_config(name, 0)),
@@ -111,7 +111,7 @@ impl World {
             in_flight: Vec::new(),
             lost: None,
         };
-        let mut world = Self {
+        let mut simulator = Self {
             nodes: NAMES.iter().map(|name| node(name)).collect(),
             net: Vec::new(),
             random: fastrand::Rng::with_seed(seed),
@@ -126,8 +126,8 @@ impl World {
             operator,
             left: 0,
         };
-        (0..3).for_each(|at| world.start(at));
-        world
+        (0..3).for_each(|at| simulator.start(at));
+        simulator
     }
 
     fn start(&mut self, at: usize) {
@@ -449,9 +449,9 @@ impl World {
         if !self.nodes[at].up {
             return;
         }
-        // A careful operator does not fail over during a move, and does not switch over from an outdated
+        // A sequential operator does not fail over during a move, and does not switch over from an outdated
         // home.
-        let of = |world: &Self, of: usize| world.nodes[of].record().map(|(record, _)| record);
+        let of = |simulator: &Self, of: usize| simulator.nodes[of].record().map(|(record, _)| record);
         let epoch = |of_it: usize| of(self, of_it).map_or(0, |record| record.epoch);
         let is_newest = (0..3).all(|other| epoch(other) <= epoch(at));
         let is_open = |other| of(self, other).is_none_or(|record| record.phase == Phase::Open);
@@ -461,22 +461,22 @@ impl World {
                 .iter()
                 .any(|message| matches!(message, Message::Write(..)));
         let is_left = self.failed_over && epoch(at) <= self.left;
-        let is_careful = self.operator == Operator::Careful;
-        if (!is_newest || is_left) && is_careful {
+        let is_sequential = self.operator == Operator::Sequential;
+        if (!is_newest || is_left) && is_sequential {
             return;
         }
-        let is_newest = is_newest || !is_careful;
-        let may_fail_over = may_fail_over && is_newest && (is_idle || !is_careful);
+        let is_newest = is_newest || !is_sequential;
+        let may_fail_over = may_fail_over && is_newest && (is_idle || !is_sequential);
         let failovers_max = match self.operator {
-            Operator::Careful | Operator::Hasty => 1,
-            Operator::Careless => 3,
+            Operator::Sequential | Operator::Overlapping => 1,
+            Operator::Unrestricted => 3,
         };
         // The checks refuse a failover at a diverged site, or at one that never had a record.
         let node = &self.nodes[at];
         let is_known = node.record().is_some() || node.site.deleted.is_some();
         let is_copy = node.mirrors
             && node.lost.is_none()
-            && (is_known || self.operator != Operator::Careless);
+            && (is_known || self.operator != Operator::Unrestricted);
         if may_fail_over && self.failovers < failovers_max && self.moves > 0 && is_copy {
             self.failed_over = true;
             self.failovers += 1;
@@ -485,7 +485,7 @@ impl World {
                 .map_or(0, |(record, _)| record.epoch);
             return self.event(at, Event::Failover);
         }
-        if self.operator == Operator::Hasty && self.moves > 0 {
+        if self.operator == Operator::Overlapping && self.moves > 0 {
             return;
         }
         self.moves += 1;
@@ -613,17 +613,17 @@ fn versioned_config(name: &str, config_version: u64) -> MachineConfig {
 }
 
 fn explore(seeds: u64, bug: Bug, fails_over: bool) -> (u64, u64) {
-    explore_with(seeds, bug, fails_over, Operator::Careful)
+    explore_with(seeds, bug, fails_over, Operator::Sequential)
 }
 
 fn explore_with(seeds: u64, bug: Bug, fails_over: bool, operator: Operator) -> (u64, u64) {
     let (mut epochs, mut acked) = (0, 0);
     for seed in 0..seeds {
         let run = std::panic::AssertUnwindSafe(|| {
-            let mut world = World::new(seed, bug, operator);
-            world.run(1500, fails_over);
-            let seen = world.nodes.iter().map(|node| node.site.epoch()).max();
-            (seen.unwrap(), world.acked.len() as u64)
+            let mut simulator = Simulator::new(seed, bug, operator);
+            simulator.run(1500, fails_over);
+            let seen = simulator.nodes.iter().map(|node| node.site.epoch()).max();
+            (seen.unwrap(), simulator.acked.len() as u64)
         });
         match std::panic::catch_unwind(run) {
             Ok((seen, writes)) => {
@@ -697,22 +697,22 @@ fn detects_a_wrong_base_revision() {
 
 #[test]
 fn failover_during_a_switchover_leaves_one_home() {
-    explore_with(1500, Bug::None, true, Operator::Hasty);
+    explore_with(1500, Bug::None, true, Operator::Overlapping);
 }
 
 #[test]
 #[should_panic(expected = "half done")]
 fn detects_a_failover_that_reuses_a_switchover_epoch() {
-    explore_with(1500, Bug::ReusesSwitchoverEpoch, true, Operator::Hasty);
+    explore_with(1500, Bug::ReusesSwitchoverEpoch, true, Operator::Overlapping);
 }
 
 #[test]
 fn concurrent_failovers_leave_one_home() {
-    explore_with(1500, Bug::None, true, Operator::Careless);
+    explore_with(1500, Bug::None, true, Operator::Unrestricted);
 }
 
 #[test]
 #[should_panic(expected = "half done")]
 fn detects_failovers_that_share_an_epoch() {
-    explore_with(1500, Bug::SharedFailoverEpoch, true, Operator::Careless);
+    explore_with(1500, Bug::SharedFailoverEpoch, true, Operator::Unrestricted);
 }

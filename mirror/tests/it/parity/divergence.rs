@@ -27,6 +27,16 @@ async fn assert_stays(seconds: f64, condition: impl AsyncFn()) {
     .await;
 }
 
+async fn start_caught_up(seed: u64) -> (Pair, RunningMirror) {
+    let pair = Pair::embedded(seed);
+    let mirror = pair.mirror("m");
+    for n in 0..20 {
+        pair.home.put(format!("k{n}"), "v").await;
+    }
+    pair.catch_up(&mirror).await;
+    (pair, mirror)
+}
+
 fn assert_reports(status: &MirrorStatus, foreign: Revision) {
     let reason = &status.reason;
     assert_eq!(status.state, State::Diverged, "{status:?}");
@@ -47,12 +57,7 @@ async fn assert_stopped(pair: &Pair, mirror: &RunningMirror, foreign: Revision) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_write_is_detected_while_idle() {
-    let pair = Pair::embedded(1);
-    let mirror = pair.mirror("m");
-    for n in 0..20 {
-        pair.home.put(format!("k{n}"), "v").await;
-    }
-    pair.catch_up(&mirror).await;
+    let (pair, mirror) = start_caught_up(1).await;
     let foreign = pair.standby.put("foreign", "v").await;
     assert_reports(&mirror.wait_for_state(State::Diverged).await, foreign);
     assert_stopped(&pair, &mirror, foreign).await;
@@ -62,12 +67,7 @@ async fn foreign_write_is_detected_while_idle() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_write_is_detected_at_the_next_revision() {
-    let pair = Pair::embedded(2);
-    let mirror = pair.mirror("m");
-    for n in 0..20 {
-        pair.home.put(format!("k{n}"), "v").await;
-    }
-    pair.catch_up(&mirror).await;
+    let (pair, mirror) = start_caught_up(2).await;
     let foreign = pair.standby.put("foreign", "v").await;
     for n in 0..200 {
         pair.home.put(format!("l{n}"), "v").await;
@@ -86,12 +86,7 @@ async fn foreign_write_is_detected_at_the_next_revision() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_write_is_detected_after_a_restart() {
-    let pair = Pair::embedded(3);
-    let mirror = pair.mirror("m");
-    for n in 0..20 {
-        pair.home.put(format!("k{n}"), "v").await;
-    }
-    pair.catch_up(&mirror).await;
+    let (pair, mirror) = start_caught_up(3).await;
     mirror.stop().await;
     let foreign = pair.standby.put("foreign", "v").await;
     for n in 0..20 {

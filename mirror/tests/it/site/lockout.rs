@@ -15,7 +15,7 @@ use meridian_mirror::site::{DIRECT_ROLE, Progress};
 
 use super::{
     faulty::{Fault, Faulty},
-    world::{EU, Moves, TIMEOUT, US, World, commits, finish, is_at, try_put},
+    fixture::{EU, Moves, TIMEOUT, US, Fixture, commits, finish, is_at, try_put},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -28,11 +28,11 @@ fn user(name: &str) -> Credentials {
 }
 
 /// Returns the sites, and a direct client of each cluster.
-async fn running() -> (World, [Cluster; 2]) {
-    let world = World::of(Some(user("root"))).await.started().await;
-    let direct = [US, EU].map(|at| world.as_user(at, user("app")));
-    wait_locked(&world, EU).await;
-    (world, direct)
+async fn running() -> (Fixture, [Cluster; 2]) {
+    let fixture = Fixture::of(Some(user("root"))).await.started().await;
+    let direct = [US, EU].map(|at| fixture.as_user(at, user("app")));
+    wait_locked(&fixture, EU).await;
+    (fixture, direct)
 }
 
 async fn write(direct: &Cluster, key: &str) -> Result<Revision, String> {
@@ -49,17 +49,17 @@ async fn assert_denied(direct: &Cluster) {
 }
 
 /// Waits until the role has no permission at a cluster.
-async fn wait_locked(world: &World, at: usize) {
+async fn wait_locked(fixture: &Fixture, at: usize) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let role = world.sides[at].cluster.role(DIRECT_ROLE).await.unwrap();
+        let role = fixture.sides[at].cluster.role(DIRECT_ROLE).await.unwrap();
         if role
             .as_ref()
             .is_some_and(|permissions| permissions.is_empty())
         {
             return;
         }
-        assert!(Instant::now() < deadline, "{role:?}: {}", world.describe());
+        assert!(Instant::now() < deadline, "{role:?}: {}", fixture.describe());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -70,15 +70,15 @@ fn is_done(outcome: &Progress) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn direct_clients_can_write_only_at_the_home() {
-    let (world, direct) = running().await;
+    let (fixture, direct) = running().await;
     assert_denied(&direct[EU]).await;
     for (from, to) in [(US, EU), (EU, US)] {
         write(&direct[from], "before").await.unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let writing = tokio::spawn(write_until_stopped(direct[from].clone(), stop.clone()));
-        let outcome = world.switchover(from, to).await;
+        let outcome = fixture.switchover(from, to).await;
         assert!(is_done(&outcome), "{outcome:?}");
-        let base = Revision::new(world.leads(to).await.base);
+        let base = Revision::new(fixture.leads(to).await.base);
         // No wait is needed: the role is unlocked before the hub leads.
         let first = write(&direct[to], "after").await.unwrap();
         assert!(first > base, "{first}, {base}");
@@ -87,20 +87,20 @@ async fn direct_clients_can_write_only_at_the_home() {
         let acked = writing.await.unwrap();
         assert!(!acked.is_empty());
         // The new home has every acknowledged write.
-        let there = commits(&world.sides[to].cluster, base).await;
+        let there = commits(&fixture.sides[to].cluster, base).await;
         for at in acked {
             assert!(at < base, "{at}, {base}");
             let wrote = there.iter().find(|(revision, _)| *revision == at);
             let (_, records) = wrote.unwrap();
             assert!(records[0].key().starts_with(b"on-"), "{records:?}");
         }
-        world.assert_parity(to).await;
+        fixture.assert_parity(to).await;
     }
-    let none = |at: usize| world.status(at).problem.is_none();
-    world
+    let none = |at: usize| fixture.status(at).problem.is_none();
+    fixture
         .eventually("no problem", || none(US) && none(EU))
         .await;
-    world.stop().await;
+    fixture.stop().await;
 }
 
 /// Returns the acknowledged revisions.
@@ -120,13 +120,13 @@ async fn write_until_stopped(direct: Cluster, stop: Arc<AtomicBool>) -> Vec<Revi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_unlocks_direct_clients() {
-    let (world, direct) = running().await;
-    world.sides[EU].hub.hides_position.send_replace(true);
+    let (fixture, direct) = running().await;
+    fixture.sides[EU].hub.hides_position.send_replace(true);
     write(&direct[US], "before").await.unwrap();
-    let lines = world
+    let lines = fixture
         .site(US)
         .switchover("eu", false, Some(Duration::from_secs(4)));
-    wait_locked(&world, US).await;
+    wait_locked(&fixture, US).await;
     assert_denied(&direct[US]).await;
     let (_, outcome) = finish(lines).await;
     assert!(
@@ -136,28 +136,28 @@ async fn rollback_unlocks_direct_clients() {
     write(&direct[US], "after").await.unwrap();
     assert_denied(&direct[EU]).await;
     // If the hub crashes during the pause, it unlocks after its restart.
-    let lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
-    wait_locked(&world, US).await;
-    world.kill(US).await;
+    let lines = fixture.site(US).switchover("eu", false, Some(TIMEOUT));
+    wait_locked(&fixture, US).await;
+    fixture.kill(US).await;
     drop(lines);
     assert_denied(&direct[US]).await;
-    world.start(US);
-    world.leads(US).await;
+    fixture.start(US);
+    fixture.leads(US).await;
     write(&direct[US], "later").await.unwrap();
-    world.assert_parity(US).await;
-    world.stop().await;
+    fixture.assert_parity(US).await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_lockout_rolls_back() {
-    let (world, _) = running().await;
+    let (fixture, _) = running().await;
     let off = ["--user", "root:secret", "auth", "disable"];
-    let in_flight = world.sides[US].hub.enter().unwrap();
-    let lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
-    world
-        .eventually("the pause", || is_at(&world, US, Stage::Draining))
+    let in_flight = fixture.sides[US].hub.enter().unwrap();
+    let lines = fixture.site(US).switchover("eu", false, Some(TIMEOUT));
+    fixture
+        .eventually("the pause", || is_at(&fixture, US, Stage::Draining))
         .await;
-    world.sides[US].etcd.etcdctl(&off).unwrap();
+    fixture.sides[US].etcd.etcdctl(&off).unwrap();
     drop(in_flight);
     let (_, outcome) = finish(lines).await;
     let is_reported = |why: &str| why.contains("authentication disabled");
@@ -165,18 +165,18 @@ async fn failed_lockout_rolls_back() {
         matches!(&outcome, Progress::Failed { why, .. } if is_reported(why)),
         "{outcome:?}"
     );
-    world.leads(US).await;
+    fixture.leads(US).await;
     let reports = || {
-        world
+        fixture
             .status(US)
             .problem
             .is_some_and(|why| is_reported(&why))
     };
-    world.eventually("the statthe mirror stops", reports).await;
+    fixture.eventually("the status reports the problem", reports).await;
     // The topology record may still be being written.
     let until = Instant::now() + TIMEOUT;
     let outcome = loop {
-        let (_, outcome) = finish(world.site(US).switchover("eu", true, None)).await;
+        let (_, outcome) = finish(fixture.site(US).switchover("eu", true, None)).await;
         let is_early =
             matches!(&outcome, Progress::Failed { why, .. } if why.contains("in progress"));
         if !is_early || Instant::now() > until {
@@ -187,29 +187,29 @@ async fn failed_lockout_rolls_back() {
         matches!(&outcome, Progress::Failed { why, .. } if is_reported(why)),
         "{outcome:?}"
     );
-    world.write("goes", "on").await;
-    world.stop().await;
+    fixture.write("goes", "on").await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_with_unknown_outcome_rolls_back() {
-    let mut world = World::of(Some(user("root"))).await;
-    let us = &mut world.sides[US].cluster;
+    let mut fixture = Fixture::of(Some(user("root"))).await;
+    let us = &mut fixture.sides[US].cluster;
     let unanswered = Arc::new(LostGrantResponse(AtomicBool::new(true)));
     let home = Faulty(us.home().clone(), unanswered);
     *us = Cluster::new(Arc::new(home), Some(user("root")));
-    world.start(US);
-    world.start(EU);
-    world.leads(US).await;
-    world.wait_caught_up(US).await;
-    let outcome = world.switchover(US, EU).await;
+    fixture.start(US);
+    fixture.start(EU);
+    fixture.leads(US).await;
+    fixture.wait_caught_up(US).await;
+    let outcome = fixture.switchover(US, EU).await;
     assert!(
         matches!(&outcome, Progress::Failed { why, .. } if why.contains("unacknowledged grant")),
         "{outcome:?}"
     );
-    let direct = world.as_user(US, user("app"));
+    let direct = fixture.as_user(US, user("app"));
     write(&direct, "after").await.unwrap();
-    world.stop().await;
+    fixture.stop().await;
 }
 
 struct LostGrantResponse(AtomicBool);
@@ -222,17 +222,17 @@ impl Fault for LostGrantResponse {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_to_a_site_without_authentication_is_refused() {
-    let (world, _) = running().await;
-    let eu = &world.sides[EU].etcd;
+    let (fixture, _) = running().await;
+    let eu = &fixture.sides[EU].etcd;
     eu.etcdctl(&["--user", "root:secret", "auth", "disable"])
         .unwrap();
-    let is_reported = || world.site(EU).fitness().auth == Some(false);
-    world.eventually("eu reports it", is_reported).await;
-    let outcome = world.switchover(US, EU).await;
+    let is_reported = || fixture.site(EU).fitness().auth == Some(false);
+    fixture.eventually("eu reports it", is_reported).await;
+    let outcome = fixture.switchover(US, EU).await;
     assert!(
         matches!(&outcome, Progress::Failed { why, .. } if why.contains("authentication disabled")),
         "{outcome:?}"
     );
-    assert!(world.sides[US].hub.leads().is_some());
-    world.stop().await;
+    assert!(fixture.sides[US].hub.leads().is_some());
+    fixture.stop().await;
 }

@@ -37,10 +37,10 @@ impl Fixture {
         let (started, mut buffer) = (Instant::now(), [0; 2_000]);
         self.near.send(text)?;
         let (len, from) = self.far.recv_from(&mut buffer).context("there")?;
-        ensure!(&buffer[..len] == text, "other bytes arrived");
+        ensure!(&buffer[..len] == text, "the request was corrupted");
         self.far.send_to(&buffer[..len], from)?;
         let len = self.near.recv(&mut buffer).context("back")?;
-        ensure!(&buffer[..len] == text, "other bytes came back");
+        ensure!(&buffer[..len] == text, "the response was corrupted");
         Ok(started.elapsed())
     }
 
@@ -84,14 +84,14 @@ impl Fixture {
         let mut buffer = [0; 2_000];
         while let Ok(len) = self.far.recv(&mut buffer) {
             assert_eq!(len, 500);
-            let number = buffer[..8].try_into().expect("eight bytes are eight bytes");
+            let number = buffer[..8].try_into().expect("the slice has eight bytes");
             seen.push(u64::from_le_bytes(number));
         }
     }
 }
 
 #[test]
-fn bytes_and_packets_are_counted_each_way() -> Result<()> {
+fn bytes_and_packets_are_counted_per_direction() -> Result<()> {
     let fixture = Fixture::start()?;
     for len in [1, 100, 1_400] {
         fixture.echo(&vec![7; len])?;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use meridian_mirror::status::{MirrorStatus, Mode, State, unix_now};
 
 /// Formats the response of `/mirror.json`.
-pub(super) fn of(document: &str) -> Result<String> {
+pub(super) fn from_json(document: &str) -> Result<String> {
     let rows = rows(&serde_json::from_str(document)?, unix_now());
     let lines = rows.iter().map(|(name, text)| format!("{name:<12} {text}"));
     Ok(lines.collect::<Vec<_>>().join("\n"))
@@ -99,7 +99,7 @@ mod tests {
             ..MirrorStatus::default()
         };
         status.hold.warning = Some("compaction".to_owned());
-        let page = of(&serde_json::to_string(&status).unwrap()).unwrap();
+        let page = from_json(&serde_json::to_string(&status).unwrap()).unwrap();
         for line in [
             "state        DIVERGED: foreign write",
             "lag          unknown",

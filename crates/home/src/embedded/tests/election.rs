@@ -113,10 +113,10 @@ async fn errors_have_etcds_text_and_code_unknown() {
         .await;
     check(unlock.unwrap_err(), "etcdserver: key is not provided");
     let request = epb::LeaderRequest { name: bytes("e") };
-    let nobody = f
+    let no_leader = f
         .call::<epb::LeaderResponse>(Method::ElectionLeader, request)
         .await;
-    check(nobody.unwrap_err(), "election: no leader");
+    check(no_leader.unwrap_err(), "election: no leader");
     let missing = "\"leader\" field must be provided";
     let proclaim = epb::ProclaimRequest::default();
     let proclaim = f

@@ -152,10 +152,10 @@ async fn the_cluster_is_one_member_whose_headers_have_no_revision() {
     f.call::<pb::MoveLeaderResponse>(Method::MaintenanceMoveLeader, itself)
         .await
         .unwrap();
-    let nobody = pb::MoveLeaderRequest { target_id: 5 };
+    let unknown_member = pb::MoveLeaderRequest { target_id: 5 };
     f.assert_rejected(
         Method::MaintenanceMoveLeader,
-        nobody,
+        unknown_member,
         EtcdError::BAD_LEADER_TRANSFEREE,
     )
     .await;

@@ -267,7 +267,7 @@ fn host_name_becomes_a_cname_unless_other_instances_have_addresses() {
     let outcome = zone.answer(&packet, CLIENT, Transport::Udp, &mut reply);
     assert_eq!(outcome, Outcome::Alias);
     let reply = Message::from_vec(&reply).expect("it decodes");
-    assert_eq!(reply.answers.len(), 1, "a name has one alias");
+    assert_eq!(reply.answers.len(), 1, "a name has at most one CNAME");
 
     instance("hosts", "hosts-3", "10.0.0.9");
     let name = "hosts.service.consul.";

@@ -57,7 +57,7 @@ pub(super) struct Side {
     pub(super) etcd: Etcd,
 }
 
-pub(super) struct World {
+pub(super) struct Fixture {
     pub(super) sides: [Side; 2],
     /// Applies to sites that start later, like `sites`.
     pub(super) peer_wait: Mutex<Duration>,
@@ -67,7 +67,7 @@ pub(super) struct World {
     tasks: TaskGroup,
 }
 
-impl World {
+impl Fixture {
     /// Starts two empty clusters, but not their sites.
     pub(super) async fn new() -> Self {
         Self::of(None).await
@@ -75,7 +75,7 @@ impl World {
 
     /// A user enables authentication and lockout.
     pub(super) async fn of(user: Option<Credentials>) -> Self {
-        let tasks = TaskGroup::root("world");
+        let tasks = TaskGroup::root("test");
         let network = Arc::new(Network {
             is_up: watch::Sender::new(true),
             was_cut: watch::Sender::new(false),
@@ -100,12 +100,12 @@ impl World {
 
     /// Starts both sites, and waits until `eu` mirrors `us`.
     pub(super) async fn started(self) -> Self {
-        let world = self;
-        world.start(US);
-        world.start(EU);
-        world.leads(US).await;
-        world.assert_parity(US).await;
-        world
+        let fixture = self;
+        fixture.start(US);
+        fixture.start(EU);
+        fixture.leads(US).await;
+        fixture.assert_parity(US).await;
+        fixture
     }
 
     pub(super) fn config(&self, at: usize) -> SiteConfig {
@@ -415,11 +415,11 @@ pub(super) struct Writers {
 }
 
 impl Writers {
-    pub(super) fn start(world: &Arc<World>, count: usize) -> Self {
+    pub(super) fn start(fixture: &Arc<Fixture>, count: usize) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (writes, acked) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::default()));
         let one = |_| {
-            let (world, stop) = (world.clone(), stop.clone());
+            let (fixture, stop) = (fixture.clone(), stop.clone());
             let (writes, acked) = (writes.clone(), acked.clone());
             tokio::spawn(async move {
                 while !stop.load(Ordering::Acquire) {
@@ -428,7 +428,7 @@ impl Writers {
                     let key = format!("k{:02}", number % 50);
                     let value = format!("v{number}");
                     // Nothing is guaranteed for a write that failed.
-                    if let Ok(at) = world.try_write(&key, &value).await {
+                    if let Ok(at) = fixture.try_write(&key, &value).await {
                         let acked: &Mutex<Vec<(String, Revision)>> = &acked;
                         acked.lock().push((format!("{key}={value}"), at));
                     }
@@ -475,6 +475,6 @@ fn key_value(record: &Record) -> String {
     format!("{}={}", text(fields.key), text(fields.value))
 }
 
-pub(super) fn is_at(world: &World, at: usize, stage: Stage) -> bool {
-    world.status(at).stage == stage
+pub(super) fn is_at(fixture: &Fixture, at: usize, stage: Stage) -> bool {
+    fixture.status(at).stage == stage
 }

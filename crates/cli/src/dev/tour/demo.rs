@@ -34,7 +34,7 @@ pub(super) const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const READY_STALENESS: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) struct World {
+pub(super) struct Demo {
     pub(super) sites: Vec<Site>,
     metrics: Metrics,
     one_way: Duration,
@@ -59,7 +59,7 @@ pub(super) struct Site {
     calls: TaskGroup,
 }
 
-impl World {
+impl Demo {
     pub(super) async fn start(
         dir: PathBuf,
         round_trip: Duration,
@@ -83,19 +83,19 @@ impl World {
                 root,
             )?);
         }
-        let mut world = Self {
+        let mut demo = Self {
             sites,
             metrics,
             one_way: round_trip / 2,
             root: root.clone(),
         };
-        for site in &mut world.sites {
+        for site in &mut demo.sites {
             site.start_cluster().await?;
         }
         for site in 0..REGIONS.len() {
-            world.start_hub(site).await?;
+            demo.start_hub(site).await?;
         }
-        Ok(world)
+        Ok(demo)
     }
 
     pub(super) async fn start_hub(&mut self, site: usize) -> Result<()> {
@@ -237,7 +237,7 @@ impl Site {
     pub(super) async fn reset_cluster(&mut self) -> Result<()> {
         self.stop_hub().await;
         self.stop_cluster().await;
-        fs::remove_dir_all(self.dir.join("cluster")).context("remove a cluster's data")?;
+        fs::remove_dir_all(self.dir.join("cluster")).context("cannot remove a cluster's data")?;
         self.start_cluster().await
     }
 
@@ -257,11 +257,11 @@ impl Site {
 }
 
 fn free_udp() -> Result<SocketAddr> {
-    let socket = UdpSocket::bind(ANY_PORT).context("find a free port")?;
+    let socket = UdpSocket::bind(ANY_PORT).context("cannot find a free port")?;
     Ok(socket.local_addr()?)
 }
 
 fn free_tcp() -> Result<SocketAddr> {
-    let listener = std::net::TcpListener::bind(ANY_PORT).context("find a free port")?;
+    let listener = std::net::TcpListener::bind(ANY_PORT).context("cannot find a free port")?;
     Ok(listener.local_addr()?)
 }

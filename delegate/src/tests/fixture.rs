@@ -36,7 +36,7 @@ struct Compact {
     revision: i64,
 }
 
-pub(crate) struct World {
+pub(crate) struct Fixture {
     pub(crate) pki: Authority,
     home: Arc<EmbeddedHome>,
     setup: Setup,
@@ -59,7 +59,7 @@ pub(crate) struct Node {
     tasks: TaskGroup,
 }
 
-impl World {
+impl Fixture {
     pub(crate) async fn new() -> Self {
         Self::with(Setup {
             window_bytes: 64 << 20,
@@ -71,16 +71,16 @@ impl World {
     pub(crate) async fn with(setup: Setup) -> Self {
         let (dir, home_tasks) = (TempDir::new().unwrap(), TaskGroup::root("home"));
         let home = embedded_home(&dir, &home_tasks);
-        let world = Self {
+        let fixture = Self {
             pki: Authority::new(),
             home,
             setup,
-            tasks: TaskGroup::root("world"),
+            tasks: TaskGroup::root("test"),
             home_tasks,
             _dir: dir,
         };
-        world.write(3).await;
-        world
+        fixture.write(3).await;
+        fixture
     }
 
     pub(crate) async fn hub(&self, name: &str) -> RunningHub {

@@ -22,7 +22,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The processes of one test. They are killed on drop.
 #[derive(Debug)]
-pub(crate) struct World {
+pub(crate) struct Fixture {
     /// The mirror, and a second one for the fault `TwoMirrors`.
     pub(crate) mirrors: [Mirror; 2],
     pub(crate) home: Cluster,
@@ -30,7 +30,7 @@ pub(crate) struct World {
     _dir: TempDir,
 }
 
-impl World {
+impl Fixture {
     /// Starts a home, bootstraps a standby and starts the first mirror.
     pub(crate) async fn start(
         release: &'static Release,
@@ -41,10 +41,10 @@ impl World {
         let home = Cluster::start(&plan).await?;
         write_history(&home.connect(0)?).await?;
         let standby = standby::restored(&home, &plan.flag(STANDBY_LIMIT_FLAG)).await?;
-        let mut world = Self::between(home, standby, raft_proposals).await?;
-        world.mirrors[0].machine.launch()?;
-        world.mirrors[0].machine.ready().await?;
-        Ok(world)
+        let mut fixture = Self::between(home, standby, raft_proposals).await?;
+        fixture.mirrors[0].machine.launch()?;
+        fixture.mirrors[0].machine.ready().await?;
+        Ok(fixture)
     }
 
     /// Configures two mirrors without starting them. Exactly one of them uses the peer ports.

@@ -49,7 +49,7 @@ pub(crate) enum Event {
     Committed(Pid, u32),
 }
 
-pub(crate) struct World {
+pub(crate) struct Simulator {
     pub(crate) now: Duration,
     pub(crate) rng: Rng,
     pub(crate) layout: Layout,
@@ -66,9 +66,9 @@ pub(crate) struct World {
     next_id: u64,
 }
 
-impl World {
+impl Simulator {
     pub(crate) fn new(seed: u64, layout: Layout) -> Self {
-        let mut world = Self {
+        let mut simulator = Self {
             now: Duration::ZERO,
             rng: Rng::with_seed(seed),
             processes: Vec::new(),
@@ -83,10 +83,10 @@ impl World {
             next_id: 0,
             layout,
         };
-        world.net.loss_per_mille = world.layout.loss_per_mille;
-        world.populate();
-        world.after(MS, Event::Write);
-        world
+        simulator.net.loss_per_mille = simulator.layout.loss_per_mille;
+        simulator.populate();
+        simulator.after(MS, Event::Write);
+        simulator
     }
 
     fn populate(&mut self) {

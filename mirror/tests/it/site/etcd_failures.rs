@@ -13,15 +13,15 @@ use meridian_revlog::topology::Role;
 
 use super::{
     faulty::{Fault, Faulty},
-    world::{EU, Moves, US, World, finish, is_at, put},
+    fixture::{EU, Moves, US, Fixture, finish, is_at, put},
 };
 
 /// Injects `fault` into eu's calls to its own cluster.
-async fn with(fault: &Arc<impl Fault>) -> World {
-    let mut world = World::new().await;
-    let eu = &mut world.sides[EU].cluster;
+async fn with(fault: &Arc<impl Fault>) -> Fixture {
+    let mut fixture = Fixture::new().await;
+    let eu = &mut fixture.sides[EU].cluster;
     *eu = Cluster::new(Arc::new(Faulty(eu.home().clone(), fault.clone())), None);
-    world.started().await
+    fixture.started().await
 }
 
 #[derive(Default)]
@@ -37,30 +37,30 @@ impl Fault for Unreachable {
 #[tokio::test(flavor = "multi_thread")]
 async fn former_home_steps_down_while_the_new_homes_etcd_is_down() {
     let unreachable = Arc::<Unreachable>::default();
-    let world = with(&unreachable).await;
-    world.kill(US).await;
-    world.link(false);
-    world.sides[US].hub.clear_records();
-    let (_, outcome) = finish(world.site(EU).failover(Some(Loss::Any), false)).await;
+    let fixture = with(&unreachable).await;
+    fixture.kill(US).await;
+    fixture.link(false);
+    fixture.sides[US].hub.clear_records();
+    let (_, outcome) = finish(fixture.site(EU).failover(Some(Loss::Any), false)).await;
     assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
-    let taken = world.leads(EU).await;
+    let taken = fixture.leads(EU).await;
     // Both start again, and only the former home can read its record.
-    world.kill(EU).await;
+    fixture.kill(EU).await;
     unreachable.0.store(true, Ordering::Release);
-    world.link(true);
-    world.sides[US].hub.roles.lock().clear();
-    world.start(EU);
-    world.start(US);
-    world
-        .eventually("us follows", || is_at(&world, US, Stage::Following))
+    fixture.link(true);
+    fixture.sides[US].hub.roles.lock().clear();
+    fixture.start(EU);
+    fixture.start(US);
+    fixture
+        .eventually("us follows", || is_at(&fixture, US, Stage::Following))
         .await;
-    let roles = world.sides[US].hub.roles.lock().clone();
+    let roles = fixture.sides[US].hub.roles.lock().clone();
     let leads = |role: &Role| matches!(role, Role::Leading(_) | Role::Paused(_));
     assert!(!roles.iter().any(leads), "{roles:?}");
-    assert!(world.sides[EU].hub.leads().is_none());
+    assert!(fixture.sides[EU].hub.leads().is_none());
     unreachable.0.store(false, Ordering::Release);
-    assert_eq!(world.leads(EU).await, taken);
-    world.stop().await;
+    assert_eq!(fixture.leads(EU).await, taken);
+    fixture.stop().await;
 }
 
 /// Rejects lease revocations while busy, and counts the renewals after the first rejection.
@@ -96,25 +96,25 @@ impl Fault for Busy {
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_are_renewed_while_promotion_keeps_failing() {
     let busy = Arc::<Busy>::default();
-    let world = with(&busy).await;
-    let (us, lease) = (&world.sides[US].cluster, LeaseId::new(4711));
+    let fixture = with(&busy).await;
+    let (us, lease) = (&fixture.sides[US].cluster, LeaseId::new(4711));
     us.lease_grant(lease, 900).await.unwrap();
     put(us, "leased", "x", lease).await;
-    world.assert_parity(US).await;
+    fixture.assert_parity(US).await;
     busy.is_busy.store(true, Ordering::Release);
     let renewed = async {
         let is_renewed = || {
             let tries = busy.refused.load(Ordering::Acquire);
             tries > 2 && busy.renewals.load(Ordering::Acquire) > 2
         };
-        world.eventually("leases are renewed", is_renewed).await;
+        fixture.eventually("leases are renewed", is_renewed).await;
         busy.is_busy.store(false, Ordering::Release);
     };
-    let (outcome, ()) = tokio::join!(world.switchover(US, EU), renewed);
+    let (outcome, ()) = tokio::join!(fixture.switchover(US, EU), renewed);
     assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
-    world.leads(EU).await;
-    let there = world.sides[EU].cluster.lease_time_to_live(lease, true);
+    fixture.leads(EU).await;
+    let there = fixture.sides[EU].cluster.lease_time_to_live(lease, true);
     let there = there.await.unwrap().unwrap();
     assert_eq!((there.granted_ttl, there.keys.len()), (900, 1));
-    world.stop().await;
+    fixture.stop().await;
 }
