@@ -186,14 +186,17 @@ pub fn load(path: &Path) -> Result<Conf, LoadError> {
 /// Parses a configuration. `path` is used only in errors.
 pub fn parse(text: &str, path: &Path, environment: Environment) -> Result<Conf, LoadError> {
     // The parser's own Display quotes the line, which may contain a secret.
-    let mut file = text.parse().map_err(|error: toml::de::Error| {
+    text.parse::<toml::Table>().map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);
         let before = text.get(..offset).unwrap_or(text);
         let line = before.matches('\n').count() + 1;
         let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
         LoadError::Syntax(path.into(), line, column, error.message().trim().into())
     })?;
-    let mut reader = Reader::new(&mut file, environment);
+    let file = environment
+        .merge_with(text)
+        .map_err(|error| LoadError::Invalid(path.to_owned(), vec![error.to_string()]))?;
+    let mut reader = Reader::new(environment);
     match reader.read(String::new(), "", file, read_root) {
         Some(conf) if reader.problems.is_empty() => Ok(Conf {
             effective: to_toml(&reader.tables[1..]),

@@ -49,6 +49,20 @@ pub struct Environment {
     pub dir: PathBuf,
 }
 
+impl Environment {
+    /// Returns the TOML document `text`, overridden by the variables.
+    pub(crate) fn merge_with(&self, text: &str) -> Result<Table, config::ConfigError> {
+        let variables = config::Environment::with_prefix("MERIDIAN")
+            .separator("__")
+            .source(Some(self.variables.clone().into_iter().collect()));
+        config::Config::builder()
+            .add_source(config::File::from_str(text, config::FileFormat::Toml))
+            .add_source(variables)
+            .build()?
+            .try_deserialize()
+    }
+}
+
 /// One pass over a configuration.
 #[derive(Default)]
 pub(crate) struct Reader {
@@ -85,14 +99,11 @@ pub(crate) enum Fallback {
 }
 
 impl Reader {
-    /// Applies the environment's overrides to `file` and returns a reader for the result.
-    pub(crate) fn new(file: &mut Table, environment: Environment) -> Self {
+    pub(crate) fn new(environment: Environment) -> Self {
         let mut overrides = BTreeMap::new();
-        for (variable, text) in &environment.variables {
+        for variable in environment.variables.keys() {
             if let Some(path) = variable.to_lowercase().strip_prefix("meridian__") {
-                let path = path.replace("__", ".");
-                set(file, &path, text);
-                overrides.insert(path, variable.clone());
+                overrides.insert(path.replace("__", "."), variable.clone());
             }
         }
         Self {
@@ -139,19 +150,6 @@ impl Reader {
         }
         value
     }
-}
-
-fn set(table: &mut Table, path: &str, text: &str) {
-    let Some((key, rest)) = path.split_once('.') else {
-        table.insert(path.to_owned(), text.into());
-        return;
-    };
-    let mut inner = match table.remove(key) {
-        Some(Value::Table(inner)) => inner,
-        _ => Table::new(),
-    };
-    set(&mut inner, rest, text);
-    table.insert(key.to_owned(), Value::Table(inner));
 }
 
 /// Returns the closest known key, allowing one typo per three letters.

@@ -1,8 +1,8 @@
 //! Tests of whole hubs and nodes: over QUIC on loopback, and in a deterministic simulation.
 
+mod fixture;
 mod forwarder;
 mod links;
 mod moves;
 mod replica;
 mod sim;
-mod fixture;

@@ -236,7 +236,10 @@ async fn member_urls_lead_to_the_target(ctx: CaseContext) -> Result<()> {
         .flat_map(|member| member.client_ur_ls)
         .collect();
     let own = format!("http://{}", ctx.target.address());
-    ensure!(urls.contains(&own), "{urls:?} does not match the target's URL {own}");
+    ensure!(
+        urls.contains(&own),
+        "{urls:?} does not match the target's URL {own}"
+    );
     for url in urls {
         Client::connect(&url)?
             .range(request::get(ctx.key("k")))

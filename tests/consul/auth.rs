@@ -83,7 +83,9 @@ async fn frontend_with_an_etcd_user_works_with_authentication_enabled() -> Resul
         let open_gateway = ConsulGateway::start(&with_home(&home, &lines), &open).await;
         let error = format!(
             "{:#}",
-            open_gateway.err().context("anonymous clients act as the node")?
+            open_gateway
+                .err()
+                .context("anonymous clients act as the node")?
         );
         ensure!(error.contains("would act as this node"), "{error}");
     }
@@ -115,7 +117,10 @@ async fn frontend_with_an_etcd_user_works_with_authentication_enabled() -> Resul
         .await?;
     expect::same("stale", &stale[0]["Value"], &json!("eQ=="))?;
     let without_user = own.gateway.connect()?.range(request::get("x")).await;
-    ensure!(without_user.is_err(), "an etcd client without a user was served");
+    ensure!(
+        without_user.is_err(),
+        "an etcd client without a user was served"
+    );
     Ok(())
 }
 
@@ -180,6 +185,9 @@ async fn frontend_behind_a_hub_uses_its_own_user() -> Result<()> {
     wait_until_readable(consul, "/v1/catalog/nodes").await?;
     exercise_api(consul).await.context("over the link")?;
     let without_user = node.connect()?.range(request::get("x")).await;
-    ensure!(without_user.is_err(), "an etcd client without a user was served");
+    ensure!(
+        without_user.is_err(),
+        "an etcd client without a user was served"
+    );
     Ok(())
 }

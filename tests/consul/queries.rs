@@ -267,9 +267,11 @@ async fn queries_are_global_and_each_region_prefers_itself() -> Result<()> {
         expect_region(us, "us", 0)
     })
     .await?;
-    eventually(TIMEOUT, "the second gateway of us returns local instances", || {
-        expect_region(regions.us[1].consul, "us", 0)
-    })
+    eventually(
+        TIMEOUT,
+        "the second gateway of us returns local instances",
+        || expect_region(regions.us[1].consul, "us", 0),
+    )
     .await?;
     let result = eu.get("/v1/query/q/execute?dc=us").await?;
     expect::same("dc", result["Datacenter"].as_str(), Some("us"))

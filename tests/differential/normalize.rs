@@ -177,7 +177,10 @@ pub(crate) async fn events(
         let newest = expect::revision(response.header.as_ref())?;
         for event in response.events {
             let at = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            ensure!(at <= newest, "event revision {at} exceeds the header's revision {newest}");
+            ensure!(
+                at <= newest,
+                "event revision {at} exceeds the header's revision {newest}"
+            );
             events.push(event);
         }
     }

@@ -136,7 +136,10 @@ impl<'a> Injector<'a> {
         let region = self.regions.nodes[delegate].region.clone();
         let mut members = self.regions.nodes_in(&region);
         members.retain(|n| *n != delegate);
-        let member = self.rng.choice(members).context("the region has no other member")?;
+        let member = self
+            .rng
+            .choice(members)
+            .context("the region has no other member")?;
         Ok(Fault::Partition(delegate, member))
     }
 

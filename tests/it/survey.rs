@@ -41,7 +41,11 @@ fn survey(endpoints: &[String], extra_args: &[&str]) -> Result<(Value, Option<i3
 }
 
 /// Repeats the survey until `answered` members respond in time.
-async fn wait_for_responses(endpoints: &[String], extra_args: &[&str], answered: i64) -> Result<Value> {
+async fn wait_for_responses(
+    endpoints: &[String],
+    extra_args: &[&str],
+    answered: i64,
+) -> Result<Value> {
     eventually(TIMEOUT, "all surviving members respond", || async {
         let (report, _) = survey(endpoints, extra_args)?;
         expect::same("answered", report["answered"].as_i64(), Some(answered))?;

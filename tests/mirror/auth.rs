@@ -11,7 +11,7 @@ use meridian_tests::{
     wait::eventually,
 };
 
-use crate::{STALL_TIMEOUT, release, fixture};
+use crate::{STALL_TIMEOUT, fixture, release};
 
 /// Starts a mirror that logs in to the home as this user.
 async fn mirror(

@@ -13,8 +13,8 @@ use meridian_tests::{campaign::Campaign as Options, wait::eventually};
 use crate::{
     FAULTS, REVISIONS_MIN, STALL_TIMEOUT, WRITES_PER_SECOND, compare,
     fault::{ALL, Fault},
-    workload::Workload,
     fixture::Fixture,
+    workload::Workload,
 };
 
 /// The clusters are compared after this many faults.
@@ -125,7 +125,10 @@ impl Campaign {
         fault.inject(&mut self.fixture, time, &mut self.rng).await?;
         let reverted = Instant::now();
         let revision = self.fixture.mark().await?;
-        let caught_up = self.fixture.wait_for_revision(revision, STALL_TIMEOUT).await;
+        let caught_up = self
+            .fixture
+            .wait_for_revision(revision, STALL_TIMEOUT)
+            .await;
         if caught_up.is_err() {
             caught_up.with_context(|| self.fixture.log_tails())?;
         }
@@ -158,7 +161,10 @@ impl Campaign {
     /// Occasionally compacts the revisions that have been compared.
     async fn compact(&mut self) -> Result<()> {
         if self.rng.bool() {
-            let client = self.fixture.home.connect(self.fixture.home.leader().await?)?;
+            let client = self
+                .fixture
+                .home
+                .connect(self.fixture.home.leader().await?)?;
             let request = CompactionRequest {
                 revision: self.compared,
                 physical: false,

@@ -128,7 +128,12 @@ async fn same_history(home: &Client, standby: &Client, from: i64, until: i64) ->
 }
 
 /// Compares the events in a range of revisions, and the keys at three of them. Returns a summary.
-pub(crate) async fn equal(fixture: &Fixture, from: i64, between: i64, until: i64) -> Result<String> {
+pub(crate) async fn equal(
+    fixture: &Fixture,
+    from: i64,
+    between: i64,
+    until: i64,
+) -> Result<String> {
     let home = fixture.home.connect(fixture.home.leader().await?)?;
     let standby = fixture.standby.connect(fixture.standby.leader().await?)?;
     let events = same_history(&home, &standby, from, until).await?;
@@ -196,7 +201,10 @@ fn etcdctl_hash(cluster: &Cluster, revision: i64) -> Result<(u32, i64)> {
 /// Waits until all members list the same leases, apart from the marker.
 pub(crate) async fn equal_leases(fixture: &Fixture) -> Result<usize> {
     eventually(LEASES_TIMEOUT, "both have the same leases", || async {
-        let (home, standby) = (leases(&fixture.home).await?, leases(&fixture.standby).await?);
+        let (home, standby) = (
+            leases(&fixture.home).await?,
+            leases(&fixture.standby).await?,
+        );
         let home = common_leases("home", &home)?;
         let standby = common_leases("standby", &standby)?;
         let missing: Vec<_> = home.difference(standby).collect();

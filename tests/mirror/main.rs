@@ -11,9 +11,9 @@ mod auth;
 mod campaign;
 mod compare;
 mod fault;
+mod fixture;
 mod operator;
 mod workload;
-mod fixture;
 
 use std::time::Duration;
 

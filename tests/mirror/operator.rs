@@ -15,7 +15,7 @@ use tonic::Code;
 
 use crate::{
     STALL_TIMEOUT,
-    fixture::{STANDBY_LIMIT_FLAG, Fixture, current_revision},
+    fixture::{Fixture, STANDBY_LIMIT_FLAG, current_revision},
 };
 
 /// How long a stopped mirror is observed. It checks the standby again every five seconds.
@@ -144,7 +144,11 @@ async fn comparison_detects_a_different_byte_version_or_order() -> Result<()> {
             standby.put(request::put(*key, *value)).await?;
         }
         let until = current_revision(&fixture.home).await?;
-        expect::same("revisions", current_revision(&fixture.standby).await?, until)?;
+        expect::same(
+            "revisions",
+            current_revision(&fixture.standby).await?,
+            until,
+        )?;
         let output = crate::compare::equal(&fixture, compared + 1, until, until).await;
         ensure!(
             output.is_err(),

@@ -260,7 +260,10 @@ async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
     let put = retry_unavailable(|| at_ap.put(request::put("lost/1", "x"))).await?;
     let lost = expect::revision(put.header.as_ref())?;
     expect::same("events seen", saw.batch().await?.events.len(), 1)?;
-    ensure!(lost < kept + AHEAD, "the test is inconclusive at revision {lost}");
+    ensure!(
+        lost < kept + AHEAD,
+        "the test is inconclusive at revision {lost}"
+    );
     retry_unavailable(|| at_eu.put(request::put("kept/1", "x"))).await?;
 
     for site in [eu, ap] {
@@ -364,7 +367,10 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()> {
         .filter(|write| !there.contains(write))
         .collect();
     println!("{} writes lost, {} reported", lost.len(), reported.len());
-    ensure!(!lost.is_empty(), "nothing was lost: the test is inconclusive");
+    ensure!(
+        !lost.is_empty(),
+        "nothing was lost: the test is inconclusive"
+    );
     // The tail also has writes that were applied but never acknowledged.
     let unknown: BTreeSet<_> = report.iter().flat_map(|report| &report.unknown).collect();
     reported.retain(|(revision, key, value)| {

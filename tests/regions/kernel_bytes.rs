@@ -110,7 +110,10 @@ async fn home(
     for name in gateways {
         authority.issue_node(&meridian_tests::pki::NodeCertificate::node("eu", name))?;
     }
-    hub_at.send(hub.listen).ok().context("the region has stopped")?;
+    hub_at
+        .send(hub.listen)
+        .ok()
+        .context("the region has stopped")?;
     let client = cluster.connect(0)?;
     while let Some((revisions, done)) = requests.recv().await {
         let mut clock = tokio::time::interval(Duration::from_millis(5));

@@ -46,7 +46,9 @@ pub(crate) use listener::named;
 pub(crate) use mirror::{MirrorPlan, MirrorView, mirror_config};
 pub(crate) use moves::{MoveView, NO_HASHKV};
 pub(crate) use site::{drill_record, site_config};
-pub(crate) use standby::{MirrorEnds, logical_scope, site_cluster, source, standby, embedded_standby};
+pub(crate) use standby::{
+    MirrorEnds, embedded_standby, logical_scope, site_cluster, source, standby,
+};
 pub(crate) use status::all_ended;
 pub(crate) use upstream::Upstream;
 pub(crate) use verification::{Verification, VerifyRequest};
@@ -194,8 +196,9 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc
             }
             let cluster = meridian_home::cluster::Cluster::new(home.clone(), credentials);
             let record = hub_role::read_record(&cluster).await;
-            let hub =
-                Arc::new(Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?);
+            let hub = Arc::new(
+                Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?,
+            );
             hub_role::set_initial_role(&hub, &conf.node.region, cluster, record, tasks);
             Upstream::of_hub(hub)
         }
@@ -208,7 +211,9 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc
                 link: link_config(link),
                 window_bytes: to_usize(link.window.bytes),
             };
-            Upstream::of_node(meridian_delegate::Node::start(config, tasks).context("cannot open [link]")?)
+            Upstream::of_node(
+                meridian_delegate::Node::start(config, tasks).context("cannot open [link]")?,
+            )
         }
     };
     Ok((upstream, None))
@@ -231,7 +236,9 @@ pub(crate) async fn start_node(
     let (upstream, site) = connect(conf, &upstream_tasks).await?;
     let frontend = match (conf.roles.gateway(), etcd) {
         (Some(gateway), Some(listener)) => {
-            let listen = listener.local_addr().context("cannot get the listener's address")?;
+            let listen = listener
+                .local_addr()
+                .context("cannot get the listener's address")?;
             let tls = gateway.etcd.tls.as_ref();
             Some(EtcdPlan {
                 listener,
@@ -292,8 +299,8 @@ pub(crate) async fn start_node(
     let access = listener::admin_access(&conf.admin)?;
     // Last, so that its first check covers all certificates.
     metrics.start_upkeep(root);
-    let admin =
-        admin::serve(admin, access, gateway.view().routes(metrics)).context("cannot start admin port")?;
+    let admin = admin::serve(admin, access, gateway.view().routes(metrics))
+        .context("cannot start admin port")?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         region = conf.node.region,

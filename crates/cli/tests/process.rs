@@ -1,8 +1,5 @@
 //! Runs the binary as scripts and service managers do: exit codes, error messages and signals. Needs no etcd.
-#![expect(
-    clippy::unwrap_used,
-    reason = "tests panic on failure"
-)]
+#![expect(clippy::unwrap_used, reason = "tests panic on failure")]
 
 use std::{
     fs,

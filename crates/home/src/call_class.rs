@@ -130,7 +130,10 @@ mod tests {
             lease: 7,
             ..Default::default()
         };
-        assert_eq!(class_of(Method::ElectionCampaign, &campaign), CallClass::Waits);
+        assert_eq!(
+            class_of(Method::ElectionCampaign, &campaign),
+            CallClass::Waits
+        );
     }
 
     #[test]

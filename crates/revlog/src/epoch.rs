@@ -160,7 +160,9 @@ impl Epochs {
             let starts = EpochStart::succession(chain).collect();
             base = Self { starts }.divergence(position, current)?;
         }
-        later.find(|start| start.1 == base).or(Some((current, base)))
+        later
+            .find(|start| start.1 == base)
+            .or(Some((current, base)))
     }
 }
 

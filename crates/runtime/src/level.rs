@@ -79,10 +79,7 @@ impl Level {
         }
         match self.get() {
             reached if reached >= target => Ok(reached),
-            reached => Err(NotReached {
-                target,
-                reached,
-            }),
+            reached => Err(NotReached { target, reached }),
         }
     }
 

@@ -141,7 +141,8 @@ impl<H: Home + Log> Pump<H> {
             return Ok(position.revision.next());
         }
         let header = read_index(&*self.home).await?;
-        let (revision, without_record) = (header.revision, (ClusterId(header.cluster_id), Epoch::ZERO));
+        let (revision, without_record) =
+            (header.revision, (ClusterId(header.cluster_id), Epoch::ZERO));
         let (cluster_id, epoch) = self.relay.leading().unwrap_or(without_record);
         self.relay
             .position(cluster_id, Position { epoch, revision });

@@ -7,8 +7,8 @@ use meridian_revlog::{Decoder, FrameReader};
 use meridian_runtime::TaskGroup;
 
 use super::{
+    fixture::{Fixture, Node, Setup},
     forwarder::Forwarder,
-    fixture::{Node, Setup, Fixture},
 };
 use crate::{
     link::{Endpoint, StreamKind, wire},
@@ -274,7 +274,10 @@ async fn regions_measure_their_rtt() {
     let target = crate::testing::node("ap", "gw-2");
     rtt_monitor.set_targets(vec![(target.clone(), ap.address())]);
     eventually("a measurement", || {
-        rtt_monitor.measured().iter().any(|(node, _)| *node == target)
+        rtt_monitor
+            .measured()
+            .iter()
+            .any(|(node, _)| *node == target)
     })
     .await;
     rtt_monitor.set_targets(Vec::new());

@@ -155,7 +155,9 @@ impl Fixture {
 
     /// Makes a region's last report `since` old.
     pub(crate) fn silence(&self, region: &str, since: Duration) {
-        let at = Instant::now().checked_sub(since).expect("the uptime exceeds the age");
+        let at = Instant::now()
+            .checked_sub(since)
+            .expect("the uptime exceeds the age");
         self.update_regions(BTreeMap::from([(region.into(), at)]));
     }
 

@@ -185,11 +185,7 @@ impl Lockout {
     }
 
     /// Returns the number of the new request.
-    fn request_if(
-        &self,
-        target: Target,
-        condition: impl FnOnce(&Request) -> bool,
-    ) -> Option<u64> {
+    fn request_if(&self, target: Target, condition: impl FnOnce(&Request) -> bool) -> Option<u64> {
         let mut number = None;
         self.requested.send_if_modified(|now| {
             if !condition(now) {

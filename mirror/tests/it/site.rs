@@ -3,12 +3,12 @@
 //! Only writes that a failover reports may be lost, the clusters must be equal at every revision, and at most
 //! one site may lead in an epoch.
 
+mod crashes;
+mod etcd_failures;
 mod failover;
 mod faulty;
+mod fixture;
 mod hub;
-mod crashes;
 mod link;
 mod lockout;
 mod switchover;
-mod etcd_failures;
-mod fixture;

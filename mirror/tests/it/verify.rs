@@ -330,7 +330,10 @@ async fn users_roles_and_permissions_that_differ_are_reported() {
     let report = run(&as_root, &pair.standby, &options, &quiet)
         .await
         .unwrap();
-    assert!(report.is_proven(), "auth drift must not fail the verification: {report:#?}");
+    assert!(
+        report.is_proven(),
+        "auth drift must not fail the verification: {report:#?}"
+    );
     let AuthComparison::Compared { drift, .. } = &report.auth else {
         panic!("{:?}", report.auth);
     };

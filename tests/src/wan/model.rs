@@ -262,7 +262,10 @@ mod tests {
                 Delivery::Lost | Delivery::Twice(..) => panic!("{delivery:?}"),
             })
             .collect();
-        let overtaken = arrival_times.windows(2).filter(|two| two[0] > two[1]).count();
+        let overtaken = arrival_times
+            .windows(2)
+            .filter(|two| two[0] > two[1])
+            .count();
         assert!((700..1_300).contains(&overtaken), "{overtaken}");
     }
 

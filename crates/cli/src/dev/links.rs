@@ -36,7 +36,8 @@ impl Links {
             link,
             window_bytes: WINDOW_BYTES,
         };
-        let hub = Hub::start(config, home.clone(), home, &self.tasks).context("cannot start the hub")?;
+        let hub =
+            Hub::start(config, home.clone(), home, &self.tasks).context("cannot start the hub")?;
         Ok(Upstream::of_hub(Arc::new(hub)))
     }
 

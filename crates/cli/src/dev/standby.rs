@@ -6,7 +6,9 @@ use meridian_home::Home;
 use meridian_mirror::{MirrorConfig, MirrorMode};
 use meridian_runtime::TaskGroup;
 
-use crate::wire::{MirrorEnds, MirrorPlan, MirrorView, Upstream, Verification, source, embedded_standby};
+use crate::wire::{
+    MirrorEnds, MirrorPlan, MirrorView, Upstream, Verification, embedded_standby, source,
+};
 
 const LEASE_HOLD: Duration = Duration::from_secs(3600);
 

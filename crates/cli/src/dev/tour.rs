@@ -240,7 +240,11 @@ async fn wait_for_stage(demo: &Demo, site: usize, stage: &str) -> Result<()> {
     wait_until(&demo.sites[site], stage, |status| status["stage"] == stage).await
 }
 
-async fn wait_until(site: &demo::Site, what: &str, condition: impl Fn(&Value) -> bool) -> Result<()> {
+async fn wait_until(
+    site: &demo::Site,
+    what: &str,
+    condition: impl Fn(&Value) -> bool,
+) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         let result = fetch::get(&site.admin, "/move.json").await;

@@ -66,7 +66,9 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
             promote,
             file.ok_or("mirror.drill_record is not set"),
         )
-    } else if let (Some(local), Some(site)) = (wire::site_cluster(conf, tasks)?, conf.roles.moving()) {
+    } else if let (Some(local), Some(site)) =
+        (wire::site_cluster(conf, tasks)?, conf.roles.moving())
+    {
         let (trust, region) = (wire::trust(conf)?, &conf.node.region);
         let promote = drill::site_options(&local.cluster, &trust, region, &site.state_dir).await?;
         let file = site.state_dir.is_dir().then(|| wire::drill_record(site));

@@ -100,7 +100,8 @@ impl Authority {
         let params = authority_params()?;
         let expected = params.self_signed(&key).context("cannot use the CA key")?;
         let (_, expected) = x509_parser::parse_x509_certificate(expected.der())?;
-        let (_, actual) = x509_parser::parse_x509_certificate(&cert).context("cannot parse ca.crt")?;
+        let (_, actual) =
+            x509_parser::parse_x509_certificate(&cert).context("cannot parse ca.crt")?;
         if actual.subject().as_raw() != expected.subject().as_raw() {
             bail!("ca.crt was not created by `meridian pki init`");
         }
@@ -137,8 +138,8 @@ impl Authority {
         if let Some(certificate) = certificate {
             let der = CertificateDer::from_pem_slice(certificate.as_bytes())
                 .context("cannot parse the certificate")?;
-            let (_, parsed) =
-                x509_parser::parse_x509_certificate(&der).context("cannot parse the certificate")?;
+            let (_, parsed) = x509_parser::parse_x509_certificate(&der)
+                .context("cannot parse the certificate")?;
             let new = entry(parsed.raw_serial(), validity.not_before + CLOCK_SLACK);
             if revoked_certs
                 .iter()

@@ -165,7 +165,8 @@ fn read(path: &Path) -> Result<String> {
 
 fn write_pair(cert: &Path, key: &Path, issued: &Issued, existing: Existing) -> Result<()> {
     if let Some(parent) = cert.parent() {
-        fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
+        fs::create_dir_all(parent)
+            .with_context(|| format!("cannot create {}", parent.display()))?;
     }
     write(key, &issued.key, KEY_MODE, existing)?;
     write(cert, &issued.cert, CERT_MODE, existing)

@@ -80,11 +80,21 @@ fn only_hub_certificates_have_the_hub_name() {
         (&hub, "meridian://us/hub-1"),
         (&gateway, "meridian://eu/gateway-1"),
     ] {
-        assert!(is_valid_server(&files.ca, &files.cert, "node.meridian.internal", 0));
+        assert!(is_valid_server(
+            &files.ca,
+            &files.cert,
+            "node.meridian.internal",
+            0
+        ));
         assert!(is_valid_client(&files.ca, &files.cert));
         assert!(contains(&files.cert, uri), "{uri}");
     }
-    assert!(is_valid_server(&hub.ca, &hub.cert, "hub.meridian.internal", 0));
+    assert!(is_valid_server(
+        &hub.ca,
+        &hub.cert,
+        "hub.meridian.internal",
+        0
+    ));
     assert!(!is_valid_server(
         &gateway.ca,
         &gateway.cert,

@@ -397,7 +397,9 @@ fn start_etcd(
         let configured = api.peers;
         api.peers = Arc::new(move || [configured(), links.region_gateways()].concat());
     }
-    let listen = listener.local_addr().context("cannot get the listener's address")?;
+    let listen = listener
+        .local_addr()
+        .context("cannot get the listener's address")?;
     let config = FrontendConfig {
         limiter: Arc::clone(limiter),
         listener,

@@ -93,7 +93,10 @@ impl SnapshotSource for HubSnapshots {
             id: Some(spooled.id),
             offset: spooled.offset,
             size: spooled.size,
-            bytes: spooled.bytes.map(|part| part.map_err(download_error)).boxed(),
+            bytes: spooled
+                .bytes
+                .map(|part| part.map_err(download_error))
+                .boxed(),
         })
     }
 }

@@ -72,13 +72,14 @@ impl Site {
         let cluster = Cluster::new(home.clone(), home_login.clone());
         let record = timeout(sole_hub::PROBE_TIMEOUT, hub_role::read_record(&cluster)).await;
         let record = record.ok().and_then(Result::ok).flatten();
-        let hub = Arc::new(Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?);
+        let hub =
+            Arc::new(Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?);
         hub.set_role(&Role::Unknown);
         let record = record.and_then(|stored| hub.trust().read_key(&stored));
         let addresses = hubs_of(moving).remove(&region).unwrap_or_default();
         sole_hub::enforce(Arc::clone(&hub), region, addresses, record, tasks).await?;
-        let node =
-            Node::start_with(node_config, hub.trust().clone(), tasks).context("cannot open [move]")?;
+        let node = Node::start_with(node_config, hub.trust().clone(), tasks)
+            .context("cannot open [move]")?;
         hub.set_uplink(&node);
         tracing::info!(listen = %hub.local_addr(), other_sites = hubs.join(","), "site started");
         let site = Arc::new(Self {

@@ -7,12 +7,7 @@ use meridian_conf::{Conf, ZooKeeper};
 use meridian_engine::{Derived, Engine};
 use meridian_gateway_zookeeper::{Config, FrontendHandle, State, serve};
 use meridian_keyspace::KeyScope;
-use meridian_runtime::{
-    TaskGroup,
-    accept,
-    limits::Limiter,
-    tls::Protocol,
-};
+use meridian_runtime::{TaskGroup, accept, limits::Limiter, tls::Protocol};
 use tokio::net::TcpListener;
 
 use super::{config, listener};
@@ -64,7 +59,15 @@ impl ZooKeeperPlan {
     ) -> Result<FrontendHandle> {
         let listen = self.listener.local_addr()?;
         tracing::info!(%listen, "serving ZooKeeper clients");
-        Ok(serve(self.config, self.listener, self.http, Arc::clone(engine), self.state, limiter, tasks)?)
+        Ok(serve(
+            self.config,
+            self.listener,
+            self.http,
+            Arc::clone(engine),
+            self.state,
+            limiter,
+            tasks,
+        )?)
     }
 }
 

@@ -202,5 +202,11 @@ fn put_op(key: &str, value: &str) -> pb::RequestOp {
 async fn next<A: Message + Default>(replies: &mut crate::Replies) -> A {
     use futures_util::StreamExt;
     let reply = tokio::time::timeout(TIMEOUT, replies.messages.next()).await;
-    A::decode(reply.expect("the stream timed out").expect("a reply").unwrap()).unwrap()
+    A::decode(
+        reply
+            .expect("the stream timed out")
+            .expect("a reply")
+            .unwrap(),
+    )
+    .unwrap()
 }

@@ -365,7 +365,10 @@ async fn catch_up_handles_growing_values() {
         let mut commits = home.home.follow(Revision::new(first), None).await.unwrap();
         let all = next(&mut commits, usize::try_from(last - first).unwrap() + 1).await;
         let received = all.iter().map(|commit| commit.revision.get());
-        assert!(received.eq(first..=last), "revisions are missing or out of order");
+        assert!(
+            received.eq(first..=last),
+            "revisions are missing or out of order"
+        );
         home.stop().await;
     }
 }
@@ -396,7 +399,10 @@ async fn check_idle_readers(home: &TestHome, first: i64, value: &str) {
             all.extend(next(&mut commits, 1).await);
         }
         let revisions = all.iter().map(|commit| commit.revision.get());
-        assert!(revisions.eq(first..=last), "revisions are missing or out of order");
+        assert!(
+            revisions.eq(first..=last),
+            "revisions are missing or out of order"
+        );
     }
 }
 

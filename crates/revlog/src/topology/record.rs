@@ -389,7 +389,10 @@ impl Topology {
     /// The listed epochs with their first revisions, in ascending order.
     pub fn bases(&self) -> impl Iterator<Item = (Epoch, Revision)> {
         let now = (self.epoch(), Revision::new(self.base));
-        let former = self.succession.iter().filter(|entry| entry.epoch < self.epoch);
+        let former = self
+            .succession
+            .iter()
+            .filter(|entry| entry.epoch < self.epoch);
         former
             .map(|former| (Epoch::new(former.epoch), Revision::new(former.base)))
             .chain([now])

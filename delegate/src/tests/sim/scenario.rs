@@ -105,7 +105,11 @@ impl Scenario {
                 self.expect_recovery(&format!("{fault:?}"), Some(fault));
                 self.run(Duration::from_millis(rng.u64(0..2000)));
             }
-            let hubs: Vec<Pid> = self.simulator.pids().take(self.simulator.layout.hubs).collect();
+            let hubs: Vec<Pid> = self
+                .simulator
+                .pids()
+                .take(self.simulator.layout.hubs)
+                .collect();
             let candidates = hubs
                 .into_iter()
                 .filter(|hub| Some(*hub) != self.simulator.leader && self.is_running(*hub));
@@ -290,7 +294,9 @@ impl Scenario {
         if !self.simulator.violations.is_empty() {
             return;
         }
-        while self.simulator.now < started + RECOVERY_TIMEOUT && self.simulator.violations.is_empty() {
+        while self.simulator.now < started + RECOVERY_TIMEOUT
+            && self.simulator.violations.is_empty()
+        {
             self.run(step);
             if waiting(self).is_empty() {
                 self.slowest = self.slowest.max(self.simulator.now - started);
@@ -307,7 +313,11 @@ impl Scenario {
 
     fn united_regions(&self) -> BTreeSet<String> {
         let mut regions: BTreeMap<String, (BTreeSet<_>, usize)> = BTreeMap::new();
-        for node in self.simulator.pids().filter_map(|pid| self.simulator.node(pid)) {
+        for node in self
+            .simulator
+            .pids()
+            .filter_map(|pid| self.simulator.node(pid))
+        {
             let (hubs, copies) = regions.entry(node.name.region.clone()).or_default();
             hubs.insert(node.hubs.in_use());
             *copies += usize::from(node.reads_from_hub());
@@ -372,7 +382,8 @@ impl Scenario {
             return;
         }
         let started = self.simulator.now;
-        while self.simulator.now < started + SETTLE_TIMEOUT && self.simulator.violations.is_empty() {
+        while self.simulator.now < started + SETTLE_TIMEOUT && self.simulator.violations.is_empty()
+        {
             self.run(Duration::from_secs(1));
             if self.extra_copies().is_empty() {
                 break;
@@ -390,7 +401,10 @@ impl Scenario {
         let mut extra = Vec::new();
         for index in 0..self.simulator.layout.regions.len() {
             let region = format!("region{index}");
-            let nodes = self.simulator.pids().filter_map(|pid| self.simulator.node(pid));
+            let nodes = self
+                .simulator
+                .pids()
+                .filter_map(|pid| self.simulator.node(pid));
             let of: Vec<_> = nodes.filter(|node| node.name.region == region).collect();
             let copies = of.iter().filter(|node| node.reads_from_hub()).count();
             if copies != 1 || of.iter().any(|node| !node.is_settled()) {
@@ -408,7 +422,10 @@ impl Scenario {
             };
             let at = node.position();
             if node.continuity.is_none() || !condition(pid, at) {
-                let fault = format!("{} is at {at} of {} at {when}", node.name, self.simulator.head);
+                let fault = format!(
+                    "{} is at {at} of {} at {when}",
+                    node.name, self.simulator.head
+                );
                 self.simulator.violations.push(fault);
             }
         }

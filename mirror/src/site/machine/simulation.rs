@@ -451,7 +451,8 @@ impl Simulator {
         }
         // A sequential operator does not fail over during a move, and does not switch over from an outdated
         // home.
-        let of = |simulator: &Self, of: usize| simulator.nodes[of].record().map(|(record, _)| record);
+        let of =
+            |simulator: &Self, of: usize| simulator.nodes[of].record().map(|(record, _)| record);
         let epoch = |of_it: usize| of(self, of_it).map_or(0, |record| record.epoch);
         let is_newest = (0..3).all(|other| epoch(other) <= epoch(at));
         let is_open = |other| of(self, other).is_none_or(|record| record.phase == Phase::Open);
@@ -703,7 +704,12 @@ fn failover_during_a_switchover_leaves_one_home() {
 #[test]
 #[should_panic(expected = "half done")]
 fn detects_a_failover_that_reuses_a_switchover_epoch() {
-    explore_with(1500, Bug::ReusesSwitchoverEpoch, true, Operator::Overlapping);
+    explore_with(
+        1500,
+        Bug::ReusesSwitchoverEpoch,
+        true,
+        Operator::Overlapping,
+    );
 }
 
 #[test]

@@ -196,3 +196,43 @@ async fn home_configured_as_its_own_standby_is_not_touched() {
     mirror.stop().await;
     pair.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_rebuilt_under_a_running_mirror_is_not_a_divergence() {
+    let mut pair = Pair::etcd(newest(), 1).await;
+    let mirror = pair.mirror("m");
+    pair.home.put("before", "v").await;
+    pair.catch_up(&mirror).await;
+
+    let standby = pair.standby.process();
+    standby.kill(0);
+    pair.home.put("during", "v").await;
+    std::fs::remove_dir_all(standby.data_dir(0)).unwrap();
+    let mut restore = std::process::Command::new(newest().restore_tool());
+    restore
+        .args([
+            "snapshot",
+            "restore",
+            "--initial-cluster-token=rebuilt",
+            "--name=m0",
+        ])
+        .arg(pair.home.process().snapshot().unwrap())
+        .arg(format!("--data-dir={}", standby.data_dir(0).display()))
+        .arg(format!("--initial-cluster=m0={}", standby.peer_url(0)))
+        .arg(format!(
+            "--initial-advertise-peer-urls={}",
+            standby.peer_url(0)
+        ));
+    meridian_testkit::process::stdout_of(&mut restore).unwrap();
+    standby.start_all().await.unwrap();
+
+    let last = pair.home.put("after", "v").await;
+    eventually("the mirror continues", async || {
+        let status = mirror.status();
+        assert!(!status.state.needs_operator(), "{status:?}");
+        status.mirrored_revision >= last.get()
+    })
+    .await;
+    mirror.stop().await;
+    pair.stop().await;
+}

@@ -6,7 +6,7 @@ use meridian_mirror::site::Progress;
 use meridian_mirror::site::Stage;
 use meridian_revlog::topology::{Phase, Role};
 
-use super::fixture::{EU, Moves, TIMEOUT, US, Fixture, Writers, finish, is_at};
+use super::fixture::{EU, Fixture, Moves, TIMEOUT, US, Writers, finish, is_at};
 
 /// `SITE_ROUNDS` overrides the number of interrupted moves.
 fn rounds() -> u32 {

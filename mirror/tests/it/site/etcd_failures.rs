@@ -13,7 +13,7 @@ use meridian_revlog::topology::Role;
 
 use super::{
     faulty::{Fault, Faulty},
-    fixture::{EU, Moves, US, Fixture, finish, is_at, put},
+    fixture::{EU, Fixture, Moves, US, finish, is_at, put},
 };
 
 /// Injects `fault` into eu's calls to its own cluster.

@@ -11,7 +11,7 @@ use meridian_mirror::{
 };
 use meridian_revlog::topology::Role;
 
-use super::fixture::{EU, Moves, TIMEOUT, US, Fixture, finish, is_at, put, record};
+use super::fixture::{EU, Fixture, Moves, TIMEOUT, US, finish, is_at, put, record};
 
 /// The epoch of the first failover to `us` and to `eu`.
 const FAILOVER_EPOCH: [u64; 2] = [10_100, 10_000];
@@ -109,7 +109,9 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
     let is_standby = || matches!(&*fixture.sides[US].hub.role.borrow(), Role::Standby(r) if r.epoch == FAILOVER_EPOCH[EU]);
     fixture.eventually("us steps down", is_standby).await;
     fixture
-        .eventually("us has diverged", || fixture.status(US).divergence.is_some())
+        .eventually("us has diverged", || {
+            fixture.status(US).divergence.is_some()
+        })
         .await;
     let reported = tail(&fixture, US).await;
     assert_eq!(reported, expected(true));
@@ -135,7 +137,9 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
         .eventually("us follows", || is_at(&fixture, US, Stage::Following))
         .await;
     fixture
-        .eventually("us has diverged", || fixture.status(US).divergence.is_some())
+        .eventually("us has diverged", || {
+            fixture.status(US).divergence.is_some()
+        })
         .await;
     let roles = fixture.sides[US].hub.roles.lock().clone();
     assert!(
@@ -161,7 +165,12 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
         fixture.site(EU).lost_tail().await,
         Err(LostTailError::NotDiverged)
     ));
-    let (_, refused) = finish(fixture.site(US).failover(Some(Loss::Revisions(1000)), false)).await;
+    let (_, refused) = finish(
+        fixture
+            .site(US)
+            .failover(Some(Loss::Revisions(1000)), false),
+    )
+    .await;
     assert!(
         matches!(&refused, Progress::Failed { why, .. } if why.contains("diverged")),
         "{refused:?}"
@@ -282,7 +291,9 @@ async fn failover_right_after_a_switchover() {
     fixture.start(EU);
     fixture.link(true);
     fixture
-        .eventually("eu has diverged", || fixture.status(EU).divergence.is_some())
+        .eventually("eu has diverged", || {
+            fixture.status(EU).divergence.is_some()
+        })
         .await;
     let reported = tail(&fixture, EU).await;
     let values: Vec<_> = reported.iter().flat_map(|lost| &lost.keys).collect();
@@ -348,7 +359,9 @@ async fn standby_ahead_of_the_new_home_detects_divergence() {
     let next = first.successor("ap", at.previous(), true);
     fixture.sides[EU].hub.receive(&next);
     fixture
-        .eventually("eu has diverged", || fixture.status(EU).divergence.is_some())
+        .eventually("eu has diverged", || {
+            fixture.status(EU).divergence.is_some()
+        })
         .await;
     let divergence = fixture.status(EU).divergence.unwrap();
     assert_eq!(
@@ -384,7 +397,9 @@ async fn promotion_does_not_count_as_overwriting_a_lost_key() {
     fixture.link(true);
     fixture.start(US);
     fixture
-        .eventually("us has diverged", || fixture.status(US).divergence.is_some())
+        .eventually("us has diverged", || {
+            fixture.status(US).divergence.is_some()
+        })
         .await;
     let reported = tail(&fixture, US).await;
     let reported: Vec<_> = reported.into_iter().flat_map(|lost| lost.keys).collect();

@@ -15,7 +15,7 @@ use meridian_mirror::site::{DIRECT_ROLE, Progress};
 
 use super::{
     faulty::{Fault, Faulty},
-    fixture::{EU, Moves, TIMEOUT, US, Fixture, commits, finish, is_at, try_put},
+    fixture::{EU, Fixture, Moves, TIMEOUT, US, commits, finish, is_at, try_put},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -59,7 +59,11 @@ async fn wait_locked(fixture: &Fixture, at: usize) {
         {
             return;
         }
-        assert!(Instant::now() < deadline, "{role:?}: {}", fixture.describe());
+        assert!(
+            Instant::now() < deadline,
+            "{role:?}: {}",
+            fixture.describe()
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -172,7 +176,9 @@ async fn failed_lockout_rolls_back() {
             .problem
             .is_some_and(|why| is_reported(&why))
     };
-    fixture.eventually("the status reports the problem", reports).await;
+    fixture
+        .eventually("the status reports the problem", reports)
+        .await;
     // The topology record may still be being written.
     let until = Instant::now() + TIMEOUT;
     let outcome = loop {

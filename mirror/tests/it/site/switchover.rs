@@ -11,7 +11,7 @@ use meridian_mirror::{
 };
 use meridian_revlog::topology::{KEY, Phase, Role};
 
-use super::fixture::{EU, Moves, TIMEOUT, US, Fixture, Writers, finish, is_at, put, record};
+use super::fixture::{EU, Fixture, Moves, TIMEOUT, US, Writers, finish, is_at, put, record};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_home_writes_the_first_record_and_the_other_follows() {
@@ -57,7 +57,8 @@ async fn switchover_and_back_loses_no_concurrent_write() {
         let before = writers.acked();
         // A busy machine may need a long pause.
         let region = ["us", "eu"][to];
-        let (_, outcome) = finish(fixture.site(from).switchover(region, false, Some(TIMEOUT))).await;
+        let (_, outcome) =
+            finish(fixture.site(from).switchover(region, false, Some(TIMEOUT))).await;
         let Progress::Done {
             epoch: began, base, ..
         } = &outcome
@@ -232,7 +233,9 @@ async fn the_old_homes_leases_are_renewed_until_the_next_home_answers() {
     fixture.kill(EU).await;
     fixture.sides[US].hub.set_standby_position(at);
     fixture
-        .eventually("it is handed over", || is_at(&fixture, US, Stage::Following))
+        .eventually("it is handed over", || {
+            is_at(&fixture, US, Stage::Following)
+        })
         .await;
     // Its first renewal belongs to the hand-over itself.
     let (mut least, mut renewed) = (granted, 0);
@@ -288,6 +291,10 @@ async fn hub_starts_as_a_standby_while_its_etcd_is_down() {
     let is_standby =
         || matches!(&*fixture.sides[EU].hub.role.borrow(), Role::Standby(r) if r.home == "us");
     fixture.eventually("eu is a standby", is_standby).await;
-    assert!(is_at(&fixture, EU, Stage::Reading), "{}", fixture.describe());
+    assert!(
+        is_at(&fixture, EU, Stage::Reading),
+        "{}",
+        fixture.describe()
+    );
     fixture.stop().await;
 }

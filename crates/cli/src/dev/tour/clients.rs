@@ -75,7 +75,10 @@ impl Watch {
                 batch => self.waiting.extend(batch?.changes),
             }
         }
-        let change = self.waiting.pop_front().context("the watch returned no change")?;
+        let change = self
+            .waiting
+            .pop_front()
+            .context("the watch returned no change")?;
         self.from = change.revision.next();
         let event = change.events.first().context("a change has no event")?;
         let value = String::from_utf8_lossy(event.record.fields().value).into_owned();

@@ -144,7 +144,8 @@ impl Site {
             days: NODE_DAYS,
         };
         let files = ca.issue(&subject, Existing::Replace)?;
-        let (cluster_address, gateway_address, admin_address) = (free_tcp()?, free_tcp()?, free_tcp()?);
+        let (cluster_address, gateway_address, admin_address) =
+            (free_tcp()?, free_tcp()?, free_tcp()?);
         Ok(Self {
             region,
             dir: dir.join(region),
