@@ -173,7 +173,7 @@ impl Benchmark<'_> {
         Ok(results)
     }
 
-    /// `home` are all processes in the region of `near`.
+    /// `home` lists the ids of all processes in the home region, where `near` runs.
     async fn measure_wan(&self, near: SocketAddr, far: SocketAddr, home: &[u32]) -> Result<Results> {
         let mut results = Results::default();
         fill(far, 1).await?;

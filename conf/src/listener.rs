@@ -96,7 +96,7 @@ impl fmt::Display for AdminAddress {
 
 impl Admin {
     fn check(&self, section: &mut Section<'_>) {
-        // The CA may issue certificates to nodes and applications too, so it is not enough by itself.
+        // The CA may also issue certificates to nodes and applications, so operators must be listed by name.
         let has_ca = self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
         if has_ca && self.operators.is_empty() {
             section.report(

@@ -70,7 +70,7 @@ async fn gateway_with_reserved_keys_matches_an_etcd_without_them() -> Result<()>
     for n in 0..env_number("MERIDIAN_STEPS").unwrap_or(3 * STEPS) {
         let step = source.step();
         let got = normalize::execute(&client, &step).await;
-        // The documented exception: a put into a range that the same transaction deletes without an end.
+        // The documented exception: a put that overlaps an unbounded delete in the same transaction.
         if matches!(&got, normalize::Outcome::Refused(_, text) if text == EtcdError::DUPLICATE_KEY.message())
         {
             continue;
@@ -168,8 +168,8 @@ async fn compare_targets(
     same_history(&one, &other, keeps).await
 }
 
-/// Compares the remaining history. Unless the home `keeps` the deletions of the compaction revision, they are
-/// ignored, because a gateway may still have them.
+/// Compares the remaining history. `keeps` is true if etcd retains deletions at the compaction revision.
+/// Otherwise those deletions are ignored, because a gateway may still have them.
 async fn same_history(one: &Client, other: &Client, keeps: bool) -> Result<()> {
     let (mut first, mut second) = (
         normalize::history(one).await?,

@@ -164,8 +164,8 @@ fn compare_target(compare: &pb::Compare) -> Option<CompareTarget> {
     })
 }
 
-/// Builds the response to `request` from its result. As in etcd, the header of an operation has
-/// only a revision, and that of a nested transaction is empty.
+/// Builds the response to `request` from its result. As in etcd, an operation's header contains only a
+/// revision, and a nested transaction's header is empty.
 pub fn txn_response(
     request: &pb::TxnRequest,
     result: TxnResult,

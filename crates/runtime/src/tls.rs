@@ -38,8 +38,8 @@ pub fn install_provider() {
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 }
 
-/// Returns the subject's common name, unless it is missing or empty. Of several it returns the last,
-/// as etcd does.
+/// Returns the subject's common name, unless it is missing or empty. If there are several, returns the last
+/// one, as etcd does.
 pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let name = parsed.subject().iter_common_name().last()?.as_str().ok()?;

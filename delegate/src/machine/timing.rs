@@ -66,7 +66,8 @@ impl HeadHistory {
     }
 }
 
-/// Shorter than every heartbeat timeout, so an undetected pause cannot cause one by itself.
+/// Minimum delay that counts as a pause. It is below every heartbeat timeout, so an undetected pause alone
+/// cannot trigger a timeout.
 pub(super) const PAUSE_THRESHOLD: Duration = Duration::from_millis(TICK.as_millis() as u64 * 10);
 
 /// Detects that this process was suspended or starved. Afterwards the peers' heartbeats are still unread, so

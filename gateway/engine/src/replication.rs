@@ -124,7 +124,7 @@ impl Replicator {
                     tracing::warn!(%reason, "rebuilding the replica from a snapshot");
                     counter!(names::REBUILDS).increment(1);
                     outage = Outage::default();
-                    // Keep backing off if the log never continued the snapshot.
+                    // Keep backing off if no revision was applied after the snapshot.
                     if following.keyspace.revision() > loaded {
                         backoff.reset();
                     }
@@ -166,7 +166,7 @@ impl Replicator {
         let (keys, limits) = (records.len(), self.engine.config.history);
         let restored = spawn_blocking(move || Keyspace::restore(limits, revision, records));
         let keyspace = Arc::new(SharedKeyspace::new(restored.await.map_err(unavailable)?));
-        // Before the installation, so that no view is ahead of the derived state.
+        // Rebuild before installing the replica, so that readers never see it ahead of the derived state.
         self.rebuild_derived(&keyspace).await?;
         let epoch = self.epoch_of(&keyspace);
         self.discard_if_diverged();

@@ -1,9 +1,9 @@
 //! The ZooKeeper frontend: serves ZooKeeper's client protocol from the replica.
 //!
-//! A gateway appends its clients' writes to a journal in etcd (`writer`). Every gateway executes
-//! the journal in revision order (`journal`, `command`, `tree`), and the one that has the client
-//! replies (`state`). Checkpoints replace the entries with the resulting nodes. Reads and watches
-//! are local. Decision 0013 explains the design, and `docs/zookeeper.md` the guarantees.
+//! A gateway appends its clients' writes to a journal in etcd (`writer`). Every gateway executes the journal
+//! in revision order (`journal`, `command`, `tree`), and the client's gateway sends the reply (`state`).
+//! Checkpoints replace journal entries with the resulting znodes. Reads and watches are local. See decision
+//! 0013 for the design and `docs/zookeeper.md` for the guarantees.
 
 mod acl;
 mod admin;

@@ -36,7 +36,7 @@ const IDENTITY_BYTES_MAX: usize = 512;
 /// Reads tolerate at least this much staleness, so that a short pause of the home does not fail them.
 const STALENESS_LIMIT_MIN: Duration = Duration::from_secs(10);
 
-/// A ping keeps its place among the requests for at least this long.
+/// Minimum time that a ping waits before it is answered ahead of earlier requests.
 const PING_DELAY: Duration = Duration::from_millis(250);
 
 /// A request that has not been decoded yet.
@@ -255,7 +255,7 @@ impl<'a> Pipeline<'a> {
                 }
                 identities.push(identity);
             }
-            // A connection has these from the start.
+            // These identities are added when the client connects.
             "ip" | "x509" if identities.iter().any(|identity| identity.scheme == scheme) => {}
             _ => return Err(Error::AuthFailed),
         }

@@ -43,7 +43,7 @@ async fn lease_keeps_its_id_and_gets_the_hold() {
         .await;
         eventually("all are held", async || keeper.held() == 3).await;
         stop_tasks(tasks).await;
-        // The marker's hold overrides the configured one.
+        // The `lease_hold` stored in the marker lease overrides the configured value.
         let tasks = TaskGroup::root("mirror");
         let keeper = LeaseKeeper::start(None, &home, &standby, seconds(60), &tasks);
         home.grant(10, 20).await;
@@ -274,7 +274,7 @@ async fn ended_lease_is_revoked_only_once_it_has_no_keys() {
     // A swept lease is granted again if a revision needs it.
     keeper.ensure(&ids[..1]).await.unwrap();
     assert!(standby.lease(7).await.is_some());
-    // So is a lease that the replay finds missing.
+    // A lease is also granted again if the replay finds it missing.
     assert!(standby.lease_revoke(ids[2]).await.unwrap());
     keeper.ensure(&ids[2..]).await.unwrap();
     keeper.invalidate(ids[2]);

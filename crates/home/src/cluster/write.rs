@@ -20,8 +20,8 @@ use meridian_keyspace::{LeaseId, Record, Revision};
 use super::{Cluster, read::record};
 use crate::{CallError, ResponseHeader};
 
-/// etcd's default `--max-txn-ops`. It limits the sum of the widths along each path through nested
-/// transactions.
+/// etcd's default `--max-txn-ops`. A transaction's width is the length of its longest list of compares or
+/// operations. The widths of a transaction and of all that enclose it count towards this limit.
 const TXN_OPS: usize = 128;
 
 /// Leaves room for the checkpoint's put.
@@ -30,7 +30,8 @@ const FLAT_OPS_MAX: usize = TXN_OPS - 1;
 /// 63 nested transactions and the checkpoint's put leave 64 operations for each.
 const TWO_LEVEL_WIDTH: usize = 64;
 
-/// 41 nested transactions and the checkpoint's put, then 43 on each of two levels.
+/// The top level has 41 nested transactions and the checkpoint's put. That leaves a width of 43 for each of
+/// the two lower levels.
 const THREE_LEVEL_WIDTH: usize = 43;
 const THREE_LEVEL_TOP_WIDTH: usize = TXN_OPS - 2 * THREE_LEVEL_WIDTH;
 
@@ -286,7 +287,7 @@ pub enum Guard {
 /// The result of [`Cluster::transact`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppliedTxn {
-    /// Has the revision of the writes, or the one at which a guard failed.
+    /// The response header. Its revision is the one at which the writes were committed or a guard failed.
     pub header: ResponseHeader,
     /// Whether the guards held.
     pub succeeded: bool,
@@ -353,7 +354,7 @@ pub struct Step {
 /// The result of [`Cluster::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StepResult {
-    /// Has the revision of the step, or the one at which no step matched.
+    /// The response header. Its revision is the one at which a step was committed or none matched.
     pub header: ResponseHeader,
     /// The index of the step that was committed.
     pub taken: Option<usize>,

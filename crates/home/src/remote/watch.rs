@@ -34,9 +34,9 @@ const LEADERLESS_WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
 pub(super) enum WatchKind<'a> {
-    /// All keys, without previous values. A larger response fails with [`is_too_large`].
+    /// All keys, without previous values. A response above the size limit fails; see [`is_too_large`].
     Log { response_bytes_max: usize },
-    /// All keys, for a client's range on an etcd whose progress notifications are unreliable.
+    /// All keys, filtered locally. Replaces `Range` if etcd's progress notifications are unreliable.
     AllKeys,
     /// A client's range, with progress requests.
     Range(&'a KeyRange),

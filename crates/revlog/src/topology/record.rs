@@ -12,7 +12,7 @@ pub const KEY: &[u8] = b"meridian/v1/topology";
 
 const VERSION: u32 = 1;
 
-/// Maximum size of a record: twice that of 32 epochs and 32 sites with eight hubs each.
+/// Maximum size of a record. A record with 32 epochs and 32 sites of eight hubs each needs half of it.
 pub const RECORD_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of epochs listed in a record.
@@ -75,7 +75,7 @@ pub struct Topology {
     pub cluster_id: u64,
     /// The progress of a switchover.
     pub phase: Phase,
-    /// Counts the fences and rollbacks within this epoch, to order its records.
+    /// Number of write pauses and rollbacks in this epoch. Used to order the epoch's records.
     #[serde(default)]
     pub turn: u64,
     /// The most recent epochs in ascending order, including this one.
@@ -147,8 +147,8 @@ pub struct Signature {
 pub enum Role {
     /// The hub's region is the home.
     Leading(Topology),
-    /// A switchover is in progress. Writes wait, and after the hand-over all calls do. The log is still
-    /// served.
+    /// A switchover is in progress. The hub queues writes until the hand-over, and all calls after it. It
+    /// still serves the log.
     Paused(Topology),
     /// Another region is home.
     Standby(Topology),
@@ -351,8 +351,8 @@ impl Topology {
         (self.epoch, self.turn, self.phase.rank())
     }
 
-    /// Returns the first revision at which a cluster whose newest record is `own` may differ from this
-    /// record's home, or `None` if the cluster has followed this epoch.
+    /// Returns the first revision at which a cluster may differ from this record's home. `own` is that
+    /// cluster's newest record. Returns `None` if the cluster has followed this epoch.
     pub fn divergence(&self, own: &Self) -> Option<Revision> {
         // Clusters that were set up separately use the same numbers for different epochs.
         let pairs = self

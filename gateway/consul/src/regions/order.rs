@@ -1,6 +1,7 @@
 //! Orders regions by RTT, with hysteresis.
 //!
-//! A region overtakes another only if it is nearer by both margins in [`ROUNDS`] consecutive rounds.
+//! A region overtakes another only if its RTT is lower by both [`MARGIN`] and [`MARGIN_PERCENT`] in
+//! [`ROUNDS`] consecutive rounds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -52,7 +52,7 @@ pub struct Permissions {
     is_operator: bool,
     /// Sorted, neither overlapping nor adjacent. No `range_end` is empty.
     pub(super) ranges: Vec<ReadRange>,
-    /// Started by the user's first linearizable read. The guard ends their task.
+    /// The user's probes, started by the first linearizable read. Dropping the guard stops their task.
     pub(crate) probes: OnceLock<(Arc<UserProbes>, DropGuard)>,
 }
 

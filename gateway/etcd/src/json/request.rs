@@ -127,7 +127,7 @@ impl Boundary {
                 return true;
             }
         }
-        // Attempts at doubling lengths report a syntax error early, at linear cost.
+        // Also parse whenever the length doubles. This finds syntax errors early, at linear total cost.
         text.len().checked_ilog2() > before.checked_ilog2()
     }
 }

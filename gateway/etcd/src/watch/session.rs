@@ -116,7 +116,8 @@ impl Session {
                     Some(result) = self.background.next() => result?,
                 }
             },
-            // A busy stream polls its background futures late, and must send nothing until then.
+            // Check here too: a busy stream polls `background` rarely, and must send nothing once
+            // authentication is enabled.
             None if self.connection.engine().requires_auth() => return Err(auth_enabled()),
             None => {}
         }
