@@ -14,7 +14,10 @@ use meridian_gateway_zookeeper::{
     client::{Client, Response},
     proto::{ANY_VERSION, Acl, ConnectRequest, Error, NewNode, Operations, Request},
 };
-use meridian_testkit::{ports, wait::within};
+use meridian_testkit::{
+    ports,
+    wait::{eventually, within},
+};
 use meridian_tests::pki::NodeCertificate;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpStream;
@@ -28,6 +31,7 @@ use crate::{
 };
 
 const RTT: Duration = Duration::from_millis(80);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const IN_FLIGHT: usize = 64;
 const CONNECTS_IN_FLIGHT: usize = 500;
 const CONTENDERS: usize = 100;
@@ -303,7 +307,9 @@ async fn connect(address: SocketAddr, session: ConnectRequest) -> Result<Client>
 async fn connect_all(address: SocketAddr, sessions: Vec<ConnectRequest>) -> Result<Vec<Client>> {
     let clients = RefCell::new(Vec::new());
     let open = async |n: usize| {
-        let client = connect(address, sessions[n].clone()).await?;
+        // Like real clients, try again. The server may still count the previous connections.
+        let attempt = || connect(address, sessions[n].clone());
+        let client = eventually(CONNECT_TIMEOUT, "a session opens", attempt).await?;
         clients.borrow_mut().push(client);
         Ok(())
     };
