@@ -200,7 +200,7 @@ impl LocalNode {
 /// The region that the home has been handed over to, or else the current home.
 pub(crate) fn next_home(record: &Topology) -> &String {
     match &record.phase {
-        Phase::Handed { to, .. } => to,
+        Phase::HandedOver { to, .. } => to,
         Phase::Open | Phase::Fenced { .. } => &record.home,
     }
 }

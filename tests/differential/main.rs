@@ -161,21 +161,21 @@ async fn compare_targets(
             "{request:?}\n  left:  {events:?}\n  right: {others:?}"
         );
     }
-    let keeps = [left, right]
+    let keeps_deletions = [left, right]
         .iter()
         .filter_map(|target| target.kind.release())
         .all(Release::keeps_deletions_at_compactions);
-    same_history(&one, &other, keeps).await
+    same_history(&one, &other, keeps_deletions).await
 }
 
-/// Compares the remaining history. `keeps` is true if etcd retains deletions at the compaction revision.
+/// Compares the remaining history. `keeps_deletions` is true if etcd retains deletions at the compaction revision.
 /// Otherwise those deletions are ignored, because a gateway may still have them.
-async fn same_history(one: &Client, other: &Client, keeps: bool) -> Result<()> {
+async fn same_history(one: &Client, other: &Client, keeps_deletions: bool) -> Result<()> {
     let (mut first, mut second) = (
         normalize::history(one).await?,
         normalize::history(other).await?,
     );
-    if !keeps {
+    if !keeps_deletions {
         first = first.without_deletions_at_the_compaction();
         second = second.without_deletions_at_the_compaction();
     }

@@ -44,7 +44,7 @@ pub(crate) struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Move the home to another region, without losing a write or a watch
+    /// Move the home to another region, without losing a write
     #[command(after_help = "\
 Run this against the hub of the home region. The hub runs its checks, pauses writes, waits for the \
 standby to catch up and hands over. The former home then becomes a standby. If the pause would \
@@ -244,7 +244,7 @@ async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Ex
         Ok(_) => format!(
             "{revisions} revisions would be discarded. Save them with `meridian move lost-tail --export FILE`"
         ),
-        Err(error) if revisions == 0 => format!("what would be discarded is not known: {error:#}"),
+        Err(error) if revisions == 0 => format!("cannot count the revisions to discard: {error:#}"),
         Err(error) => format!(
             "at least {revisions} revisions would be discarded, and the rest is not known: {error:#}"
         ),

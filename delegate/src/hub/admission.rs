@@ -175,7 +175,7 @@ impl Admission {
         self.change(|state| {
             state.mode = match role {
                 Role::Leading(_) => Mode::Leading,
-                Role::Paused(record) if matches!(record.phase, Phase::Handed { .. }) => {
+                Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => {
                     Mode::HandedOver
                 }
                 Role::Paused(_) => Mode::Paused,

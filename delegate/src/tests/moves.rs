@@ -13,7 +13,7 @@ use meridian_home::{Call, CallError, EPOCH, Home, Method, Outcome, ReadIndex, Re
 use meridian_keyspace::Revision;
 use meridian_revlog::{
     Epoch,
-    topology::{Phase, Role, Succession, Topology},
+    topology::{Phase, Role, EpochEntry, Topology},
 };
 use meridian_runtime::TaskGroup;
 use prost::Message;
@@ -169,7 +169,7 @@ impl Site {
 fn record(sites: &[&Site], home: &Site, former: Option<&Topology>, base: i64) -> Topology {
     let mut succession = former.map_or_else(Vec::new, |former| former.succession.clone());
     let epoch = former.map_or(1, |former| former.epoch + 1);
-    succession.push(Succession {
+    succession.push(EpochEntry {
         epoch,
         base,
         home: home.region.clone(),
@@ -207,7 +207,7 @@ async fn switch_over(sites: &[&Site], from: &Site, to: &Site, now: &Topology) ->
     from.hub.set_role(&Role::Paused(from.sign(fenced)));
     assert!(pause.drained(Instant::now() + TIMEOUT).await);
     let handed = Topology {
-        phase: Phase::Handed {
+        phase: Phase::HandedOver {
             to: to.region.clone(),
             id: "m1".to_owned(),
         },

@@ -174,7 +174,7 @@ impl Draft {
             let key = Bytes::copy_from_slice(key);
             match too_many && revision == Revision::ZERO {
                 true => missing.push(key),
-                false => guards.push(Guard::At { key, revision }),
+                false => guards.push(Guard::ModifiedAt { key, revision }),
             }
         }
         for group in missing.chunk_by(|a, b| keys::kind(a) == keys::kind(b)) {

@@ -157,7 +157,7 @@ mod tests {
         let expected = node.check_key("check-db-agent");
         let (guards, _) = draft.into_transaction(b"kv/").unwrap();
         assert!(
-            matches!(&guards[..], [Guard::At { key, .. }] if *key == expected),
+            matches!(&guards[..], [Guard::ModifiedAt { key, .. }] if *key == expected),
             "{guards:?}"
         );
     }

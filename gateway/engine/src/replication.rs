@@ -71,7 +71,7 @@ pub(crate) struct Replicator {
 }
 
 /// An installed keyspace.
-struct Following {
+struct InstalledReplica {
     keyspace: Arc<SharedKeyspace>,
     epoch: Epoch,
     last_rollback: Option<EpochBase>,
@@ -140,7 +140,7 @@ impl Replicator {
         }
     }
 
-    async fn follow_until_rebuild(&self, state: &mut Following) -> Rebuild {
+    async fn follow_until_rebuild(&self, state: &mut InstalledReplica) -> Rebuild {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
             match self.resume(state, &mut backoff).await {
@@ -157,7 +157,7 @@ impl Replicator {
         }
     }
 
-    async fn bootstrap(&mut self) -> Result<Following, LogError> {
+    async fn bootstrap(&mut self) -> Result<InstalledReplica, LogError> {
         let (started, replacements) = (Instant::now(), self.engine.replacements());
         let (revision, records) = self.download().await?;
         let writes = records.iter().filter(|record| Fingerprint::accepts(record));
@@ -174,7 +174,7 @@ impl Replicator {
         let took_ms = started.elapsed().as_millis() as u64;
         tracing::info!(%revision, keys, took_ms, "replica loaded");
         gauge!(names::BOOTSTRAP_SECONDS).set(started.elapsed());
-        Ok(Following {
+        Ok(InstalledReplica {
             keyspace,
             epoch,
             last_rollback: None,
@@ -249,7 +249,7 @@ impl Replicator {
     }
 
     /// Rolls back lost revisions, then applies the log until it fails.
-    async fn resume(&self, state: &mut Following, backoff: &mut Backoff) -> Result<Retry, Rebuild> {
+    async fn resume(&self, state: &mut InstalledReplica, backoff: &mut Backoff) -> Result<Retry, Rebuild> {
         let (engine, keyspace) = (&self.engine, &state.keyspace);
         if let Some(start) = self.divergence(state.epoch, keyspace.revision()) {
             self.roll_back(keyspace, start).await?;

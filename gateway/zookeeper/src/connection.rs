@@ -125,7 +125,7 @@ async fn serve_session(frontend: &Frontend, client: &mut Connection, registratio
             sync = Some(Box::pin(frontend.sync()));
         }
         let phase = peer.shared.lock().phase;
-        let mut must_poll = matches!(blocked, Blocked::Replica | Blocked::Grace);
+        let mut must_poll = matches!(blocked, Blocked::Replica | Blocked::FailoverGrace);
         if phase == Phase::Aborted {
             return None;
         } else if output.bytes.is_empty() {
@@ -149,7 +149,7 @@ async fn serve_session(frontend: &Frontend, client: &mut Connection, registratio
         tokio::select! {
             biased;
             () = &mut tick => {
-                if matches!(blocked, Blocked::Writes | Blocked::Sync | Blocked::Grace) {
+                if matches!(blocked, Blocked::Writes | Blocked::Sync | Blocked::FailoverGrace) {
                     pipeline.answer_delayed_pings();
                 }
                 let is_silent = peer.shared.lock().last_contact.elapsed() > peer.timeout;

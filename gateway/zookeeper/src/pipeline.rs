@@ -83,7 +83,7 @@ pub(crate) enum Blocked {
     /// The replica is being loaded or rewound.
     Replica,
     /// The grace period after a failover.
-    Grace,
+    FailoverGrace,
 }
 
 pub(crate) struct Pipeline<'a> {
@@ -183,7 +183,7 @@ impl<'a> Pipeline<'a> {
             Ok(Request::Sync { path }) if is_synced => Ok(path.to_bytes()),
             Ok(Request::Sync { .. }) => return Err(Blocked::Sync),
             Ok(write) if write.is_write() && is_read_only() => Err(Error::NotReadOnly),
-            Ok(write) if write.creates_ephemeral() && journal.failover_in_grace().is_some() => return Err(Blocked::Grace),
+            Ok(write) if write.creates_ephemeral() && journal.failover_in_grace().is_some() => return Err(Blocked::FailoverGrace),
             Ok(write) if write.is_write() => {
                 // A write that changes nothing is a linearizable read, and needs no journal entry.
                 let mut trial = Transaction::new(store, position.zxid, 0);

@@ -177,7 +177,7 @@ impl Writer {
             return Err(WriteError::Retryable);
         }
         let epoch = self.engine.epoch().get() as i64;
-        Ok((epoch, (epoch > 0).then(|| Guard::At { key: TOPOLOGY_KEY.into(), revision })))
+        Ok((epoch, (epoch > 0).then(|| Guard::ModifiedAt { key: TOPOLOGY_KEY.into(), revision })))
     }
 
     /// Writes one journal entry, together with a heartbeat.
@@ -265,7 +265,7 @@ impl Writer {
     }
 
     pub(crate) fn guard(&self, key: &str, revision: Revision) -> Guard {
-        Guard::At { key: self.etcd_key(key), revision }
+        Guard::ModifiedAt { key: self.etcd_key(key), revision }
     }
 
     fn etcd_key(&self, key: &str) -> Bytes {

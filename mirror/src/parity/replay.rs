@@ -178,7 +178,7 @@ impl Queue {
     /// Returns the ending epoch and a message, if the last revision handed the home over.
     fn handover(&self) -> Option<(u64, String)> {
         let (topology, revision) = self.topology.as_ref()?;
-        let Phase::Handed { to, .. } = &topology.phase else {
+        let Phase::HandedOver { to, .. } = &topology.phase else {
             return None;
         };
         let message = format!(
@@ -425,7 +425,7 @@ impl<'a> Replay<'a> {
         let (mut result, mut failures) = (BatchResult::default(), Vec::new());
         while let Some((txn, response)) = responses.next().await {
             let (actual, taken) = match response {
-                Ok(response) => (response.header.revision, response.taken),
+                Ok(response) => (response.header.revision, response.committed_step),
                 Err(error) => {
                     failures.extend(txn.iter().map(|p| p.revision).max().zip(Some(error)));
                     continue;
@@ -607,7 +607,7 @@ mod tests {
     #[test]
     fn only_a_new_epoch_may_follow_a_handover() {
         let open = Topology::first("us", rev(1), 7, BTreeMap::new());
-        let handed = open.with_phase(Phase::Handed {
+        let handed = open.with_phase(Phase::HandedOver {
             to: "eu".into(),
             id: "m1".into(),
         });

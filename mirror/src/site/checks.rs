@@ -287,12 +287,12 @@ pub(super) async fn failover(
         report.note(reason);
         return Ok(());
     }
-    if matches!(&local.phase, Phase::Handed { to, .. } if to == region) {
+    if matches!(&local.phase, Phase::HandedOver { to, .. } if to == region) {
         report.note("the home has already handed over to this site, so nothing is lost");
         return Ok(());
     }
     if is_reachable {
-        if let Phase::Fenced { to, .. } | Phase::Handed { to, .. } = &newest.phase {
+        if let Phase::Fenced { to, .. } | Phase::HandedOver { to, .. } = &newest.phase {
             return refuse(format!("a switchover to {to} is in progress"), RETRY_LATER);
         }
         let reason = format!("the home, {home}, responds and has a quorum");

@@ -105,7 +105,7 @@ impl Lockout {
             Role::Leading(_) => Target::Unlocked,
             Role::Standby(_) => Target::Locked,
             // Needed after a restart. Otherwise the drain has already locked.
-            Role::Paused(record) if matches!(record.phase, Phase::Handed { .. }) => Target::Locked,
+            Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => Target::Locked,
             Role::Paused(_) | Role::Unknown => return,
         };
         self.request_if(target, |now| now.target != target);
@@ -309,7 +309,7 @@ mod tests {
 
     fn handed() -> Topology {
         let (to, id) = to_eu();
-        record(Phase::Handed { to, id })
+        record(Phase::HandedOver { to, id })
     }
 
     fn requested(lockout: &Lockout) -> (u64, Target) {

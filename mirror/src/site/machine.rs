@@ -376,13 +376,13 @@ impl Machine {
             return self.follow();
         }
         match &record.phase {
-            Phase::Handed { to, .. } if *to != self.config.region => self.follow(),
+            Phase::HandedOver { to, .. } if *to != self.config.region => self.follow(),
             Phase::Open | Phase::Fenced { .. } if record.home != self.config.region => {
                 self.follow()
             }
             // A failover elsewhere may have superseded the record, even a hand-over to this site.
             _ if !self.peers_queried => self.enter(State::Asking, []),
-            Phase::Handed { .. } => self.start_takeover(Takeover::ByRecord),
+            Phase::HandedOver { .. } => self.start_takeover(Takeover::ByRecord),
             Phase::Open => match self.newer_than(&record).cloned() {
                 Some(newer) if newer.leads(&self.config.region) => self.reopen(&newer),
                 Some(_) => self.follow(),
@@ -523,7 +523,7 @@ impl Machine {
     }
 
     fn has_handed(&self, record: &Topology) -> bool {
-        record.home == self.config.region && matches!(record.phase, Phase::Handed { .. })
+        record.home == self.config.region && matches!(record.phase, Phase::HandedOver { .. })
     }
 
     /// If etcd has been down since the start, send clients to the last known home.
@@ -584,7 +584,7 @@ impl Machine {
     ) -> Vec<Command> {
         match self.home_record().phase {
             Phase::Fenced { to, id } if drained.is_some_and(|last| mirrored >= last) => {
-                self.write_phase(Phase::Handed { to, id }, Purpose::Switchover)
+                self.write_phase(Phase::HandedOver { to, id }, Purpose::Switchover)
             }
             _ => self.enter(State::Draining { drained, mirrored }, []),
         }
@@ -608,7 +608,7 @@ impl Machine {
             return self.decide();
         }
         let is_lossless = is_current
-            && matches!(&record.phase, Phase::Handed { to, .. } if to == region)
+            && matches!(&record.phase, Phase::HandedOver { to, .. } if to == region)
             && self.written_at() == self.revision;
         if !is_lossless && cause == Takeover::ByRecord {
             return self.follow();

@@ -280,7 +280,7 @@ impl Move {
         }
         match written.map(|record| &record.phase) {
             Some(Phase::Fenced { .. }) => self.step(MoveStep::Drain, "pause recorded in etcd"),
-            Some(Phase::Handed { .. }) => {
+            Some(Phase::HandedOver { .. }) => {
                 self.step(MoveStep::Hand, format!("handed over to {to}"));
                 self.deadline = Instant::now() + TAKEOVER_TIMEOUT;
             }
@@ -326,7 +326,7 @@ impl Move {
         problem: Option<String>,
     ) {
         let phase = machine.record().map(|record| &record.phase);
-        if let (MoveKind::Switchover, Some(Phase::Handed { to, .. })) = (self.status.kind, phase) {
+        if let (MoveKind::Switchover, Some(Phase::HandedOver { to, .. })) = (self.status.kind, phase) {
             return self.fail(
                 format!("{to} has not confirmed the hand-over"),
                 "Check that its hub is running and connected; it then takes over by itself. Fail over to \

@@ -149,7 +149,7 @@ pub(super) async fn sign(
         None => {
             let created =
                 with_timeout(cluster.step(&[&replace_record(Bytes::new(), expect)])).await?;
-            if created.taken.is_none() {
+            if created.committed_step.is_none() {
                 return Ok(None);
             }
             let revision = created.header.revision;
@@ -200,7 +200,7 @@ pub(super) async fn write(
     step.expect
         .extend(guard.into_iter().flat_map(Guard::conditions));
     match with_timeout(cluster.step(&[&step])).await {
-        Ok(stepped) if stepped.taken.is_some() => {
+        Ok(stepped) if stepped.committed_step.is_some() => {
             (WriteOutcome::Applied(stepped.header.revision), None)
         }
         Ok(_) => (WriteOutcome::Conflict, None),
@@ -383,7 +383,7 @@ mod tests {
         let taken = site.write(&next, at, Some(&local.guard)).await;
         assert_eq!(taken, WriteOutcome::Applied(due));
         let stepped = site.cluster.step(&[&late.step]).await.unwrap();
-        assert_eq!(stepped.taken, None);
+        assert_eq!(stepped.committed_step, None);
         site.stop().await;
     }
 

@@ -124,7 +124,7 @@ impl Repair {
 
 fn home_of(record: &Topology) -> &str {
     match &record.phase {
-        Phase::Handed { to, .. } => to,
+        Phase::HandedOver { to, .. } => to,
         Phase::Open | Phase::Fenced { .. } => &record.home,
     }
 }

@@ -274,7 +274,7 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let state = StateFile::open(dir.path()).unwrap();
         let (to, id) = ("eu".to_owned(), "1".to_owned());
-        let handed = record(1).with_phase(Phase::Handed { to, id });
+        let handed = record(1).with_phase(Phase::HandedOver { to, id });
         for seen in [record(1), handed.clone(), record(1)] {
             state.save_record(seen).await.unwrap();
         }

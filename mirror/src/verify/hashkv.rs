@@ -277,7 +277,7 @@ async fn recreate_guard(home: &Cluster) -> Result<Revision, VerifyError> {
         let writes = try_join_all((0..count).map(|_| home.step(&toggle))).await;
         let writes = writes.map_err(VerifyError::call(Side::Home, "write the guard"))?;
         let (puts, deletes): (Vec<&StepResult>, Vec<_>) =
-            writes.iter().partition(|w| w.taken == Some(0));
+            writes.iter().partition(|w| w.committed_step == Some(0));
         let follows_delete =
             |at: &Revision| deletes.iter().any(|w| w.header.revision.next() == *at);
         let puts = puts.iter().map(|write| write.header.revision);

@@ -17,7 +17,7 @@ fn id(n: i64) -> LeaseId {
 }
 
 #[tokio::test]
-async fn lease_keeps_its_id_and_gets_the_hold() {
+async fn lease_keeps_its_id_and_gets_an_extended_ttl() {
     for release in releases() {
         let (home, standby) = (
             TestCluster::etcd(release).await,
@@ -54,7 +54,7 @@ async fn lease_keeps_its_id_and_gets_the_hold() {
         assert_eq!(
             standby.revision().await,
             before,
-            "no lease makes a revision"
+            "granting leases must not create revisions"
         );
         stop_tasks(tasks).await;
     }

@@ -257,7 +257,7 @@ async fn late_mirror_transaction_is_refused_after_promotion() {
         let unguarded = mirror_txn(Revision::ZERO);
         run(&standby).await.unwrap();
         let late = standby.step(&[&unguarded]).await.unwrap();
-        assert_eq!(late.taken, None);
+        assert_eq!(late.committed_step, None);
         assert!(standby.has("plain").await);
     }
     for standby in standbys().await {
@@ -267,7 +267,7 @@ async fn late_mirror_transaction_is_refused_after_promotion() {
         let guarded = mirror_txn(standby.revision().await);
         run(&standby).await.unwrap();
         let late = standby.step(&[&guarded]).await.unwrap();
-        assert_eq!(late.taken, None);
+        assert_eq!(late.committed_step, None);
         assert!(standby.has("plain").await);
     }
 }

@@ -35,7 +35,7 @@ pub(super) fn hub_role(record: &Topology, region: &str) -> Role {
     }
     match record.phase {
         Phase::Open => Role::Leading(record),
-        Phase::Fenced { .. } | Phase::Handed { .. } => Role::Paused(record),
+        Phase::Fenced { .. } | Phase::HandedOver { .. } => Role::Paused(record),
     }
 }
 
@@ -113,7 +113,7 @@ mod tests {
         let open = first();
         assert_eq!(hub_role(&open, "eu"), Role::Leading(open.clone()));
         assert_eq!(hub_role(&open, "us"), Role::Standby(open.clone()));
-        let handed = open.with_phase(Phase::Handed { to, id });
+        let handed = open.with_phase(Phase::HandedOver { to, id });
         assert_eq!(hub_role(&handed, "eu"), Role::Paused(handed.clone()));
         assert_eq!(hub_role(&handed, "us"), Role::Standby(handed.clone()));
         let next = handed.successor("us", Revision::new(40), false);

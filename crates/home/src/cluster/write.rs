@@ -267,7 +267,7 @@ pub(super) fn operation(request: Request) -> RequestOp {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Guard {
     /// The key has this `mod_revision`. Zero means that it does not exist.
-    At {
+    ModifiedAt {
         /// The key.
         key: Bytes,
         /// Its mod_revision.
@@ -320,7 +320,7 @@ impl Cluster {
 
 fn compare(guard: &Guard) -> Compare {
     match guard {
-        Guard::At { key, revision } => modified_at(key, *revision),
+        Guard::ModifiedAt { key, revision } => modified_at(key, *revision),
         Guard::NotAfter { key, end, revision } => Compare {
             result: CompareResult::Less.into(),
             range_end: end.clone(),
@@ -357,7 +357,7 @@ pub struct StepResult {
     /// The response header. Its revision is the one at which a step was committed or none matched.
     pub header: ResponseHeader,
     /// The index of the step that was committed.
-    pub taken: Option<usize>,
+    pub committed_step: Option<usize>,
 }
 
 impl Cluster {
@@ -366,7 +366,7 @@ impl Cluster {
         let response: TxnResponse = self.call(Method::KvTxn, &steps_request(steps)).await?;
         Ok(StepResult {
             header: ResponseHeader::from_etcd(response.header),
-            taken: taken(&response),
+            committed_step: committed_step(&response),
         })
     }
 }
@@ -395,7 +395,7 @@ fn compares(expect: &ExpectedKey) -> impl Iterator<Item = Compare> {
         .map(|value| equals(&expect.key, value))
 }
 
-fn taken(response: &TxnResponse) -> Option<usize> {
+fn committed_step(response: &TxnResponse) -> Option<usize> {
     let mut at = response;
     let mut depth = 0;
     while !at.succeeded {

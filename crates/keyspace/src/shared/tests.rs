@@ -156,8 +156,8 @@ fn chunks_are_limited_in_bytes() {
         rev(2),
         records,
     )));
-    for op in [false, true] {
-        let sort_order = if op {
+    for descending in [false, true] {
+        let sort_order = if descending {
             crate::SortOrder::Descend
         } else {
             crate::SortOrder::None

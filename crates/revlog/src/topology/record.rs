@@ -26,7 +26,7 @@ const SLOTS_MAX: u64 = 100;
 
 /// An entry in the history of epochs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Succession {
+pub struct EpochEntry {
     /// The epoch.
     pub epoch: u64,
     /// Its first revision.
@@ -51,7 +51,8 @@ pub enum Phase {
         id: String,
     },
     /// The home is handed over. The switchover cannot be rolled back.
-    Handed {
+    #[serde(rename = "handed")]
+    HandedOver {
         /// The target region.
         to: String,
         /// The switchover's id.
@@ -79,7 +80,7 @@ pub struct Topology {
     #[serde(default)]
     pub turn: u64,
     /// The most recent epochs in ascending order, including this one.
-    pub succession: Vec<Succession>,
+    pub succession: Vec<EpochEntry>,
     /// The hubs (host:port) of every region that can be home.
     pub sites: BTreeMap<String, Vec<String>>,
     /// All current and former sites. A region's index is its slot for failover epochs. Empty while it equals
@@ -269,7 +270,7 @@ impl Topology {
     pub fn with_phase(&self, phase: Phase) -> Self {
         let turn = match phase {
             Phase::Open | Phase::Fenced { .. } => self.turn.saturating_add(1),
-            Phase::Handed { .. } => self.turn,
+            Phase::HandedOver { .. } => self.turn,
         };
         Self {
             phase,
@@ -286,8 +287,8 @@ impl Topology {
         }
     }
 
-    fn entry(&self, lossy: bool) -> Succession {
-        Succession {
+    fn entry(&self, lossy: bool) -> EpochEntry {
+        EpochEntry {
             epoch: self.epoch,
             base: self.base,
             home: self.home.clone(),
@@ -311,9 +312,9 @@ impl Topology {
     }
 
     fn inconsistency(&self) -> Option<&'static str> {
-        let increases = |pair: &[Succession]| pair[0].epoch < pair[1].epoch;
+        let increases = |pair: &[EpochEntry]| pair[0].epoch < pair[1].epoch;
         let last = self.succession.last().map_or(0, |last| last.epoch);
-        let is_positive = |entry: &Succession| entry.epoch > 0 && entry.base > 0;
+        let is_positive = |entry: &EpochEntry| entry.epoch > 0 && entry.base > 0;
         match &self.phase {
             _ if self.epoch == 0 || self.base <= 0 || !self.succession.iter().all(is_positive) => {
                 Some("an epoch or base is below 1")
@@ -324,10 +325,10 @@ impl Topology {
                 Some("the succession is out of order")
             }
             _ if last > self.epoch => Some("the succession contains a future epoch"),
-            Phase::Fenced { to, .. } | Phase::Handed { to, .. } if *to == self.home => {
+            Phase::Fenced { to, .. } | Phase::HandedOver { to, .. } if *to == self.home => {
                 Some("the target is already the home")
             }
-            Phase::Open | Phase::Fenced { .. } | Phase::Handed { .. } => None,
+            Phase::Open | Phase::Fenced { .. } | Phase::HandedOver { .. } => None,
         }
     }
 
@@ -338,7 +339,7 @@ impl Topology {
 
     /// Whether `region` is the home and has not handed it over.
     pub fn leads(&self, region: &str) -> bool {
-        self.home == region && !matches!(self.phase, Phase::Handed { .. })
+        self.home == region && !matches!(self.phase, Phase::HandedOver { .. })
     }
 
     /// Whether this record is newer than `other`.
@@ -411,7 +412,7 @@ impl Phase {
         match self {
             Self::Open => 0,
             Self::Fenced { .. } => 1,
-            Self::Handed { .. } => 2,
+            Self::HandedOver { .. } => 2,
         }
     }
 }
@@ -454,7 +455,7 @@ mod tests {
         let again = undone.with_phase(fenced.phase.clone());
         assert!(again.supersedes(&undone));
         let (to, id) = ("us".to_owned(), "m1".to_owned());
-        let handed = again.with_phase(Phase::Handed { to, id });
+        let handed = again.with_phase(Phase::HandedOver { to, id });
         assert!(handed.supersedes(&again) && handed.turn == again.turn);
         let next = handed.successor("us", Revision::new(60), false);
         assert!(next.supersedes(&handed) && !handed.supersedes(&next));
@@ -539,7 +540,7 @@ mod tests {
         let to = || "us".to_owned();
         let fenced = record();
         assert!(fenced.leads("ap") && !fenced.leads("us"));
-        let handed = fenced.with_phase(Phase::Handed { to: to(), id: to() });
+        let handed = fenced.with_phase(Phase::HandedOver { to: to(), id: to() });
         assert!(!handed.leads("ap") && !handed.leads("us"));
     }
 

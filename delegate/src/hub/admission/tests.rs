@@ -25,7 +25,7 @@ fn fenced() -> Phase {
 }
 
 fn handed() -> Phase {
-    Phase::Handed {
+    Phase::HandedOver {
         to: "ap".to_owned(),
         id: "m1".to_owned(),
     }

@@ -321,8 +321,8 @@ impl Simulator {
             return None;
         };
         let of = match &record.phase {
-            Phase::Handed { to, .. } if to != NAMES[at] => to,
-            Phase::Handed { .. } | Phase::Open | Phase::Fenced { .. } => &record.home,
+            Phase::HandedOver { to, .. } if to != NAMES[at] => to,
+            Phase::HandedOver { .. } | Phase::Open | Phase::Fenced { .. } => &record.home,
         };
         NAMES
             .iter()

@@ -67,7 +67,7 @@ fn home_pauses_when_it_finds_a_foreign_record() {
     let stops = Command::SetRole(Role::Paused(fenced.clone()));
     assert_eq!(site.clone().apply(read), [stops, rollback]);
     // After a hand-over by another hub, the site drains and then mirrors.
-    let handed = fenced.with_phase(Phase::Handed { to, id });
+    let handed = fenced.with_phase(Phase::HandedOver { to, id });
     let commands = site.apply(Event::Read(Some((handed.clone(), at(9))), at(9)));
     assert!(commands.contains(&Command::SetRole(Role::Paused(handed.clone()))));
     assert_eq!(commands.last(), Some(&Command::Drain));
@@ -119,7 +119,7 @@ fn successor() -> (Machine, Topology) {
     let (to, id) = ("b".to_owned(), "m".to_owned());
     let mut site = Machine::new(config("b"));
     site.apply(Event::Started(1, Some(first.clone())));
-    (site, first.with_phase(Phase::Handed { to, id }))
+    (site, first.with_phase(Phase::HandedOver { to, id }))
 }
 
 #[test]

@@ -266,7 +266,7 @@ async fn writes_after_a_handover_are_not_mirrored() {
         "the topology record restarts the count"
     );
     let (to, id) = ("eu".to_owned(), "m1".to_owned());
-    let handed = first.with_phase(Phase::Handed { to, id });
+    let handed = first.with_phase(Phase::HandedOver { to, id });
     let last = pair.home.put(KEY, handed.to_bytes()).await;
     pair.home.put(b"a", b"expired".to_vec()).await;
     pair.home.put(b"b", b"foreign".to_vec()).await;
@@ -297,7 +297,7 @@ async fn consecutive_topology_records_are_applied_once_each() {
             let (to, id) = ("eu".to_owned(), "m1".to_owned());
             record = match record.phase {
                 Phase::Open => record.with_phase(Phase::Fenced { to, id }),
-                Phase::Fenced { .. } | Phase::Handed { .. } => record.with_phase(Phase::Open),
+                Phase::Fenced { .. } | Phase::HandedOver { .. } => record.with_phase(Phase::Open),
             };
         }
         let mirror = pair.mirror("m");

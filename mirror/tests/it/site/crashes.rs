@@ -58,7 +58,7 @@ async fn successor_takes_over_after_a_restart() {
     fixture.sides[US].hub.set_standby_position(at);
     let us = &fixture.sides[US].hub;
     let is_handed = || match &*us.role.borrow() {
-        Role::Paused(record) => matches!(record.phase, Phase::Handed { .. }),
+        Role::Paused(record) => matches!(record.phase, Phase::HandedOver { .. }),
         Role::Leading(_) | Role::Standby(_) | Role::Unknown => false,
     };
     fixture.eventually("it is handed over", is_handed).await;

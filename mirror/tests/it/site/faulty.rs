@@ -16,7 +16,7 @@ pub(super) trait Fault: Send + Sync + 'static {
     }
 
     /// Returns true to lose the response to a successful call.
-    fn loses(&self, _method: &str) -> bool {
+    fn drops_response(&self, _method: &str) -> bool {
         false
     }
 }
@@ -35,7 +35,7 @@ impl<F: Fault> Home for Faulty<F> {
             return Err(why);
         }
         let answer = self.0.unary(call).await;
-        if answer.is_ok() && self.1.loses(&method) {
+        if answer.is_ok() && self.1.drops_response(&method) {
             return Err(CallError::connection_lost());
         }
         answer

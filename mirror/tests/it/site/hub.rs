@@ -99,7 +99,7 @@ impl FakeHub {
     fn update_access(&self) {
         let (serves_log, serves_calls) = match &*self.role.borrow() {
             Role::Leading(_) => (true, true),
-            Role::Paused(record) => (true, !matches!(record.phase, Phase::Handed { .. })),
+            Role::Paused(record) => (true, !matches!(record.phase, Phase::HandedOver { .. })),
             Role::Standby(_) | Role::Unknown => (false, false),
         };
         let is_open = *self.network.is_up.borrow() && !*self.blocks_data.borrow();

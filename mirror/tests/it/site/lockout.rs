@@ -221,7 +221,7 @@ async fn grant_with_unknown_outcome_rolls_back() {
 struct LostGrantResponse(AtomicBool);
 
 impl Fault for LostGrantResponse {
-    fn loses(&self, method: &str) -> bool {
+    fn drops_response(&self, method: &str) -> bool {
         method == "AuthRoleGrantPermission" && self.0.swap(false, Ordering::AcqRel)
     }
 }

@@ -170,7 +170,7 @@ impl Replay {
             ops: commit.records.iter().map(op).collect(),
         };
         let done = self.standby.step(&[&step]).await.unwrap();
-        assert_eq!(done.taken, Some(0));
+        assert_eq!(done.committed_step, Some(0));
         done.header.revision
     }
 
