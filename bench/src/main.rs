@@ -83,7 +83,9 @@ fn main() -> Result<()> {
     let cli = Cli::parse();
     let mut runtime = match cli.command {
         // One thread for the load leaves the other cores to the server.
-        Command::Gateway(_) | Command::Query(_) | Command::Zookeeper(_) | Command::Load(_) => Builder::new_current_thread(),
+        Command::Gateway(_) | Command::Query(_) | Command::Zookeeper(_) | Command::Load(_) => {
+            Builder::new_current_thread()
+        }
         Command::Relay(_) | Command::Mirror(_) | Command::Move(_) | Command::Echo { .. } => {
             Builder::new_multi_thread()
         }
@@ -117,7 +119,9 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Mirror(options) => mirror::run(options, cli.quick, &launcher()?, report).await?,
         Command::Query(options) => query::run(options, cli.quick, &launcher()?, report).await?,
         Command::Move(options) => moves::run(options, cli.quick, &launcher()?, report).await?,
-        Command::Zookeeper(options) => zookeeper::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Zookeeper(options) => {
+            zookeeper::run(options, cli.quick, &launcher()?, report).await?
+        }
         Command::Load(options) => workload::run(options, report).await?,
         Command::Echo {
             listen,

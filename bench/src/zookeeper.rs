@@ -78,11 +78,20 @@ struct Benchmark<'a> {
     round: Duration,
 }
 
-pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
+pub(crate) async fn run(
+    options: &Options,
+    quick: bool,
+    launcher: &Launcher,
+    report: &Report,
+) -> Result<()> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
-    let (directories, sessions, round_ms) = if quick { (10, 500, 300) } else { (1000, 10_000, 1500) };
+    let (directories, sessions, round_ms) = if quick {
+        (10, 500, 300)
+    } else {
+        (1000, 10_000, 1500)
+    };
     let benchmark = Benchmark {
         options,
         launcher,
@@ -100,10 +109,14 @@ impl Benchmark<'_> {
     async fn local(&self) -> Result<()> {
         let ours = {
             let home = self.launcher.cluster(1, true).await?;
-            let gateway = self.gateway("us", &format!("[home]\n{}", endpoints(home.addresses()))).await?;
+            let gateway = self
+                .gateway("us", &format!("[home]\n{}", endpoints(home.addresses())))
+                .await?;
             self.measure_local(&gateway, home.pids().collect()).await?
         };
-        let theirs = self.measure_local(&self.zookeeper(1, "").await?, Vec::new()).await?;
+        let theirs = self
+            .measure_local(&self.zookeeper(1, "").await?, Vec::new())
+            .await?;
         self.compare(ours, theirs);
         Ok(())
     }
@@ -113,9 +126,18 @@ impl Benchmark<'_> {
             let home = self.launcher.cluster(1, true).await?;
             let hub = self.launcher.hub(&home, "").await?;
             let (wan, [listen]) = (udp_wan(hub.address, RTT)?, ports::free()?);
-            let link = self.launcher.link_table(&NodeCertificate::node("eu", "gateway"))?;
-            let near = self.gateway("us", &format!("[home]\n{}", endpoints(home.addresses()))).await?;
-            let far = self.gateway("eu", &format!("{link}hubs = ['{}']\nlisten = '{listen}'", wan.address())).await?;
+            let link = self
+                .launcher
+                .link_table(&NodeCertificate::node("eu", "gateway"))?;
+            let near = self
+                .gateway("us", &format!("[home]\n{}", endpoints(home.addresses())))
+                .await?;
+            let far = self
+                .gateway(
+                    "eu",
+                    &format!("{link}hubs = ['{}']\nlisten = '{listen}'", wan.address()),
+                )
+                .await?;
             let pids = Vec::from_iter(home.pids().chain([hub.process.id(), near.process.id()]));
             self.measure_wan(near.address, far.address, &pids).await?
         };
@@ -130,14 +152,21 @@ impl Benchmark<'_> {
         let wan = DelayProxy::start(quorum, RTT)?;
         let leader = self.zookeeper(1, &ensemble(quorum)).await?;
         let observer = self.zookeeper(2, &ensemble(wan.address())).await?;
-        let theirs = self.measure_wan(leader.address, observer.address, &[leader.process.id()]).await?;
+        let theirs = self
+            .measure_wan(leader.address, observer.address, &[leader.process.id()])
+            .await?;
         self.compare(ours, theirs);
         Ok(())
     }
 
     fn compare(&self, ours: Results, theirs: Results) {
         for ((name, unit, ours), (_, _, theirs)) in ours.0.into_iter().zip(theirs.0) {
-            self.report.compare(name, unit, [("meridian", ours), ("zookeeper", theirs)], Goal::None);
+            self.report.compare(
+                name,
+                unit,
+                [("meridian", ours), ("zookeeper", theirs)],
+                Goal::None,
+            );
         }
     }
 
@@ -147,19 +176,30 @@ impl Benchmark<'_> {
         let (mut results, nodes) = (Results::default(), self.directories * CHILDREN);
         let started = Instant::now();
         fill(server.address, self.directories).await?;
-        results.add(format!("create {nodes} nodes"), "s", started.elapsed().as_secs_f64());
+        results.add(
+            format!("create {nodes} nodes"),
+            "s",
+            started.elapsed().as_secs_f64(),
+        );
         self.report.progress("tree created");
         let mut clients = connect_all(server.address, vec![new_session(); self.sessions]).await?;
 
         for (name, request) in [("getData", get as fn(String) -> Request), ("setData", set)] {
-            let operation = async |client: &mut Client| call(client, request(random_path(self.directories))).await.map(drop);
+            let operation = async |client: &mut Client| {
+                call(client, request(random_path(self.directories)))
+                    .await
+                    .map(drop)
+            };
             let busy = &mut clients[..IN_FLIGHT];
             let (load, cpu) = self.best_round(name, &pids, busy, operation).await?;
             results.add_load(name, load);
             results.add(format!("{name}, CPU"), "µs", cpu);
         }
 
-        let watch = Request::AddWatch { path: path(0, 0), mode: 0 };
+        let watch = Request::AddWatch {
+            path: path(0, 0),
+            mode: 0,
+        };
         try_join_all(clients.iter_mut().map(|client| call(client, watch.clone()))).await?;
         let notify = async |watchers: &mut Vec<Client>| {
             call(&mut watchers[0], set(path(0, 0))).await?;
@@ -169,27 +209,54 @@ impl Benchmark<'_> {
             Ok(())
         };
         let mut watchers = [clients];
-        let (load, cpu) = self.best_round("watch", &pids, &mut watchers, notify).await?;
-        results.add(format!("notify {} watchers, p50", self.sessions), "ms", load.latency_ms.p50);
+        let (load, cpu) = self
+            .best_round("watch", &pids, &mut watchers, notify)
+            .await?;
+        results.add(
+            format!("notify {} watchers, p50", self.sessions),
+            "ms",
+            load.latency_ms.p50,
+        );
         results.add("watch event, CPU", "µs", cpu / self.sessions as f64);
         results.add("resident memory", "MiB", resident_mib(server.process.id())?);
-        results.add("resident memory, including etcd", "MiB", pids.into_iter().map(resident_mib).sum::<Result<f64>>()?);
+        results.add(
+            "resident memory, including etcd",
+            "MiB",
+            pids.into_iter().map(resident_mib).sum::<Result<f64>>()?,
+        );
         Ok(results)
     }
 
     /// `home` lists the ids of all processes in the home region, where `near` runs.
-    async fn measure_wan(&self, near: SocketAddr, far: SocketAddr, home: &[u32]) -> Result<Results> {
+    async fn measure_wan(
+        &self,
+        near: SocketAddr,
+        far: SocketAddr,
+        home: &[u32],
+    ) -> Result<Results> {
         let mut results = Results::default();
         fill(far, 1).await?;
         let mut clients = connect_all(far, vec![new_session(); CONTENDERS / 2]).await?;
-        for (name, request, count) in [("remote getData", get as fn(String) -> Request, 1), ("remote setData", set, clients.len())] {
-            let operation = async |client: &mut Client| call(client, request(random_path(1))).await.map(drop);
-            results.add_load(name, self.best_round(name, home, &mut clients[..count], operation).await?.0);
+        for (name, request, count) in [
+            ("remote getData", get as fn(String) -> Request, 1),
+            ("remote setData", set, clients.len()),
+        ] {
+            let operation =
+                async |client: &mut Client| call(client, request(random_path(1))).await.map(drop);
+            results.add_load(
+                name,
+                self.best_round(name, home, &mut clients[..count], operation)
+                    .await?
+                    .0,
+            );
         }
 
         call(&mut clients[0], create("/lock".to_owned(), PERSISTENT)).await?;
         clients.extend(connect_all(near, vec![new_session(); CONTENDERS / 2]).await?);
-        results.add_load("lock in two regions", contend(&mut clients, 3 * self.round).await?);
+        results.add_load(
+            "lock in two regions",
+            contend(&mut clients, 3 * self.round).await?,
+        );
 
         let mut sessions = vec![new_session(); self.sessions];
         for verb in ["connect", "reconnect"] {
@@ -199,7 +266,11 @@ impl Benchmark<'_> {
             results.add(&name, "s", started.elapsed().as_secs_f64());
             // Includes deferred work, such as checkpoints.
             tokio::time::sleep(self.round).await;
-            results.add(format!("{name}, CPU of the home"), "ms", cpu.micros_per(1)? / 1e3);
+            results.add(
+                format!("{name}, CPU of the home"),
+                "ms",
+                cpu.micros_per(1)? / 1e3,
+            );
             sessions = clients.into_iter().map(|client| client.session).collect();
         }
         Ok(results)
@@ -216,11 +287,16 @@ impl Benchmark<'_> {
         let mut rounds = Vec::new();
         for _ in 0..5 {
             let cpu = CpuTimer::start(pids.iter().copied())?;
-            let load = Schedule::For(self.round).run_with(clients, &operation).await?;
+            let load = Schedule::For(self.round)
+                .run_with(clients, &operation)
+                .await?;
             rounds.push((load, cpu.micros_per(load.operations)?));
             self.report.detail(name, load);
         }
-        rounds.into_iter().max_by(|a, b| a.0.per_second.total_cmp(&b.0.per_second)).context("no rounds")
+        rounds
+            .into_iter()
+            .max_by(|a, b| a.0.per_second.total_cmp(&b.0.per_second))
+            .context("no rounds")
     }
 
     async fn gateway(&self, region: &str, upstream: &str) -> Result<Server> {
@@ -230,7 +306,10 @@ impl Benchmark<'_> {
             "[gateway.zookeeper]\nlisten = '{address}'\nmax_session_timeout = '{SESSION_TIMEOUT_MS}ms'\n\
              [gateway.etcd]\nlisten = '127.0.0.1:0'\n[gateway.limits]\nconnections = {{ per_client = 32768, total = 32768 }}\n{upstream}"
         );
-        let process = self.launcher.node(&self.launcher.configure(region, "gateway", &tables)?).await?;
+        let process = self
+            .launcher
+            .node(&self.launcher.configure(region, "gateway", &tables)?)
+            .await?;
         Ok(Server { process, address })
     }
 
@@ -248,9 +327,24 @@ impl Benchmark<'_> {
         fs::write(dir.join("myid"), id.to_string())?;
         let mut java = Command::new("java");
         // The heap limit is the default of zkServer.sh.
-        java.args(["-Xmx1000m", "-cp", &self.options.class_path, "org.apache.zookeeper.server.quorum.QuorumPeerMain"]);
-        let mut process = self.launcher.spawn("zookeeper", java.arg(dir.join("zoo.cfg")))?;
-        let is_serving = || async move { within(Duration::from_secs(2), "a session", connect(address, new_session())).await?.map(drop) };
+        java.args([
+            "-Xmx1000m",
+            "-cp",
+            &self.options.class_path,
+            "org.apache.zookeeper.server.quorum.QuorumPeerMain",
+        ]);
+        let mut process = self
+            .launcher
+            .spawn("zookeeper", java.arg(dir.join("zoo.cfg")))?;
+        let is_serving = || async move {
+            within(
+                Duration::from_secs(2),
+                "a session",
+                connect(address, new_session()),
+            )
+            .await?
+            .map(drop)
+        };
         process.wait_ready(is_serving).await?;
         Ok(Server { process, address })
     }
@@ -260,20 +354,46 @@ impl Benchmark<'_> {
 async fn contend(clients: &mut [Client], duration: Duration) -> Result<Throughput> {
     let last_holder = Cell::new(String::new());
     let acquire_and_release = async |client: &mut Client| {
-        let own: String = call(client, create("/lock/n".to_owned(), EPHEMERAL_SEQUENTIAL)).await?.parse()?;
+        let own: String = call(client, create("/lock/n".to_owned(), EPHEMERAL_SEQUENTIAL))
+            .await?
+            .parse()?;
         loop {
-            let list = Request::GetChildren { path: "/lock".to_owned(), watch: false };
+            let list = Request::GetChildren {
+                path: "/lock".to_owned(),
+                watch: false,
+            };
             let names: Vec<String> = call(client, list).await?.parse()?;
             let paths = names.iter().map(|name| format!("/lock/{name}"));
-            let Some(path) = paths.filter(|path| *path < own).max() else { break };
-            if client.call(Request::GetData { path, watch: true }).await?.header.error != Error::NoNode as i32 {
+            let Some(path) = paths.filter(|path| *path < own).max() else {
+                break;
+            };
+            if client
+                .call(Request::GetData { path, watch: true })
+                .await?
+                .header
+                .error
+                != Error::NoNode as i32
+            {
                 client.next_event().await?;
             }
         }
-        ensure!(last_holder.replace(own.clone()) < own, "{own} got the lock out of order");
-        call(client, Request::Delete { path: own, version: ANY_VERSION }).await.map(drop)
+        ensure!(
+            last_holder.replace(own.clone()) < own,
+            "{own} got the lock out of order"
+        );
+        call(
+            client,
+            Request::Delete {
+                path: own,
+                version: ANY_VERSION,
+            },
+        )
+        .await
+        .map(drop)
     };
-    Schedule::For(duration).run_with(clients, acquire_and_release).await
+    Schedule::For(duration)
+        .run_with(clients, acquire_and_release)
+        .await
 }
 
 /// Creates each directory and its children with one multi.
@@ -284,22 +404,35 @@ async fn fill(address: SocketAddr, directories: usize) -> Result<()> {
         let operations = Operations(paths.map(|path| create(path, PERSISTENT)).collect());
         let mut client = connect(address, new_session()).await?;
         // The read fails if the multi was rolled back.
-        for request in [Request::Multi { operations }, get(path(directory, 0)), Request::CloseSession] {
+        for request in [
+            Request::Multi { operations },
+            get(path(directory, 0)),
+            Request::CloseSession,
+        ] {
             call(&mut client, request).await?;
         }
         Ok(())
     };
-    Schedule::Count(directories as u64).run(4, create_directory).await.map(drop)
+    Schedule::Count(directories as u64)
+        .run(4, create_directory)
+        .await
+        .map(drop)
 }
 
 fn new_session() -> ConnectRequest {
-    ConnectRequest { timeout_ms: SESSION_TIMEOUT_MS, password: vec![0; 16].into(), ..ConnectRequest::default() }
+    ConnectRequest {
+        timeout_ms: SESSION_TIMEOUT_MS,
+        password: vec![0; 16].into(),
+        ..ConnectRequest::default()
+    }
 }
 
 async fn connect(address: SocketAddr, session: ConnectRequest) -> Result<Client> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
-    let client = Client::connect(stream, session, false).await.context("cannot open a session")?;
+    let client = Client::connect(stream, session, false)
+        .await
+        .context("cannot open a session")?;
     ensure!(client.session.timeout_ms > 0, "the session has expired");
     Ok(client)
 }
@@ -313,14 +446,23 @@ async fn connect_all(address: SocketAddr, sessions: Vec<ConnectRequest>) -> Resu
         clients.borrow_mut().push(client);
         Ok(())
     };
-    Schedule::Count(sessions.len() as u64).run(CONNECTS_IN_FLIGHT, open).await?;
+    Schedule::Count(sessions.len() as u64)
+        .run(CONNECTS_IN_FLIGHT, open)
+        .await?;
     Ok(clients.into_inner())
 }
 
 async fn call(client: &mut Client, request: Request) -> Result<Response> {
     let opcode = request.tag();
-    let response = client.call(request).await.with_context(|| format!("operation {opcode} got no reply"))?;
-    ensure!(response.header.error == 0, "operation {opcode} failed with {}", response.header.error);
+    let response = client
+        .call(request)
+        .await
+        .with_context(|| format!("operation {opcode} got no reply"))?;
+    ensure!(
+        response.header.error == 0,
+        "operation {opcode} failed with {}",
+        response.header.error
+    );
     Ok(response)
 }
 
@@ -333,7 +475,14 @@ fn random_path(directories: usize) -> String {
 }
 
 fn create(path: String, flags: i32) -> Request {
-    Request::Create { node: NewNode { path, data: Some(VALUE.into()), acl: Acl::world(Acl::ALL), flags } }
+    Request::Create {
+        node: NewNode {
+            path,
+            data: Some(VALUE.into()),
+            acl: Acl::world(Acl::ALL),
+            flags,
+        },
+    }
 }
 
 fn get(path: String) -> Request {
@@ -341,5 +490,9 @@ fn get(path: String) -> Request {
 }
 
 fn set(path: String) -> Request {
-    Request::SetData { path, data: Some(VALUE.into()), version: ANY_VERSION }
+    Request::SetData {
+        path,
+        data: Some(VALUE.into()),
+        version: ANY_VERSION,
+    }
 }

@@ -424,7 +424,11 @@ impl<'a> Promotion<'a> {
                 expect: vec![modified_at(GUARD, guard.mod_revision)],
                 ops: vec![put_op(GUARD, guard.value.to_vec())],
             }];
-            if retried(|| self.standby.step(&steps)).await?.committed_step.is_some() {
+            if retried(|| self.standby.step(&steps))
+                .await?
+                .committed_step
+                .is_some()
+            {
                 return Ok(());
             }
         }

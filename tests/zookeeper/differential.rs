@@ -12,9 +12,14 @@ use meridian_gateway_zookeeper::{
     client::{Client, Response},
     digest_identity,
     jute::{Decode, Encode, Raw, decode},
-    proto::{Acl, ConnectRequest, Identity, MultiHeader, NewNode, Operations, Request, Stat, WatchLists},
+    proto::{
+        Acl, ConnectRequest, Identity, MultiHeader, NewNode, Operations, Request, Stat, WatchLists,
+    },
 };
-use tokio::{io::{AsyncReadExt, AsyncWriteExt}, net::TcpStream};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
 
 use crate::fixture::*;
 
@@ -39,14 +44,24 @@ async fn replies_and_events_match_zookeeper() -> Result<()> {
     let (first, end) = seeds.split_once("..").context("expected FIRST..END")?;
     for seeds in Vec::from_iter(first.parse::<u64>()?..end.parse()?).chunks(16) {
         let sequences = seeds.iter().map(|&seed| async move {
-            compare_sequence(seed, [zookeeper.address; 2], [a, b]).await.with_context(|| format!("seed {seed}"))
+            compare_sequence(seed, [zookeeper.address; 2], [a, b])
+                .await
+                .with_context(|| format!("seed {seed}"))
         });
-        let failures = Vec::from_iter(join_all(sequences).await.into_iter().filter_map(Result::err));
+        let failures = Vec::from_iter(
+            join_all(sequences)
+                .await
+                .into_iter()
+                .filter_map(Result::err),
+        );
         failures.iter().for_each(|failure| println!("{failure:#}"));
         ensure!(failures.is_empty(), "{} sequences differ", failures.len());
     }
     for gateway in [one, other].iter_mut() {
-        ensure!(!gateway.process().log().contains("unexpected write"), "the gateways computed different trees");
+        ensure!(
+            !gateway.process().log().contains("unexpected write"),
+            "the gateways computed different trees"
+        );
     }
     Ok(())
 }
@@ -55,21 +70,43 @@ async fn replies_and_events_match_zookeeper() -> Result<()> {
 enum Step {
     Send(Vec<Request>),
     /// Resumes the session on a server, and restores watches on these paths as of an earlier step.
-    Reconnect { server: usize, steps_ago: usize, data: String, children: String },
+    Reconnect {
+        server: usize,
+        steps_ago: usize,
+        data: String,
+        children: String,
+    },
     NewSession,
 }
 
-async fn compare_sequence(seed: u64, zookeeper: [SocketAddr; 2], gateways: [SocketAddr; 2]) -> Result<()> {
-    let mut generator = Generator { rng: Rng::with_seed(seed), root: format!("/{seed}"), client: 0 };
+async fn compare_sequence(
+    seed: u64,
+    zookeeper: [SocketAddr; 2],
+    gateways: [SocketAddr; 2],
+) -> Result<()> {
+    let mut generator = Generator {
+        rng: Rng::with_seed(seed),
+        root: format!("/{seed}"),
+        client: 0,
+    };
     let (mut expected, mut actual) = tokio::try_join!(Side::new(zookeeper), Side::new(gateways))?;
     let mut step = Step::Send(vec![create(&generator.root, PERSISTENT)]);
     let mut history = String::new();
     for _ in 0..STEPS {
         let client = generator.client;
-        let (theirs, ours) = tokio::try_join!(expected.perform(client, &step), actual.perform(client, &step))?;
+        let (theirs, ours) = tokio::try_join!(
+            expected.perform(client, &step),
+            actual.perform(client, &step)
+        )?;
         history += &format!("client {client}: {step:?}\n");
-        ensure!(theirs == ours, "{history}ZooKeeper: {theirs:?}\nMeridian:  {ours:?}");
-        ensure!(expected.zxids.values().eq(actual.zxids.values()), "{history}the zxids are in a different order");
+        ensure!(
+            theirs == ours,
+            "{history}ZooKeeper: {theirs:?}\nMeridian:  {ours:?}"
+        );
+        ensure!(
+            expected.zxids.values().eq(actual.zxids.values()),
+            "{history}the zxids are in a different order"
+        );
         step = generator.step();
     }
     Ok(())
@@ -87,7 +124,12 @@ struct Side {
 impl Side {
     async fn new(servers: [SocketAddr; 2]) -> Result<Self> {
         let clients = try_join_all((0..CLIENTS).map(|index| connect(servers[index % 2]))).await?;
-        Ok(Self { servers, clients, zxids: BTreeMap::new(), zxid_after_step: Vec::new() })
+        Ok(Self {
+            servers,
+            clients,
+            zxids: BTreeMap::new(),
+            zxid_after_step: Vec::new(),
+        })
     }
 
     /// Returns a description of all replies and events.
@@ -97,18 +139,50 @@ impl Side {
             Step::Send(requests) => {
                 let mut zxid = client.session.last_zxid;
                 for (request, response) in requests.iter().zip(client.pipeline(requests).await?) {
-                    let Response { header, mut body, events_before } = response;
-                    ensure!(header.zxid >= zxid || matches!(request, Request::Auth { .. }), "the zxid decreased");
+                    let Response {
+                        header,
+                        mut body,
+                        events_before,
+                    } = response;
+                    ensure!(
+                        header.zxid >= zxid || matches!(request, Request::Auth { .. }),
+                        "the zxid decreased"
+                    );
                     zxid = header.zxid;
-                    let result = if header.error == 0 { self.describe(request.tag(), &mut body)? } else { String::new() };
-                    seen.push(format!("xid {} error {} after {events_before} events: {result} {body:?}", header.xid, header.error));
+                    let result = if header.error == 0 {
+                        self.describe(request.tag(), &mut body)?
+                    } else {
+                        String::new()
+                    };
+                    seen.push(format!(
+                        "xid {} error {} after {events_before} events: {result} {body:?}",
+                        header.xid, header.error
+                    ));
                 }
             }
-            Step::Reconnect { server, steps_ago, data, children } => {
+            Step::Reconnect {
+                server,
+                steps_ago,
+                data,
+                children,
+            } => {
                 *client = open(self.servers[*server], &client.session, false).await?;
-                let last_zxid = *self.zxid_after_step.iter().nth_back(*steps_ago).unwrap_or(&0);
-                let lists = WatchLists { last_zxid, data: vec![data.clone()], children: vec![children.clone()], exists: Vec::new() };
-                seen.push(run(client, &[Request::SetWatches { lists }]).await?[0].events_before.to_string());
+                let last_zxid = *self
+                    .zxid_after_step
+                    .iter()
+                    .nth_back(*steps_ago)
+                    .unwrap_or(&0);
+                let lists = WatchLists {
+                    last_zxid,
+                    data: vec![data.clone()],
+                    children: vec![children.clone()],
+                    exists: Vec::new(),
+                };
+                seen.push(
+                    run(client, &[Request::SetWatches { lists }]).await?[0]
+                        .events_before
+                        .to_string(),
+                );
             }
             Step::NewSession => {
                 run(client, &[Request::CloseSession]).await?;
@@ -139,14 +213,21 @@ impl Side {
             -1 => i32::decode(body)?.to_string(),
             1 => decode(body)?,
             3 | 5 | 7 => self.stat(body)?,
-            4 | 15 | 19 | 21 => format!("{:?} {}", Option::<Bytes>::decode(body)?, self.stat(body)?),
+            4 | 15 | 19 | 21 => {
+                format!("{:?} {}", Option::<Bytes>::decode(body)?, self.stat(body)?)
+            }
             6 => sorted::<(i32, (String, String))>(body)? + &self.stat(body)?,
             8 | 103 => sorted::<String>(body)?,
             12 => sorted::<String>(body)? + &self.stat(body)?,
             107 => sorted::<(String, String)>(body)?,
             14 | 22 => {
                 let mut text = String::new();
-                while let MultiHeader { opcode, error, done: false } = decode(body)? {
+                while let MultiHeader {
+                    opcode,
+                    error,
+                    done: false,
+                } = decode(body)?
+                {
                     text += &format!("({opcode} {error} {})", self.describe(opcode, body)?);
                 }
                 text
@@ -161,12 +242,19 @@ impl Side {
             let next = self.zxids.len() as i64;
             *zxid = *self.zxids.entry(*zxid).or_insert(next);
         }
-        ensure!(stat.mtime == stat.ctime || (stat.version > 0 && stat.mtime > stat.ctime), "{stat:?}");
+        ensure!(
+            stat.mtime == stat.ctime || (stat.version > 0 && stat.mtime > stat.ctime),
+            "{stat:?}"
+        );
         let now = SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64;
         for time in [&mut stat.ctime, &mut stat.mtime] {
             *time = (now - *time) / 600_000;
         }
-        if let Some(owner) = self.clients.iter().position(|client| client.session.session == stat.ephemeral_owner) {
+        if let Some(owner) = self
+            .clients
+            .iter()
+            .position(|client| client.session.session == stat.ephemeral_owner)
+        {
             stat.ephemeral_owner = owner as i64 + 1;
         }
         Ok(format!("{stat:?}"))
@@ -188,13 +276,20 @@ impl Generator {
         self.client = self.rng.usize(..CLIENTS);
         match self.rng.u8(..30) {
             0 => Step::NewSession,
-            1 | 2 if self.client != PERSISTENT_WATCHER => {
-                Step::Reconnect { server: self.rng.usize(..2), steps_ago: self.rng.usize(..6), data: self.path(), children: self.path() }
-            }
+            1 | 2 if self.client != PERSISTENT_WATCHER => Step::Reconnect {
+                server: self.rng.usize(..2),
+                steps_ago: self.rng.usize(..6),
+                data: self.path(),
+                children: self.path(),
+            },
             // ZooKeeper answers a login ahead of earlier requests, so it is sent alone.
             3 | 4 => Step::Send(vec![login(self.pick(&USERS))]),
             // ZooKeeper may check the writes directly behind this one against the previous ACL.
-            5..9 => Step::Send(vec![Request::SetAcl { path: self.path(), acl: self.acl(), version: self.pick(&[-1, 0, 1]) }]),
+            5..9 => Step::Send(vec![Request::SetAcl {
+                path: self.path(),
+                acl: self.acl(),
+                version: self.pick(&[-1, 0, 1]),
+            }]),
             _ => Step::Send(self.several(1, Self::request)),
         }
     }
@@ -204,9 +299,24 @@ impl Generator {
     }
 
     fn path(&mut self) -> String {
-        let odd = ["/", "/a/", "//a", "/.", "/a/..", "/\0", "/\u{1}", "/é", "/\u{e000}", "/a0000000001"];
+        let odd = [
+            "/",
+            "/a/",
+            "//a",
+            "/.",
+            "/a/..",
+            "/\0",
+            "/\u{1}",
+            "/é",
+            "/\u{e000}",
+            "/a0000000001",
+        ];
         let known = self.rng.usize(2..=PATHS.len());
-        let suffix = if self.rng.u8(..15) == 0 { self.pick(&odd) } else { self.pick(&PATHS[..known]) };
+        let suffix = if self.rng.u8(..15) == 0 {
+            self.pick(&odd)
+        } else {
+            self.pick(&PATHS[..known])
+        };
         format!("{}{suffix}", self.root)
     }
 
@@ -216,35 +326,75 @@ impl Generator {
         }
         self.several(0, |this| {
             let (scheme, id) = match this.rng.u8(..12) {
-                0 => this.pick(&[("world", "me"), ("digest", "ann"), ("ip", "host"), ("other", "x")]),
-                _ => this.pick(&[("world", "anyone"), ("auth", ""), ("ip", "127.0.0.0/8"), ("ip", "10.0.0.1")]),
+                0 => this.pick(&[
+                    ("world", "me"),
+                    ("digest", "ann"),
+                    ("ip", "host"),
+                    ("other", "x"),
+                ]),
+                _ => this.pick(&[
+                    ("world", "anyone"),
+                    ("auth", ""),
+                    ("ip", "127.0.0.0/8"),
+                    ("ip", "10.0.0.1"),
+                ]),
             };
             let user = digest_identity(this.pick(&USERS).as_bytes());
-            Acl { permissions: this.rng.i32(0..32), identity: if this.rng.u8(..3) == 0 { user } else { Identity::new(scheme, id) } }
+            Acl {
+                permissions: this.rng.i32(0..32),
+                identity: if this.rng.u8(..3) == 0 {
+                    user
+                } else {
+                    Identity::new(scheme, id)
+                },
+            }
         })
     }
 
     /// Returns a write that is valid both alone and in a multi.
     fn write(&mut self) -> Request {
         let (mut path, version) = (self.path(), self.pick(&[-1, -1, -1, 0, 1, 2]));
-        let data = self.pick(&[None, Some(""), Some("x"), Some("longer")]).map(Bytes::from);
+        let data = self
+            .pick(&[None, Some(""), Some("x"), Some("longer")])
+            .map(Bytes::from);
         if path == self.root {
             path += "/b";
         }
-        let node = NewNode { path: path.clone(), data: data.clone(), acl: self.acl(), flags: self.pick(&[0, 0, 0, 0, 1, 2, 3]) };
+        let node = NewNode {
+            path: path.clone(),
+            data: data.clone(),
+            acl: self.acl(),
+            flags: self.pick(&[0, 0, 0, 0, 1, 2, 3]),
+        };
         match self.rng.u8(..12) {
             0..4 => Request::Create { node },
-            4 => Request::CreateContainer { node: NewNode { flags: 4, ..node } },
-            5 => Request::CreateTtl { node: NewNode { flags: self.pick(&[5, 6]), ..node }, ttl_ms: self.pick(&[0, 1 << 30, 1 << 30]) },
+            4 => Request::CreateContainer {
+                node: NewNode { flags: 4, ..node },
+            },
+            5 => Request::CreateTtl {
+                node: NewNode {
+                    flags: self.pick(&[5, 6]),
+                    ..node
+                },
+                ttl_ms: self.pick(&[0, 1 << 30, 1 << 30]),
+            },
             6..9 => Request::Delete { path, version },
-            _ => Request::SetData { path, data, version },
+            _ => Request::SetData {
+                path,
+                data,
+                version,
+            },
         }
     }
 
     fn request(&mut self) -> Request {
         let (path, is_persistent) = (self.path(), self.client == PERSISTENT_WATCHER);
         let watch = !is_persistent && self.rng.bool();
-        let kind = if is_persistent { 3 } else { self.rng.i32(1..=3) };
+        let kind = if is_persistent {
+            3
+        } else {
+            self.rng.i32(1..=3)
+        };
         match self.rng.u8(..30) {
             0 | 1 => Request::Exists { path, watch },
             2 | 3 => Request::GetData { path, watch },
@@ -256,16 +406,24 @@ impl Generator {
             12 => Request::WhoAmI,
             // No `CheckWatches`: in ZooKeeper 3.8.0 it also finds the watches of other clients.
             13 | 14 => Request::RemoveWatches { path, kind },
-            15..18 if is_persistent => Request::AddWatch { mode: i32::from(!path.ends_with('b')), path },
+            15..18 if is_persistent => Request::AddWatch {
+                mode: i32::from(!path.ends_with('b')),
+                path,
+            },
             18 => Request::MultiRead {
-                operations: Operations(self.several(0, |this| match (this.path(), this.rng.bool()) {
-                    (path, true) => get(&path),
-                    (path, false) => Request::GetChildren { path, watch: false },
+                operations: Operations(self.several(0, |this| {
+                    match (this.path(), this.rng.bool()) {
+                        (path, true) => get(&path),
+                        (path, false) => Request::GetChildren { path, watch: false },
+                    }
                 })),
             },
             19..23 => Request::Multi {
                 operations: Operations(self.several(0, |this| match this.rng.u8(..6) {
-                    0 => Request::Check { path: this.path(), version: this.pick(&[-1, 0, 1]) },
+                    0 => Request::Check {
+                        path: this.path(),
+                        version: this.pick(&[-1, 0, 1]),
+                    },
                     _ => this.write(),
                 })),
             },
@@ -278,11 +436,28 @@ impl Generator {
 }
 
 async fn compare_handshakes(zookeeper: SocketAddr, gateway: SocketAddr) -> Result<()> {
-    let unknown = ConnectRequest { session: 77, ..new_session(5000) };
-    let from_the_future = ConnectRequest { last_zxid: 1 << 50, ..new_session(5000) };
-    let rejected = [frame(&unknown), frame(from_the_future), frame(0), b"what".into(), b"wchp".into(), vec![0xff; 4]];
+    let unknown = ConnectRequest {
+        session: 77,
+        ..new_session(5000)
+    };
+    let from_the_future = ConnectRequest {
+        last_zxid: 1 << 50,
+        ..new_session(5000)
+    };
+    let rejected = [
+        frame(&unknown),
+        frame(from_the_future),
+        frame(0),
+        b"what".into(),
+        b"wchp".into(),
+        vec![0xff; 4],
+    ];
     for input in rejected {
-        assert_eq!(send_raw(gateway, &input).await?, send_raw(zookeeper, &input).await?, "{input:?}");
+        assert_eq!(
+            send_raw(gateway, &input).await?,
+            send_raw(zookeeper, &input).await?,
+            "{input:?}"
+        );
     }
     for input in [frame(new_session(5000)), frame((new_session(99_000), true))] {
         // The length, the protocol version and the timeout.
@@ -299,9 +474,25 @@ async fn compare_handshakes(zookeeper: SocketAddr, gateway: SocketAddr) -> Resul
 
 /// Truncates requests at every length, and sends invalid lengths, opcodes and arguments.
 async fn compare_malformed_requests(zookeeper: SocketAddr, gateway: SocketAddr) -> Result<()> {
-    let multi = |operation| Request::Multi { operations: Operations(vec![operation]) };
-    let mut inputs = vec![vec![0xff; 4], vec![0, 0x20, 0, 0], frame((1, 71)), frame(((1, 4), -2)), frame(((1, 4), i32::MAX))];
-    for request in [create("/m", 0), get("/m"), multi(delete("/m")), sync(), Request::SetWatches { lists: WatchLists::default() }] {
+    let multi = |operation| Request::Multi {
+        operations: Operations(vec![operation]),
+    };
+    let mut inputs = vec![
+        vec![0xff; 4],
+        vec![0, 0x20, 0, 0],
+        frame((1, 71)),
+        frame(((1, 4), -2)),
+        frame(((1, 4), i32::MAX)),
+    ];
+    for request in [
+        create("/m", 0),
+        get("/m"),
+        multi(delete("/m")),
+        sync(),
+        Request::SetWatches {
+            lists: WatchLists::default(),
+        },
+    ] {
         let encoded = (1, request).to_bytes();
         inputs.extend((0..encoded.len()).map(|length| frame(Raw(&encoded[..length]))));
     }
@@ -309,10 +500,27 @@ async fn compare_malformed_requests(zookeeper: SocketAddr, gateway: SocketAddr) 
         create("/m", 5),
         create("/m", 99),
         multi(multi(sync())),
-        Request::AddWatch { path: "/".to_owned(), mode: 9 },
-        Request::Auth { kind: 0, scheme: "other".to_owned(), credentials: Bytes::new() },
+        Request::AddWatch {
+            path: "/".to_owned(),
+            mode: 9,
+        },
+        Request::Auth {
+            kind: 0,
+            scheme: "other".to_owned(),
+            credentials: Bytes::new(),
+        },
     ];
-    for path in ["", "/", "m", "/😀", "//", "//zookeeper", "/zookeeper", "/zookeeper/", "/zookeeper/config"] {
+    for path in [
+        "",
+        "/",
+        "m",
+        "/😀",
+        "//",
+        "//zookeeper",
+        "/zookeeper",
+        "/zookeeper/",
+        "/zookeeper/config",
+    ] {
         invalid.extend([create(path, 0), delete(path), get(path)]);
     }
     inputs.extend(invalid.iter().map(|request| frame((1, request))));

@@ -9,10 +9,17 @@ use meridian_gateway_zookeeper::{
     jute::{Encode, encode_frame},
     proto::{Acl, ConnectRequest, NewNode, Request},
 };
-use meridian_testkit::{Etcd, Release, ports, process::Process, wait::{TIMEOUT, eventually, within}};
+use meridian_testkit::{
+    Etcd, Release, ports,
+    process::Process,
+    wait::{TIMEOUT, eventually, within},
+};
 use meridian_tests::gateway::{Gateway, GatewayPlan};
 use tempfile::TempDir;
-use tokio::{io::{AsyncReadExt, AsyncWriteExt}, net::TcpStream};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
 
 pub(crate) const SUPERUSER: &str = "super:secret";
 pub(crate) const PERSISTENT: i32 = 0;
@@ -22,7 +29,12 @@ pub(crate) const SEQUENTIAL: i32 = 2;
 /// Returns a command that runs Java with ZooKeeper's classes. `cargo xtask setup` installs both.
 pub(crate) fn java() -> Command {
     let mut command = Command::new("java");
-    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", "/usr/share/java/zookeeper.jar"]);
+    command.args([
+        "-XX:TieredStopAtLevel=1",
+        "-XX:+UseSerialGC",
+        "-cp",
+        "/usr/share/java/zookeeper.jar",
+    ]);
     command
 }
 
@@ -47,15 +59,24 @@ impl ZooKeeper {
         );
         fs::write(&config, settings)?;
         let mut command = java();
-        command.args(["-Dznode.container.checkIntervalMs=86400000", "org.apache.zookeeper.server.ZooKeeperServerMain"]);
-        let mut process = Process::spawn("ZooKeeper", command.arg(config), &dir.path().join("log"))?;
+        command.args([
+            "-Dznode.container.checkIntervalMs=86400000",
+            "org.apache.zookeeper.server.ZooKeeperServerMain",
+        ]);
+        let mut process =
+            Process::spawn("ZooKeeper", command.arg(config), &dir.path().join("log"))?;
         let is_serving = || async move {
-            let reply = within(Duration::from_secs(2), "srvr", send_raw(address, b"srvr")).await??;
+            let reply =
+                within(Duration::from_secs(2), "srvr", send_raw(address, b"srvr")).await??;
             ensure!(reply.starts_with(b"Zookeeper version"), "not serving");
             Ok(())
         };
         process.wait_ready(is_serving).await?;
-        Ok(Self { address, _process: process, _dir: dir })
+        Ok(Self {
+            address,
+            _process: process,
+            _dir: dir,
+        })
     }
 }
 
@@ -67,12 +88,25 @@ pub(crate) async fn start_etcd() -> Result<Etcd> {
 pub(crate) async fn start_gateway(home: String, settings: &str) -> Result<(Gateway, SocketAddr)> {
     let [address] = ports::free()?;
     let digest = digest_identity(SUPERUSER.as_bytes()).id;
-    let tables = format!("[gateway.zookeeper]\nlisten = \"{address}\"\nsuper_digest = \"{digest}\"\nmin_session_timeout = \"1s\"\n{settings}");
-    Ok((Gateway::start(&GatewayPlan { tables, ..GatewayPlan::new(vec![home]) }).await?, address))
+    let tables = format!(
+        "[gateway.zookeeper]\nlisten = \"{address}\"\nsuper_digest = \"{digest}\"\nmin_session_timeout = \"1s\"\n{settings}"
+    );
+    Ok((
+        Gateway::start(&GatewayPlan {
+            tables,
+            ..GatewayPlan::new(vec![home])
+        })
+        .await?,
+        address,
+    ))
 }
 
 pub(crate) fn new_session(timeout_ms: i32) -> ConnectRequest {
-    ConnectRequest { timeout_ms, password: vec![0; 16].into(), ..ConnectRequest::default() }
+    ConnectRequest {
+        timeout_ms,
+        password: vec![0; 16].into(),
+        ..ConnectRequest::default()
+    }
 }
 
 pub(crate) async fn connect(address: SocketAddr) -> Result<Client> {
@@ -80,12 +114,20 @@ pub(crate) async fn connect(address: SocketAddr) -> Result<Client> {
 }
 
 /// Opens or resumes a session. Like any client, it tries again if the server closes the connection.
-pub(crate) async fn open(address: SocketAddr, session: &ConnectRequest, allow_read_only: bool) -> Result<Client> {
-    eventually(TIMEOUT, "the server accepts the connection", || async move {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        Client::connect(stream, session.clone(), allow_read_only).await
-    })
+pub(crate) async fn open(
+    address: SocketAddr,
+    session: &ConnectRequest,
+    allow_read_only: bool,
+) -> Result<Client> {
+    eventually(
+        TIMEOUT,
+        "the server accepts the connection",
+        || async move {
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            Client::connect(stream, session.clone(), allow_read_only).await
+        },
+    )
     .await
 }
 
@@ -94,7 +136,12 @@ pub(crate) async fn send_raw(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8
     let (mut stream, mut reply) = (TcpStream::connect(address).await?, Vec::new());
     stream.write_all(bytes).await?;
     // A reset ends the reply as well.
-    let _ = within(TIMEOUT, "the server closes the connection", stream.read_to_end(&mut reply)).await?;
+    let _ = within(
+        TIMEOUT,
+        "the server closes the connection",
+        stream.read_to_end(&mut reply),
+    )
+    .await?;
     Ok(reply)
 }
 
@@ -102,7 +149,11 @@ pub(crate) async fn send_raw(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8
 pub(crate) async fn run(client: &mut Client, requests: &[Request]) -> Result<Vec<Response>> {
     let responses = client.pipeline(requests).await?;
     for (index, response) in responses.iter().enumerate() {
-        ensure!(response.header.error == 0, "request {index} failed with {}", response.header.error);
+        ensure!(
+            response.header.error == 0,
+            "request {index} failed with {}",
+            response.header.error
+        );
     }
     Ok(responses)
 }
@@ -119,29 +170,51 @@ pub(crate) fn frame(message: impl Encode) -> Vec<u8> {
 }
 
 pub(crate) fn node(path: &str, flags: i32) -> NewNode {
-    NewNode { path: path.to_owned(), data: Some("value".into()), acl: Acl::world(Acl::ALL), flags }
+    NewNode {
+        path: path.to_owned(),
+        data: Some("value".into()),
+        acl: Acl::world(Acl::ALL),
+        flags,
+    }
 }
 
 pub(crate) fn create(path: &str, flags: i32) -> Request {
-    Request::Create { node: node(path, flags) }
+    Request::Create {
+        node: node(path, flags),
+    }
 }
 
 pub(crate) fn delete(path: &str) -> Request {
-    Request::Delete { path: path.to_owned(), version: -1 }
+    Request::Delete {
+        path: path.to_owned(),
+        version: -1,
+    }
 }
 
 pub(crate) fn get(path: &str) -> Request {
-    Request::GetData { path: path.to_owned(), watch: false }
+    Request::GetData {
+        path: path.to_owned(),
+        watch: false,
+    }
 }
 
 pub(crate) fn watch(path: &str) -> Request {
-    Request::Exists { path: path.to_owned(), watch: true }
+    Request::Exists {
+        path: path.to_owned(),
+        watch: true,
+    }
 }
 
 pub(crate) fn sync() -> Request {
-    Request::Sync { path: "/".to_owned() }
+    Request::Sync {
+        path: "/".to_owned(),
+    }
 }
 
 pub(crate) fn login(credentials: &'static str) -> Request {
-    Request::Auth { kind: 0, scheme: "digest".to_owned(), credentials: credentials.into() }
+    Request::Auth {
+        kind: 0,
+        scheme: "digest".to_owned(),
+        credentials: credentials.into(),
+    }
 }

@@ -15,25 +15,81 @@ use crate::fixture::*;
 #[tokio::test]
 async fn requests_beyond_a_limit_fail_and_write_nothing() -> Result<()> {
     let (etcd, [http]) = (start_etcd().await?, ports::free()?);
-    let settings = format!("http = \"{http}\"\n[gateway.limits]\nwatches = {{ per_client = 10, total = 100 }}");
+    let settings = format!(
+        "http = \"{http}\"\n[gateway.limits]\nwatches = {{ per_client = 10, total = 100 }}"
+    );
     let (gateway, address) = start_gateway(etcd.endpoint(0), &settings).await?;
     let mut client = connect(address).await?;
-    let multi = |count| Request::Multi { operations: Operations(vec![create("/n", SEQUENTIAL); count]) };
-    assert_eq!(client.call(multi(8000)).await?.parse::<MultiHeader>()?.opcode, -1);
-    assert_eq!(code(&mut client, create("/zookeeper/config/x", PERSISTENT)).await?, Error::NoAuth as i32);
-    assert_eq!(code(&mut client, Request::Import { node: node("/x", 0), stat: Default::default() }).await?, Error::NoAuth as i32);
+    let multi = |count| Request::Multi {
+        operations: Operations(vec![create("/n", SEQUENTIAL); count]),
+    };
+    assert_eq!(
+        client
+            .call(multi(8000))
+            .await?
+            .parse::<MultiHeader>()?
+            .opcode,
+        -1
+    );
+    assert_eq!(
+        code(&mut client, create("/zookeeper/config/x", PERSISTENT)).await?,
+        Error::NoAuth as i32
+    );
+    assert_eq!(
+        code(
+            &mut client,
+            Request::Import {
+                node: node("/x", 0),
+                stat: Default::default()
+            }
+        )
+        .await?,
+        Error::NoAuth as i32
+    );
     assert_eq!(gateway.connect()?.revision().await?, 1);
 
-    assert_eq!(client.call(multi(3000)).await?.parse::<MultiHeader>()?.opcode, 1);
-    let large = NewNode { data: Some(vec![1; 1_048_000].into()), ..node("/large", PERSISTENT) };
-    run(&mut client, &[Request::Create { node: large }, get("/large")]).await?;
-    let too_much = Request::MultiRead { operations: Operations(vec![get("/large"); 1000]) };
-    assert_eq!(code(&mut client, too_much).await?, Error::Marshalling as i32);
-    let watches = client.pipeline(&Vec::from_iter((0..10).map(|number| watch(&format!("/n{number:010}"))))).await?;
-    assert_eq!((watches[8].header.error, watches[9].header.error), (0, Error::Throttled as i32));
+    assert_eq!(
+        client
+            .call(multi(3000))
+            .await?
+            .parse::<MultiHeader>()?
+            .opcode,
+        1
+    );
+    let large = NewNode {
+        data: Some(vec![1; 1_048_000].into()),
+        ..node("/large", PERSISTENT)
+    };
+    run(
+        &mut client,
+        &[Request::Create { node: large }, get("/large")],
+    )
+    .await?;
+    let too_much = Request::MultiRead {
+        operations: Operations(vec![get("/large"); 1000]),
+    };
+    assert_eq!(
+        code(&mut client, too_much).await?,
+        Error::Marshalling as i32
+    );
+    let watches = client
+        .pipeline(&Vec::from_iter(
+            (0..10).map(|number| watch(&format!("/n{number:010}"))),
+        ))
+        .await?;
+    assert_eq!(
+        (watches[8].header.error, watches[9].header.error),
+        (0, Error::Throttled as i32)
+    );
 
     let figures = plain_http::get(http, "/commands/mntr").await?.json()?;
-    assert_eq!((figures["znode_count"].as_i64(), figures["watch_count"].as_i64()), (Some(3006), Some(9)));
+    assert_eq!(
+        (
+            figures["znode_count"].as_i64(),
+            figures["watch_count"].as_i64()
+        ),
+        (Some(3006), Some(9))
+    );
     assert_eq!(plain_http::get(http, "/commands/dump").await?.status, 403);
     Ok(())
 }
@@ -43,30 +99,60 @@ async fn client_certificate_is_an_x509_identity_also_for_imports() -> Result<()>
     let etcd = start_etcd().await?;
     let ca = Authority::new(etcd.dir(), "ca")?;
     let server = ca.issue("server")?;
-    let settings = format!("[gateway.zookeeper.tls]\ncert = {:?}\nkey = {:?}\nclient_ca = {:?}", server.cert, server.key, ca.file());
+    let settings = format!(
+        "[gateway.zookeeper.tls]\ncert = {:?}\nkey = {:?}\nclient_ca = {:?}",
+        server.cert,
+        server.key,
+        ca.file()
+    );
     let (_gateway, address) = start_gateway(etcd.endpoint(0), &settings).await?;
     let connect_as = async |user| {
         let (files, mut roots) = (ca.issue_user(user)?, rustls::RootCertStore::empty());
         roots.add(CertificateDer::from_pem_file(ca.file())?)?;
-        let (chain, key) = (vec![CertificateDer::from_pem_file(files.cert)?], PrivateKeyDer::from_pem_file(files.key)?);
-        let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key)?;
+        let (chain, key) = (
+            vec![CertificateDer::from_pem_file(files.cert)?],
+            PrivateKeyDer::from_pem_file(files.key)?,
+        );
+        let config = rustls::ClientConfig::builder()
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, key)?;
         let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config));
-        let stream = connector.connect(address.ip().into(), TcpStream::connect(address).await?).await?;
+        let stream = connector
+            .connect(address.ip().into(), TcpStream::connect(address).await?)
+            .await?;
         anyhow::Ok(Client::connect(stream, new_session(40_000), false).await?)
     };
-    let acl = vec![Acl { permissions: Acl::ALL, identity: Identity::new("x509", "CN=ann") }];
-    let private = Request::Create { node: NewNode { acl, ..node("/private", PERSISTENT) } };
+    let acl = vec![Acl {
+        permissions: Acl::ALL,
+        identity: Identity::new("x509", "CN=ann"),
+    }];
+    let private = Request::Create {
+        node: NewNode {
+            acl,
+            ..node("/private", PERSISTENT)
+        },
+    };
     run(&mut connect_as("ann").await?, &[private, get("/private")]).await?;
-    assert_eq!(code(&mut connect_as("bob").await?, get("/private")).await?, Error::NoAuth as i32);
+    assert_eq!(
+        code(&mut connect_as("bob").await?, get("/private")).await?,
+        Error::NoAuth as i32
+    );
 
-    let (_target, target) = start_gateway(etcd.endpoint(0), &format!("prefix = \"copy/\"\n{settings}")).await?;
+    let (_target, target) =
+        start_gateway(etcd.endpoint(0), &format!("prefix = \"copy/\"\n{settings}")).await?;
     let (ann, login) = (ca.issue_user("ann")?, etcd.dir().join("login"));
     std::fs::write(&login, SUPERUSER)?;
     let line = format!(
         "zookeeper import --from {address} --to {target} --from-ca {0} --to-ca {0} --cert {1} --key {2} --to-auth-file {3}",
-        ca.file().display(), ann.cert.display(), ann.key.display(), login.display()
+        ca.file().display(),
+        ann.cert.display(),
+        ann.key.display(),
+        login.display()
     );
     let (exit_code, output) = run_cli(&Vec::from_iter(line.split(' ')), &[])?;
-    assert!(exit_code == Some(0) && output.contains("Compared 2 nodes"), "{output}");
+    assert!(
+        exit_code == Some(0) && output.contains("Compared 2 nodes"),
+        "{output}"
+    );
     Ok(())
 }

@@ -16,14 +16,25 @@ use crate::fixture::*;
 async fn sessions_survive_moves_unless_they_saw_lost_writes() -> Result<()> {
     let (mut sites, [address]) = (Sites::start(&SitesPlan::new(1)).await?, ports::free()?);
     let hubs = Vec::from_iter(sites.sites.iter().map(|site| site.listen));
-    let plan = NodePlan { replica: format!("[gateway.zookeeper]\nlisten = \"{address}\"\nmax_session_timeout = \"20s\""), ..NodePlan::new("sa", "gw-0") };
+    let plan = NodePlan {
+        replica: format!(
+            "[gateway.zookeeper]\nlisten = \"{address}\"\nmax_session_timeout = \"20s\""
+        ),
+        ..NodePlan::new("sa", "gw-0")
+    };
     let _gateway = Node::launch(&plan, &hubs, &sites.authority, sites.dir())?;
     let mut holder = connect(address).await?;
     run(&mut holder, &[create("/kept", EPHEMERAL)]).await?;
 
-    sites.site("us").run_move(&["switchover", "--to", "eu", "--allow-direct-writes"]).await?.expect_success()?;
+    sites
+        .site("us")
+        .run_move(&["switchover", "--to", "eu", "--allow-direct-writes"])
+        .await?
+        .expect_success()?;
     run(&mut holder, &[get("/kept"), create("/second", EPHEMERAL)]).await?;
-    sites.wait_for_revision(&REGIONS, sites.mark("eu").await?).await?;
+    sites
+        .wait_for_revision(&REGIONS, sites.mark("eu").await?)
+        .await?;
 
     // No standby receives the next write.
     sites.site_mut("us").machine.kill();
@@ -32,16 +43,46 @@ async fn sessions_survive_moves_unless_they_saw_lost_writes() -> Result<()> {
     run(&mut loser, &[create("/lost", EPHEMERAL)]).await?;
     sites.site_mut("eu").machine.kill();
     sites.site_mut("ap").machine.launch()?;
-    sites.site("ap").wait_for_stage("following", STAGE_TIMEOUT).await?;
+    sites
+        .site("ap")
+        .wait_for_stage("following", STAGE_TIMEOUT)
+        .await?;
     let failover = Instant::now();
-    sites.site("ap").run_move(&["failover", "--to", "ap", "--accept-loss", "any"]).await?.expect_success()?;
+    sites
+        .site("ap")
+        .run_move(&["failover", "--to", "ap", "--accept-loss", "any"])
+        .await?
+        .expect_success()?;
 
-    assert_eq!(open(address, &loser.session, false).await?.session.timeout_ms, 0);
-    run(&mut connect(address).await?, &[create("/persistent", PERSISTENT)]).await?;
-    assert!(failover.elapsed().as_secs() < 21, "the grace period delayed a persistent node");
+    assert_eq!(
+        open(address, &loser.session, false)
+            .await?
+            .session
+            .timeout_ms,
+        0
+    );
+    run(
+        &mut connect(address).await?,
+        &[create("/persistent", PERSISTENT)],
+    )
+    .await?;
+    assert!(
+        failover.elapsed().as_secs() < 21,
+        "the grace period delayed a persistent node"
+    );
     let mut holder = open(address, &holder.session, false).await?;
-    assert!(failover.elapsed().as_secs() >= 21, "an owner reconnected during the grace period");
-    assert_eq!(holder.call(watch("/second")).await?.parse::<Stat>()?.ephemeral_owner, holder.session.session);
+    assert!(
+        failover.elapsed().as_secs() >= 21,
+        "an owner reconnected during the grace period"
+    );
+    assert_eq!(
+        holder
+            .call(watch("/second"))
+            .await?
+            .parse::<Stat>()?
+            .ephemeral_owner,
+        holder.session.session
+    );
     assert_eq!(code(&mut holder, get("/lost")).await?, Error::NoNode as i32);
     assert!(holder.session.last_zxid >> 32 > loser.session.last_zxid >> 32);
     Ok(())

@@ -3,7 +3,10 @@
 use std::{fs, process::Command};
 
 use anyhow::{Result, ensure};
-use meridian_gateway_zookeeper::{digest_identity, proto::{Acl, Error, NewNode, Request}};
+use meridian_gateway_zookeeper::{
+    digest_identity,
+    proto::{Acl, Error, NewNode, Request},
+};
 use meridian_testkit::process::stdout_of;
 use meridian_tests::gateway::run_cli;
 
@@ -14,20 +17,46 @@ async fn import_keeps_stats_acls_and_sequence_numbers() -> Result<()> {
     let (zookeeper, etcd) = tokio::try_join!(ZooKeeper::start(), start_etcd())?;
     let (_gateway, address) = start_gateway(etcd.endpoint(0), "").await?;
     let (mut source, mut target) = (connect(zookeeper.address).await?, connect(address).await?);
-    let acl = vec![Acl { permissions: Acl::ALL, identity: digest_identity(b"ann:1") }];
-    let private = Request::Create { node: NewNode { acl, ..node("/private", PERSISTENT) } };
-    run(&mut source, &[private, create("/q", PERSISTENT), create("/q/owner", EPHEMERAL)]).await?;
+    let acl = vec![Acl {
+        permissions: Acl::ALL,
+        identity: digest_identity(b"ann:1"),
+    }];
+    let private = Request::Create {
+        node: NewNode {
+            acl,
+            ..node("/private", PERSISTENT)
+        },
+    };
+    run(
+        &mut source,
+        &[
+            private,
+            create("/q", PERSISTENT),
+            create("/q/owner", EPHEMERAL),
+        ],
+    )
+    .await?;
     run(&mut source, &vec![create("/q/n", SEQUENTIAL); 600]).await?;
-    let update = Request::SetData { path: "/q/n0000000001".to_owned(), data: None, version: 0 };
+    let update = Request::SetData {
+        path: "/q/n0000000001".to_owned(),
+        data: None,
+        version: 0,
+    };
     run(&mut source, &[update, delete("/q/n0000000600")]).await?;
 
     let file = etcd.dir().join("login");
     fs::write(&file, SUPERUSER)?;
     let import = |flags: &str, exit_code, text: &str| {
-        let line = format!("zookeeper import --from {} --to {address} --to-auth-file FILE {flags}", zookeeper.address);
+        let line = format!(
+            "zookeeper import --from {} --to {address} --to-auth-file FILE {flags}",
+            zookeeper.address
+        );
         let line = line.replace("FILE", &file.to_string_lossy());
         let (code, output) = run_cli(&Vec::from_iter(line.split_whitespace()), &[])?;
-        ensure!(code == Some(exit_code) && output.contains(text), "{line}: exit code {code:?}: {output}");
+        ensure!(
+            code == Some(exit_code) && output.contains(text),
+            "{line}: exit code {code:?}: {output}"
+        );
         Ok(())
     };
     import("", 1, "/private: cannot read the source")?;
@@ -35,12 +64,31 @@ async fn import_keeps_stats_acls_and_sequence_numbers() -> Result<()> {
     assert_eq!(code(&mut target, get("/q")).await?, Error::NoNode as i32);
     import("--from-auth-file FILE", 0, "The trees are equal")?;
 
-    assert_eq!(target.call(get("/q/n0000000001")).await?.body, source.call(get("/q/n0000000001")).await?.body);
-    assert_eq!(code(&mut target, get("/private")).await?, Error::NoAuth as i32);
-    assert_eq!(code(&mut target, get("/q/owner")).await?, Error::NoNode as i32);
-    assert_eq!(target.call(create("/q/n", SEQUENTIAL)).await?.parse::<String>()?, "/q/n0000000601");
+    assert_eq!(
+        target.call(get("/q/n0000000001")).await?.body,
+        source.call(get("/q/n0000000001")).await?.body
+    );
+    assert_eq!(
+        code(&mut target, get("/private")).await?,
+        Error::NoAuth as i32
+    );
+    assert_eq!(
+        code(&mut target, get("/q/owner")).await?,
+        Error::NoNode as i32
+    );
+    assert_eq!(
+        target
+            .call(create("/q/n", SEQUENTIAL))
+            .await?
+            .parse::<String>()?,
+        "/q/n0000000601"
+    );
     assert!(target.session.last_zxid > source.session.last_zxid);
-    import("--from-auth-file FILE --check", 1, "/q/n0000000601: exists only in the target")?;
+    import(
+        "--from-auth-file FILE --check",
+        1,
+        "/q/n0000000601: exists only in the target",
+    )?;
     import("--from-auth-file FILE", 1, "--overwrite")
 }
 
@@ -70,11 +118,25 @@ async fn zkcli_and_kazoo_work_unchanged() -> Result<()> {
     let etcd = start_etcd().await?;
     let (_gateway, address) = start_gateway(etcd.endpoint(0), "").await?;
     let (address, script) = (address.to_string(), etcd.dir().join("script"));
-    fs::write(&script, "addWatch /\ncreate /count 0\ncreate -e -s /e\nls /\nget -s /count\nquit\n")?;
-    let output = stdout_of(java().args(["org.apache.zookeeper.ZooKeeperMain", "-server", &address]).stdin(fs::File::open(script)?))?;
-    for expected in ["type:NodeCreated path:/count", "e0000000001", "dataLength = 1"] {
+    fs::write(
+        &script,
+        "addWatch /\ncreate /count 0\ncreate -e -s /e\nls /\nget -s /count\nquit\n",
+    )?;
+    let output = stdout_of(
+        java()
+            .args(["org.apache.zookeeper.ZooKeeperMain", "-server", &address])
+            .stdin(fs::File::open(script)?),
+    )?;
+    for expected in [
+        "type:NodeCreated path:/count",
+        "e0000000001",
+        "dataLength = 1",
+    ] {
         assert!(output.contains(expected), "{output}");
     }
-    assert_eq!(stdout_of(Command::new("/usr/bin/python3").args(["-c", KAZOO, &address]))?, "(3, 8, 0) b'20' 4\n");
+    assert_eq!(
+        stdout_of(Command::new("/usr/bin/python3").args(["-c", KAZOO, &address]))?,
+        "(3, 8, 0) b'20' 4\n"
+    );
     Ok(())
 }

@@ -6,42 +6,81 @@
 use std::{process::Stdio, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
-use meridian_testkit::{ports, wait::{TIMEOUT, eventually, within}};
+use meridian_testkit::{
+    ports,
+    wait::{TIMEOUT, eventually, within},
+};
 use meridian_tests::{
     campaign::Campaign,
     link::{Node, NodePlan},
     sites::{REGIONS, Sites, SitesPlan, cluster_revision},
     wan::{Conditions, Gate},
 };
-use tokio::{io::{AsyncBufReadExt, AsyncWriteExt, BufReader}, process::Command};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    process::Command,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recipes_never_have_two_holders_or_a_forgotten_waiter() -> Result<()> {
     let conditions = Conditions::half_of(Duration::from_millis(80));
     let move_lines = "max_pause = \"15s\"".to_owned();
-    let mut sites = Sites::start(&SitesPlan { conditions, move_lines, ..SitesPlan::new(1) }).await?;
+    let mut sites = Sites::start(&SitesPlan {
+        conditions,
+        move_lines,
+        ..SitesPlan::new(1)
+    })
+    .await?;
     sites.nodes.clear();
     let mut python = Command::new("/usr/bin/python3");
-    python.args(["zookeeper/recipes.py", &Campaign::from_env().seed.to_string()]);
-    for (region, name) in [("us", "zk-0"), ("us", "zk-1"), ("eu", "zk-2"), ("eu", "zk-3")] {
+    python.args([
+        "zookeeper/recipes.py",
+        &Campaign::from_env().seed.to_string(),
+    ]);
+    for (region, name) in [
+        ("us", "zk-0"),
+        ("us", "zk-1"),
+        ("eu", "zk-2"),
+        ("eu", "zk-3"),
+    ] {
         let [address] = ports::free()?;
-        let hubs = sites.sites.iter().map(|site| if site.region == region { site.listen } else { site.wan.address() });
-        let replica = format!("[gateway.zookeeper]\nlisten = \"{address}\"\nmax_session_timeout = \"8s\"");
-        let plan = NodePlan { replica, ..NodePlan::new(region, name) };
+        let hubs = sites.sites.iter().map(|site| {
+            if site.region == region {
+                site.listen
+            } else {
+                site.wan.address()
+            }
+        });
+        let replica =
+            format!("[gateway.zookeeper]\nlisten = \"{address}\"\nmax_session_timeout = \"8s\"");
+        let plan = NodePlan {
+            replica,
+            ..NodePlan::new(region, name)
+        };
         let node = Node::launch(&plan, &Vec::from_iter(hubs), &sites.authority, sites.dir())?;
         sites.nodes.push(node);
         python.arg(address.to_string());
     }
 
-    let mut script = python.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let mut script = python
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
     let mut replies = script.stdin.take().context("no stdin")?;
     let mut requests = BufReader::new(script.stdout.take().context("no stdout")?).lines();
     while let Some(request) = within(3 * TIMEOUT, "the next fault", requests.next_line()).await?? {
         println!("{request}");
-        inject(&mut sites, &request).await.with_context(|| sites.log_tails())?;
+        inject(&mut sites, &request)
+            .await
+            .with_context(|| sites.log_tails())?;
         replies.write_all(b"\n").await?;
     }
-    ensure!(script.wait().await?.success(), "recipes.py failed\n{}", sites.log_tails());
+    ensure!(
+        script.wait().await?.success(),
+        "recipes.py failed\n{}",
+        sites.log_tails()
+    );
     Ok(())
 }
 
@@ -62,7 +101,9 @@ async fn inject(sites: &mut Sites, request: &str) -> Result<()> {
             // A busy machine can make a switchover roll back.
             eventually(TIMEOUT, "the home moves", || async {
                 if sites.site(target).status().await?["stage"] != "leading" {
-                    home.run_move(&["switchover", "--to", target, "--allow-direct-writes"]).await?.expect_success()?;
+                    home.run_move(&["switchover", "--to", target, "--allow-direct-writes"])
+                        .await?
+                        .expect_success()?;
                 }
                 anyhow::Ok(())
             })
@@ -70,12 +111,21 @@ async fn inject(sites: &mut Sites, request: &str) -> Result<()> {
             sites.wait_settled(target).await?;
         }
         "isolate" => {
-            sites.wait_for_revision(&REGIONS, cluster_revision(&sites.site(target).cluster).await?).await?;
+            sites
+                .wait_for_revision(
+                    &REGIONS,
+                    cluster_revision(&sites.site(target).cluster).await?,
+                )
+                .await?;
             sites.site(target).gate(Gate::Blackhole);
         }
         "kill-hub" => sites.site_mut(target).machine.kill(),
         "failover" => {
-            sites.site(target).run_move(&["failover", "--to", target, "--accept-loss", "any"]).await?.expect_success()?;
+            sites
+                .site(target)
+                .run_move(&["failover", "--to", target, "--accept-loss", "any"])
+                .await?
+                .expect_success()?;
         }
         _ => bail!("unknown fault {fault}"),
     }

@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use meridian_gateway_zookeeper::proto::{ConnectRequest, Error, EventType, Request, Stat, WatchLists};
+use meridian_gateway_zookeeper::proto::{
+    ConnectRequest, Error, EventType, Request, Stat, WatchLists,
+};
 use meridian_testkit::wait::{POLL_INTERVAL, TIMEOUT, eventually};
 use meridian_tests::wan::{Conditions, Gate, Wan};
 
@@ -17,34 +19,96 @@ fn event(kind: EventType, path: &str) -> (i32, String) {
 #[tokio::test]
 async fn session_moves_between_gateways_and_misses_no_event() -> Result<()> {
     let etcd = start_etcd().await?;
-    let ((mut first, a), (_second, b)) = tokio::try_join!(start_gateway(etcd.endpoint(0), ""), start_gateway(etcd.endpoint(0), ""))?;
+    let ((mut first, a), (_second, b)) = tokio::try_join!(
+        start_gateway(etcd.endpoint(0), ""),
+        start_gateway(etcd.endpoint(0), "")
+    )?;
     for _ in 0..20 {
-        run(&mut connect(a).await?, &[watch("/"), sync(), Request::CloseSession]).await?;
+        run(
+            &mut connect(a).await?,
+            &[watch("/"), sync(), Request::CloseSession],
+        )
+        .await?;
     }
-    assert_eq!(first.connect()?.revision().await?, 1, "sessions without ephemeral nodes write nothing");
+    assert_eq!(
+        first.connect()?.revision().await?,
+        1,
+        "sessions without ephemeral nodes write nothing"
+    );
 
     let mut client = connect(a).await?;
-    run(&mut client, &[create("/lock", EPHEMERAL), create("/dir", PERSISTENT)]).await?;
+    run(
+        &mut client,
+        &[create("/lock", EPHEMERAL), create("/dir", PERSISTENT)],
+    )
+    .await?;
     first.restart()?;
     let mut other = connect(b).await?;
-    run(&mut other, &[create("/brief", PERSISTENT), delete("/brief"), create("/dir/x", PERSISTENT)]).await?;
+    run(
+        &mut other,
+        &[
+            create("/brief", PERSISTENT),
+            delete("/brief"),
+            create("/dir/x", PERSISTENT),
+        ],
+    )
+    .await?;
 
     let mut moved = open(b, &client.session, false).await?;
-    let lists = WatchLists { last_zxid: client.session.last_zxid, exists: vec!["/brief".to_owned()], ..WatchLists::default() };
-    run(&mut moved, &[Request::SetWatches2 { lists, persistent: Vec::new(), recursive: vec!["/dir".to_owned()] }]).await?;
-    assert_eq!(moved.events, [event(EventType::Created, "/brief"), event(EventType::Created, "/dir/x")]);
+    let lists = WatchLists {
+        last_zxid: client.session.last_zxid,
+        exists: vec!["/brief".to_owned()],
+        ..WatchLists::default()
+    };
+    run(
+        &mut moved,
+        &[Request::SetWatches2 {
+            lists,
+            persistent: Vec::new(),
+            recursive: vec!["/dir".to_owned()],
+        }],
+    )
+    .await?;
+    assert_eq!(
+        moved.events,
+        [
+            event(EventType::Created, "/brief"),
+            event(EventType::Created, "/dir/x")
+        ]
+    );
 
-    let thief = ConnectRequest { password: vec![7; 16].into(), ..moved.session.clone() };
+    let thief = ConnectRequest {
+        password: vec![7; 16].into(),
+        ..moved.session.clone()
+    };
     assert_eq!(open(a, &thief, false).await?.session.timeout_ms, 0);
     let mut back = open(a, &moved.session, false).await?;
-    assert!(run(&mut moved, &[delete("/lock")]).await.is_err(), "the previous connection can still write");
-    assert_eq!(back.call(watch("/lock")).await?.parse::<Stat>()?.ephemeral_owner, client.session.session);
+    assert!(
+        run(&mut moved, &[delete("/lock")]).await.is_err(),
+        "the previous connection can still write"
+    );
+    assert_eq!(
+        back.call(watch("/lock"))
+            .await?
+            .parse::<Stat>()?
+            .ephemeral_owner,
+        client.session.session
+    );
 
-    let check = Request::CheckWatches { path: "/lock".to_owned(), kind: 2 };
-    assert_eq!(code(&mut other, check.clone()).await?, Error::NoWatcher as i32);
+    let check = Request::CheckWatches {
+        path: "/lock".to_owned(),
+        kind: 2,
+    };
+    assert_eq!(
+        code(&mut other, check.clone()).await?,
+        Error::NoWatcher as i32
+    );
     run(&mut other, &[watch("/lock"), check]).await?;
     run(&mut back, &[Request::CloseSession]).await?;
-    assert_eq!(other.next_event().await?, event(EventType::Deleted, "/lock"));
+    assert_eq!(
+        other.next_event().await?,
+        event(EventType::Deleted, "/lock")
+    );
     assert_eq!(open(b, &client.session, false).await?.session.timeout_ms, 0);
     Ok(())
 }
@@ -52,31 +116,72 @@ async fn session_moves_between_gateways_and_misses_no_event() -> Result<()> {
 #[tokio::test]
 async fn silent_sessions_empty_containers_and_ttl_nodes_expire() -> Result<()> {
     let etcd = start_etcd().await?;
-    let (_gateway, address) = start_gateway(etcd.endpoint(0), "container_check_interval = \"250ms\"").await?;
+    let (_gateway, address) =
+        start_gateway(etcd.endpoint(0), "container_check_interval = \"250ms\"").await?;
     let mut observer = connect(address).await?;
-    let container = |path| Request::CreateContainer { node: node(path, 4) };
-    let ttl = |path, ttl_ms| Request::CreateTtl { node: node(path, 5), ttl_ms };
-    run(&mut observer, &[container("/unused"), container("/locks"), ttl("/long", 600_000), ttl("/short", 100), watch("/locks")]).await?;
+    let container = |path| Request::CreateContainer {
+        node: node(path, 4),
+    };
+    let ttl = |path, ttl_ms| Request::CreateTtl {
+        node: node(path, 5),
+        ttl_ms,
+    };
+    run(
+        &mut observer,
+        &[
+            container("/unused"),
+            container("/locks"),
+            ttl("/long", 600_000),
+            ttl("/short", 100),
+            watch("/locks"),
+        ],
+    )
+    .await?;
 
     let reader = open(address, &new_session(2000), false).await?;
     let mut holder = open(address, &new_session(2000), false).await?;
     let last_contact = Instant::now();
     run(&mut holder, &[create("/locks/a", EPHEMERAL)]).await?;
-    assert_eq!(observer.next_event().await?, event(EventType::Deleted, "/locks"));
-    assert!((2..8).contains(&last_contact.elapsed().as_secs()), "expired after {:?}", last_contact.elapsed());
-    let children = observer.call(Request::GetChildren { path: "/".to_owned(), watch: false }).await?;
-    assert_eq!(children.parse::<Vec<String>>()?, ["long", "unused", "zookeeper"]);
+    assert_eq!(
+        observer.next_event().await?,
+        event(EventType::Deleted, "/locks")
+    );
+    assert!(
+        (2..8).contains(&last_contact.elapsed().as_secs()),
+        "expired after {:?}",
+        last_contact.elapsed()
+    );
+    let children = observer
+        .call(Request::GetChildren {
+            path: "/".to_owned(),
+            watch: false,
+        })
+        .await?;
+    assert_eq!(
+        children.parse::<Vec<String>>()?,
+        ["long", "unused", "zookeeper"]
+    );
     for client in [reader, holder] {
-        assert_eq!(open(address, &client.session, false).await?.session.timeout_ms, 0);
+        assert_eq!(
+            open(address, &client.session, false)
+                .await?
+                .session
+                .timeout_ms,
+            0
+        );
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn cut_off_gateway_serves_readers_and_silences_a_lock_holder_before_it_expires() -> Result<()> {
+async fn cut_off_gateway_serves_readers_and_silences_a_lock_holder_before_it_expires() -> Result<()>
+{
     let etcd = start_etcd().await?;
     let wan = Wan::start(etcd.address(0)).await?;
-    let ((_near, near), (_far, far)) = tokio::try_join!(start_gateway(etcd.endpoint(0), ""), start_gateway(wan.endpoint(), ""))?;
+    let ((_near, near), (_far, far)) = tokio::try_join!(
+        start_gateway(etcd.endpoint(0), ""),
+        start_gateway(wan.endpoint(), "")
+    )?;
     let (mut waiter, mut reader) = (connect(near).await?, connect(far).await?);
     let mut holder = open(far, &new_session(3000), true).await?;
     run(&mut holder, &[create("/lock", EPHEMERAL)]).await?;
@@ -94,40 +199,76 @@ async fn cut_off_gateway_serves_readers_and_silences_a_lock_holder_before_it_exp
         }
         last_reply
     };
-    let (last_reply, released) = tokio::join!(last_reply, async { waiter.next_event().await.map(|_| Instant::now()) });
+    let (last_reply, released) = tokio::join!(last_reply, async {
+        waiter.next_event().await.map(|_| Instant::now())
+    });
     // Two thirds of the timeout, less a margin for scheduling.
     let silence = released?.saturating_duration_since(last_reply);
-    assert!(silence > Duration::from_millis(1700), "the holder got a reply {silence:?} before it lost the lock");
+    assert!(
+        silence > Duration::from_millis(1700),
+        "the holder got a reply {silence:?} before it lost the lock"
+    );
 
     run(&mut reader, &[get("/lock")]).await?;
     let mut newcomer = open(far, &new_session(40_000), true).await?;
     assert!(newcomer.read_only);
     run(&mut newcomer, &[get("/lock")]).await?;
-    assert_eq!(code(&mut newcomer, create("/x", PERSISTENT)).await?, Error::NotReadOnly as i32);
+    assert_eq!(
+        code(&mut newcomer, create("/x", PERSISTENT)).await?,
+        Error::NotReadOnly as i32
+    );
     assert_eq!(send_raw(far, b"isro").await?, b"ro");
 
     wan.set(Conditions::default());
-    assert_eq!(reader.next_event().await?, event(EventType::Deleted, "/lock"));
-    assert_eq!(open(far, &holder.session, false).await?.session.timeout_ms, 0);
-    run(&mut open(far, &newcomer.session, false).await?, &[create("/x", PERSISTENT)]).await?;
+    assert_eq!(
+        reader.next_event().await?,
+        event(EventType::Deleted, "/lock")
+    );
+    assert_eq!(
+        open(far, &holder.session, false).await?.session.timeout_ms,
+        0
+    );
+    run(
+        &mut open(far, &newcomer.session, false).await?,
+        &[create("/x", PERSISTENT)],
+    )
+    .await?;
     Ok(())
 }
 
 #[tokio::test]
 async fn concurrent_sequential_creates_keep_each_clients_order_and_reach_etcd() -> Result<()> {
     let etcd = start_etcd().await?;
-    let ((_first, a), (_second, b)) = tokio::try_join!(start_gateway(etcd.endpoint(0), ""), start_gateway(etcd.endpoint(0), ""))?;
+    let ((_first, a), (_second, b)) = tokio::try_join!(
+        start_gateway(etcd.endpoint(0), ""),
+        start_gateway(etcd.endpoint(0), "")
+    )?;
     let clients = [a, b, a, b].map(async |address| {
-        let responses = run(&mut connect(address).await?, &vec![create("/q", SEQUENTIAL); 2000]).await?;
-        let names = responses.iter().map(|response| response.parse()).collect::<Result<Vec<String>, _>>()?;
+        let responses = run(
+            &mut connect(address).await?,
+            &vec![create("/q", SEQUENTIAL); 2000],
+        )
+        .await?;
+        let names = responses
+            .iter()
+            .map(|response| response.parse())
+            .collect::<Result<Vec<String>, _>>()?;
         ensure!(names.is_sorted() && responses.is_sorted_by_key(|response| response.header.xid));
         Ok(names)
     });
     let mut names = try_join_all(clients).await?.concat();
     names.sort();
-    assert!(names.into_iter().eq((0..8000).map(|number| format!("/q{number:010}"))));
+    assert!(
+        names
+            .into_iter()
+            .eq((0..8000).map(|number| format!("/q{number:010}")))
+    );
     eventually(TIMEOUT, "a checkpoint stores the last node", || async {
-        let value = etcd.etcdctl(&["get", "--print-value-only", "meridian/v1/zookeeper/data/q0000007999"])?;
+        let value = etcd.etcdctl(&[
+            "get",
+            "--print-value-only",
+            "meridian/v1/zookeeper/data/q0000007999",
+        ])?;
         ensure!(value.trim() == "value");
         Ok(())
     })
@@ -140,7 +281,11 @@ async fn pings_are_answered_while_a_write_waits_for_the_home() -> Result<()> {
     let (_gateway, address) = start_gateway(etcd.endpoint(0), "").await?;
     let mut client = connect(address).await?;
     etcd.pause(0)?;
-    let requests = [frame((1, create("/x", PERSISTENT))), frame((-2, Request::Ping))].concat();
+    let requests = [
+        frame((1, create("/x", PERSISTENT))),
+        frame((-2, Request::Ping)),
+    ]
+    .concat();
     assert_eq!(client.exchange(&requests, 1).await?[0].header.xid, -2);
     etcd.resume(0)?;
     assert_eq!(client.exchange(&[], 1).await?[0].parse::<String>()?, "/x");

@@ -13,7 +13,7 @@ use meridian_home::{Call, CallError, EPOCH, Home, Method, Outcome, ReadIndex, Re
 use meridian_keyspace::Revision;
 use meridian_revlog::{
     Epoch,
-    topology::{Phase, Role, EpochEntry, Topology},
+    topology::{EpochEntry, Phase, Role, Topology},
 };
 use meridian_runtime::TaskGroup;
 use prost::Message;

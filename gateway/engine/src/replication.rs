@@ -249,7 +249,11 @@ impl Replicator {
     }
 
     /// Rolls back lost revisions, then applies the log until it fails.
-    async fn resume(&self, state: &mut InstalledReplica, backoff: &mut Backoff) -> Result<Retry, Rebuild> {
+    async fn resume(
+        &self,
+        state: &mut InstalledReplica,
+        backoff: &mut Backoff,
+    ) -> Result<Retry, Rebuild> {
         let (engine, keyspace) = (&self.engine, &state.keyspace);
         if let Some(start) = self.divergence(state.epoch, keyspace.revision()) {
             self.roll_back(keyspace, start).await?;

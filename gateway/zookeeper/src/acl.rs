@@ -23,12 +23,15 @@ pub(crate) const BYTES_MAX: usize = 16 << 10;
 static OPEN: LazyLock<Bytes> = LazyLock::new(|| Acl::world(Acl::ALL).to_bytes());
 
 pub(crate) fn is_superuser(identities: &[Identity]) -> bool {
-    identities.iter().any(|identity| identity.scheme == SUPERUSER)
+    identities
+        .iter()
+        .any(|identity| identity.scheme == SUPERUSER)
 }
 
 /// Checks that the encoded `acl` grants at least one of `permissions`.
 pub(crate) fn check(acl: &Bytes, permissions: i32, identities: &[Identity]) -> Result<(), Error> {
-    let grants = |entry: &Acl| entry.permissions & permissions != 0 && matches(&entry.identity, identities);
+    let grants =
+        |entry: &Acl| entry.permissions & permissions != 0 && matches(&entry.identity, identities);
     let allowed = *acl == *OPEN || is_superuser(identities) || entries(acl).iter().any(grants);
     allowed.then_some(()).ok_or(Error::NoAuth)
 }
@@ -42,14 +45,19 @@ fn matches(grantee: &Identity, identities: &[Identity]) -> bool {
         "world" => true,
         "ip" => network(&grantee.id).is_some_and(|granted| {
             let addresses = identities.iter().filter(|identity| identity.scheme == "ip");
-            addresses.filter_map(|address| network(&address.id)).any(|address| granted.contains(&address))
+            addresses
+                .filter_map(|address| network(&address.id))
+                .any(|address| granted.contains(&address))
         }),
         _ => identities.contains(grantee),
     }
 }
 
 fn network(text: &str) -> Option<IpNet> {
-    text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse()).ok()
+    text.parse::<IpAddr>()
+        .map(IpNet::from)
+        .or_else(|_| text.parse())
+        .ok()
 }
 
 /// Validates and encodes a requested ACL. `auth` entries become the caller's identities.
@@ -64,7 +72,9 @@ pub(crate) fn resolve(requested: &[Acl], identities: &[Identity]) -> Result<Byte
         }
         let before = acl.len();
         if entry.identity.scheme == "auth" {
-            let users = identities.iter().filter(|user| matches!(user.scheme.as_str(), "digest" | "x509"));
+            let users = identities
+                .iter()
+                .filter(|user| matches!(user.scheme.as_str(), "digest" | "x509"));
             acl.extend(users.map(|user| (entry.permissions, user)));
         } else if is_valid(&entry.identity) {
             acl.push((entry.permissions, &entry.identity));
@@ -73,7 +83,9 @@ pub(crate) fn resolve(requested: &[Acl], identities: &[Identity]) -> Result<Byte
             return Err(Error::InvalidAcl);
         }
     }
-    Some(acl.to_bytes()).filter(|encoded| encoded.len() <= BYTES_MAX).ok_or(Error::InvalidAcl)
+    Some(acl.to_bytes())
+        .filter(|encoded| encoded.len() <= BYTES_MAX)
+        .ok_or(Error::InvalidAcl)
 }
 
 fn is_valid(Identity { scheme, id }: &Identity) -> bool {
@@ -90,7 +102,10 @@ fn is_valid(Identity { scheme, id }: &Identity) -> bool {
 pub(crate) fn redact(acl: &Bytes, identities: &[Identity]) -> Vec<Acl> {
     let mut entries = entries(acl);
     if check(acl, Acl::ADMIN, identities).is_err() {
-        for entry in entries.iter_mut().filter(|entry| entry.identity.scheme == "digest") {
+        for entry in entries
+            .iter_mut()
+            .filter(|entry| entry.identity.scheme == "digest")
+        {
             entry.identity.id = format!("{}:x", user_name(&entry.identity));
         }
     }
@@ -106,9 +121,15 @@ pub(crate) fn user_name(identity: &Identity) -> &str {
 
 /// Returns the `digest` identity of `user:password`.
 pub fn digest_identity(credentials: &[u8]) -> Identity {
-    let user = credentials.split(|byte| *byte == b':').next().unwrap_or_default();
+    let user = credentials
+        .split(|byte| *byte == b':')
+        .next()
+        .unwrap_or_default();
     let hash = BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, credentials));
-    Identity::new("digest", format!("{}:{hash}", String::from_utf8_lossy(user)))
+    Identity::new(
+        "digest",
+        format!("{}:{hash}", String::from_utf8_lossy(user)),
+    )
 }
 
 /// Returns the `x509` identity of a verified certificate: its subject in RFC 2253 form.

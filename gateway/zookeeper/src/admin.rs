@@ -14,7 +14,11 @@ use crate::{
 };
 
 /// Clients detect features by this version, and some parse the date with a strict pattern.
-const VERSION: &str = concat!("3.8.0-meridian-", env!("CARGO_PKG_VERSION"), ", built on 01/01/1970 00:00 UTC");
+const VERSION: &str = concat!(
+    "3.8.0-meridian-",
+    env!("CARGO_PKG_VERSION"),
+    ", built on 01/01/1970 00:00 UTC"
+);
 
 /// Each word and its long name.
 const COMMANDS: [(&str, &str); 18] = [
@@ -62,24 +66,49 @@ pub(crate) fn respond(frontend: &Frontend, request: &Parts) -> Response<Bytes> {
         Verdict::Allow(cors) => cors,
         Verdict::Respond(response) => return response,
     };
-    let name = request.uri.path().strip_prefix("/commands/").unwrap_or_default();
-    let (word, name) = COMMANDS.into_iter().find(|names| name == names.0 || name == names.1).unwrap_or(("", name));
+    let name = request
+        .uri
+        .path()
+        .strip_prefix("/commands/")
+        .unwrap_or_default();
+    let (word, name) = COMMANDS
+        .into_iter()
+        .find(|names| name == names.0 || name == names.1)
+        .unwrap_or(("", name));
     let (status, mut body, error) = match run(frontend, word) {
         Ok((_, body)) => (StatusCode::OK, body, None),
         Err((status, error)) => (status, json!({}), Some(error)),
     };
     body["command"] = name.into();
     body["error"] = error.into();
-    let response = Response::builder().status(status).header(header::CONTENT_TYPE, "application/json");
-    cors.apply(response.body(format!("{body:#}\n").into()).expect("the header is valid"))
+    let response = Response::builder()
+        .status(status)
+        .header(header::CONTENT_TYPE, "application/json");
+    cors.apply(
+        response
+            .body(format!("{body:#}\n").into())
+            .expect("the header is valid"),
+    )
 }
 
 fn run(frontend: &Frontend, word: &str) -> Result<Report, (StatusCode, String)> {
-    let Frontend { config, state, writer, .. } = frontend;
+    let Frontend {
+        config,
+        state,
+        writer,
+        ..
+    } = frontend;
     Ok(match word {
         "" => return Err((StatusCode::NOT_FOUND, "Unknown command".to_owned())),
-        _ if !config.commands.iter().any(|enabled| enabled == word || enabled == "*") => {
-            return Err((StatusCode::FORBIDDEN, format!("{word} is not executed because it is not in the whitelist.")));
+        _ if !config
+            .commands
+            .iter()
+            .any(|enabled| enabled == word || enabled == "*") =>
+        {
+            return Err((
+                StatusCode::FORBIDDEN,
+                format!("{word} is not executed because it is not in the whitelist."),
+            ));
         }
         "ruok" => ("imok".to_owned(), json!({})),
         // What ZooKeeper reports with tracing and digests turned off.
@@ -98,7 +127,8 @@ fn run(frontend: &Frontend, word: &str) -> Result<Report, (StatusCode, String)> 
         "conf" => configuration(frontend),
         "dirs" => {
             let data = writer.engine.status().replica_bytes;
-            let fields = json!({ "datadir_size": data, "logdir_size": state.journal.read().backlog_bytes });
+            let fields =
+                json!({ "datadir_size": data, "logdir_size": state.journal.read().backlog_bytes });
             (lines(&fields, "", ": "), fields)
         }
         "mntr" => {
@@ -131,51 +161,110 @@ fn run(frontend: &Frontend, word: &str) -> Result<Report, (StatusCode, String)> 
         "wchs" => {
             let (connections, paths, watches) = state.watches.lock().counts();
             (
-                format!("{connections} connections watching {paths} paths\nTotal watches:{watches}\n"),
+                format!(
+                    "{connections} connections watching {paths} paths\nTotal watches:{watches}\n"
+                ),
                 json!({ "num_connections": connections, "num_paths": paths, "num_total_watches": watches }),
             )
         }
         "wchc" => {
             let sessions = group(state.watches.lock().list(), |id, path| (id, path));
-            let text = sessions.iter().map(|(id, paths)| format!("{id:#x}\n\t{}\n", paths.join("\n\t")));
-            (String::from_iter(text) + "\n", json!({ "session_id_to_watched_paths": sessions }))
+            let text = sessions
+                .iter()
+                .map(|(id, paths)| format!("{id:#x}\n\t{}\n", paths.join("\n\t")));
+            (
+                String::from_iter(text) + "\n",
+                json!({ "session_id_to_watched_paths": sessions }),
+            )
         }
         "wchp" => {
             let paths = group(state.watches.lock().list(), |id, path| (path, id));
-            let text = paths.iter().map(|(path, ids)| format!("{path}\n{}", String::from_iter(ids.iter().map(|id| format!("\t{id:#x}\n")))));
-            (String::from_iter(text) + "\n", json!({ "path_to_session_ids": paths }))
+            let text = paths.iter().map(|(path, ids)| {
+                format!(
+                    "{path}\n{}",
+                    String::from_iter(ids.iter().map(|id| format!("\t{id:#x}\n")))
+                )
+            });
+            (
+                String::from_iter(text) + "\n",
+                json!({ "path_to_session_ids": paths }),
+            )
         }
         _ => dump(frontend),
     })
 }
 
-fn configuration(Frontend { config, address, connections_per_client, .. }: &Frontend) -> Report {
+fn configuration(
+    Frontend {
+        config,
+        address,
+        connections_per_client,
+        ..
+    }: &Frontend,
+) -> Report {
     let settings = [
         ("clientPort", "client_port", json!(address.port())),
         ("tickTime", "tick_time", json!(2000)),
-        ("maxClientCnxns", "max_client_cnxns", json!(connections_per_client)),
-        ("minSessionTimeout", "min_session_timeout", json!(config.min_session_timeout.as_millis())),
-        ("maxSessionTimeout", "max_session_timeout", json!(config.max_session_timeout.as_millis())),
+        (
+            "maxClientCnxns",
+            "max_client_cnxns",
+            json!(connections_per_client),
+        ),
+        (
+            "minSessionTimeout",
+            "min_session_timeout",
+            json!(config.min_session_timeout.as_millis()),
+        ),
+        (
+            "maxSessionTimeout",
+            "max_session_timeout",
+            json!(config.max_session_timeout.as_millis()),
+        ),
         ("serverId", "server_id", json!(0)),
     ];
-    let text = settings.iter().map(|(name, _, value)| format!("{name}={value}\n")).collect();
-    (text, settings.into_iter().map(|(_, name, value)| (name, value)).collect())
+    let text = settings
+        .iter()
+        .map(|(name, _, value)| format!("{name}={value}\n"))
+        .collect();
+    (
+        text,
+        settings
+            .into_iter()
+            .map(|(_, name, value)| (name, value))
+            .collect(),
+    )
 }
 
 fn dump(frontend: &Frontend) -> Report {
     let names = frontend.state.journal.read().store.names(EPHEMERALS);
-    let nodes = names.iter().filter_map(|name| parse_id(name.get(..16)?).zip(name.get(16..)));
+    let nodes = names
+        .iter()
+        .filter_map(|name| parse_id(name.get(..16)?).zip(name.get(16..)));
     let sessions = group(nodes, |id, path| (id, path));
-    let mut text = format!("ephemeral nodes dump:\nSessions with Ephemerals ({}):\n", sessions.len());
-    text.extend(sessions.iter().map(|(id, paths)| format!("{id:#x}:\n\t{}\n", paths.join("\n\t"))));
+    let mut text = format!(
+        "ephemeral nodes dump:\nSessions with Ephemerals ({}):\n",
+        sessions.len()
+    );
+    text.extend(
+        sessions
+            .iter()
+            .map(|(id, paths)| format!("{id:#x}:\n\t{}\n", paths.join("\n\t"))),
+    );
     (text, json!({ "session_id_to_ephemeral_paths": sessions }))
 }
 
 /// Returns the number of open files and its limit, on Linux.
 fn file_descriptors() -> Option<(usize, u64)> {
     let limits = fs::read_to_string("/proc/self/limits").ok()?;
-    let max = limits.split_once("Max open files")?.1.split_whitespace().next()?;
-    Some((fs::read_dir("/proc/self/fd").ok()?.count(), max.parse().ok()?))
+    let max = limits
+        .split_once("Max open files")?
+        .1
+        .split_whitespace()
+        .next()?;
+    Some((
+        fs::read_dir("/proc/self/fd").ok()?.count(),
+        max.parse().ok()?,
+    ))
 }
 
 pub(crate) fn monitor(frontend: &Frontend) -> Value {
@@ -226,16 +315,31 @@ fn server_stats(frontend: &Frontend, (clients, mut fields): Report) -> Report {
 }
 
 fn connections(frontend: &Frontend, detail: Detail) -> Report {
-    let peers: Vec<_> = frontend.state.sessions.lock().connections.values().cloned().collect();
+    let peers: Vec<_> = frontend
+        .state
+        .sessions
+        .lock()
+        .connections
+        .values()
+        .cloned()
+        .collect();
     let (text, list): (String, Vec<_>) = peers.iter().map(|peer| connection(peer, detail)).unzip();
     let mut fields = json!({ "connections": [], "secure_connections": [] });
-    fields[if frontend.config.tls.is_some() { "secure_connections" } else { "connections" }] = list.into();
+    fields[if frontend.config.tls.is_some() {
+        "secure_connections"
+    } else {
+        "connections"
+    }] = list.into();
     (text + "\n", fields)
 }
 
 /// Tools match the text with patterns that need every field, in this order.
 fn connection(peer: &Peer, detail: Detail) -> Report {
-    let unix_ms = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+    let unix_ms = |time: SystemTime| {
+        time.duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis()
+    };
     let shared = peer.shared.lock();
     let traffic = &shared.traffic;
     let figures = [
@@ -243,26 +347,59 @@ fn connection(peer: &Peer, detail: Detail) -> Report {
         ("recved", "packets_received", json!(traffic.received)),
         ("sent", "packets_sent", json!(traffic.sent)),
         ("sid", "session_id", json!(peer.session)),
-        ("lop", "last_operation", json!(operation_name(shared.last_opcode))),
+        (
+            "lop",
+            "last_operation",
+            json!(operation_name(shared.last_opcode)),
+        ),
         ("est", "established", json!(unix_ms(peer.established))),
         ("to", "session_timeout", json!(peer.timeout.as_millis())),
         ("lcxid", "last_cxid", json!(shared.last_reply.0)),
         ("lzxid", "last_zxid", json!(shared.last_reply.1)),
-        ("lresp", "last_response_time", json!(traffic.last_response.map_or(0, unix_ms))),
-        ("llat", "last_latency", json!(traffic.latency_last.as_millis())),
-        ("minlat", "min_latency", json!(traffic.latency_min.unwrap_or_default().as_millis())),
-        ("avglat", "avg_latency", json!(traffic.average_latency_us() / 1000)),
-        ("maxlat", "max_latency", json!(traffic.latency_max.as_millis())),
+        (
+            "lresp",
+            "last_response_time",
+            json!(traffic.last_response.map_or(0, unix_ms)),
+        ),
+        (
+            "llat",
+            "last_latency",
+            json!(traffic.latency_last.as_millis()),
+        ),
+        (
+            "minlat",
+            "min_latency",
+            json!(traffic.latency_min.unwrap_or_default().as_millis()),
+        ),
+        (
+            "avglat",
+            "avg_latency",
+            json!(traffic.average_latency_us() / 1000),
+        ),
+        (
+            "maxlat",
+            "max_latency",
+            json!(traffic.latency_max.as_millis()),
+        ),
     ];
-    let (mut text, mut fields) = (Vec::new(), json!({ "remote_socket_address": peer.address, "interest_ops": 1 }));
-    for (label, name, value) in figures.into_iter().take_while(|(label, ..)| detail == Detail::Full || *label != "sid") {
+    let (mut text, mut fields) = (
+        Vec::new(),
+        json!({ "remote_socket_address": peer.address, "interest_ops": 1 }),
+    );
+    for (label, name, value) in figures
+        .into_iter()
+        .take_while(|(label, ..)| detail == Detail::Full || *label != "sid")
+    {
         text.push(match value.as_i64() {
             Some(id) if label.ends_with("id") => format!("{label}={id:#x}"),
             _ => format!("{label}={}", plain(&value)),
         });
         fields[name] = value;
     }
-    (format!(" /{}[1]({})\n", peer.address, text.join(",")), fields)
+    (
+        format!(" /{}[1]({})\n", peer.address, text.join(",")),
+        fields,
+    )
 }
 
 /// Returns ZooKeeper's abbreviation for a common opcode.
@@ -286,7 +423,10 @@ fn operation_name(opcode: i32) -> &'static str {
 }
 
 /// Groups pairs of a session and a path by the element that `order` puts first.
-fn group<'a, K: Ord, V>(pairs: impl Iterator<Item = (i64, &'a str)>, order: fn(i64, String) -> (K, V)) -> BTreeMap<K, Vec<V>> {
+fn group<'a, K: Ord, V>(
+    pairs: impl Iterator<Item = (i64, &'a str)>,
+    order: fn(i64, String) -> (K, V),
+) -> BTreeMap<K, Vec<V>> {
     let (mut groups, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0);
     for (id, path) in pairs {
         // A session id takes about 20 characters.
@@ -302,9 +442,13 @@ fn group<'a, K: Ord, V>(pairs: impl Iterator<Item = (i64, &'a str)>, order: fn(i
 
 fn lines(fields: &Value, prefix: &str, separator: &str) -> String {
     let fields = fields.as_object().into_iter().flatten();
-    fields.map(|(name, value)| format!("{prefix}{name}{separator}{}\n", plain(value))).collect()
+    fields
+        .map(|(name, value)| format!("{prefix}{name}{separator}{}\n", plain(value)))
+        .collect()
 }
 
 fn plain(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
 }

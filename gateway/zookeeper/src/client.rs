@@ -59,14 +59,37 @@ pub struct Client {
 
 impl Client {
     /// Opens or resumes a session.
-    pub async fn connect(stream: impl Transport + 'static, request: ConnectRequest, allow_read_only: bool) -> io::Result<Self> {
+    pub async fn connect(
+        stream: impl Transport + 'static,
+        request: ConnectRequest,
+        allow_read_only: bool,
+    ) -> io::Result<Self> {
         let mut stream = BufReader::new(Box::new(stream) as Box<dyn Transport>);
         let mut out = Vec::new();
         encode_frame((&request, allow_read_only), &mut out);
         write(&mut stream, &out).await?;
-        let (ConnectResponse { timeout_ms, session, password, .. }, read_only) = decode(&mut read_frame(&mut stream).await?)?;
-        let session = ConnectRequest { timeout_ms, session, password, ..request };
-        Ok(Self { stream, xid: 0, session, read_only, events: Vec::new() })
+        let (
+            ConnectResponse {
+                timeout_ms,
+                session,
+                password,
+                ..
+            },
+            read_only,
+        ) = decode(&mut read_frame(&mut stream).await?)?;
+        let session = ConnectRequest {
+            timeout_ms,
+            session,
+            password,
+            ..request
+        };
+        Ok(Self {
+            stream,
+            xid: 0,
+            session,
+            read_only,
+            events: Vec::new(),
+        })
     }
 
     /// Sends one request and waits for its reply.
@@ -96,7 +119,11 @@ impl Client {
                 if header.xid == EVENT_XID {
                     self.events.push(decode_event(body)?);
                 } else {
-                    responses.push(Response { header, body, events_before: self.events.len() });
+                    responses.push(Response {
+                        header,
+                        body,
+                        events_before: self.events.len(),
+                    });
                 }
             }
             Ok(responses)

@@ -43,9 +43,12 @@ records! {
 
 impl Command {
     pub(crate) fn execute(&self, txn: &mut Transaction<'_>) -> Reply {
-        let owned = |id, connection| session(txn, id).filter(|session| session.connection == connection);
+        let owned =
+            |id, connection| session(txn, id).filter(|session| session.connection == connection);
         match self {
-            Self::Request { caller, request, .. } => return execute_request(txn, caller, request),
+            Self::Request {
+                caller, request, ..
+            } => return execute_request(txn, caller, request),
             Self::Resume { caller, last_zxid } => resume(txn, caller, *last_zxid)?,
             Self::Expire { id, connection } => {
                 owned(*id, *connection).ok_or(Error::SessionMoved)?;
@@ -58,7 +61,8 @@ impl Command {
             }
             Self::Purge { id } => {
                 if let Some(tombstone) = tombstone(txn, *id) {
-                    txn.writes.put(HORIZON.to_owned(), horizon(txn).max(tombstone.zxid));
+                    txn.writes
+                        .put(HORIZON.to_owned(), horizon(txn).max(tombstone.zxid));
                     txn.writes.delete(id_key(CLOSED, *id));
                 }
             }
@@ -73,24 +77,42 @@ impl Command {
     }
 }
 
-pub(crate) fn execute_request(txn: &mut Transaction<'_>, caller: &Caller, request: &Request) -> Reply {
+pub(crate) fn execute_request(
+    txn: &mut Transaction<'_>,
+    caller: &Caller,
+    request: &Request,
+) -> Reply {
     if tombstone(txn, caller.id).is_some() {
         Err(Error::SessionExpired)
-    } else if session(txn, caller.id).is_some_and(|session| session.connection != caller.session.connection) {
+    } else if session(txn, caller.id)
+        .is_some_and(|session| session.connection != caller.session.connection)
+    {
         Err(Error::SessionMoved)
     } else if *request == Request::CloseSession {
         close(txn, caller.id);
-        txn.writes.put(id_key(CLOSED, caller.id), Tombstone { time_ms: txn.time_ms, zxid: 0 });
+        txn.writes.put(
+            id_key(CLOSED, caller.id),
+            Tombstone {
+                time_ms: txn.time_ms,
+                zxid: 0,
+            },
+        );
         Ok(Bytes::new())
     } else {
         txn.execute(request, caller)
     }
 }
 
-pub(crate) fn resume(txn: &mut Transaction<'_>, caller: &Caller, last_zxid: i64) -> Result<(), Error> {
+pub(crate) fn resume(
+    txn: &mut Transaction<'_>,
+    caller: &Caller,
+    last_zxid: i64,
+) -> Result<(), Error> {
     let existing = session(txn, caller.id);
     let valid = match &existing {
-        Some(session) => session.password_hash == caller.session.password_hash && session.connection != 0,
+        Some(session) => {
+            session.password_hash == caller.session.password_hash && session.connection != 0
+        }
         // The tombstone may have been purged, unless the client was connected after that session ended.
         None => last_zxid >= horizon(txn),
     };
@@ -102,12 +124,21 @@ pub(crate) fn resume(txn: &mut Transaction<'_>, caller: &Caller, last_zxid: i64)
     }
     // The client has seen writes that a failover lost. It may rely on a lock that it never got.
     let gaps = txn.store.load_all::<i64>(GAPS);
-    if gaps.iter().any(|(before, after)| *before < last_zxid && last_zxid < *after) {
+    if gaps
+        .iter()
+        .any(|(before, after)| *before < last_zxid && last_zxid < *after)
+    {
         close(txn, caller.id);
         return Err(Error::SessionExpired);
     }
     let ephemerals = existing.map_or(0, |session| session.ephemerals);
-    txn.writes.put(id_key(SESSIONS, caller.id), Session { ephemerals, ..caller.session.clone() });
+    txn.writes.put(
+        id_key(SESSIONS, caller.id),
+        Session {
+            ephemerals,
+            ..caller.session.clone()
+        },
+    );
     Ok(())
 }
 
@@ -118,7 +149,13 @@ fn close(txn: &mut Transaction<'_>, id: i64) {
     let paths = txn.store.names(&index);
     let zxid = if paths.is_empty() { 0 } else { txn.zxid };
     if zxid != 0 || tombstone(txn, id).is_none() {
-        txn.writes.put(id_key(CLOSED, id), Tombstone { time_ms: txn.time_ms, zxid });
+        txn.writes.put(
+            id_key(CLOSED, id),
+            Tombstone {
+                time_ms: txn.time_ms,
+                zxid,
+            },
+        );
     }
     for path in paths {
         if txn.writes.bytes + REMOVAL_BYTES_MAX > WRITES_BYTES_MAX {

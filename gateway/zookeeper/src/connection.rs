@@ -56,33 +56,61 @@ pub(crate) async fn serve(frontend: &Frontend, mut client: Connection) {
 
 /// Serves a four-letter word or a session. Returns `None` if the connection must be dropped at once.
 async fn dispatch(frontend: &Frontend, client: &mut Connection) -> Option<()> {
-    let length = timeout(HANDSHAKE_TIMEOUT, client.stream.read_u32()).await.ok()?.ok()?;
+    let length = timeout(HANDSHAKE_TIMEOUT, client.stream.read_u32())
+        .await
+        .ok()?
+        .ok()?;
     if length > HANDSHAKE_BYTES_MAX {
         let text = admin::four_letter_word(frontend, str::from_utf8(&length.to_be_bytes()).ok()?)?;
-        let _charge = client.account.charge(Resource::ResponseBytes, text.len().saturating_sub(FREE_BYTES)).ok()?;
+        let _charge = client
+            .account
+            .charge(
+                Resource::ResponseBytes,
+                text.len().saturating_sub(FREE_BYTES),
+            )
+            .ok()?;
         return send_first_reply(client, text.as_bytes()).await;
     }
     let mut message = vec![0; length as usize];
-    timeout(HANDSHAKE_TIMEOUT, client.stream.read_exact(&mut message)).await.ok()?.ok()?;
+    timeout(HANDSHAKE_TIMEOUT, client.stream.read_exact(&mut message))
+        .await
+        .ok()?
+        .ok()?;
     let mut message = Bytes::from(message);
     let request = decode(&mut message).ok()?;
     let flag = decode::<bool>(&mut message).ok();
-    let mode = if flag == Some(true) { Mode::AllowsReadOnly } else { Mode::Strict };
-    let (registration, response) = match Box::pin(handshake::open(frontend, client, request, mode)).await {
-        Ok((registration, response)) => (Some(registration), response),
-        Err(Error::SessionExpired) => {
-            (None, ConnectResponse { protocol_version: 0, timeout_ms: 0, session: 0, password: vec![0; 16].into() })
-        }
-        Err(_) => return None,
+    let mode = if flag == Some(true) {
+        Mode::AllowsReadOnly
+    } else {
+        Mode::Strict
     };
+    let (registration, response) =
+        match Box::pin(handshake::open(frontend, client, request, mode)).await {
+            Ok((registration, response)) => (Some(registration), response),
+            Err(Error::SessionExpired) => (
+                None,
+                ConnectResponse {
+                    protocol_version: 0,
+                    timeout_ms: 0,
+                    session: 0,
+                    password: vec![0; 16].into(),
+                },
+            ),
+            Err(_) => return None,
+        };
     if let Some(Registration { peer, .. }) = &registration
         && take_output(frontend, peer).is_err()
     {
         return None;
     }
-    let read_only = registration.as_ref().is_some_and(|registration| registration.mode == Mode::ReadOnly);
+    let read_only = registration
+        .as_ref()
+        .is_some_and(|registration| registration.mode == Mode::ReadOnly);
     let mut out = Vec::new();
-    encode_frame((response, Raw(flag.map(|_| u8::from(read_only)).as_slice())), &mut out);
+    encode_frame(
+        (response, Raw(flag.map(|_| u8::from(read_only)).as_slice())),
+        &mut out,
+    );
     send_first_reply(client, &out).await?;
     match registration {
         Some(registration) => serve_session(frontend, client, &registration).await,
@@ -91,11 +119,18 @@ async fn dispatch(frontend: &Frontend, client: &mut Connection) -> Option<()> {
 }
 
 async fn send_first_reply(client: &mut Connection, bytes: &[u8]) -> Option<()> {
-    timeout(HANDSHAKE_TIMEOUT, send(&mut client.stream, bytes, &mut 0)).await.ok()?.ok()
+    timeout(HANDSHAKE_TIMEOUT, send(&mut client.stream, bytes, &mut 0))
+        .await
+        .ok()?
+        .ok()
 }
 
 /// Writes and flushes `bytes`. Cancel safe, because `sent` records the progress.
-async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8], sent: &mut usize) -> std::io::Result<()> {
+async fn send(
+    stream: &mut (impl AsyncWrite + Unpin),
+    bytes: &[u8],
+    sent: &mut usize,
+) -> std::io::Result<()> {
     while *sent < bytes.len() {
         match stream.write(&bytes[*sent..]).await? {
             0 => return Err(std::io::ErrorKind::WriteZero.into()),
@@ -105,11 +140,19 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8], sent: &mut u
     stream.flush().await
 }
 
-async fn serve_session(frontend: &Frontend, client: &mut Connection, registration: &Registration<'_>) -> Option<()> {
+async fn serve_session(
+    frontend: &Frontend,
+    client: &mut Connection,
+    registration: &Registration<'_>,
+) -> Option<()> {
     let (peer, mode) = (&registration.peer, registration.mode);
     let (mut reader, mut writer) = tokio::io::split(&mut client.stream);
     let mut pipeline = Pipeline::new(frontend, peer, mode);
-    let mut input = Input { buffer: BytesMut::new(), read_size: READ_BYTES_MIN, ended: false };
+    let mut input = Input {
+        buffer: BytesMut::new(),
+        read_size: READ_BYTES_MIN,
+        ended: false,
+    };
     let mut charge = peer.account.empty_charge(Resource::RequestBytes);
     let (mut output, mut sent) = (Output::new(&peer.account), 0);
     let mut sync = None;
@@ -117,7 +160,11 @@ async fn serve_session(frontend: &Frontend, client: &mut Connection, registratio
     let mut draining = pin!(client.draining.cancelled());
     loop {
         let oldest = pipeline.waiting_since();
-        let blocked = if sync.is_some() { Blocked::Sync } else { pipeline.run() };
+        let blocked = if sync.is_some() {
+            Blocked::Sync
+        } else {
+            pipeline.run()
+        };
         if blocked == Blocked::Scheduler {
             tokio::task::yield_now().await;
         }
@@ -138,13 +185,17 @@ async fn serve_session(frontend: &Frontend, client: &mut Connection, registratio
                     shared.last_opcode = pipeline.last_opcode;
                     output = taken;
                 }
-                Ok(_) if phase == Phase::Closing || (input.ended && blocked == Blocked::Idle) => return Some(()),
+                Ok(_) if phase == Phase::Closing || (input.ended && blocked == Blocked::Idle) => {
+                    return Some(());
+                }
                 Ok(_) => {}
                 Err(overdue) if overdue > peer.timeout / 3 => return None,
                 Err(_) => must_poll = true,
             }
         }
-        charge.resize((pipeline.queued_bytes + input.buffer.len()).saturating_sub(FREE_BYTES)).ok()?;
+        charge
+            .resize((pipeline.queued_bytes + input.buffer.len()).saturating_sub(FREE_BYTES))
+            .ok()?;
         let may_read = !input.ended && pipeline.queued_bytes < QUEUED_BYTES;
         tokio::select! {
             biased;
@@ -192,11 +243,23 @@ async fn serve_session(frontend: &Frontend, client: &mut Connection, registratio
 /// nothing is sent unless other gateways have to wait at least that long to expire the session.
 fn take_output(frontend: &Frontend, peer: &Peer) -> Result<Output, Duration> {
     let journal = frontend.state.journal.read();
-    match frontend.state.heartbeat_age().checked_sub(EXPIRY_DELAY + peer.timeout / 3) {
-        Some(overdue) if Session::load(&journal.store, peer.session).is_some_and(|own| own.ephemerals > 0) => Err(overdue),
+    match frontend
+        .state
+        .heartbeat_age()
+        .checked_sub(EXPIRY_DELAY + peer.timeout / 3)
+    {
+        Some(overdue)
+            if Session::load(&journal.store, peer.session)
+                .is_some_and(|own| own.ephemerals > 0) =>
+        {
+            Err(overdue)
+        }
         _ => match &mut *peer.shared.lock() {
             shared if shared.phase == Phase::Aborted => Err(Duration::MAX),
-            shared => Ok(std::mem::replace(&mut shared.output, Output::new(&peer.account))),
+            shared => Ok(std::mem::replace(
+                &mut shared.output,
+                Output::new(&peer.account),
+            )),
         },
     }
 }
@@ -210,16 +273,26 @@ struct Input {
 impl Input {
     /// Reads once and queues the complete frames. Returns their number, or `None` for an invalid
     /// frame. Cancel safe.
-    async fn read(&mut self, socket: &mut (impl AsyncReadExt + Unpin), pipeline: &mut Pipeline<'_>) -> Option<u64> {
+    async fn read(
+        &mut self,
+        socket: &mut (impl AsyncReadExt + Unpin),
+        pipeline: &mut Pipeline<'_>,
+    ) -> Option<u64> {
         let buffer = &mut self.buffer;
         buffer.reserve(self.read_size);
-        let length = socket.read_buf(&mut buffer.limit(self.read_size)).await.ok()?;
+        let length = socket
+            .read_buf(&mut buffer.limit(self.read_size))
+            .await
+            .ok()?;
         self.ended = length == 0;
         self.read_size = (4 * length).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         let (now, mut count, was_large) = (Instant::now(), 0, buffer.capacity() > FREE_BYTES);
         while let Some(prefix) = buffer.first_chunk() {
-            let length = Some(u32::from_be_bytes(*prefix) as usize).filter(|length| *length <= REQUEST_BYTES_MAX)?;
-            let Some(body) = buffer.get(4..4 + length) else { break };
+            let length = Some(u32::from_be_bytes(*prefix) as usize)
+                .filter(|length| *length <= REQUEST_BYTES_MAX)?;
+            let Some(body) = buffer.get(4..4 + length) else {
+                break;
+            };
             // Copied, so that a small frame does not keep a large buffer alive.
             pipeline.push(Frame::parse(Bytes::copy_from_slice(body), now)?);
             buffer.advance(4 + length);

@@ -52,8 +52,15 @@ pub(crate) struct Frontend {
 impl Frontend {
     /// Queues encoded commands for the journal, or closes the connection if a limit is reached.
     pub(crate) fn submit(&self, peer: &Arc<Peer>, commands: Vec<u8>) {
-        let charge = peer.account.charge(Resource::RequestBytes, commands.len().saturating_sub(FREE_BYTES));
-        let submission = charge.map(|_charge| Submission { peer: Arc::clone(peer), commands, _charge });
+        let charge = peer.account.charge(
+            Resource::RequestBytes,
+            commands.len().saturating_sub(FREE_BYTES),
+        );
+        let submission = charge.map(|_charge| Submission {
+            peer: Arc::clone(peer),
+            commands,
+            _charge,
+        });
         if !submission.is_ok_and(|submission| self.submissions.try_send(submission).is_ok()) {
             peer.close(Phase::Aborted);
         }
@@ -64,7 +71,12 @@ impl Frontend {
     pub(crate) async fn sync(&self) -> Instant {
         loop {
             let started = Instant::now();
-            let admission = self.writer.engine.admit_for(Reader::Node, Level::Linearizable, Revision::ZERO, None);
+            let admission = self.writer.engine.admit_for(
+                Reader::Node,
+                Level::Linearizable,
+                Revision::ZERO,
+                None,
+            );
             if let Ok(Admission::Local(_)) = admission.await {
                 return started;
             }

@@ -1,6 +1,9 @@
 //! Opens a new session, or moves an existing one to a new connection.
 
-use std::{sync::Arc, time::{Duration, Instant}};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use meridian_runtime::{accept::Connection, tls::Stream};
@@ -44,8 +47,14 @@ pub(crate) struct Registration<'a> {
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
         let peer = &self.peer;
-        peer.update(|shared| (shared.phase, shared.output) = (Phase::Aborted, Output::new(&peer.account)));
-        self.state.sessions.lock().connections.remove(&peer.connection);
+        peer.update(|shared| {
+            (shared.phase, shared.output) = (Phase::Aborted, Output::new(&peer.account))
+        });
+        self.state
+            .sessions
+            .lock()
+            .connections
+            .remove(&peer.connection);
         self.state.watches.lock().remove_connection(peer.connection);
         peer.caller.write().identities = Vec::new();
     }
@@ -59,9 +68,18 @@ pub(crate) async fn open<'a>(
     request: ConnectRequest,
     mut mode: Mode,
 ) -> Result<(Registration<'a>, ConnectResponse), Error> {
-    let Frontend { config, state, writer, .. } = frontend;
+    let Frontend {
+        config,
+        state,
+        writer,
+        ..
+    } = frontend;
     let is_new = request.session == 0;
-    let password = if is_new { Bytes::from_owner(random_password()) } else { request.password };
+    let password = if is_new {
+        Bytes::from_owner(random_password())
+    } else {
+        request.password
+    };
     let (id, password_hash) = hash_password(&password);
     if !is_new && id != request.session {
         return Err(Error::SessionExpired);
@@ -74,26 +92,60 @@ pub(crate) async fn open<'a>(
             frontend.sync().await;
         }
     };
-    timeout(READY_TIMEOUT, ready).await.map_err(|_| reject(if writer.is_ready() { "stale" } else { "not_ready" }))?;
+    timeout(READY_TIMEOUT, ready).await.map_err(|_| {
+        reject(if writer.is_ready() {
+            "stale"
+        } else {
+            "not_ready"
+        })
+    })?;
     if mode == Mode::AllowsReadOnly && writer.is_cut_off() {
         mode = Mode::ReadOnly;
     }
 
     let requested = Duration::from_millis(request.timeout_ms.max(0) as u64);
-    let timeout_ms = requested.max(config.min_session_timeout).min(config.max_session_timeout).as_millis() as i32;
-    let session = Session { gateway: state.gateway, connection: random_id(), timeout_ms, password_hash, ephemerals: 0 };
-    let caller = Caller { id, session, identities: identities(client) };
-    let peer = Peer::new(caller.clone(), client.peer, Arc::clone(&client.account)).ok_or(Error::Throttled)?;
-    state.sessions.lock().connections.insert(peer.connection, Arc::clone(&peer));
+    let timeout_ms = requested
+        .max(config.min_session_timeout)
+        .min(config.max_session_timeout)
+        .as_millis() as i32;
+    let session = Session {
+        gateway: state.gateway,
+        connection: random_id(),
+        timeout_ms,
+        password_hash,
+        ephemerals: 0,
+    };
+    let caller = Caller {
+        id,
+        session,
+        identities: identities(client),
+    };
+    let peer = Peer::new(caller.clone(), client.peer, Arc::clone(&client.account))
+        .ok_or(Error::Throttled)?;
+    state
+        .sessions
+        .lock()
+        .connections
+        .insert(peer.connection, Arc::clone(&peer));
     let registration = Registration { state, peer, mode };
     if is_new || mode == Mode::ReadOnly {
         attach_locally(&registration, &caller, is_new, request.last_zxid)?;
     } else {
         let resumed = resume(frontend, &registration.peer, caller, request.last_zxid);
-        timeout(registration.peer.timeout, resumed).await.map_err(|_| reject("write_failed"))??;
+        timeout(registration.peer.timeout, resumed)
+            .await
+            .map_err(|_| reject("write_failed"))??;
         wait_for_grace_period(state, &registration.peer).await;
     }
-    Ok((registration, ConnectResponse { protocol_version: 0, timeout_ms, session: id, password }))
+    Ok((
+        registration,
+        ConnectResponse {
+            protocol_version: 0,
+            timeout_ms,
+            session: id,
+            password,
+        },
+    ))
 }
 
 /// Counts a rejected handshake, because the protocol cannot report the reason to the client.
@@ -107,7 +159,8 @@ fn reject(reason: &'static str) -> Error {
 async fn wait_for_grace_period(state: &State, peer: &Peer) {
     let must_wait = || {
         let journal = state.journal.read();
-        Session::load(&journal.store, peer.session).is_some_and(|session| session.ephemerals > 0) && journal.failover_in_grace().is_some()
+        Session::load(&journal.store, peer.session).is_some_and(|session| session.ephemerals > 0)
+            && journal.failover_in_grace().is_some()
     };
     while peer.is_open() && must_wait() {
         peer.shared.lock().last_contact = Instant::now() + EXPIRY_DELAY;
@@ -116,7 +169,10 @@ async fn wait_for_grace_period(state: &State, peer: &Peer) {
 }
 
 fn identities(client: &Connection) -> Vec<Identity> {
-    let mut identities = vec![Identity::new("ip", client.peer.ip().to_canonical().to_string())];
+    let mut identities = vec![Identity::new(
+        "ip",
+        client.peer.ip().to_canonical().to_string(),
+    )];
     if let Stream::Right(tls) = &client.stream
         && let Some([certificate, ..]) = tls.get_ref().1.peer_certificates()
     {
@@ -126,29 +182,52 @@ fn identities(client: &Connection) -> Vec<Identity> {
 }
 
 /// Accepts a session without writing to the home.
-fn attach_locally(registration: &Registration<'_>, caller: &Caller, is_new: bool, last_zxid: i64) -> Result<(), Error> {
+fn attach_locally(
+    registration: &Registration<'_>,
+    caller: &Caller,
+    is_new: bool,
+    last_zxid: i64,
+) -> Result<(), Error> {
     let journal = registration.state.journal.read();
     let (store, zxid) = (&journal.store, journal.position.zxid);
     // Only the home can confirm that ephemeral nodes still exist.
-    if last_zxid > zxid || Session::load(store, caller.id).is_some_and(|session| session.ephemerals > 0) {
+    if last_zxid > zxid
+        || Session::load(store, caller.id).is_some_and(|session| session.ephemerals > 0)
+    {
         return Err(reject("stale"));
     }
     if !is_new {
-        command::resume(&mut Transaction::new(store, zxid.saturating_add(1), 0), caller, last_zxid)?;
+        command::resume(
+            &mut Transaction::new(store, zxid.saturating_add(1), 0),
+            caller,
+            last_zxid,
+        )?;
     }
-    registration.state.sessions.lock().attach(&registration.peer);
+    registration
+        .state
+        .sessions
+        .lock()
+        .attach(&registration.peer);
     Ok(())
 }
 
 /// Moves a session through the journal. This fences off the writes of its previous connection, and
 /// brings the replica past everything that the client has seen.
-async fn resume(frontend: &Frontend, peer: &Arc<Peer>, caller: Caller, last_zxid: i64) -> Result<(), Error> {
+async fn resume(
+    frontend: &Frontend,
+    peer: &Arc<Peer>,
+    caller: Caller,
+    last_zxid: i64,
+) -> Result<(), Error> {
     let state = &frontend.state;
     let is_stored = Session::load(&state.journal.read().store, caller.id).is_some();
     if !is_stored && state.sessions.lock().has_ended(caller.id) {
         return Err(Error::SessionExpired);
     }
-    frontend.submit(peer, Command::Resume { caller, last_zxid }.to_bytes().into());
+    frontend.submit(
+        peer,
+        Command::Resume { caller, last_zxid }.to_bytes().into(),
+    );
     while peer.is_open() {
         if let Some(reply) = peer.shared.lock().resumed.take() {
             return reply.map(drop);

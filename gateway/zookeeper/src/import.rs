@@ -46,9 +46,19 @@ struct Snapshot {
 }
 
 /// Walks the source's tree, parents first. Calls `progress` after each batch, with its problems.
-pub async fn run(pass: Pass, source: &mut Client, target: &mut Client, mut progress: impl FnMut(Totals, &[String])) -> io::Result<Totals> {
+pub async fn run(
+    pass: Pass,
+    source: &mut Client,
+    target: &mut Client,
+    mut progress: impl FnMut(Totals, &[String]),
+) -> io::Result<Totals> {
     for client in [&mut *source, target] {
-        client.call(Request::Sync { path: "/".to_owned() }).await?.parse::<String>()?;
+        client
+            .call(Request::Sync {
+                path: "/".to_owned(),
+            })
+            .await?
+            .parse::<String>()?;
     }
     let (mut pending, mut totals) = (vec!["/".to_owned()], Totals::default());
     while !pending.is_empty() {
@@ -65,7 +75,10 @@ pub async fn run(pass: Pass, source: &mut Client, target: &mut Client, mut progr
                 }
                 // Deleted since its parent was listed. The comparison reports the parent.
                 Err(code) if code == Error::NoNode as i32 => {}
-                Err(code) => problems.push(format!("{path}: cannot read the source: {}", describe(code))),
+                Err(code) => problems.push(format!(
+                    "{path}: cannot read the source: {}",
+                    describe(code)
+                )),
             }
         }
         problems.extend(match pass {
@@ -85,9 +98,15 @@ pub async fn run(pass: Pass, source: &mut Client, target: &mut Client, mut progr
 async fn read(client: &mut Client, paths: &[String]) -> io::Result<Vec<Result<Snapshot, i32>>> {
     let requests = paths.iter().flat_map(|path| {
         [
-            Request::GetData { path: path.clone(), watch: false },
+            Request::GetData {
+                path: path.clone(),
+                watch: false,
+            },
             Request::GetAcl { path: path.clone() },
-            Request::GetChildren { path: path.clone(), watch: false },
+            Request::GetChildren {
+                path: path.clone(),
+                watch: false,
+            },
         ]
     });
     let responses = client.pipeline(&requests.collect::<Vec<_>>()).await?;
@@ -96,17 +115,27 @@ async fn read(client: &mut Client, paths: &[String]) -> io::Result<Vec<Result<Sn
             return Ok(Err(failed.header.error));
         }
         let (data, stat): (Option<Bytes>, Stat) = responses[0].parse()?;
-        let node = NewNode { path: path.clone(), data, acl: responses[1].parse()?, flags: 0 };
+        let node = NewNode {
+            path: path.clone(),
+            data,
+            acl: responses[1].parse()?,
+            flags: 0,
+        };
         let names = responses[2].parse::<Vec<String>>()?.into_iter();
         let children = names.map(|name| format!("{}/{name}", path.trim_end_matches('/')));
-        Ok(Ok(Snapshot { node, stat, children: children.filter(|path| path != "/zookeeper").collect() }))
+        Ok(Ok(Snapshot {
+            node,
+            stat,
+            children: children.filter(|path| path != "/zookeeper").collect(),
+        }))
     };
     paths.iter().zip(responses.chunks(3)).map(parse).collect()
 }
 
 fn inspect(snapshot: &Snapshot) -> Option<String> {
     let node = &snapshot.node;
-    let is_hidden = |entry: &Acl| entry.identity.scheme == "digest" && entry.identity.id.ends_with(":x");
+    let is_hidden =
+        |entry: &Acl| entry.identity.scheme == "digest" && entry.identity.id.ends_with(":x");
     let problem = if node.acl.iter().any(is_hidden) {
         "the source hides the password hashes of its ACL; log in as the source's superuser"
     } else if acl::resolve(&node.acl, &[]).is_err() {
@@ -122,38 +151,69 @@ fn inspect(snapshot: &Snapshot) -> Option<String> {
 }
 
 fn import_request(snapshot: &Snapshot) -> Request {
-    Request::Import { node: snapshot.node.clone(), stat: snapshot.stat }
+    Request::Import {
+        node: snapshot.node.clone(),
+        stat: snapshot.stat,
+    }
 }
 
 async fn copy(target: &mut Client, batch: &[Snapshot]) -> io::Result<Vec<String>> {
-    let responses = target.pipeline(&batch.iter().map(import_request).collect::<Vec<_>>()).await?;
-    let codes = batch.iter().zip(responses).map(|(snapshot, response)| (&snapshot.node.path, response.header.error));
+    let responses = target
+        .pipeline(&batch.iter().map(import_request).collect::<Vec<_>>())
+        .await?;
+    let codes = batch
+        .iter()
+        .zip(responses)
+        .map(|(snapshot, response)| (&snapshot.node.path, response.header.error));
     let failed = codes.filter(|(_, code)| *code != 0);
-    Ok(failed.map(|(path, code)| format!("{path}: cannot write the target: {}", describe(code))).collect())
+    Ok(failed
+        .map(|(path, code)| format!("{path}: cannot write the target: {}", describe(code)))
+        .collect())
 }
 
 async fn compare(target: &mut Client, batch: &[Snapshot]) -> io::Result<Vec<String>> {
     // Skipped ephemeral children count as deleted. That changes both fields, but not their sum.
-    let comparable = |stat: Stat| Stat { cversion: stat.cversion.wrapping_add(stat.num_children), num_children: 0, ..stat };
-    let paths: Vec<_> = batch.iter().map(|snapshot| snapshot.node.path.clone()).collect();
+    let comparable = |stat: Stat| Stat {
+        cversion: stat.cversion.wrapping_add(stat.num_children),
+        num_children: 0,
+        ..stat
+    };
+    let paths: Vec<_> = batch
+        .iter()
+        .map(|snapshot| snapshot.node.path.clone())
+        .collect();
     let mut problems = Vec::new();
     for (original, copy) in batch.iter().zip(read(target, &paths).await?) {
         let path = &original.node.path;
         let copy = match copy {
             Ok(copy) => copy,
             Err(code) => {
-                problems.push(format!("{path}: cannot read the target: {}", describe(code)));
+                problems.push(format!(
+                    "{path}: cannot read the target: {}",
+                    describe(code)
+                ));
                 continue;
             }
         };
         let parts = [
             ("data", copy.node.data == original.node.data),
-            ("ACL", acl::resolve(&copy.node.acl, &[]) == acl::resolve(&original.node.acl, &[])),
+            (
+                "ACL",
+                acl::resolve(&copy.node.acl, &[]) == acl::resolve(&original.node.acl, &[]),
+            ),
             ("stat", comparable(copy.stat) == comparable(original.stat)),
         ];
-        problems.extend(parts.iter().find(|(_, equal)| !equal).map(|(part, _)| format!("{path}: the {part} differs")));
+        problems.extend(
+            parts
+                .iter()
+                .find(|(_, equal)| !equal)
+                .map(|(part, _)| format!("{path}: the {part} differs")),
+        );
         let expected: HashSet<_> = original.children.iter().collect();
-        let extra = copy.children.iter().filter(|child| !expected.contains(child));
+        let extra = copy
+            .children
+            .iter()
+            .filter(|child| !expected.contains(child));
         problems.extend(extra.map(|child| format!("{child}: exists only in the target")));
     }
     Ok(problems)
@@ -161,7 +221,9 @@ async fn compare(target: &mut Client, batch: &[Snapshot]) -> io::Result<Vec<Stri
 
 fn describe(code: i32) -> String {
     match code {
-        _ if code == Error::NoAuth as i32 => "permission denied; log in as the superuser".to_owned(),
+        _ if code == Error::NoAuth as i32 => {
+            "permission denied; log in as the superuser".to_owned()
+        }
         _ if code == Error::NoNode as i32 => "no such node".to_owned(),
         _ => format!("ZooKeeper error {code}"),
     }

@@ -13,7 +13,10 @@ use crate::{
     command::Command,
     jute::{decode, records},
     proto::{Error, Reply},
-    store::{CHECKPOINT, FAILOVER, GAPS, GATEWAYS, JOURNAL, Store, WRITES_BYTES_MAX, Writes, id_key, value_of},
+    store::{
+        CHECKPOINT, FAILOVER, GAPS, GATEWAYS, JOURNAL, Store, WRITES_BYTES_MAX, Writes, id_key,
+        value_of,
+    },
     tree::{Event, Transaction},
 };
 
@@ -53,7 +56,9 @@ records! {
 impl Position {
     /// Counts a request's writes towards the limit of its entry. Returns false if they do not fit.
     fn admit(&mut self, request_bytes: usize, writes: &Writes) -> bool {
-        let excess = writes.bytes.saturating_sub(AMPLIFICATION_MAX * request_bytes);
+        let excess = writes
+            .bytes
+            .saturating_sub(AMPLIFICATION_MAX * request_bytes);
         let total = self.excess_bytes.saturating_add(excess as i64);
         let fits = total <= EXCESS_BYTES_MAX;
         if fits {
@@ -106,7 +111,10 @@ impl Journal {
         let initial = txn.writes;
         store.write(0, &initial);
         let names = store.names(JOURNAL);
-        let mut entries: Vec<_> = names.iter().filter_map(|name| store.stored(&[JOURNAL, name].concat())).collect();
+        let mut entries: Vec<_> = names
+            .iter()
+            .filter_map(|name| store.stored(&[JOURNAL, name].concat()))
+            .collect();
         entries.sort_by_key(Record::mod_revision);
         let mut journal = Self {
             position: store.load(CHECKPOINT).unwrap_or_default(),
@@ -132,7 +140,9 @@ impl Journal {
             .collect();
         match records[..] {
             [] => {}
-            [(key, entry)] if key.starts_with(JOURNAL) && entry.fields().version == 1 => self.execute(entry, observe),
+            [(key, entry)] if key.starts_with(JOURNAL) && entry.fields().version == 1 => {
+                self.execute(entry, observe)
+            }
             _ if self.accept_checkpoint(&records) => {}
             _ => {
                 *self = Self::load(self.store.prefix.clone(), Arc::clone(&self.store.replica));
@@ -143,7 +153,9 @@ impl Journal {
     }
 
     fn execute(&mut self, entry: &Record, observe: &mut dyn FnMut(Executed)) {
-        let Some(key) = self.store.relative_key(entry) else { return };
+        let Some(key) = self.store.relative_key(entry) else {
+            return;
+        };
         let mut input = value_of(entry);
         let (revision, entry_bytes) = (entry.mod_revision(), input.len());
         let header: EntryHeader = decode(&mut input).unwrap_or_default();
@@ -161,7 +173,11 @@ impl Journal {
         for (command, bytes) in commands.skip(self.position.commands as usize) {
             // The last writes of an entry are recorded below, together with its deletion.
             self.record(revision, writes, 0);
-            let mut txn = Transaction::new(&self.store, self.position.zxid.saturating_add(1), header.time_ms);
+            let mut txn = Transaction::new(
+                &self.store,
+                self.position.zxid.saturating_add(1),
+                header.time_ms,
+            );
             let mut reply = command.execute(&mut txn);
             if matches!(&command, Command::Request { request, .. } if request.is_write())
                 && !self.position.admit(bytes, &txn.writes)
@@ -173,7 +189,12 @@ impl Journal {
             writes = txn.writes;
             self.position.zxid = zxid;
             self.position.commands += 1;
-            observe(Executed { command, zxid, reply, events });
+            observe(Executed {
+                command,
+                zxid,
+                reply,
+                events,
+            });
         }
         writes.delete(key.to_owned());
         self.record(revision, writes, entry_bytes);
@@ -181,7 +202,11 @@ impl Journal {
 
     /// After a move of the home, skips all zxids that the former home may have used.
     fn enter_epoch(&mut self, epoch: i64, writes: &mut Writes) {
-        let Position { zxid, epoch: previous, .. } = self.position;
+        let Position {
+            zxid,
+            epoch: previous,
+            ..
+        } = self.position;
         if epoch > previous {
             let skipped = 2 * epoch.saturating_sub(previous).min(EPOCH_STEP_MAX);
             self.position.zxid = ((zxid >> 32) + skipped).saturating_mul(1 << 32);
@@ -195,7 +220,13 @@ impl Journal {
         let backlog_bytes = STEP_BYTES + writes.bytes + entry_bytes;
         self.store.write(number, &writes);
         self.backlog_bytes += backlog_bytes;
-        self.steps.push_back(Step { number, position: self.position.clone(), entry_revision, writes, backlog_bytes });
+        self.steps.push_back(Step {
+            number,
+            position: self.position.clone(),
+            entry_revision,
+            writes,
+            backlog_bytes,
+        });
     }
 
     /// Returns the epoch of the last failover, until a gateway records the end of its grace period.
@@ -203,7 +234,10 @@ impl Journal {
     /// In that period a client of the former home may still rely on an ephemeral node that was
     /// lost. So no client may create one, or learn by reconnecting that it still has one.
     pub(crate) fn failover_in_grace(&self) -> Option<i64> {
-        let record = self.store.replica.read(|keys| keys.get(topology::KEY).cloned())?;
+        let record = self
+            .store
+            .replica
+            .read(|keys| keys.get(topology::KEY).cloned())?;
         // Not verified: whoever can forge the record can also write the tree's keys.
         let epochs = Topology::parse(record.fields().value).ok()?.succession;
         let epoch = epochs.iter().rfind(|entry| entry.lossy)?.epoch as i64;
@@ -221,23 +255,35 @@ impl Journal {
             if writes.bytes > 0 && writes.bytes + step.writes.bytes > WRITES_BYTES_MAX {
                 break;
             }
-            step.writes.values.iter().for_each(|(key, value)| writes.set(key.clone(), value.clone()));
+            step.writes
+                .values
+                .iter()
+                .for_each(|(key, value)| writes.set(key.clone(), value.clone()));
             last = Some(step);
         }
         let last = last?;
         // Short-lived nodes, such as those of locks, never become keys.
-        writes.values.retain(|key, value| value.is_some() || self.store.stored(key).is_some());
+        writes
+            .values
+            .retain(|key, value| value.is_some() || self.store.stored(key).is_some());
         writes.put(CHECKPOINT.to_owned(), &last.position);
         // The second guard fails if a failover has lost any of the entries.
         let entry = String::from_utf8_lossy(&last.position.entry).into_owned();
-        let guards = [(CHECKPOINT.to_owned(), self.checkpoint_revision), (entry, last.entry_revision)];
+        let guards = [
+            (CHECKPOINT.to_owned(), self.checkpoint_revision),
+            (entry, last.entry_revision),
+        ];
         Some(Checkpoint { guards, writes })
     }
 
     /// Drops the steps that a checkpoint covers. Returns whether it stored exactly their writes.
     fn accept_checkpoint(&mut self, records: &[(&str, &Record)]) -> bool {
         let position = self.store.load::<Position>(CHECKPOINT);
-        let Some(last) = self.steps.iter().position(|step| Some(&step.position) == position.as_ref()) else {
+        let Some(last) = self
+            .steps
+            .iter()
+            .position(|step| Some(&step.position) == position.as_ref())
+        else {
             return false;
         };
         self.store.trim(self.steps[last].number);
@@ -247,10 +293,18 @@ impl Journal {
             self.backlog_bytes -= step.backlog_bytes;
             expected.extend(step.writes.values);
         }
-        let matches = records.iter().filter(|(key, _)| *key != CHECKPOINT).all(|(key, record)| {
-            let stored = (!record.is_tombstone()).then(|| record.fields().value);
-            expected.remove(*key).is_some_and(|value| value.as_deref() == stored)
-        });
-        matches && expected.iter().all(|(key, value)| value.is_none() && self.store.stored(key).is_none())
+        let matches = records
+            .iter()
+            .filter(|(key, _)| *key != CHECKPOINT)
+            .all(|(key, record)| {
+                let stored = (!record.is_tombstone()).then(|| record.fields().value);
+                expected
+                    .remove(*key)
+                    .is_some_and(|value| value.as_deref() == stored)
+            });
+        matches
+            && expected
+                .iter()
+                .all(|(key, value)| value.is_none() && self.store.stored(key).is_none())
     }
 }

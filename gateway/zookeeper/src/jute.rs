@@ -118,9 +118,19 @@ macro_rules! tagged {
 
 pub(crate) use {codec, records, tagged};
 
-codec!(i32, |n, out| out.extend_from_slice(&n.to_be_bytes()), |input| input.try_get_i32().or(Err(Malformed)));
-codec!(i64, |n, out| out.extend_from_slice(&n.to_be_bytes()), |input| input.try_get_i64().or(Err(Malformed)));
-codec!(bool, |flag, out| out.push(u8::from(*flag)), |input| Ok(input.try_get_u8().or(Err(Malformed))? != 0));
+codec!(
+    i32,
+    |n, out| out.extend_from_slice(&n.to_be_bytes()),
+    |input| input.try_get_i32().or(Err(Malformed))
+);
+codec!(
+    i64,
+    |n, out| out.extend_from_slice(&n.to_be_bytes()),
+    |input| input.try_get_i64().or(Err(Malformed))
+);
+codec!(bool, |flag, out| out.push(u8::from(*flag)), |input| Ok(
+    input.try_get_u8().or(Err(Malformed))? != 0
+));
 
 // A buffer that may be null. ZooKeeper distinguishes null from empty node data.
 codec!(
@@ -141,11 +151,9 @@ codec!(
     |input| Ok(Option::<Bytes>::decode(input)?.unwrap_or_default())
 );
 // Like Java, this replaces invalid UTF-8.
-codec!(
-    String,
-    |text, out| text.as_str().encode(out),
-    |input| Ok(String::from_utf8_lossy(&Bytes::decode(input)?).into_owned())
-);
+codec!(String, |text, out| text.as_str().encode(out), |input| Ok(
+    String::from_utf8_lossy(&Bytes::decode(input)?).into_owned()
+));
 
 impl Encode for str {
     fn encode(&self, out: &mut Vec<u8>) {

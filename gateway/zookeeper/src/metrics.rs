@@ -18,9 +18,23 @@ pub fn describe_metrics() {
     describe_counter!(WATCH_EVENTS, "Watches triggered");
     describe_gauge!(SESSIONS, "Sessions of this gateway, connected or not");
     describe_counter!(EXPIRED, "Sessions of this gateway that timed out");
-    describe_counter!(REJECTED, "Connections closed so that the client tries again, by reason");
-    describe_histogram!(APPEND_SECONDS, Unit::Seconds, "Time to commit a batch of writes at the home");
+    describe_counter!(
+        REJECTED,
+        "Connections closed so that the client tries again, by reason"
+    );
+    describe_histogram!(
+        APPEND_SECONDS,
+        Unit::Seconds,
+        "Time to commit a batch of writes at the home"
+    );
     describe_counter!(HOME_ERRORS, "Transactions at the home that failed");
-    describe_gauge!(BACKLOG, Unit::Bytes, "Journal entries and writes that wait for a checkpoint");
-    describe_counter!(UNEXPECTED_WRITES, "Changes under the prefix that were neither a journal entry nor a correct checkpoint");
+    describe_gauge!(
+        BACKLOG,
+        Unit::Bytes,
+        "Journal entries and writes that wait for a checkpoint"
+    );
+    describe_counter!(
+        UNEXPECTED_WRITES,
+        "Changes under the prefix that were neither a journal entry nor a correct checkpoint"
+    );
 }

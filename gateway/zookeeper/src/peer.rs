@@ -101,12 +101,20 @@ pub(crate) struct Output {
 
 impl Output {
     pub(crate) fn new(account: &Arc<Account>) -> Self {
-        Self { bytes: Vec::new(), messages: 0, charge: account.empty_charge(Resource::ResponseBytes) }
+        Self {
+            bytes: Vec::new(),
+            messages: 0,
+            charge: account.empty_charge(Resource::ResponseBytes),
+        }
     }
 }
 
 impl Peer {
-    pub(crate) fn new(caller: Caller, address: SocketAddr, account: Arc<Account>) -> Option<Arc<Self>> {
+    pub(crate) fn new(
+        caller: Caller,
+        address: SocketAddr,
+        account: Arc<Account>,
+    ) -> Option<Arc<Self>> {
         let shared = Shared {
             phase: Phase::Open,
             output: Output::new(&account),
@@ -136,13 +144,20 @@ impl Peer {
     fn send(&self, header: ReplyHeader, body: impl Encode) {
         let shared = &mut *self.shared.lock();
         if shared.phase == Phase::Open {
-            let Output { bytes, messages, charge } = &mut shared.output;
+            let Output {
+                bytes,
+                messages,
+                charge,
+            } = &mut shared.output;
             if header.xid >= 0 {
                 shared.last_reply = (header.xid, header.zxid);
             }
             encode_frame((header, body), bytes);
             *messages += 1;
-            if charge.resize(bytes.len().saturating_sub(FREE_BYTES)).is_err() {
+            if charge
+                .resize(bytes.len().saturating_sub(FREE_BYTES))
+                .is_err()
+            {
                 tracing::debug!(client = %self.address, "ZooKeeper connection closed: response_bytes limit reached");
                 shared.phase = Phase::Aborted;
                 shared.output = Output::new(&self.account);
@@ -152,14 +167,24 @@ impl Peer {
 
     pub(crate) fn reply(&self, xid: i32, zxid: i64, reply: &Reply) {
         let error = reply.as_ref().err().map_or(0, |error| *error as i32);
-        self.send(ReplyHeader { xid, zxid, error }, Raw(reply.as_deref().unwrap_or_default()));
-        if matches!(reply, Err(Error::SessionExpired | Error::SessionMoved | Error::AuthFailed)) {
+        self.send(
+            ReplyHeader { xid, zxid, error },
+            Raw(reply.as_deref().unwrap_or_default()),
+        );
+        if matches!(
+            reply,
+            Err(Error::SessionExpired | Error::SessionMoved | Error::AuthFailed)
+        ) {
             self.close(Phase::Closing);
         }
     }
 
     pub(crate) fn notify(&self, kind: EventType, path: &str) {
-        let header = ReplyHeader { xid: EVENT_XID, zxid: -1, error: 0 };
+        let header = ReplyHeader {
+            xid: EVENT_XID,
+            zxid: -1,
+            error: 0,
+        };
         self.send(header, ((kind as i32, SYNC_CONNECTED), path));
         self.changed.notify_one();
     }

@@ -50,7 +50,12 @@ pub(crate) struct Frame {
 impl Frame {
     pub(crate) fn parse(mut body: Bytes, received: Instant) -> Option<Self> {
         let (xid, opcode) = decode(&mut body).ok()?;
-        Some(Self { xid, opcode, body, received })
+        Some(Self {
+            xid,
+            opcode,
+            body,
+            received,
+        })
     }
 
     fn request(&self) -> Result<Request, Error> {
@@ -102,7 +107,17 @@ pub(crate) struct Pipeline<'a> {
 
 impl<'a> Pipeline<'a> {
     pub(crate) fn new(frontend: &'a Frontend, peer: &'a Arc<Peer>, mode: Mode) -> Self {
-        Self { frontend, peer, mode, queue: VecDeque::new(), queued_bytes: 0, synced: None, writing_since: None, last_progress: Instant::now(), last_opcode: 0 }
+        Self {
+            frontend,
+            peer,
+            mode,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            synced: None,
+            writing_since: None,
+            last_progress: Instant::now(),
+            last_opcode: 0,
+        }
     }
 
     pub(crate) fn push(&mut self, frame: Frame) {
@@ -120,21 +135,25 @@ impl<'a> Pipeline<'a> {
 
     /// Returns when the oldest unanswered request was received.
     pub(crate) fn waiting_since(&self) -> Option<Instant> {
-        self.writing_since.or(self.queue.front().map(|frame| frame.received))
+        self.writing_since
+            .or(self.queue.front().map(|frame| frame.received))
     }
 
     /// Returns whether one request has blocked the connection for the whole session timeout.
     pub(crate) fn is_stuck(&self) -> bool {
-        self.waiting_since().is_some_and(|since| since.max(self.last_progress).elapsed() > self.peer.timeout)
+        self.waiting_since()
+            .is_some_and(|since| since.max(self.last_progress).elapsed() > self.peer.timeout)
     }
 
     /// Answers pings ahead of a slow write or sync, so that a pause of the home disconnects nobody.
     pub(crate) fn answer_delayed_pings(&mut self) {
         let journal = self.frontend.state.journal.read();
         self.queue.retain(|frame| {
-            let is_due = frame.opcode == Request::Ping.tag() && frame.received.elapsed() > PING_DELAY;
+            let is_due =
+                frame.opcode == Request::Ping.tag() && frame.received.elapsed() > PING_DELAY;
             if is_due {
-                self.peer.reply(frame.xid, journal.position.zxid, &Ok(Bytes::new()));
+                self.peer
+                    .reply(frame.xid, journal.position.zxid, &Ok(Bytes::new()));
                 self.queued_bytes -= frame.size();
             }
             !is_due
@@ -155,7 +174,9 @@ impl<'a> Pipeline<'a> {
     fn step(&mut self) -> Result<(), Blocked> {
         let (peer, Frontend { state, writer, .. }) = (self.peer, self.frontend);
         match &*peer.shared.lock() {
-            shared if shared.phase != Phase::Open || shared.output.bytes.len() > OUTPUT_BYTES => return Err(Blocked::Output),
+            shared if shared.phase != Phase::Open || shared.output.bytes.len() > OUTPUT_BYTES => {
+                return Err(Blocked::Output);
+            }
             shared if shared.in_flight > 0 => return Err(Blocked::Writes),
             _ => self.writing_since = None,
         }
@@ -165,25 +186,44 @@ impl<'a> Pipeline<'a> {
         };
         let request = frame.request();
         let is_synced = self.synced.is_some_and(|synced| synced > frame.received);
-        let is_read_only = || self.mode == Mode::ReadOnly || (self.mode == Mode::AllowsReadOnly && writer.is_cut_off());
-        let is_too_stale = || self.mode == Mode::Strict && writer.is_staler_than(peer.timeout.max(STALENESS_LIMIT_MIN));
+        let is_read_only = || {
+            self.mode == Mode::ReadOnly
+                || (self.mode == Mode::AllowsReadOnly && writer.is_cut_off())
+        };
+        let is_too_stale = || {
+            self.mode == Mode::Strict
+                && writer.is_staler_than(peer.timeout.max(STALENESS_LIMIT_MIN))
+        };
         let journal = state.journal.read();
-        let Journal { store, position, .. } = &*journal;
+        let Journal {
+            store, position, ..
+        } = &*journal;
         // The staleness is unknown for one round trip after a rewind.
-        if !writer.is_ready() || (self.mode == Mode::Strict && writer.engine.staleness().is_none()) {
+        if !writer.is_ready() || (self.mode == Mode::Strict && writer.engine.staleness().is_none())
+        {
             return Err(Blocked::Replica);
         }
         let reply = match &request {
             Err(error) => Err(*error),
             Ok(Request::Ping) => Ok(Bytes::new()),
-            Ok(Request::Auth { scheme, credentials, .. }) => self.authenticate(scheme, credentials),
-            Ok(Request::CloseSession) if is_read_only() || Session::load(store, peer.session).is_none() => Ok(Bytes::new()),
+            Ok(Request::Auth {
+                scheme,
+                credentials,
+                ..
+            }) => self.authenticate(scheme, credentials),
+            Ok(Request::CloseSession)
+                if is_read_only() || Session::load(store, peer.session).is_none() =>
+            {
+                Ok(Bytes::new())
+            }
             Ok(Request::CloseSession) => return self.submit_writes(),
             Ok(Request::Sync { .. }) if is_read_only() => Err(Error::NotReadOnly),
             Ok(Request::Sync { path }) if is_synced => Ok(path.to_bytes()),
             Ok(Request::Sync { .. }) => return Err(Blocked::Sync),
             Ok(write) if write.is_write() && is_read_only() => Err(Error::NotReadOnly),
-            Ok(write) if write.creates_ephemeral() && journal.failover_in_grace().is_some() => return Err(Blocked::FailoverGrace),
+            Ok(write) if write.creates_ephemeral() && journal.failover_in_grace().is_some() => {
+                return Err(Blocked::FailoverGrace);
+            }
             Ok(write) if write.is_write() => {
                 // A write that changes nothing is a linearizable read, and needs no journal entry.
                 let mut trial = Transaction::new(store, position.zxid, 0);
@@ -195,13 +235,25 @@ impl<'a> Pipeline<'a> {
                 }
                 reply
             }
-            Ok(read) if is_too_stale() && !matches!(read, Request::SetWatches { .. } | Request::SetWatches2 { .. }) => {
+            Ok(read)
+                if is_too_stale()
+                    && !matches!(
+                        read,
+                        Request::SetWatches { .. } | Request::SetWatches2 { .. }
+                    ) =>
+            {
                 Err(Error::ConnectionLoss)
             }
             Ok(read) => {
                 // Only this task takes the write lock, so nested read locks cannot deadlock.
                 let identities = &peer.caller.read().identities;
-                Reads { store, watches: &state.watches, peer, identities }.execute(read)
+                Reads {
+                    store,
+                    watches: &state.watches,
+                    peer,
+                    identities,
+                }
+                .execute(read)
             }
         };
         if !writer.is_ready() {
@@ -226,7 +278,12 @@ impl<'a> Pipeline<'a> {
         {
             let is_last = request == Request::CloseSession;
             creates_ephemeral |= request.creates_ephemeral();
-            Command::Request { caller: self.peer.caller.read().clone(), xid: frame.xid, request }.encode(&mut commands);
+            Command::Request {
+                caller: self.peer.caller.read().clone(),
+                xid: frame.xid,
+                request,
+            }
+            .encode(&mut commands);
             count += 1;
             self.pop();
             if is_last {
@@ -246,11 +303,15 @@ impl<'a> Pipeline<'a> {
                 let identity = acl::digest_identity(credentials);
                 if identities.contains(&identity) {
                     return Ok(Bytes::new());
-                } else if identities.len() >= IDENTITIES_MAX || identity.id.len() > IDENTITY_BYTES_MAX {
+                } else if identities.len() >= IDENTITIES_MAX
+                    || identity.id.len() > IDENTITY_BYTES_MAX
+                {
                     return Err(Error::AuthFailed);
                 }
                 let superuser = self.frontend.config.super_digest.as_ref();
-                if superuser.is_some_and(|id| verify_slices_are_equal(id.as_bytes(), identity.id.as_bytes()).is_ok()) {
+                if superuser.is_some_and(|id| {
+                    verify_slices_are_equal(id.as_bytes(), identity.id.as_bytes()).is_ok()
+                }) {
                     identities.push(Identity::new(acl::SUPERUSER, ""));
                 }
                 identities.push(identity);

@@ -165,7 +165,9 @@ tagged! {
 impl Request {
     pub(crate) fn creates_ephemeral(&self) -> bool {
         match self {
-            Self::Create { node } | Self::Create2 { node } | Self::CreateContainer { node } => matches!(node.flags, 1 | 3),
+            Self::Create { node } | Self::Create2 { node } | Self::CreateContainer { node } => {
+                matches!(node.flags, 1 | 3)
+            }
             Self::Multi { operations } => operations.0.iter().any(Self::creates_ephemeral),
             _ => false,
         }
@@ -175,9 +177,16 @@ impl Request {
     pub fn is_write(&self) -> bool {
         matches!(
             self,
-            Self::Create { .. } | Self::Create2 { .. } | Self::CreateContainer { .. } | Self::CreateTtl { .. }
-                | Self::Delete { .. } | Self::SetData { .. } | Self::SetAcl { .. } | Self::Multi { .. }
-                | Self::Check { .. } | Self::Import { .. }
+            Self::Create { .. }
+                | Self::Create2 { .. }
+                | Self::CreateContainer { .. }
+                | Self::CreateTtl { .. }
+                | Self::Delete { .. }
+                | Self::SetData { .. }
+                | Self::SetAcl { .. }
+                | Self::Multi { .. }
+                | Self::Check { .. }
+                | Self::Import { .. }
         )
     }
 }
@@ -201,7 +210,12 @@ impl Decode for Operations {
         // Multis are not among them, which limits the recursion.
         const OPCODES: [i32; 9] = [1, 2, 4, 5, 8, 13, 15, 19, 21];
         let mut operations = Vec::new();
-        while let MultiHeader { opcode, done: false, .. } = decode(input)? {
+        while let MultiHeader {
+            opcode,
+            done: false,
+            ..
+        } = decode(input)?
+        {
             if !OPCODES.contains(&opcode) {
                 return Err(Malformed);
             }
@@ -212,10 +226,18 @@ impl Decode for Operations {
 }
 
 impl MultiHeader {
-    pub(crate) const END: Self = Self { opcode: -1, done: true, error: -1 };
+    pub(crate) const END: Self = Self {
+        opcode: -1,
+        done: true,
+        error: -1,
+    };
 
     pub(crate) fn new(opcode: i32, error: i32) -> Self {
-        Self { opcode, done: false, error }
+        Self {
+            opcode,
+            done: false,
+            error,
+        }
     }
 
     /// Returns the result of an operation that failed or was rolled back.
@@ -226,7 +248,10 @@ impl MultiHeader {
 
 impl Identity {
     pub fn new(scheme: &str, id: impl Into<String>) -> Self {
-        Self { scheme: scheme.to_owned(), id: id.into() }
+        Self {
+            scheme: scheme.to_owned(),
+            id: id.into(),
+        }
     }
 }
 
@@ -240,6 +265,9 @@ impl Acl {
 
     /// Returns an ACL that grants `permissions` to everyone.
     pub fn world(permissions: i32) -> Vec<Self> {
-        vec![Self { permissions, identity: Identity::new("world", "anyone") }]
+        vec![Self {
+            permissions,
+            identity: Identity::new("world", "anyone"),
+        }]
     }
 }

@@ -1,6 +1,10 @@
 //! The requests that a gateway answers from its own state: reads and watch management.
 
-use std::{collections::HashMap, sync::Arc, time::{Duration, Instant}};
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -9,7 +13,9 @@ use crate::{
     acl,
     jute::{Encode, Raw},
     peer::{Peer, Phase},
-    proto::{Acl, Error, EventType, Identity, MultiHeader, REPLY_BYTES_MAX, Reply, Request, WatchLists},
+    proto::{
+        Acl, Error, EventType, Identity, MultiHeader, REPLY_BYTES_MAX, Reply, Request, WatchLists,
+    },
     store::{EPHEMERALS, Store, id_key},
     tree::{Node, descendants_prefix},
     watches::{ANY, CHILDREN, DATA, Kinds, PERSISTENT, RECURSIVE, Watches},
@@ -56,17 +62,25 @@ impl Reads<'_> {
                 (self.store.count(&descendants_prefix(path)) as i32).to_bytes()
             }
             Request::GetEphemerals { prefix } => {
-                let prefix = if matches!(prefix.trim(), "" | "/") { "" } else { prefix };
-                self.list(&id_key(EPHEMERALS, self.peer.session), prefix)?.into()
+                let prefix = if matches!(prefix.trim(), "" | "/") {
+                    ""
+                } else {
+                    prefix
+                };
+                self.list(&id_key(EPHEMERALS, self.peer.session), prefix)?
+                    .into()
             }
             Request::MultiRead { operations } => self.multi(&operations.0)?,
             Request::AddWatch { path, mode } => {
-                let kind = [PERSISTENT, RECURSIVE].get(*mode as usize).ok_or(Error::Marshalling)?;
+                let kind = [PERSISTENT, RECURSIVE]
+                    .get(*mode as usize)
+                    .ok_or(Error::Marshalling)?;
                 self.watches.lock().add(self.peer, path, *kind)?;
                 0.to_bytes()
             }
             Request::CheckWatches { path, kind } | Request::RemoveWatches { path, kind } => {
-                let kinds = [CHILDREN, DATA, ANY, PERSISTENT, RECURSIVE].get(kind.wrapping_sub(1) as usize);
+                let kinds =
+                    [CHILDREN, DATA, ANY, PERSISTENT, RECURSIVE].get(kind.wrapping_sub(1) as usize);
                 let kinds = *kinds.ok_or(Error::Marshalling)?;
                 let mut watches = self.watches.lock();
                 if !watches.contains(self.peer.connection, path, kinds) {
@@ -77,9 +91,16 @@ impl Reads<'_> {
                 Bytes::new()
             }
             Request::SetWatches { lists } => self.restore_watches(lists, &[], &[]),
-            Request::SetWatches2 { lists, persistent, recursive } => self.restore_watches(lists, persistent, recursive),
+            Request::SetWatches2 {
+                lists,
+                persistent,
+                recursive,
+            } => self.restore_watches(lists, persistent, recursive),
             Request::WhoAmI => {
-                let users = self.identities.iter().map(|identity| (&identity.scheme, acl::user_name(identity)));
+                let users = self
+                    .identities
+                    .iter()
+                    .map(|identity| (&identity.scheme, acl::user_name(identity)));
                 users.collect::<Vec<_>>().to_bytes()
             }
             Request::Reconfig => return Err(Error::ReconfigDisabled),
@@ -99,7 +120,9 @@ impl Reads<'_> {
             }
             let mut operation = operation.clone();
             // ZooKeeper ignores the flag here.
-            if let Request::GetData { watch, .. } | Request::GetChildren { watch, .. } = &mut operation {
+            if let Request::GetData { watch, .. } | Request::GetChildren { watch, .. } =
+                &mut operation
+            {
                 *watch = false;
             }
             match self.execute(&operation) {
@@ -124,7 +147,11 @@ impl Reads<'_> {
             }
         });
         if out.len() > REPLY_BYTES_MAX {
-            tracing::warn!(directory, limit = REPLY_BYTES_MAX, "ZooKeeper child list exceeds the reply size limit");
+            tracing::warn!(
+                directory,
+                limit = REPLY_BYTES_MAX,
+                "ZooKeeper child list exceeds the reply size limit"
+            );
             return Err(Error::Marshalling);
         }
         out[..4].copy_from_slice(&count.to_be_bytes());
@@ -132,7 +159,12 @@ impl Reads<'_> {
     }
 
     /// Registers the watches of a client that has reconnected, and sends the events that it missed.
-    fn restore_watches(&self, lists: &WatchLists, persistent: &[String], recursive: &[String]) -> Bytes {
+    fn restore_watches(
+        &self,
+        lists: &WatchLists,
+        persistent: &[String],
+        recursive: &[String],
+    ) -> Bytes {
         let add = |path: &str, kind| {
             // Clients ignore the reply, so an error would lose the watch silently.
             if self.watches.lock().add(self.peer, path, kind).is_err() {
@@ -143,11 +175,17 @@ impl Reads<'_> {
         for path in &lists.data {
             match Node::load(self.store, path) {
                 Err(_) => self.peer.notify(EventType::Deleted, path),
-                Ok(node) if node.stat.mzxid > lists.last_zxid => self.peer.notify(EventType::DataChanged, path),
+                Ok(node) if node.stat.mzxid > lists.last_zxid => {
+                    self.peer.notify(EventType::DataChanged, path)
+                }
                 Ok(_) => add(path, DATA),
             }
         }
-        for (paths, kind) in [(&lists.exists[..], DATA), (persistent, PERSISTENT), (recursive, RECURSIVE)] {
+        for (paths, kind) in [
+            (&lists.exists[..], DATA),
+            (persistent, PERSISTENT),
+            (recursive, RECURSIVE),
+        ] {
             for path in paths {
                 if kind == DATA && Node::load(self.store, path).is_ok() {
                     self.peer.notify(EventType::Created, path);
@@ -160,12 +198,16 @@ impl Reads<'_> {
         for path in &lists.children {
             match Node::load(self.store, path) {
                 Err(_) => self.peer.notify(EventType::Deleted, path),
-                Ok(node) if node.stat.pzxid > lists.last_zxid => self.peer.notify(EventType::ChildrenChanged, path),
+                Ok(node) if node.stat.pzxid > lists.last_zxid => {
+                    self.peer.notify(EventType::ChildrenChanged, path)
+                }
                 Ok(_) => add(path, CHILDREN),
             }
         }
         if !replayed.is_empty() {
-            self.watches.lock().replay(self.peer, lists.last_zxid, replayed);
+            self.watches
+                .lock()
+                .replay(self.peer, lists.last_zxid, replayed);
         }
         Bytes::new()
     }
@@ -177,6 +219,10 @@ impl Reads<'_> {
     }
 
     fn watch_if(&self, requested: bool, path: &str, kind: Kinds) -> Result<(), Error> {
-        if requested { self.watches.lock().add(self.peer, path, kind) } else { Ok(()) }
+        if requested {
+            self.watches.lock().add(self.peer, path, kind)
+        } else {
+            Ok(())
+        }
     }
 }

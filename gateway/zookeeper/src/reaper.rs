@@ -64,7 +64,10 @@ struct Work {
 
 impl Work {
     fn add(&mut self, silent_gateway: Option<i64>, command: Command) {
-        self.commands.entry(silent_gateway).or_default().push(command);
+        self.commands
+            .entry(silent_gateway)
+            .or_default()
+            .push(command);
     }
 }
 
@@ -104,12 +107,21 @@ impl<'a> Reaper<'a> {
     fn check_sessions(&mut self, journal: &Journal) -> Work {
         let (state, now) = (&self.writer.state, Instant::now());
         self.refresh(journal);
-        let silence = |since: Instant| now.saturating_duration_since(since.max(self.available_since));
+        let silence =
+            |since: Instant| now.saturating_duration_since(since.max(self.available_since));
         let records = &self.records.1;
         let mut work = Work::default();
         let mut sessions = state.sessions.lock();
         let mut orphans = HashMap::new();
-        for (&id, session @ &Session { gateway, connection, .. }) in records {
+        for (
+            &id,
+            session @ &Session {
+                gateway,
+                connection,
+                ..
+            },
+        ) in records
+        {
             let expire = Command::Expire { id, connection };
             if connection == 0 {
                 work.add(None, expire);
@@ -121,11 +133,16 @@ impl<'a> Reaper<'a> {
                     // that gateway is cut off, it needs the usual delay to stop answering.
                     None => {
                         let start = self.orphans.get(&connection).copied();
-                        *orphans.entry(connection).or_insert(start.unwrap_or(now + EXPIRY_DELAY))
+                        *orphans
+                            .entry(connection)
+                            .or_insert(start.unwrap_or(now + EXPIRY_DELAY))
                     }
                 };
                 if silence(last_contact) > session.timeout() {
-                    sessions.live.get(&id).inspect(|peer| peer.close(Phase::Aborted));
+                    sessions
+                        .live
+                        .get(&id)
+                        .inspect(|peer| peer.close(Phase::Aborted));
                     work.add(None, expire);
                 }
             } else {
@@ -142,7 +159,9 @@ impl<'a> Reaper<'a> {
 
         let timed_out = sessions.live.values().filter(|peer| {
             silence(peer.shared.lock().last_contact) > peer.timeout
-                && records.get(&peer.session).is_none_or(|session| session.gateway != state.gateway)
+                && records
+                    .get(&peer.session)
+                    .is_none_or(|session| session.gateway != state.gateway)
         });
         for id in timed_out.map(|peer| peer.session).collect::<Vec<_>>() {
             sessions.end(id, Phase::Aborted);
@@ -150,9 +169,16 @@ impl<'a> Reaper<'a> {
         }
         gauge!(SESSIONS_GAUGE).set(sessions.live.len() as f64);
 
-        let idle = self.heartbeats.iter().filter(|(_, (_, seen))| silence(*seen) > RETENTION);
-        work.unused_gateway = idle.map(|(id, _)| *id).find(|id| records.values().all(|session| session.gateway != *id));
-        if journal.position.zxid > 0 && journal.position.epoch < self.writer.engine.epoch().get() as i64 {
+        let idle = self
+            .heartbeats
+            .iter()
+            .filter(|(_, (_, seen))| silence(*seen) > RETENTION);
+        work.unused_gateway = idle
+            .map(|(id, _)| *id)
+            .find(|id| records.values().all(|session| session.gateway != *id));
+        if journal.position.zxid > 0
+            && journal.position.epoch < self.writer.engine.epoch().get() as i64
+        {
             // An empty entry moves the zxid past those of the former home.
             work.commands.entry(None).or_default();
         }
@@ -160,17 +186,34 @@ impl<'a> Reaper<'a> {
         work
     }
 
-    fn refresh(&mut self, Journal { store, position, .. }: &Journal) {
+    fn refresh(
+        &mut self,
+        Journal {
+            store, position, ..
+        }: &Journal,
+    ) {
         if self.records.0 != position.zxid {
-            self.records = (position.zxid, store.load_all(SESSIONS).into_iter().collect());
+            self.records = (
+                position.zxid,
+                store.load_all(SESSIONS).into_iter().collect(),
+            );
         }
         let previous = std::mem::take(&mut self.heartbeats);
         let owners = self.records.1.values().map(|session| session.gateway);
-        for gateway in store.names(GATEWAYS).iter().filter_map(|name| parse_id(name)).chain(owners) {
+        for gateway in store
+            .names(GATEWAYS)
+            .iter()
+            .filter_map(|name| parse_id(name))
+            .chain(owners)
+        {
             self.heartbeats.entry(gateway).or_insert_with(|| {
                 let revision = store.stored_revision(&id_key(GATEWAYS, gateway));
-                let unchanged = previous.get(&gateway).filter(|(known, _)| *known == revision);
-                unchanged.copied().unwrap_or_else(|| (revision, Instant::now()))
+                let unchanged = previous
+                    .get(&gateway)
+                    .filter(|(known, _)| *known == revision);
+                unchanged
+                    .copied()
+                    .unwrap_or_else(|| (revision, Instant::now()))
             });
         }
     }
@@ -178,20 +221,35 @@ impl<'a> Reaper<'a> {
     async fn perform(&self, work: Work) -> Result<(), WriteError> {
         let writer = self.writer;
         if work.heartbeat && writer.state.heartbeat_age() >= HEARTBEAT_INTERVAL {
-            unless_stalled(writer.commit(&[], writer.heartbeat())).await.or(Err(WriteError::Failed))?;
+            unless_stalled(writer.commit(&[], writer.heartbeat()))
+                .await
+                .or(Err(WriteError::Failed))?;
         }
-        let same_epoch = || writer.epoch().ok().filter(|(epoch, _)| *epoch == self.epoch).ok_or(WriteError::Retryable);
-        let still_silent = |gateway| writer.guard(&id_key(GATEWAYS, gateway), self.heartbeats[&gateway].0);
+        let same_epoch = || {
+            writer
+                .epoch()
+                .ok()
+                .filter(|(epoch, _)| *epoch == self.epoch)
+                .ok_or(WriteError::Retryable)
+        };
+        let still_silent =
+            |gateway| writer.guard(&id_key(GATEWAYS, gateway), self.heartbeats[&gateway].0);
         for (gateway, commands) in work.commands {
             let mut encoded = Vec::new();
             for command in commands {
                 if encoded.len() > BATCH_BYTES {
-                    unless_stalled(writer.append(same_epoch()?, &encoded, gateway.map(still_silent))).await?;
+                    unless_stalled(writer.append(
+                        same_epoch()?,
+                        &encoded,
+                        gateway.map(still_silent),
+                    ))
+                    .await?;
                     encoded.clear();
                 }
                 command.encode(&mut encoded);
             }
-            unless_stalled(writer.append(same_epoch()?, &encoded, gateway.map(still_silent))).await?;
+            unless_stalled(writer.append(same_epoch()?, &encoded, gateway.map(still_silent)))
+                .await?;
         }
         if let Some(gateway) = work.unused_gateway {
             let mut writes = Writes::default();
@@ -203,8 +261,12 @@ impl<'a> Reaper<'a> {
 }
 
 /// Abandons a write that hangs, so that heartbeats continue. The reaper's writes are safe to repeat.
-async fn unless_stalled(write: impl Future<Output = Result<(), WriteError>>) -> Result<(), WriteError> {
-    tokio::time::timeout(STALL_TIMEOUT, write).await.unwrap_or(Err(WriteError::Failed))
+async fn unless_stalled(
+    write: impl Future<Output = Result<(), WriteError>>,
+) -> Result<(), WriteError> {
+    tokio::time::timeout(STALL_TIMEOUT, write)
+        .await
+        .unwrap_or(Err(WriteError::Failed))
 }
 
 /// Finds the containers, TTL nodes and tombstones that are due for deletion.
@@ -218,7 +280,9 @@ fn sweep(store: &Store, work: &mut Work) {
     let mut tombstones = store.load_all::<Tombstone>(CLOSED);
     tombstones.sort_unstable_by_key(|(_, tombstone)| tombstone.zxid);
     for (newer, (id, tombstone)) in tombstones.into_iter().rev().enumerate() {
-        if (tombstone.zxid == 0 || newer >= EXPIRED_OWNERS_MAX) && tombstone.time_ms < now_ms - RETENTION.as_millis() as i64 {
+        if (tombstone.zxid == 0 || newer >= EXPIRED_OWNERS_MAX)
+            && tombstone.time_ms < now_ms - RETENTION.as_millis() as i64
+        {
             work.add(None, Command::Purge { id });
         }
     }

@@ -61,7 +61,10 @@ impl FrontendHandle {
 
     /// Returns what needs an operator's attention.
     pub fn problem(&self) -> Option<String> {
-        Some(format!("ZooKeeper writes fail at the home: {}", self.frontend.writer.recent_error()?))
+        Some(format!(
+            "ZooKeeper writes fail at the home: {}",
+            self.frontend.writer.recent_error()?
+        ))
     }
 
     /// Closes the ports and waits for running requests. Sessions can resume at another gateway.
@@ -104,26 +107,59 @@ pub fn serve(
     });
     if let Some(http) = http {
         let frontend = Arc::clone(&frontend);
-        server.listen(http, frontend.config.http_tls.clone(), limiter, move |client| serve_http(Arc::clone(&frontend), client));
+        server.listen(
+            http,
+            frontend.config.http_tls.clone(),
+            limiter,
+            move |client| serve_http(Arc::clone(&frontend), client),
+        );
     }
-    let handle = FrontendHandle { server: server.clone(), frontend: Arc::clone(&frontend) };
-    server.listen(listener, frontend.config.tls.clone(), limiter, move |client| {
-        let frontend = Arc::clone(&frontend);
-        async move { connection::serve(&frontend, client).await }
-    });
+    let handle = FrontendHandle {
+        server: server.clone(),
+        frontend: Arc::clone(&frontend),
+    };
+    server.listen(
+        listener,
+        frontend.config.tls.clone(),
+        limiter,
+        move |client| {
+            let frontend = Arc::clone(&frontend);
+            async move { connection::serve(&frontend, client).await }
+        },
+    );
     Ok(handle)
 }
 
-async fn serve_http(frontend: Arc<Frontend>, Connection { stream, account, draining, .. }: Connection) {
+async fn serve_http(
+    frontend: Arc<Frontend>,
+    Connection {
+        stream,
+        account,
+        draining,
+        ..
+    }: Connection,
+) {
     let service = service_fn(move |request| {
         let frontend = Arc::clone(&frontend);
-        limits::serve(&account, request, too_many_requests, move |request| async move {
-            admin::respond(&frontend, &request.into_parts().0).map(Full::new)
-        })
+        limits::serve(
+            &account,
+            request,
+            too_many_requests,
+            move |request| async move {
+                admin::respond(&frontend, &request.into_parts().0).map(Full::new)
+            },
+        )
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HTTP_HEADER_TIMEOUT).max_buf_size(HTTP_HEADER_BYTES_MAX).writev(true);
-    accept::serve_http(http.serve_connection(TokioIo::new(stream), service), &draining).await;
+    http.timer(TokioTimer::new())
+        .header_read_timeout(HTTP_HEADER_TIMEOUT)
+        .max_buf_size(HTTP_HEADER_BYTES_MAX)
+        .writev(true);
+    accept::serve_http(
+        http.serve_connection(TokioIo::new(stream), service),
+        &draining,
+    )
+    .await;
 }
 
 fn too_many_requests(_: &Request<Incoming>, exceeded: LimitExceeded) -> Response<Full<Bytes>> {

@@ -32,7 +32,10 @@ impl Sessions {
 
     /// Removes a session and closes its connection. Returns whether it was here.
     pub(crate) fn detach(&mut self, session: i64, phase: Phase) -> bool {
-        self.live.remove(&session).map(|peer| peer.close(phase)).is_some()
+        self.live
+            .remove(&session)
+            .map(|peer| peer.close(phase))
+            .is_some()
     }
 
     /// Ends a session that has no record in etcd.

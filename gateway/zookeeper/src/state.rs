@@ -71,14 +71,29 @@ impl State {
 
     /// Returns how long ago the newest heartbeat that has come back in the log was sent.
     pub(crate) fn heartbeat_age(&self) -> Duration {
-        Duration::from_millis(self.uptime_ms().abs_diff(self.heartbeat_ms.load(Ordering::Relaxed)))
+        Duration::from_millis(
+            self.uptime_ms()
+                .abs_diff(self.heartbeat_ms.load(Ordering::Relaxed)),
+        )
     }
 
     /// Sends a command's reply if its client is here, and disconnects sessions that it ended or moved.
-    fn complete(&self, Executed { command, zxid, reply, .. }: Executed) {
+    fn complete(
+        &self,
+        Executed {
+            command,
+            zxid,
+            reply,
+            ..
+        }: Executed,
+    ) {
         let mut sessions = self.sessions.lock();
         match command {
-            Command::Request { caller, xid, request } => {
+            Command::Request {
+                caller,
+                xid,
+                request,
+            } => {
                 if let Some(peer) = sessions.connections.get(&caller.session.connection) {
                     peer.reply(xid, zxid, &reply);
                     peer.update(|shared| shared.in_flight = shared.in_flight.saturating_sub(1));
@@ -91,13 +106,19 @@ impl State {
                 if matches!(reply, Ok(_) | Err(Error::SessionExpired)) {
                     sessions.detach(caller.id, Phase::Aborted);
                 }
-                if let Some(peer) = sessions.connections.get(&caller.session.connection).cloned() {
+                if let Some(peer) = sessions
+                    .connections
+                    .get(&caller.session.connection)
+                    .cloned()
+                {
                     if reply.is_ok() {
                         sessions.attach(&peer);
                     }
                     // As in `Reaper::check_sessions`, the client may have abandoned this connection.
                     let timeout_start = Instant::now() + EXPIRY_DELAY;
-                    peer.update(|shared| (shared.resumed, shared.last_contact) = (Some(reply), timeout_start));
+                    peer.update(|shared| {
+                        (shared.resumed, shared.last_contact) = (Some(reply), timeout_start)
+                    });
                 }
             }
             Command::Expire { id, .. } => {
@@ -116,7 +137,11 @@ impl Derived for State {
         let mut journal = self.journal.write();
         if loaded.position != journal.position {
             // Commands were skipped or lost. Clients revalidate their sessions and watches when they reconnect.
-            self.sessions.lock().connections.values().for_each(|peer| peer.close(Phase::Aborted));
+            self.sessions
+                .lock()
+                .connections
+                .values()
+                .for_each(|peer| peer.close(Phase::Aborted));
             self.watches.lock().clear_history();
         }
         *journal = loaded;
@@ -124,7 +149,10 @@ impl Derived for State {
 
     fn apply(&self, change: &Arc<Change>) {
         let mut records = change.events.iter().map(|event| &event.record);
-        if !records.clone().any(|record| record.key().starts_with(self.prefix.as_bytes())) {
+        if !records
+            .clone()
+            .any(|record| record.key().starts_with(self.prefix.as_bytes()))
+        {
             return;
         }
         let (now, mut triggered) = (Instant::now(), 0);
@@ -138,7 +166,8 @@ impl Derived for State {
         if let Some(heartbeat) = records.find(|record| record.key() == self.heartbeat_key)
             && let Ok(sent_ms) = decode::<i64>(&mut value_of(heartbeat))
         {
-            self.heartbeat_ms.fetch_max(sent_ms.min(self.uptime_ms()), Ordering::Relaxed);
+            self.heartbeat_ms
+                .fetch_max(sent_ms.min(self.uptime_ms()), Ordering::Relaxed);
         }
         drop(journal);
         counter!(WATCH_EVENTS).increment(triggered as u64);

@@ -37,7 +37,10 @@ pub(crate) fn id_key(directory: &str, id: i64) -> String {
 
 /// Accepts only what [`id_key`] produces. No command could delete a key with another spelling.
 pub(crate) fn parse_id(name: &str) -> Option<i64> {
-    let is_canonical = name.len() == 16 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    let is_canonical = name.len() == 16
+        && name
+            .bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     i64::from_str_radix(name, 16).ok().filter(|_| is_canonical)
 }
 
@@ -88,7 +91,11 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn new(prefix: String, replica: Arc<SharedKeyspace>) -> Self {
-        Self { prefix, replica, overlay: BTreeMap::new() }
+        Self {
+            prefix,
+            replica,
+            overlay: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn etcd_key(&self, key: &str) -> Bytes {
@@ -97,11 +104,18 @@ impl Store {
 
     pub(crate) fn relative_key<'a>(&self, record: &'a Record) -> Option<&'a str> {
         let key = record.key().strip_prefix(self.prefix.as_bytes())?;
-        str::from_utf8(key).ok().filter(|key| key.len() <= KEY_BYTES_MAX)
+        str::from_utf8(key)
+            .ok()
+            .filter(|key| key.len() <= KEY_BYTES_MAX)
     }
 
     pub(crate) fn write(&mut self, step: u64, writes: &Writes) {
-        self.overlay.extend(writes.values.iter().map(|(key, value)| (key.clone(), (step, value.clone()))));
+        self.overlay.extend(
+            writes
+                .values
+                .iter()
+                .map(|(key, value)| (key.clone(), (step, value.clone()))),
+        );
     }
 
     /// Drops the writes up to `step` from the overlay.
@@ -116,7 +130,8 @@ impl Store {
     }
 
     pub(crate) fn stored_revision(&self, key: &str) -> Revision {
-        self.stored(key).map_or(Revision::ZERO, |record| record.mod_revision())
+        self.stored(key)
+            .map_or(Revision::ZERO, |record| record.mod_revision())
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<Bytes> {
@@ -141,13 +156,20 @@ impl Store {
         };
         let mut overlay = self.overlaid(prefix).peekable();
         let mut merge = |record: &Record| {
-            let Some(key) = self.relative_key(record) else { return };
+            let Some(key) = self.relative_key(record) else {
+                return;
+            };
             while let Some(earlier) = overlay.next_if(|(other, _)| *other < key) {
                 emit(earlier);
             }
-            emit(overlay.next_if(|(other, _)| *other == key).unwrap_or((key, Some(record.fields().value))));
+            emit(
+                overlay
+                    .next_if(|(other, _)| *other == key)
+                    .unwrap_or((key, Some(record.fields().value))),
+            );
         };
-        self.replica.read(|replica| self.range(replica, prefix, Some(&mut merge)));
+        self.replica
+            .read(|replica| self.range(replica, prefix, Some(&mut merge)));
         overlay.for_each(emit);
     }
 
@@ -160,7 +182,9 @@ impl Store {
     /// Decodes the values in a directory whose keys are ids.
     pub(crate) fn load_all<T: Decode>(&self, directory: &str) -> Vec<(i64, T)> {
         let mut all = Vec::new();
-        self.scan(directory, |name, value| all.extend(parse_id(name).zip(decode(&mut Bytes::copy_from_slice(value)).ok())));
+        self.scan(directory, |name, value| {
+            all.extend(parse_id(name).zip(decode(&mut Bytes::copy_from_slice(value)).ok()))
+        });
         all
     }
 
@@ -174,18 +198,29 @@ impl Store {
         })
     }
 
-    fn overlaid<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> {
+    fn overlaid<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> {
         self.overlay
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
             .take_while(move |(key, _)| key.starts_with(prefix))
             .map(|(key, (_, value))| (key.as_str(), value.as_deref()))
     }
 
-    fn range(&self, replica: &Keyspace, prefix: &str, sink: Option<&mut dyn FnMut(&Record)>) -> i64 {
+    fn range(
+        &self,
+        replica: &Keyspace,
+        prefix: &str,
+        sink: Option<&mut dyn FnMut(&Record)>,
+    ) -> i64 {
         let start = self.etcd_key(prefix);
         // UTF-8 never contains this byte.
         let end = [&start[..], &[0xff]].concat();
-        let query = RangeQuery { count_only: sink.is_none(), ..RangeQuery::of(KeySpan::from_wire(&start, &end)) };
+        let query = RangeQuery {
+            count_only: sink.is_none(),
+            ..RangeQuery::of(KeySpan::from_wire(&start, &end))
+        };
         let result = replica.range(&query, sink.unwrap_or(&mut |_| {}));
         result.expect("the current revision is readable").count
     }

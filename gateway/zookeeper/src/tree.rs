@@ -8,7 +8,9 @@ use bytes::Bytes;
 use crate::{
     acl,
     jute::{Decode, Encode, Raw, decode, records},
-    proto::{ANY_VERSION, Acl, Error, EventType, Identity, MultiHeader, NewNode, Reply, Request, Stat},
+    proto::{
+        ANY_VERSION, Acl, Error, EventType, Identity, MultiHeader, NewNode, Reply, Request, Stat,
+    },
     store::{DATA, EPHEMERALS, EXPIRING, NODES, SESSIONS, Store, WRITES_BYTES_MAX, Writes, id_key},
 };
 
@@ -80,7 +82,11 @@ impl Node {
     }
 
     pub(crate) fn data(&self, store: &Store, path: &str) -> Option<Bytes> {
-        (!self.null_data).then(|| store.get(&[DATA, or_root(path)].concat()).unwrap_or_default())
+        (!self.null_data).then(|| {
+            store
+                .get(&[DATA, or_root(path)].concat())
+                .unwrap_or_default()
+        })
     }
 
     /// Returns whether this is a container or TTL node that is due for deletion.
@@ -123,7 +129,10 @@ pub(crate) fn validate_path(path: &str) -> Result<(), Error> {
     let valid = path.starts_with('/')
         && path.len() <= PATH_BYTES_MAX
         && !path.contains(forbidden)
-        && (path == "/" || path[1..].split('/').all(|name| !matches!(name, "" | "." | "..")));
+        && (path == "/"
+            || path[1..]
+                .split('/')
+                .all(|name| !matches!(name, "" | "." | "..")));
     valid.then_some(()).ok_or(Error::BadArguments)
 }
 
@@ -156,14 +165,31 @@ pub(crate) struct Transaction<'a> {
 
 impl<'a> Transaction<'a> {
     pub(crate) fn new(store: &'a Store, zxid: i64, time_ms: i64) -> Self {
-        Self { store, zxid, time_ms, writes: Writes::default(), events: Vec::new(), acl_bytes: 0 }
+        Self {
+            store,
+            zxid,
+            time_ms,
+            writes: Writes::default(),
+            events: Vec::new(),
+            acl_bytes: 0,
+        }
     }
 
     pub(crate) fn create_built_in_nodes(&mut self) {
         for (path, num_children, permissions) in BUILT_IN {
             if self.node(path).is_err() {
-                let stat = Stat { num_children, ..Stat::default() };
-                self.save(path, &mut Node { stat, acl: Acl::world(permissions).to_bytes(), ..Node::default() });
+                let stat = Stat {
+                    num_children,
+                    ..Stat::default()
+                };
+                self.save(
+                    path,
+                    &mut Node {
+                        stat,
+                        acl: Acl::world(permissions).to_bytes(),
+                        ..Node::default()
+                    },
+                );
             }
         }
     }
@@ -173,8 +199,12 @@ impl<'a> Transaction<'a> {
         let reply = match request {
             Request::Multi { operations } => return self.multi(&operations.0, caller),
             Request::Create { node } => self.create(node, None, caller)?.0.to_bytes(),
-            Request::Create2 { node } | Request::CreateContainer { node } => self.create(node, None, caller)?.to_bytes(),
-            Request::CreateTtl { node, ttl_ms } => self.create(node, Some(*ttl_ms), caller)?.to_bytes(),
+            Request::Create2 { node } | Request::CreateContainer { node } => {
+                self.create(node, None, caller)?.to_bytes()
+            }
+            Request::CreateTtl { node, ttl_ms } => {
+                self.create(node, Some(*ttl_ms), caller)?.to_bytes()
+            }
             Request::Delete { path, version } => {
                 if BUILT_IN.iter().any(|(built_in, ..)| built_in == path) {
                     return Err(Error::BadArguments);
@@ -188,7 +218,11 @@ impl<'a> Transaction<'a> {
                 self.remove(path, &node);
                 Bytes::new()
             }
-            Request::SetData { path, data, version } => {
+            Request::SetData {
+                path,
+                data,
+                version,
+            } => {
                 validate_path(path)?;
                 let mut node = self.authorize(path, Acl::WRITE, caller)?;
                 node.stat.version = next_version(node.stat.version, *version)?;
@@ -200,13 +234,19 @@ impl<'a> Transaction<'a> {
             Request::SetAcl { path, acl, version } => {
                 validate_path(path)?;
                 let acl = acl::resolve(acl, &caller.identities)?;
-                let mut node = Node { acl, ..self.authorize(path, Acl::ADMIN, caller)? };
+                let mut node = Node {
+                    acl,
+                    ..self.authorize(path, Acl::ADMIN, caller)?
+                };
                 node.stat.aversion = next_version(node.stat.aversion, *version)?;
                 self.save(path, &mut node).to_bytes()
             }
             Request::Check { path, version } => {
                 validate_path(path)?;
-                next_version(self.authorize(path, Acl::READ, caller)?.stat.version, *version)?;
+                next_version(
+                    self.authorize(path, Acl::READ, caller)?.stat.version,
+                    *version,
+                )?;
                 Bytes::new()
             }
             Request::Import { node, stat } => self.import(node, stat, caller)?.to_bytes(),
@@ -238,7 +278,9 @@ impl<'a> Transaction<'a> {
                     let mut codes = vec![0; index];
                     codes.push(error as i32);
                     codes.resize(operations.len(), Error::RuntimeInconsistency as i32);
-                    codes.into_iter().for_each(|code| MultiHeader::failure(code).encode(&mut out));
+                    codes
+                        .into_iter()
+                        .for_each(|code| MultiHeader::failure(code).encode(&mut out));
                     break;
                 }
             }
@@ -251,7 +293,12 @@ impl<'a> Transaction<'a> {
         *self = Self::new(self.store, self.zxid, self.time_ms);
     }
 
-    fn create(&mut self, new: &NewNode, ttl_ms: Option<i64>, caller: &Caller) -> Result<(String, Stat), Error> {
+    fn create(
+        &mut self,
+        new: &NewNode,
+        ttl_ms: Option<i64>,
+        caller: &Caller,
+    ) -> Result<(String, Stat), Error> {
         let (ephemeral, sequential) = (matches!(new.flags, 1 | 3), matches!(new.flags, 2 | 3 | 6));
         let ttl_ms = match (new.flags, ttl_ms) {
             (0..=3, None) => 0,
@@ -262,7 +309,11 @@ impl<'a> Transaction<'a> {
         let parent_path = parent_of(&new.path)?;
         let acl = acl::resolve(&new.acl, &caller.identities)?;
         let mut parent = self.authorize(parent_path, Acl::CREATE, caller)?;
-        let path = if sequential { format!("{}{:010}", new.path, parent.sequence) } else { new.path.clone() };
+        let path = if sequential {
+            format!("{}{:010}", new.path, parent.sequence)
+        } else {
+            new.path.clone()
+        };
         validate_path(&path)?;
         if self.node(&path).is_ok() {
             return Err(Error::NodeExists);
@@ -273,14 +324,28 @@ impl<'a> Transaction<'a> {
         }
 
         let (zxid, time) = (self.zxid, self.time_ms);
-        let stat = Stat { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time, mtime: time, ..Stat::default() };
-        let mut node = Node { stat, ttl_ms, acl, ..Node::default() };
+        let stat = Stat {
+            czxid: zxid,
+            mzxid: zxid,
+            pzxid: zxid,
+            ctime: time,
+            mtime: time,
+            ..Stat::default()
+        };
+        let mut node = Node {
+            stat,
+            ttl_ms,
+            acl,
+            ..Node::default()
+        };
         if ephemeral {
             node.stat.ephemeral_owner = caller.id;
-            self.writes.set(id_key(EPHEMERALS, caller.id) + &path, Some(Bytes::new()));
+            self.writes
+                .set(id_key(EPHEMERALS, caller.id) + &path, Some(Bytes::new()));
             self.count_ephemerals(caller.id, 1, &caller.session);
         } else if ttl_ms != 0 {
-            self.writes.set([EXPIRING, &path].concat(), Some(Bytes::new()));
+            self.writes
+                .set([EXPIRING, &path].concat(), Some(Bytes::new()));
         }
         self.set_data(&path, &mut node, &new.data);
         self.notify(EventType::Created, &path, &node);
@@ -302,14 +367,29 @@ impl<'a> Transaction<'a> {
         let parent_path = parent_of(path)?;
         let parent = self.node(parent_path)?;
         let existing = self.node(path).ok();
-        let mut node = Node { acl, ..existing.clone().unwrap_or_default() };
+        let mut node = Node {
+            acl,
+            ..existing.clone().unwrap_or_default()
+        };
         let newest_zxid = source.mzxid.max(source.pzxid);
-        if node.stat.ephemeral_owner != 0 || parent.stat.ephemeral_owner != 0 || newest_zxid > i64::MAX / 2 {
+        if node.stat.ephemeral_owner != 0
+            || parent.stat.ephemeral_owner != 0
+            || newest_zxid > i64::MAX / 2
+        {
             return Err(Error::BadArguments);
         }
         self.zxid = self.zxid.max(newest_zxid);
-        let Stat { num_children, data_length, .. } = node.stat;
-        node.stat = Stat { num_children, data_length, ephemeral_owner: 0, ..*source };
+        let Stat {
+            num_children,
+            data_length,
+            ..
+        } = node.stat;
+        node.stat = Stat {
+            num_children,
+            data_length,
+            ephemeral_owner: 0,
+            ..*source
+        };
         node.sequence = (source.cversion.wrapping_add(source.num_children) as u32 / 2) as i32;
         self.set_data(path, &mut node, &new.data);
         if existing.is_some() {
@@ -360,14 +440,18 @@ impl<'a> Transaction<'a> {
     fn set_data(&mut self, path: &str, node: &mut Node, data: &Option<Bytes>) {
         let length = data.as_ref().map_or(0, Bytes::len) as i32;
         if length != 0 || node.stat.data_length != 0 {
-            self.writes.set([DATA, path].concat(), data.clone().filter(|_| length != 0));
+            self.writes
+                .set([DATA, path].concat(), data.clone().filter(|_| length != 0));
         }
         (node.stat.data_length, node.null_data) = (length, data.is_none());
     }
 
     fn save(&mut self, path: &str, node: &mut Node) -> Stat {
         // The number of children created plus the number deleted.
-        node.stat.cversion = node.sequence.wrapping_mul(2).wrapping_sub(node.stat.num_children);
+        node.stat.cversion = node
+            .sequence
+            .wrapping_mul(2)
+            .wrapping_sub(node.stat.num_children);
         self.writes.put(node_key(path), &*node);
         node.stat
     }
@@ -376,7 +460,11 @@ impl<'a> Transaction<'a> {
         // Copied, because events outlive the record that the ACL points into.
         let acl = Bytes::copy_from_slice(&node.acl);
         self.acl_bytes += acl.len();
-        self.events.push(Event { kind, path: path.to_owned(), acl });
+        self.events.push(Event {
+            kind,
+            path: path.to_owned(),
+            acl,
+        });
     }
 
     fn authorize(&mut self, path: &str, permission: i32, caller: &Caller) -> Result<Node, Error> {
@@ -389,7 +477,8 @@ impl<'a> Transaction<'a> {
     pub(crate) fn node(&self, path: &str) -> Result<Node, Error> {
         // No gateway writes a larger ACL, and the end of a session could not copy it into a checkpoint.
         let node = self.load::<Node>(&node_key(path));
-        node.filter(|node| node.acl.len() <= acl::BYTES_MAX).ok_or(Error::NoNode)
+        node.filter(|node| node.acl.len() <= acl::BYTES_MAX)
+            .ok_or(Error::NoNode)
     }
 
     pub(crate) fn load<T: Decode>(&self, key: &str) -> Option<T> {

@@ -62,7 +62,9 @@ impl AncestorFilter {
     }
 
     fn adjust(&mut self, path: &str, added: isize) {
-        let Some((_, hash)) = self.hashes(path).last() else { return };
+        let Some((_, hash)) = self.hashes(path).last() else {
+            return;
+        };
         let count = self.counts.entry(hash).or_default();
         *count = count.saturating_add_signed(added);
         if *count == 0 {
@@ -73,22 +75,44 @@ impl AncestorFilter {
     /// Returns the paths where an event can trigger watches, each with the kinds that fire there.
     fn candidates<'a>(&'a self, event: &'a Event) -> impl Iterator<Item = (&'a str, Kinds)> {
         let (path, kinds) = (event.path.as_str(), triggered_kinds(event.kind));
-        let ancestors = (kinds & RECURSIVE != 0 && !self.counts.is_empty()).then(|| self.hashes(path));
-        let watched = ancestors.into_iter().flatten().filter(|(_, hash)| self.counts.contains_key(hash));
-        watched.map(|(ancestor, _)| (ancestor, RECURSIVE)).chain([(path, kinds)])
+        let ancestors =
+            (kinds & RECURSIVE != 0 && !self.counts.is_empty()).then(|| self.hashes(path));
+        let watched = ancestors
+            .into_iter()
+            .flatten()
+            .filter(|(_, hash)| self.counts.contains_key(hash));
+        watched
+            .map(|(ancestor, _)| (ancestor, RECURSIVE))
+            .chain([(path, kinds)])
     }
 }
 
 impl Watches {
     pub(crate) fn add(&mut self, peer: &Arc<Peer>, path: &str, kinds: Kinds) -> Result<(), Error> {
-        let new = || Watcher { peer: Arc::clone(peer), paths: HashMap::new() };
-        let watcher = self.by_connection.entry(peer.connection).or_insert_with(new);
-        let path = self.by_path.get_key_value(path).map_or_else(|| path.into(), |(path, _)| Arc::clone(path));
+        let new = || Watcher {
+            peer: Arc::clone(peer),
+            paths: HashMap::new(),
+        };
+        let watcher = self
+            .by_connection
+            .entry(peer.connection)
+            .or_insert_with(new);
+        let path = self
+            .by_path
+            .get_key_value(path)
+            .map_or_else(|| path.into(), |(path, _)| Arc::clone(path));
         if !watcher.paths.contains_key(&path) {
             let charge = peer.account.charge(Resource::Watches, 1 + path.len() / 256);
-            watcher.paths.insert(Arc::clone(&path), charge.or(Err(Error::Throttled))?);
+            watcher
+                .paths
+                .insert(Arc::clone(&path), charge.or(Err(Error::Throttled))?);
         }
-        let registered = self.by_path.entry(Arc::clone(&path)).or_default().entry(peer.connection).or_default();
+        let registered = self
+            .by_path
+            .entry(Arc::clone(&path))
+            .or_default()
+            .entry(peer.connection)
+            .or_default();
         if kinds & !*registered & RECURSIVE != 0 {
             self.recursive.adjust(&path, 1);
         }
@@ -97,13 +121,20 @@ impl Watches {
     }
 
     pub(crate) fn contains(&self, connection: i64, path: &str, kinds: Kinds) -> bool {
-        let registered = self.by_path.get(path).and_then(|watchers| watchers.get(&connection));
+        let registered = self
+            .by_path
+            .get(path)
+            .and_then(|watchers| watchers.get(&connection));
         registered.is_some_and(|registered| registered & kinds != 0)
     }
 
     pub(crate) fn remove(&mut self, connection: i64, path: &str, kinds: Kinds) {
-        let Some(watchers) = self.by_path.get_mut(path) else { return };
-        let Some(registered) = watchers.get_mut(&connection) else { return };
+        let Some(watchers) = self.by_path.get_mut(path) else {
+            return;
+        };
+        let Some(registered) = watchers.get_mut(&connection) else {
+            return;
+        };
         if kinds & *registered & RECURSIVE != 0 {
             self.recursive.adjust(path, -1);
         }
@@ -123,7 +154,10 @@ impl Watches {
 
     pub(crate) fn remove_connection(&mut self, connection: i64) {
         if let Some(watcher) = self.by_connection.remove(&connection) {
-            watcher.paths.keys().for_each(|path| self.remove(connection, path, ANY));
+            watcher
+                .paths
+                .keys()
+                .for_each(|path| self.remove(connection, path, ANY));
         }
     }
 
@@ -132,13 +166,21 @@ impl Watches {
         let mut connections = Vec::new();
         for (path, kinds) in self.recursive.candidates(&event) {
             let watchers = self.by_path.get(path).into_iter().flatten();
-            connections.extend(watchers.filter(|(_, registered)| *registered & kinds != 0).map(|(id, _)| *id));
+            connections.extend(
+                watchers
+                    .filter(|(_, registered)| *registered & kinds != 0)
+                    .map(|(id, _)| *id),
+            );
         }
         connections.sort_unstable();
         connections.dedup();
         for connection in &connections {
             deliver(&self.by_connection[connection].peer, &event);
-            self.remove(*connection, &event.path, triggered_kinds(event.kind) & (DATA | CHILDREN));
+            self.remove(
+                *connection,
+                &event.path,
+                triggered_kinds(event.kind) & (DATA | CHILDREN),
+            );
         }
 
         let size = |event: &Event| 128 + event.path.len() + event.acl.len();
@@ -154,11 +196,19 @@ impl Watches {
 
     /// Sends the events after `last_zxid` to the watches in `restored`, as if they had been
     /// registered all along.
-    pub(crate) fn replay(&mut self, peer: &Peer, last_zxid: i64, mut restored: HashMap<&str, Kinds>) {
+    pub(crate) fn replay(
+        &mut self,
+        peer: &Peer,
+        last_zxid: i64,
+        mut restored: HashMap<&str, Kinds>,
+    ) {
         // Events do not advance a client's zxid, so an idle client reports an old one. It has
         // received the events from before its connection broke.
-        let is_old = |zxid: i64, time: &Instant| zxid <= last_zxid || time.elapsed() > 2 * peer.timeout;
-        let start = self.history.partition_point(|(zxid, time, _)| is_old(*zxid, time));
+        let is_old =
+            |zxid: i64, time: &Instant| zxid <= last_zxid || time.elapsed() > 2 * peer.timeout;
+        let start = self
+            .history
+            .partition_point(|(zxid, time, _)| is_old(*zxid, time));
         let (mut fired, mut recursive) = (HashSet::new(), AncestorFilter::default());
         for (path, kinds) in &restored {
             if kinds & RECURSIVE != 0 && validate_path(path).is_ok() {
@@ -166,7 +216,10 @@ impl Watches {
             }
         }
         for (.., event) in self.history.range(start..) {
-            if recursive.candidates(event).any(|(path, kinds)| restored.get(path).is_some_and(|own| own & kinds != 0)) {
+            if recursive
+                .candidates(event)
+                .any(|(path, kinds)| restored.get(path).is_some_and(|own| own & kinds != 0))
+            {
                 deliver(peer, event);
                 if let Some(kinds) = restored.get_mut(event.path.as_str())
                     && *kinds & triggered_kinds(event.kind) & DATA != 0
@@ -176,7 +229,9 @@ impl Watches {
                 }
             }
         }
-        fired.iter().for_each(|path| self.remove(peer.connection, path, DATA));
+        fired
+            .iter()
+            .for_each(|path| self.remove(peer.connection, path, DATA));
     }
 
     pub(crate) fn clear_history(&mut self) {
@@ -186,12 +241,20 @@ impl Watches {
 
     /// Returns the session and path of every watch.
     pub(crate) fn list(&self) -> impl Iterator<Item = (i64, &str)> {
-        self.by_connection.values().flat_map(|watcher| watcher.paths.keys().map(|path| (watcher.peer.session, &**path)))
+        self.by_connection.values().flat_map(|watcher| {
+            watcher
+                .paths
+                .keys()
+                .map(|path| (watcher.peer.session, &**path))
+        })
     }
 
     /// Returns the numbers of watching connections, of watched paths and of watches.
     pub(crate) fn counts(&self) -> (usize, usize, usize) {
-        let watches = self.by_connection.values().map(|watcher| watcher.paths.len());
+        let watches = self
+            .by_connection
+            .values()
+            .map(|watcher| watcher.paths.len());
         (self.by_connection.len(), self.by_path.len(), watches.sum())
     }
 }
@@ -223,7 +286,8 @@ mod tests {
 
     fn peer() -> Arc<Peer> {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-        let account = meridian_runtime::limits::Limiter::new(Default::default()).account(address.ip());
+        let account =
+            meridian_runtime::limits::Limiter::new(Default::default()).account(address.ip());
         Peer::new(Default::default(), address, account).unwrap()
     }
 
@@ -245,7 +309,11 @@ mod tests {
         for path in ["/", "/a/a", "/aa", "", "é"] {
             watches.add(&peer, path, RECURSIVE).unwrap();
         }
-        let event = Event { kind: EventType::Created, path: "/a".repeat(2000), acl: Default::default() };
+        let event = Event {
+            kind: EventType::Created,
+            path: "/a".repeat(2000),
+            acl: Default::default(),
+        };
         let paths = Vec::from_iter(watches.recursive.candidates(&event).map(|(path, _)| path));
         assert_eq!(paths, ["/", "/a/a", &event.path]);
     }

@@ -8,12 +8,12 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_engine::{Engine, Reader};
-use meridian_revlog::topology::KEY as TOPOLOGY_KEY;
 use meridian_home::{
     Outcome,
-    cluster::{WriteOp, Guard},
+    cluster::{Guard, WriteOp},
 };
 use meridian_keyspace::{LeaseId, Record, Revision};
+use meridian_revlog::topology::KEY as TOPOLOGY_KEY;
 use meridian_runtime::{Backoff, limits::Charge};
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
@@ -85,12 +85,19 @@ pub(crate) struct Writer {
 }
 
 pub(crate) fn unix_ms() -> i64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64
+    SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_millis() as i64
 }
 
 impl Writer {
     pub(crate) fn new(engine: Arc<Engine>, state: Arc<State>) -> Self {
-        Self { engine, state, last_failure: Mutex::default() }
+        Self {
+            engine,
+            state,
+            last_failure: Mutex::default(),
+        }
     }
 
     /// Returns whether the replica may be served.
@@ -103,7 +110,9 @@ impl Writer {
     }
 
     pub(crate) fn is_staler_than(&self, limit: Duration) -> bool {
-        self.engine.staleness().is_none_or(|staleness| staleness > limit + self.engine.probe_interval())
+        self.engine
+            .staleness()
+            .is_none_or(|staleness| staleness > limit + self.engine.probe_interval())
     }
 
     /// Returns why writes fail, if one has failed recently and none has succeeded since.
@@ -121,7 +130,9 @@ impl Writer {
             let has_capacity = in_flight.len() < BATCHES_IN_FLIGHT_MAX;
             if next.is_some() && (in_flight.is_empty() || has_capacity && Instant::now() >= due) {
                 let (mut batch, mut bytes) = (Vec::new(), 0);
-                while let Some(submission) = next.take_if(|next| bytes == 0 || bytes + next.commands.len() <= BATCH_BYTES) {
+                while let Some(submission) =
+                    next.take_if(|next| bytes == 0 || bytes + next.commands.len() <= BATCH_BYTES)
+                {
                     bytes += submission.commands.len();
                     batch.push(submission);
                     next = queue.try_recv().ok();
@@ -144,10 +155,18 @@ impl Writer {
         loop {
             // Read first: a rewind closes the connections before the new epoch's record is applied.
             let epoch = self.epoch();
-            let creates_ephemeral = |submission: &&Submission| submission.peer.shared.lock().creates_ephemeral;
-            if batch.iter().any(|submission| creates_ephemeral(&submission)) && self.state.journal.read().failover_in_grace().is_some() {
+            let creates_ephemeral =
+                |submission: &&Submission| submission.peer.shared.lock().creates_ephemeral;
+            if batch
+                .iter()
+                .any(|submission| creates_ephemeral(&submission))
+                && self.state.journal.read().failover_in_grace().is_some()
+            {
                 // They were submitted before the failover, or behind another write.
-                batch.iter().filter(creates_ephemeral).for_each(|submission| submission.peer.close(Phase::Aborted));
+                batch
+                    .iter()
+                    .filter(creates_ephemeral)
+                    .for_each(|submission| submission.peer.close(Phase::Aborted));
             }
             batch.retain(|submission| submission.peer.is_open());
             if batch.is_empty() {
@@ -156,12 +175,19 @@ impl Writer {
             if let Ok(epoch) = epoch
                 && self.state.journal.read().backlog_bytes < BACKLOG_BYTES_MAX
             {
-                let commands: Vec<_> = batch.iter().map(|submission| &submission.commands[..]).collect();
+                let commands: Vec<_> = batch
+                    .iter()
+                    .map(|submission| &submission.commands[..])
+                    .collect();
                 match self.append(epoch, &commands.concat(), None).await {
                     Ok(()) => return,
                     Err(WriteError::Retryable) => {}
                     // A lost connection is how ZooKeeper reports an unknown outcome.
-                    Err(WriteError::Failed) => return batch.iter().for_each(|failed| failed.peer.close(Phase::Aborted)),
+                    Err(WriteError::Failed) => {
+                        return batch
+                            .iter()
+                            .for_each(|failed| failed.peer.close(Phase::Aborted));
+                    }
                 }
             }
             backoff.pause().await;
@@ -170,14 +196,27 @@ impl Writer {
 
     /// Returns the home's epoch, and a guard that fails at the home of a later one.
     pub(crate) fn epoch(&self) -> Result<(i64, Option<Guard>), WriteError> {
-        let replica = self.engine.replica().filter(|_| self.is_ready()).ok_or(WriteError::Retryable)?;
-        let revision = replica.read(|keys| keys.get(TOPOLOGY_KEY).map_or(Revision::ZERO, Record::mod_revision));
+        let replica = self
+            .engine
+            .replica()
+            .filter(|_| self.is_ready())
+            .ok_or(WriteError::Retryable)?;
+        let revision = replica.read(|keys| {
+            keys.get(TOPOLOGY_KEY)
+                .map_or(Revision::ZERO, Record::mod_revision)
+        });
         if revision > self.engine.revision() {
             // The engine has not read the record yet.
             return Err(WriteError::Retryable);
         }
         let epoch = self.engine.epoch().get() as i64;
-        Ok((epoch, (epoch > 0).then(|| Guard::ModifiedAt { key: TOPOLOGY_KEY.into(), revision })))
+        Ok((
+            epoch,
+            (epoch > 0).then(|| Guard::ModifiedAt {
+                key: TOPOLOGY_KEY.into(),
+                revision,
+            }),
+        ))
     }
 
     /// Writes one journal entry, together with a heartbeat.
@@ -190,8 +229,21 @@ impl Writer {
         let started = Instant::now();
         let mut writes = self.heartbeat();
         let key = id_key(&self.entry_prefix(), random_id());
-        writes.put(key, (EntryHeader { epoch, time_ms: unix_ms() }, Raw(commands)));
-        self.commit(&Vec::from_iter(epoch_guard.into_iter().chain(guard)), writes).await?;
+        writes.put(
+            key,
+            (
+                EntryHeader {
+                    epoch,
+                    time_ms: unix_ms(),
+                },
+                Raw(commands),
+            ),
+        );
+        self.commit(
+            &Vec::from_iter(epoch_guard.into_iter().chain(guard)),
+            writes,
+        )
+        .await?;
         histogram!(APPEND_SECONDS).record(started.elapsed());
         Ok(())
     }
@@ -233,10 +285,15 @@ impl Writer {
                     CHECKPOINT_BYTES.. => Duration::ZERO,
                     _ => CHECKPOINT_DELAY,
                 };
-                (since.elapsed() >= delay).then(|| journal.checkpoint()).flatten().filter(|_| self.is_ready())
+                (since.elapsed() >= delay)
+                    .then(|| journal.checkpoint())
+                    .flatten()
+                    .filter(|_| self.is_ready())
             };
             if let Some(checkpoint) = checkpoint {
-                let guards = checkpoint.guards.map(|(key, revision)| self.guard(&key, revision));
+                let guards = checkpoint
+                    .guards
+                    .map(|(key, revision)| self.guard(&key, revision));
                 // The guards make it safe to try again after any failure.
                 let _ = self.commit(&guards, checkpoint.writes).await;
                 (since, sent) = (Instant::now(), true);
@@ -250,11 +307,19 @@ impl Writer {
         let (mut last_epoch, mut since) = (0, Instant::now());
         loop {
             sleep(FAILOVER_CHECK_INTERVAL).await;
-            let Ok((_, guard)) = self.epoch() else { continue };
-            let Some(epoch) = self.state.journal.read().failover_in_grace() else { continue };
+            let Ok((_, guard)) = self.epoch() else {
+                continue;
+            };
+            let Some(epoch) = self.state.journal.read().failover_in_grace() else {
+                continue;
+            };
             if epoch != last_epoch {
                 (last_epoch, since) = (epoch, Instant::now());
-                tracing::info!(epoch, seconds = grace.as_secs_f64(), "new ephemeral nodes delayed after a failover");
+                tracing::info!(
+                    epoch,
+                    seconds = grace.as_secs_f64(),
+                    "new ephemeral nodes delayed after a failover"
+                );
             } else if since.elapsed() >= grace {
                 let mut writes = Writes::default();
                 writes.put(FAILOVER.to_owned(), epoch);
@@ -265,7 +330,10 @@ impl Writer {
     }
 
     pub(crate) fn guard(&self, key: &str, revision: Revision) -> Guard {
-        Guard::ModifiedAt { key: self.etcd_key(key), revision }
+        Guard::ModifiedAt {
+            key: self.etcd_key(key),
+            revision,
+        }
     }
 
     fn etcd_key(&self, key: &str) -> Bytes {
@@ -274,16 +342,27 @@ impl Writer {
 
     pub(crate) async fn commit(&self, guards: &[Guard], writes: Writes) -> Result<(), WriteError> {
         let operation = |(key, value): (String, _)| match (self.etcd_key(&key), value) {
-            (key, Some(value)) => WriteOp::Put { key, value, lease: LeaseId::NONE },
+            (key, Some(value)) => WriteOp::Put {
+                key,
+                value,
+                lease: LeaseId::NONE,
+            },
             (key, None) => WriteOp::Delete { key },
         };
         let operations: Vec<_> = writes.values.into_iter().map(operation).collect();
-        let error = match timeout(COMMIT_TIMEOUT, self.engine.cluster().transact(guards, &operations)).await {
+        let error = match timeout(
+            COMMIT_TIMEOUT,
+            self.engine.cluster().transact(guards, &operations),
+        )
+        .await
+        {
             Ok(Ok(result)) => {
                 self.last_failure.lock().0 = None;
                 return result.succeeded.then_some(()).ok_or(WriteError::Retryable);
             }
-            Ok(Err(error)) if error.outcome == Outcome::NotSent => return Err(WriteError::Retryable),
+            Ok(Err(error)) if error.outcome == Outcome::NotSent => {
+                return Err(WriteError::Retryable);
+            }
             Ok(Err(error)) => error.message,
             Err(elapsed) => elapsed.to_string(),
         };

@@ -276,7 +276,8 @@ impl Driver {
             Command::StopMirror => {
                 let region = &self.cx.config.region;
                 let phase = self.machine.record().map(|record| &record.phase);
-                let is_successor = matches!(phase, Some(Phase::HandedOver { to, .. }) if to == region);
+                let is_successor =
+                    matches!(phase, Some(Phase::HandedOver { to, .. }) if to == region);
                 self.jobs.send_replace(Job::StopMirror { is_successor });
             }
             Command::Promote => {

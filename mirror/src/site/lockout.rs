@@ -105,7 +105,9 @@ impl Lockout {
             Role::Leading(_) => Target::Unlocked,
             Role::Standby(_) => Target::Locked,
             // Needed after a restart. Otherwise the drain has already locked.
-            Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => Target::Locked,
+            Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => {
+                Target::Locked
+            }
             Role::Paused(_) | Role::Unknown => return,
         };
         self.request_if(target, |now| now.target != target);

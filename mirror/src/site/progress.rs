@@ -326,7 +326,9 @@ impl Move {
         problem: Option<String>,
     ) {
         let phase = machine.record().map(|record| &record.phase);
-        if let (MoveKind::Switchover, Some(Phase::HandedOver { to, .. })) = (self.status.kind, phase) {
+        if let (MoveKind::Switchover, Some(Phase::HandedOver { to, .. })) =
+            (self.status.kind, phase)
+        {
             return self.fail(
                 format!("{to} has not confirmed the hand-over"),
                 "Check that its hub is running and connected; it then takes over by itself. Fail over to \
