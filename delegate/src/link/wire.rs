@@ -120,7 +120,7 @@ impl Heartbeat {
     }
 }
 
-/// An [`Assignment`] on the wire.
+/// An `Assignment` on the wire.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Assigned {
     #[prost(uint64, tag = "1")]

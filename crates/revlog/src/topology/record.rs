@@ -133,7 +133,7 @@ impl KeyVersion {
 pub struct Signature {
     /// The only write of the etcd key for which the record is valid.
     pub key: KeyVersion,
-    /// The signing time in seconds since 1970. Only used for [`Validity::WhenSigned`].
+    /// The signing time in seconds since 1970. Only used for `Validity::WhenSigned`.
     pub time: u64,
     /// The signer's certificate and its issuers: DER in base64.
     pub certificates: Vec<String>,

@@ -673,7 +673,7 @@ fn detects_a_missing_state_file() {
 }
 
 #[test]
-#[should_panic(expected = "elsewhere")]
+#[should_panic(expected = "wrong revision")]
 fn detects_a_takeover_without_the_guard() {
     explore(2000, Bug::NoGuard, true);
 }
