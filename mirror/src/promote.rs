@@ -105,7 +105,7 @@ pub struct Progress {
 }
 
 /// What one run of a promotion changed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Promoted {
     /// Leases whose original TTL was restored.
     pub leases: u64,

@@ -1,10 +1,12 @@
 //! What all commands share: exit codes, output, the async runtime, signals and the configuration.
 
-use std::{io::Write, path::Path, time::Duration};
+use std::{io::Write, path::Path, sync::OnceLock, time::Duration};
 
 use anyhow::{Context, Result};
 use meridian_conf::Conf;
 use meridian_runtime::TaskGroup;
+use serde::Serialize;
+use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::wire;
@@ -21,9 +23,49 @@ pub(crate) enum Exit {
     Interrupted = 130,
 }
 
-/// Prints a line. Unlike `println!`, it does not panic on a closed pipe.
-pub(crate) fn show(text: &str) {
+/// The value of `--output`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Format {
+    Text,
+    Json,
+}
+
+static FORMAT: OnceLock<Format> = OnceLock::new();
+
+/// Selects the format of everything that this process prints to stdout.
+pub(crate) fn set_format(format: Format) {
+    FORMAT.get_or_init(|| format);
+}
+
+pub(crate) fn is_json() -> bool {
+    FORMAT.get() == Some(&Format::Json)
+}
+
+/// Prints text that is already in the selected format. Unlike `println!`, it does not panic on a closed pipe.
+pub(crate) fn show_formatted(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
+}
+
+/// Prints a result: `text`, or `value` as one line of JSON.
+pub(crate) fn report(text: &str, value: impl Serialize) {
+    match is_json().then(|| serde_json::to_string(&value)) {
+        None => show_formatted(text),
+        Some(Ok(json)) => show_formatted(&json),
+        Some(Err(error)) => show_error(&format!("cannot format the result as JSON: {error}")),
+    }
+}
+
+/// Prints a result that consists only of text.
+pub(crate) fn show(text: &str) {
+    report(text, json!({ "message": text.trim() }));
+}
+
+/// Prints progress or advice. With JSON output it goes to stderr, so that stdout has only results.
+pub(crate) fn show_note(text: &str) {
+    match is_json() {
+        true => drop(writeln!(std::io::stderr(), "{text}")),
+        false => show_formatted(text),
+    }
 }
 
 pub(crate) fn show_warning(text: &str) {

@@ -15,7 +15,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 
-use command::{Exit, block_on, show, show_error, with_config};
+use command::{Exit, Format, block_on, report, show_error, with_config};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -26,6 +26,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 struct Arguments {
     #[command(subcommand)]
     command: Command,
+    /// Output format
+    #[arg(short, long, global = true, value_name = "FORMAT", default_value = "text", display_order = 900)]
+    output: Format,
+    /// Same as --output json
+    #[arg(long, global = true, conflicts_with = "output", display_order = 901)]
+    json: bool,
 }
 
 const EXAMPLES: &str = "\
@@ -77,7 +83,8 @@ enum ConfigCommand {
 
 fn main() -> ExitCode {
     meridian_runtime::tls::install_provider();
-    let command = Arguments::parse().command;
+    let Arguments { command, output, json } = Arguments::parse();
+    command::set_format(if json { Format::Json } else { output });
     // Snapshots, exports and state files hold cluster data, and so do the files that child processes
     // such as etcdutl create. `pki` sets its own modes, because certificates are public.
     if !matches!(command, Command::Pki(_)) {
@@ -88,7 +95,7 @@ fn main() -> ExitCode {
         Command::Dev(options) => dev::execute(options),
         Command::Pki(options) => pki::execute(options),
         Command::Config(ConfigCommand::Check { file }) => with_config(&file, async |conf, _| {
-            show(conf.effective.trim_end());
+            report(conf.effective.trim_end(), conf.effective.parse::<toml::Table>()?);
             Ok(Exit::Success)
         }),
         Command::Status(options) => block_on(async |_| status::run(&options).await),

@@ -18,7 +18,7 @@ use meridian_conf::Conf;
 use meridian_runtime::TaskGroup;
 
 use crate::{
-    command::{Exit, block_on, show, with_config},
+    command::{Exit, block_on, is_json, report, show_note, with_config},
     mirror::bootstrap::{self, Target},
     status::fetch::{self, AdminClient},
 };
@@ -102,9 +102,6 @@ struct Remote<T: Args> {
     args: T,
     #[command(flatten)]
     admin: AdminClient,
-    /// Print one JSON object per line
-    #[arg(long)]
-    json: bool,
 }
 
 #[derive(Args)]
@@ -177,17 +174,15 @@ pub(crate) async fn request(
 
 fn start_move(remote: &Remote<impl Args + Sync>, query: Query) -> Result<Exit> {
     let print = |line: &Line| {
-        if remote.json {
-            show(&serde_json::to_string(line)?);
-        } else if !line.is_failure() {
-            show(&line.to_string());
+        if is_json() || !line.is_failure() {
+            report(&line.to_string(), line);
         }
         Ok(())
     };
     block_on(async |_| request(&remote.admin, &query, print).await)
 }
 
-async fn lost_tail(Remote { args, admin, json }: &Remote<LostTail>) -> Result<Exit> {
+async fn lost_tail(Remote { args, admin }: &Remote<LostTail>) -> Result<Exit> {
     const EXPORT: &str = "cannot write the --export file";
     let file = args.export.as_deref().map(create_private).transpose();
     let mut file = file.context(EXPORT)?.map(BufWriter::new);
@@ -197,12 +192,9 @@ async fn lost_tail(Remote { args, admin, json }: &Remote<LostTail>) -> Result<Ex
             if let Some(file) = &mut file {
                 writeln!(file, "{text}").context(EXPORT)?;
             }
-            if *json {
-                show(&text);
-            }
-        }
-        if !json && !line.is_failure() {
-            show(&line.to_string());
+            report(&line.to_string(), lost);
+        } else if !is_json() && !line.is_failure() {
+            show_note(&line.to_string());
         }
         Ok(())
     };
@@ -239,7 +231,8 @@ async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Ex
         revisions += u64::from(matches!(line, Line::Lost(_)));
         Ok(())
     };
-    show(&match request(&admin, &Query::LostTail, count).await {
+    let listed = request(&admin, &Query::LostTail, count).await;
+    let text = match &listed {
         Ok(_) if revisions == 0 => "nothing would be discarded: the home has every write".into(),
         Ok(_) => format!(
             "{revisions} revisions would be discarded. Save them with `meridian move lost-tail --export FILE`"
@@ -248,9 +241,10 @@ async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Ex
         Err(error) => format!(
             "at least {revisions} revisions would be discarded, and the rest is not known: {error:#}"
         ),
-    });
+    };
+    report(&text, serde_json::json!({ "revisions_to_discard": revisions, "exact": listed.is_ok() }));
     if !options.discard && !options.bootstrap.dry_run {
-        show("Nothing was changed. Add --discard to continue.");
+        show_note("Nothing was changed. Add --discard to continue.");
         return Ok(Exit::Failure);
     }
     bootstrap::run(&options.bootstrap, conf, &target, tasks).await

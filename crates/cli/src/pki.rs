@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf, absolute};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use meridian_delegate::NodeName;
+use serde_json::{Value, json};
 
 pub(crate) use authority::{Privilege, Subject};
 pub(crate) use directory::{CaDirectory, Existing, NodeFiles};
 
-use crate::command::{Exit, show, show_warning};
+use crate::command::{Exit, report, show_warning};
 
 /// The directory that the example configurations use.
 const DEFAULT_DIR: &str = ".meridian/pki";
@@ -118,16 +119,16 @@ fn node_name(text: &str) -> Result<NodeName, String> {
 }
 
 pub(crate) fn execute(options: Options) -> Result<Exit> {
-    let output = match options.command {
+    let (text, value) = match options.command {
         Command::Init(options) => init(options)?,
         Command::Issue(options) => issue(options)?,
         Command::Revoke(options) => revoke(&options)?,
     };
-    show(output.trim_end());
+    report(text.trim_end(), value);
     Ok(Exit::Success)
 }
 
-fn init(options: Init) -> Result<String> {
+fn init(options: Init) -> Result<(String, Value)> {
     let subjects = subjects(options.nodes, options.hubs);
     let existing = Existing::from_force(options.force);
     let dir = absolute(&options.dir).context("invalid --dir")?;
@@ -139,13 +140,15 @@ fn init(options: Init) -> Result<String> {
         display_path(&ca.ca()),
         display_path(&ca.ca_key()),
     );
-    let mut snippets = String::new();
+    let (mut snippets, mut nodes) = (String::new(), Vec::new());
     for subject in &subjects {
         let files = ca.issue(subject, existing)?;
         output += &describe_files(subject, &files);
         snippets += &config_snippet(subject, &files);
+        nodes.push(files_to_json(subject, &files));
     }
-    Ok(output + &snippets)
+    let value = json!({ "ca": ca.ca().to_string_lossy(), "ca_key": ca.ca_key().to_string_lossy(), "nodes": nodes });
+    Ok((output + &snippets, value))
 }
 
 /// Defaults to the nodes of the example configurations.
@@ -170,7 +173,7 @@ fn subjects(mut nodes: Vec<NodeName>, mut hubs: Vec<NodeName>) -> Vec<Subject> {
     subjects
 }
 
-fn issue(options: Issue) -> Result<String> {
+fn issue(options: Issue) -> Result<(String, Value)> {
     let (region, name) = (options.region, options.name);
     let subject = Subject {
         node: NodeName { region, name },
@@ -192,17 +195,31 @@ fn issue(options: Issue) -> Result<String> {
             subject.node
         ));
     }
-    Ok(describe_files(&subject, &files) + &config_snippet(&subject, &files))
+    let text = describe_files(&subject, &files) + &config_snippet(&subject, &files);
+    Ok((text, files_to_json(&subject, &files)))
 }
 
-fn revoke(Revoke { dir, certificate }: &Revoke) -> Result<String> {
+fn revoke(Revoke { dir, certificate }: &Revoke) -> Result<(String, Value)> {
     let ca = CaDirectory::open(dir)?;
     ca.revoke(certificate)?;
-    Ok(format!(
+    let text = format!(
         "revoked {}\nCopy {} to the path in `link.crl` on every node. Nodes reload it within 3 seconds.",
         display_path(certificate),
         display_path(&ca.crl())
-    ))
+    );
+    Ok((text, json!({ "revoked": certificate.to_string_lossy(), "crl": ca.crl().to_string_lossy() })))
+}
+
+fn files_to_json(subject: &Subject, files: &NodeFiles) -> Value {
+    json!({
+        "region": subject.node.region,
+        "name": subject.node.name,
+        "hub": matches!(subject.privilege, Privilege::Hub),
+        "days": subject.days,
+        "ca": files.ca.to_string_lossy(),
+        "cert": files.cert.to_string_lossy(),
+        "key": files.key.to_string_lossy(),
+    })
 }
 
 fn describe_files(subject: &Subject, files: &NodeFiles) -> String {

@@ -7,7 +7,7 @@ mod render;
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::command::{Exit, show};
+use crate::command::{Exit, is_json, show_formatted};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -23,9 +23,6 @@ pub(crate) struct Options {
     /// Show every node of every region, queried through the hub
     #[arg(long)]
     all: bool,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
 }
 
 pub(crate) async fn run(options: &Options) -> Result<Exit> {
@@ -34,8 +31,8 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
         false => "/status.json",
     };
     let document = fetch::get(&options.admin, path).await?;
-    if options.json {
-        show(document.trim_end());
+    if is_json() {
+        show_formatted(document.trim_end());
         return Ok(Exit::Success);
     }
     let status = serde_json::from_str(&document).unwrap_or_default();
@@ -43,6 +40,6 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
         true => render::table(&status),
         false => render::page(&status),
     };
-    show(&text.with_context(|| format!("{} is not a Meridian admin port", options.admin))?);
+    show_formatted(&text.with_context(|| format!("{} is not a Meridian admin port", options.admin))?);
     Ok(Exit::Success)
 }

@@ -55,6 +55,20 @@ A node reads one TOML file. See [conf/examples](../../conf/examples) for complet
     );
 }
 
+#[test]
+fn every_command_accepts_the_output_flags() {
+    let mut root = Arguments::command().disable_help_subcommand(true);
+    root.build();
+    let mut commands = vec![&root];
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands());
+        for flag in ["output", "json"] {
+            // A command's own argument with this name would replace the global one.
+            let found = command.get_arguments().find(|arg| arg.get_long() == Some(flag));
+            assert!(found.is_some_and(clap::Arg::is_global_set), "{command} lacks the global --{flag}");
+        }
+    }
+}
 /// clap wraps help to the terminal's width. So a paragraph must be one line, and an example must be
 /// short enough not to be wrapped.
 #[test]

@@ -16,9 +16,10 @@ use meridian_gateway_zookeeper::{
     proto::{ConnectRequest, Identity, Request},
 };
 use meridian_runtime::tls;
+use serde_json::json;
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::command::{Exit, show, show_error};
+use crate::command::{Exit, report, show_error, show_note};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -75,10 +76,10 @@ pub(crate) struct Import {
 pub(crate) async fn run(command: Command) -> Result<Exit> {
     match command {
         Command::Import(import) => import.run().await?,
-        Command::Digest { file } => show(&format!(
-            "super_digest = {:?}",
-            digest_identity(&read_login(&file)?).id
-        )),
+        Command::Digest { file } => {
+            let digest = digest_identity(&read_login(&file)?).id;
+            report(&format!("super_digest = {digest:?}"), json!({ "super_digest": digest }));
+        }
     }
     Ok(Exit::Success)
 }
@@ -111,13 +112,13 @@ impl Import {
             self.check_target(target).await?;
             run_pass(Pass::Inspect, source, target).await?;
             if self.dry_run {
-                show("Dry run: nothing was written.");
+                show_note("Dry run: nothing was written.");
                 return Ok(());
             }
             run_pass(Pass::Copy, source, target).await?;
         }
         run_pass(Pass::Compare, source, target).await?;
-        show("The trees are equal.");
+        show_note("The trees are equal.");
         Ok(())
     }
 
@@ -226,13 +227,20 @@ async fn run_pass(pass: Pass, source: &mut Client, target: &mut Client) -> Resul
         }
         if last_report.elapsed() >= PROGRESS_INTERVAL {
             last_report = Instant::now();
-            show(&format!("{} ...", summary(totals)));
+            show_note(&format!("{} ...", summary(totals)));
         }
     };
     let totals = import::run(pass, source, target, progress)
         .await
         .context("a connection failed")?;
-    show(&summary(totals));
+    let result = json!({
+        "pass": verb.to_lowercase(),
+        "nodes": totals.nodes,
+        "bytes": totals.bytes,
+        "ephemerals": totals.ephemerals,
+        "problems": totals.problems,
+    });
+    report(&summary(totals), result);
     ensure!(
         totals.problems == 0,
         "problems found: {}. {advice}",

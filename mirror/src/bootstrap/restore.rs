@@ -105,7 +105,7 @@ pub struct LocalMembers {
 }
 
 /// The shell commands that set up one member.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Commands {
     /// The member's name.
     pub member: String,

@@ -122,7 +122,7 @@ fn repair_op(rules: &Rules, pair: &Pair) -> Option<WriteOp> {
 }
 
 /// The keys affected by one kind of change.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, serde::Serialize)]
 pub struct AffectedKeys {
     /// The number of keys.
     pub count: u64,
@@ -131,7 +131,7 @@ pub struct AffectedKeys {
 }
 
 /// What a logical mirror would do if it started now.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, serde::Serialize)]
 pub struct DryRun {
     /// The home's revision that was compared.
     pub home_revision: i64,

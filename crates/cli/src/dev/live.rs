@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::sleep;
 
 use super::region::Region;
-use crate::command::show;
+use crate::command::{is_json, show};
 
 /// As a writer, it sends log lines to stderr without disturbing the status lines.
 #[derive(Clone)]
@@ -28,7 +28,7 @@ impl Live {
     }
 
     pub(super) async fn run(&self, regions: [&Region; 3]) -> Infallible {
-        let is_terminal = io::stdout().is_terminal();
+        let is_terminal = io::stdout().is_terminal() && !is_json();
         let seconds = if is_terminal { 1 } else { 5 };
         let mut previous = [(0, 0); 3];
         loop {

@@ -13,9 +13,10 @@ use meridian_mirror::bootstrap::{
     BootstrapOptions, Bootstrapped, Commands, Fetch, LocalMembers, Member, Plan, Progress,
 };
 use meridian_runtime::TaskGroup;
+use serde_json::{Value, json};
 
 use crate::{
-    command::{Exit, show, with_config},
+    command::{Exit, report, show_note, with_config},
     wire::HomeClient,
 };
 
@@ -128,22 +129,44 @@ pub(crate) async fn run(
     let bootstrap = bootstrap_options(options, target);
     let plan = bootstrap.clone().plan(&client.home).await?;
     if options.dry_run {
-        show(&describe_plan(&plan, &bootstrap));
+        let result = json!({
+            "dry_run": true,
+            "snapshot": bootstrap.file.to_string_lossy(),
+            "revision": plan.home.header.revision.get(),
+            "bytes": plan.home.db_size,
+            "data_dirs": paths_to_json(&plan.data_dirs),
+            "replaced": paths_to_json(&plan.replaced),
+            "commands": plan.commands(),
+            "warning": plan.tool.as_ref().and_then(|tool| tool.warning.as_ref()),
+        });
+        report(&describe_plan(&plan, &bootstrap), result);
         return Ok(Exit::Success);
     }
     let display = ProgressDisplay::new();
     let done = plan.run(client.snapshots.as_ref(), &display).await;
     display.0.finish_and_clear();
     let done = done?;
-    show(&describe_result(
-        &done,
-        &options.config,
-        target.endpoints_key,
-    ));
-    if let Some(warning) = done.warning(&client.home).await {
-        show(&format!("warning: {warning}"));
+    let warning = done.warning(&client.home).await;
+    let result = json!({
+        "dry_run": false,
+        "snapshot": done.file.to_string_lossy(),
+        "revision": done.ready.revision.get(),
+        "bytes": done.ready.size,
+        "sha256": done.ready.sha256,
+        "leases": done.ready.leases,
+        "data_dirs": paths_to_json(&done.restored),
+        "commands": done.commands,
+        "warning": warning,
+    });
+    report(&describe_result(&done, &options.config, target.endpoints_key), result);
+    if let Some(warning) = warning {
+        show_note(&format!("warning: {warning}"));
     }
     Ok(Exit::Success)
+}
+
+fn paths_to_json(paths: &[PathBuf]) -> Value {
+    paths.iter().map(|path| path.to_string_lossy()).collect()
 }
 
 fn bootstrap_options(options: &Options, target: &Target) -> BootstrapOptions {
@@ -279,14 +302,14 @@ impl ProgressDisplay {
 impl Progress for ProgressDisplay {
     fn step(&self, message: &str) {
         match self.0.is_hidden() {
-            true => show(message),
+            true => show_note(message),
             false => self.0.set_message(message.to_owned()),
         }
     }
 
     fn note(&self, message: &str) {
         match self.0.is_hidden() {
-            true => show(message),
+            true => show_note(message),
             false => self.0.println(message),
         }
     }

@@ -9,9 +9,10 @@ use meridian_mirror::{
     logical::{self, DryRun},
 };
 use meridian_runtime::TaskGroup;
+use serde_json::json;
 
 use crate::{
-    command::{Exit, show},
+    command::{self, Exit},
     wire::{self, HomeClient},
 };
 
@@ -28,20 +29,27 @@ pub(crate) async fn show_start(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     if let MirrorMode::Logical(config) = wire::mirror_config(mirror)?.mode {
         let report = logical::dry_run(config, source, standby).await;
         let report = report.map_err(anyhow::Error::msg)?;
-        show(&describe(&report));
+        command::report(&describe(&report), &report);
         return Ok(report.refused.map_or(Exit::Success, |_| Exit::Failure));
     }
     match bootstrap::check(&source, &standby).await {
         Ok(checked) => {
-            show(&format!(
+            let text = format!(
                 "the standby is a copy of the home ({} keys compared). The mirror would \
                  continue after revision {}; the home is at {}",
                 checked.sampled, checked.revision, checked.home.revision
-            ));
+            );
+            let result = json!({
+                "refused": null,
+                "home_revision": checked.home.revision.get(),
+                "follows_from": checked.revision.next().get(),
+                "equal": checked.sampled,
+            });
+            command::report(&text, result);
             Ok(Exit::Success)
         }
         Err(error) if error.needs_operator() => {
-            show(&format!("the mirror would not start: {error}"));
+            command::report(&format!("the mirror would not start: {error}"), json!({ "refused": error.to_string() }));
             Ok(Exit::Failure)
         }
         Err(error) => Err(error.into()),

@@ -11,7 +11,7 @@ use meridian_runtime::TaskGroup;
 
 use super::status::PATH;
 use crate::{
-    command::{Exit, show, with_config},
+    command::{Exit, report, with_config},
     status::fetch,
     wire,
 };
@@ -63,7 +63,8 @@ async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> 
     })
     .await;
     bar.finish_and_clear();
-    show(&describe(&promoted?));
+    let promoted = promoted?;
+    report(&describe(&promoted), promoted);
     Ok(Exit::Success)
 }
 

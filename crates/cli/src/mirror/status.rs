@@ -13,7 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use meridian_mirror::status::MirrorStatus;
 
 use crate::{
-    command::{Exit, block_on, show},
+    command::{Exit, block_on, is_json, show_formatted},
     status::fetch,
 };
 
@@ -28,9 +28,6 @@ pub(crate) struct Options {
     /// Refresh every second until Ctrl-C
     #[arg(long)]
     watch: bool,
-    /// Print JSON; with --watch, one line per second
-    #[arg(long)]
-    json: bool,
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
@@ -39,7 +36,7 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
         match options.watch {
             true => watch(options, first).await,
             false => {
-                show(&render(options, &first)?);
+                show_formatted(&render(options, &first)?);
                 Ok(exit_code(&first))
             }
         }
@@ -56,11 +53,11 @@ fn exit_code(document: &str) -> Exit {
 }
 
 fn render(options: &Options, document: &str) -> Result<String> {
-    if options.json && options.watch {
+    if is_json() && options.watch {
         let document: serde_json::Value = serde_json::from_str(document)?;
         return Ok(document.to_string());
     }
-    if options.json {
+    if is_json() {
         return Ok(document.trim_end().to_owned());
     }
     let page = page::from_json(document);
@@ -69,14 +66,14 @@ fn render(options: &Options, document: &str) -> Result<String> {
 
 /// Polls until Ctrl-C, and keeps polling while the node is unreachable.
 async fn watch(options: &Options, first: String) -> Result<Exit> {
-    let bar = (io::stdout().is_terminal() && !options.json).then(live_display);
+    let bar = (io::stdout().is_terminal() && !is_json()).then(live_display);
     let mut ticks = tokio::time::interval(REDRAW_INTERVAL);
     ticks.tick().await;
     let mut text = render(options, &first)?;
     loop {
         match &bar {
             Some(bar) => bar.set_message(text),
-            None => show(&text),
+            None => show_formatted(&text),
         }
         tokio::select! {
             _ = ticks.tick() => {}
@@ -87,7 +84,7 @@ async fn watch(options: &Options, first: String) -> Result<Exit> {
         }
         text = match fetch::get(&options.admin, PATH).await {
             Ok(document) => render(options, &document)?,
-            Err(error) if options.json => {
+            Err(error) if is_json() => {
                 serde_json::json!({ "unreachable": format!("{error:#}") }).to_string()
             }
             Err(error) => format!("{error:#}"),

@@ -14,7 +14,7 @@ use meridian_runtime::TaskGroup;
 
 use super::{lines::Line, status::PATH};
 use crate::{
-    command::{Exit, block_on, read_config, show},
+    command::{self, Exit, block_on, read_config},
     status::fetch,
     wire::{self, HomeClient, NO_HASHKV, Verification, VerifyRequest},
 };
@@ -47,9 +47,6 @@ pub(crate) struct Options {
     /// clusters
     #[arg(long)]
     hashkv: bool,
-    /// Print each report as one line of JSON
-    #[arg(long)]
-    json: bool,
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
@@ -61,7 +58,7 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
         Some(None) => return Ok(Exit::InvalidConfig),
         conf => conf.flatten(),
     };
-    let mut printer = Printer::new(options.json, options.continuous);
+    let mut printer = Printer::new(options.continuous);
     block_on(async |tasks| {
         let verifying = async {
             match &conf {
@@ -129,29 +126,27 @@ fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Resul
 /// Prints progress and reports, and determines the exit code.
 struct Printer {
     bar: ProgressBar,
-    json: bool,
     continuous: bool,
     /// Whether every report so far found the clusters equal, or why there is no report.
     all_equal: Result<bool, String>,
 }
 
 impl Printer {
-    fn new(json: bool, continuous: bool) -> Self {
+    fn new(continuous: bool) -> Self {
         Self {
             bar: ProgressBar::new_spinner(),
-            json,
             continuous,
             all_equal: Err("the verification was interrupted".to_owned()),
         }
     }
 
     fn print(&mut self, line: &str) -> Result<()> {
-        let text = match serde_json::from_str(line) {
+        let (text, value) = match serde_json::from_str(line) {
             // A newer node can send lines that this release does not know.
             Err(_) => return Ok(()),
             Ok(Line::Progress(progress)) => return self.draw(progress),
             Ok(Line::Failed { reason }) if self.continuous => {
-                format!("verification failed: {reason}")
+                (format!("verification failed: {reason}"), serde_json::json!({ "error": reason }))
             }
             Ok(Line::Failed { reason }) => {
                 self.all_equal = Err(reason);
@@ -159,17 +154,15 @@ impl Printer {
             }
             Ok(Line::Ended { report }) => {
                 self.all_equal = Ok(report.is_proven() && self.all_equal != Ok(false));
-                if self.json {
-                    serde_json::to_string(&report)?
-                } else if self.continuous && report.is_proven() {
-                    report.result()
-                } else {
-                    describe(&report)
-                }
+                let text = match self.continuous && report.is_proven() {
+                    true => report.result(),
+                    false => describe(&report),
+                };
+                (text, serde_json::to_value(report)?)
             }
         };
         self.bar.finish_and_clear();
-        show(&text);
+        command::report(&text, value);
         Ok(())
     }
 
@@ -277,7 +270,7 @@ mod tests {
     use super::*;
 
     fn exit_after(lines: &[&str]) -> Result<Exit, String> {
-        let mut printer = Printer::new(false, false);
+        let mut printer = Printer::new(false);
         lines.iter().for_each(|line| printer.print(line).unwrap());
         printer.finish().map_err(|error| error.to_string())
     }

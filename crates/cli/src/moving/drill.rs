@@ -13,7 +13,7 @@ use meridian_mirror::{
 use meridian_runtime::TaskGroup;
 
 use crate::{
-    command::{Exit, show},
+    command::{Exit, report, show_note},
     wire,
 };
 
@@ -47,9 +47,6 @@ pub(crate) struct Options {
     /// The mirror's lease_hold; needed only if the standby has lost its marker lease
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     hold: Option<Duration>,
-    /// Print the result as JSON
-    #[arg(long)]
-    json: bool,
 }
 
 pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
@@ -92,25 +89,19 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
         }
         Progress::Finished(step) => {
             bar.finish_and_clear();
-            if !options.json {
-                show(&format!("{:>8} ms  {}", step.ms, step.name));
-            }
+            show_note(&format!("{:>8} ms  {}", step.ms, step.name));
         }
     };
     let record = tokio::select! {
         record = drill::run(&config, &standby.cluster, progress) => record?,
         _ = tokio::signal::ctrl_c() => bail!("interrupted; the temporary copy was removed"),
     };
-    match options.json {
-        true => show(&serde_json::to_string_pretty(&record)?),
-        false => show(&summary(&record)),
-    }
+    report(&summary(&record), &record);
     match file {
         Ok(path) => record
             .save(&path)
             .with_context(|| format!("cannot write {}", path.display()))?,
-        Err(_) if options.json => {}
-        Err(reason) => show(&format!("The result was not saved: {reason}.")),
+        Err(reason) => show_note(&format!("The result was not saved: {reason}.")),
     }
     Ok(Exit::Success)
 }

@@ -9,7 +9,7 @@ use meridian_mirror::site::Repair;
 use meridian_runtime::TaskGroup;
 
 use crate::{
-    command::{Exit, show},
+    command::{Exit, report, show_note},
     wire,
 };
 
@@ -54,7 +54,7 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
         "--home {home} is not a configured site. Use a region from [move.sites]"
     );
     let plan = Repair::plan(&site, &own.cluster, home).await?;
-    show(&match &plan.record {
+    show_note(&match &plan.record {
         Some(record) => format!(
             "plan: store this signed record: home {}, epoch {}, since revision {}, cluster id {:x}",
             record.home, record.epoch, record.base, record.cluster_id
@@ -62,10 +62,11 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
         None => format!("plan: discard the stored record; this site will receive it from {home}"),
     });
     for warning in &plan.warnings {
-        show(&format!("warning: {warning}"));
+        show_note(&format!("warning: {warning}"));
     }
+    let result = serde_json::json!({ "record": plan.record, "warnings": plan.warnings, "applied": options.yes });
     if !options.yes {
-        show("Nothing was changed. Stop the hub and add --yes to apply the plan.");
+        report("Nothing was changed. Stop the hub and add --yes to apply the plan.", result);
         return Ok(Exit::Success);
     }
     // A running hub would overwrite the state file. Holding its port also keeps it from starting.
@@ -76,6 +77,6 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
         )
     })?;
     plan.apply().await?;
-    show("The state file is repaired. Start the hub.");
+    report("The state file is repaired. Start the hub.", result);
     Ok(Exit::Success)
 }

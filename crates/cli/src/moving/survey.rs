@@ -20,7 +20,7 @@ use meridian_keyspace::Revision;
 use meridian_runtime::{TaskGroup, tls::Identity};
 use serde::Serialize;
 
-use crate::command::{Exit, show};
+use crate::command::{self, Exit};
 use members::{MemberState, Probe, QuorumLoss, Verdict, with_timeout};
 
 const KEYS_SHOWN: i64 = 20;
@@ -58,9 +58,6 @@ pub(crate) struct Options {
     /// Private key of the client certificate
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// Print the report as JSON
-    #[arg(long)]
-    json: bool,
 }
 
 #[derive(Serialize)]
@@ -122,10 +119,7 @@ pub(super) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
             report.changed = Some(changed_since(client, Revision::new(revision)).await);
         }
     }
-    match options.json {
-        true => show(&serde_json::to_string_pretty(&report)?),
-        false => show(report.to_string().trim_end()),
-    }
+    command::report(report.to_string().trim_end(), &report);
     Ok(exit)
 }
 

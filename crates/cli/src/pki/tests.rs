@@ -205,7 +205,7 @@ fn missing_ca_suggests_pki_init() {
 #[test]
 fn init_prints_the_link_section() {
     let dir = tempfile::tempdir().unwrap();
-    let page = init(Init {
+    let (page, _) = init(Init {
         dir: dir.path().to_owned(),
         nodes: vec![node_name("eu/a").unwrap(), node_name("us/h").unwrap()],
         hubs: vec![node_name("us/h").unwrap()],
