@@ -59,10 +59,42 @@ tables! {
         max_pause: Duration = or("5s", duration("500ms", "1m")),
         /// How long the home's hub waits at start for the other sites to report whether the home has moved.
         peer_wait: Duration = or("5s", duration("1s", "5m")),
+        /// Where a write is stored before any client sees it. With "standby" (synchronous mode) a failover
+        /// loses nothing, and each write takes one more round trip. Use the same value at every site.
+        durability: Durability = or("home", one_of(&[("home", Durability::Home), ("standby", Durability::Standby)])),
+        /// Whether synchronous writes continue or wait while no standby is in sync. Defaults to "continue"
+        /// with an arbiter, and to "wait" without one.
+        on_standby_loss: Option<StandbyLoss> = optional(one_of(&[("continue", StandbyLoss::Continue), ("wait", StandbyLoss::Wait)])),
+        /// The lag after which a standby is no longer in sync.
+        standby_timeout: Duration = or("2s", duration("1s", "1m")),
+        /// How long the home may serve without reaching either the arbiter or all other sites. An automatic
+        /// failover starts after this time plus 10 %. Only used with an arbiter.
+        home_lease: Duration = or("5s", duration("2s", "1m")),
+        /// Enables automatic failover: a small etcd cluster with members in three places. Use the same
+        /// cluster at every site.
+        arbiter: Option<Cluster> = optional_table(Cluster::read),
         /// The addresses of each site's hub, as `REGION = ["HOST:PORT"]`. At least two sites are required,
         /// including this one.
         sites: BTreeMap<String, Vec<HostPort>> = table(read_sites),
     }
+}
+
+/// The value of `move.durability`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Durability {
+    /// Asynchronous mode.
+    Home,
+    /// Synchronous mode.
+    Standby,
+}
+
+/// The value of `move.on_standby_loss`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StandbyLoss {
+    /// Acknowledge writes that only the home has stored.
+    Continue,
+    /// Acknowledge no synchronous write.
+    Wait,
 }
 
 /// What a mirror copies.
@@ -140,6 +172,9 @@ impl Move {
                 "sites",
                 "has fewer than two sites; list each as REGION = [\"HOST:PORT\"]",
             );
+        }
+        if self.arbiter.as_ref().is_some_and(|arbiter| arbiter.peers.is_some()) {
+            section.report("arbiter.peers", "has no effect; remove it");
         }
         if !self.sites.contains_key(&self.first) {
             section.report("first", "is not a site; use a region from [move.sites]");

@@ -4,6 +4,8 @@
 //! standby and the promotion on a new home. `monitor` observes etcd and the other sites. A move passes
 //! `checks` before the driver starts it. See `docs/decisions/0010-moving-the-home.md`.
 
+mod arbiter;
+mod automatic;
 mod checks;
 mod context;
 mod drain;
@@ -24,7 +26,9 @@ mod worker;
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures_util::FutureExt;
+use meridian_home::cluster::Cluster;
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::{Role, Topology};
 use meridian_runtime::TaskGroup;
@@ -39,6 +43,7 @@ use crate::{
 use context::{Context, Input, Snapshot, record_of};
 use progress::{Move, Refused};
 
+pub use arbiter::{FailoverConfig, FailoverStatus};
 pub use context::{Divergence, SiteConfig, SiteHub, WritePause};
 pub use fitness::Fitness;
 pub use lockout::DIRECT_ROLE;
@@ -101,6 +106,8 @@ pub struct SiteStatus {
     pub divergence: Option<Divergence>,
     /// The current or last move of this process.
     pub moving: Option<MoveStatus>,
+    /// Automatic failover and synchronous mode.
+    pub failover: FailoverStatus,
     /// What currently blocks the site.
     pub problem: Option<String>,
 }
@@ -113,10 +120,13 @@ pub struct SiteHandle {
 
 impl SiteHandle {
     /// Starts the site of the cluster `local`. The hub rejects requests until its role is determined.
+    ///
+    /// `arbiter` has one client per member. It must not be empty if [`FailoverConfig::home_lease`] is set.
     pub fn start(
         config: SiteConfig,
         hub: Arc<dyn SiteHub>,
         local: Standby,
+        arbiter: Vec<Cluster>,
         tasks: &TaskGroup,
     ) -> Result<Self, StateError> {
         let state = state::StateFile::open(&config.state_dir)?;
@@ -124,7 +134,11 @@ impl SiteHandle {
         // A hub leads by default.
         hub.set_role(&Role::Unknown);
         let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
+        let policy_hub = hub.clone();
+        let apply_policy = move |policy| policy_hub.set_release_policy(policy);
         let cx = Arc::new(Context {
+            arbiter: arbiter::ArbiterClient::new(config.failover, arbiter, &config.region, config.sites.keys(), apply_policy),
+            failover_problem: Mutex::default(),
             tasks: tasks.child("site"),
             lockout: lockout::Lockout::new(config.lockout.then(|| local.cluster.clone())),
             verification: verification::LastVerification::open(&config.state_dir),
@@ -151,6 +165,7 @@ impl SiteHandle {
         for (name, task) in [
             ("monitor", monitor::run(cx.clone()).boxed()),
             ("lockout", async move { shared.lockout.run().await }.boxed()),
+            ("arbiter", automatic::run(cx.clone()).boxed()),
             ("worker", worker::run(cx.clone(), job).boxed()),
             ("driver", driver.run(receiver).boxed()),
         ] {
@@ -193,11 +208,22 @@ impl SiteHandle {
                 // If etcd does not respond, the fence fails and reports it.
                 let _ = record::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
                 cx.hub.announce_pause(pause);
+            } else if cx.config.failover.home_lease.is_some() {
+                report.report_claim("waiting for the arbiter, and for the home's lease to expire");
+                if let Err(Refused { reason, fix }) = automatic::claim(&cx, &mut report, arbiter::Claim::Operator).await {
+                    return report.fail(reason, fix);
+                }
             }
             report.start_timers(pause.unwrap_or(Duration::ZERO));
             cx.send(Input::Start(report)).await;
         });
         progress
+    }
+
+    /// Answers a heartbeat from a hub of `region`. `None` declines it.
+    pub fn answer_heartbeat(&self, region: &str, request: &[u8]) -> Option<Bytes> {
+        self.cx.config.sites.get(region)?;
+        self.cx.arbiter.answer_heartbeat(request).filter(|_| self.cx.hub.is_elected())
     }
 
     /// Opens the list of revisions that exist only in this site's cluster.
@@ -246,6 +272,7 @@ impl SiteHandle {
             }),
             divergence: cx.divergence(),
             moving: snapshot.last_move,
+            failover: cx.arbiter.status(),
             problem: problem.or(cx.lockout.problem()),
         }
     }
@@ -279,6 +306,8 @@ impl SiteHandle {
     pub fn problems(&self) -> Vec<String> {
         let site = self.status();
         let mut problems = Vec::from_iter(site.problem);
+        problems.extend(self.cx.failover_problem.lock().clone());
+        problems.extend(self.cx.arbiter.problems());
         let is_outdated = site.record.is_none_or(|record| record.epoch < site.epoch);
         if is_outdated && site.stage == Stage::Following && site.home.as_ref() == Some(&site.region)
         {

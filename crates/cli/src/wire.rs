@@ -132,6 +132,11 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let home = home.into_iter().chain(login).chain(of_consul);
     let home = home.chain(config::consul_login_problem(conf));
     let files = server.into_iter().chain(home).chain(link).chain(standby);
+    let arbiter = roles.moving().and_then(|moving| moving.arbiter.as_ref());
+    let files = files.chain(arbiter.and_then(|arbiter| {
+        let tls = client_problem(arbiter).map(|error| format!("move.arbiter.tls: {error}"));
+        tls.or_else(|| config::login_problem("move.arbiter", arbiter.login.as_ref()))
+    }));
     let mirror = roles.mirror().map(standby::problems).unwrap_or_default();
     files
         .chain(mirror)

@@ -256,6 +256,12 @@ pub(super) async fn failover(
     report.note(format!("{region} is a standby of {home} (epoch {epoch})"));
     let fitness = cx.fitness.lock().clone();
     fitness.check_writable(region)?;
+    if let Some(error) = cx.arbiter.error() {
+        return refuse(
+            format!("the arbiter is unavailable ({error})"),
+            "Restore it. If it is lost, stop the home's hubs, restart all other hubs without [move.arbiter], then retry",
+        );
+    }
     let is_reachable = home_responds(cx).await;
     if !is_reachable {
         report.note(match possible_loss(cx).no_contact_for {
@@ -309,6 +315,30 @@ pub(super) async fn failover(
     loss.check(accept_loss)?;
     report.note(loss.describe());
     Ok(())
+}
+
+/// Checks a failover that no operator has requested. Returns the revision of this site's cluster.
+pub(super) async fn automatic_failover(cx: &Context) -> Result<Revision, Refused> {
+    let (snapshot, region) = (cx.snapshot.lock().clone(), &cx.config.region);
+    standby_record(cx, &snapshot).await?;
+    check_is_copy(cx).await?;
+    cx.fitness.lock().check_writable(region)?;
+    let has_contact = possible_loss(cx).no_contact_for.is_some_and(|age| age < cx.arbiter.lease() / 2);
+    if has_contact && !cx.arbiter.receives_heartbeats() {
+        return refuse("the home responds, but does not use the arbiter", "Configure [move.arbiter] at all sites or at none");
+    }
+    let (required, needs_auth) = cx.arbiter.successor_requirements();
+    if needs_auth && monitor::auth_enabled(&cx.local.cluster).await != Some(true) {
+        return refuse(
+            format!("the home's etcd has authentication enabled, but {region}'s does not"),
+            "Create the home's users and roles there, then run `etcdctl auth enable`",
+        );
+    }
+    let revision = record::revision(&cx.local.cluster).await?;
+    if revision < required {
+        return not_a_copy(&format!("it went back from revision {required} to {revision}"));
+    }
+    Ok(revision)
 }
 
 fn possible_loss(cx: &Context) -> PossibleLoss {

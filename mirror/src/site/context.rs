@@ -9,9 +9,10 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use meridian_home::{CallError, DirectWrite};
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::{Role, Topology, Trust};
+use meridian_revlog::{ReleasePolicy, topology::{Role, Topology, Trust}};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -19,6 +20,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    arbiter::{ArbiterClient, FailoverConfig},
     fitness::Fitness,
     lockout::Lockout,
     machine::{Event, Stage, WriteOutcome},
@@ -54,6 +56,8 @@ pub struct SiteConfig {
     pub lease_hold: Duration,
     /// Whether to lock direct clients out while the site is not the home.
     pub lockout: bool,
+    /// Automatic failover and synchronous mode.
+    pub failover: FailoverConfig,
     /// Signs and verifies topology records.
     pub trust: Trust,
 }
@@ -96,6 +100,15 @@ pub trait SiteHub: Send + Sync + 'static {
     fn source(&self) -> Source;
     /// Sends this site's new position to the home.
     fn report_position(&self);
+
+    /// Whether this hub is the site's elected hub at this instant.
+    fn is_elected(&self) -> bool;
+
+    /// Limits what the hub releases to clients. Must not call back into the site.
+    fn set_release_policy(&self, policy: ReleasePolicy);
+
+    /// Sends a heartbeat to the elected hub of `region`, and returns its answer.
+    async fn heartbeat(&self, region: &str, request: Bytes) -> Option<Bytes>;
 }
 
 /// The revisions that exist only in this site's cluster.
@@ -177,6 +190,9 @@ pub(super) struct Context {
     pub(super) tasks: TaskGroup,
     pub(super) state: StateFile,
     pub(super) lockout: Lockout,
+    pub(super) arbiter: ArbiterClient,
+    /// Why an automatic failover that is due cannot start.
+    pub(super) failover_problem: Mutex<Option<String>>,
     pub(super) verification: LastVerification,
     pub(super) inputs: mpsc::Sender<Input>,
     /// Wakes the task that reads the record.

@@ -170,7 +170,10 @@ impl Driver {
 
     fn apply(&mut self, event: Event) {
         let (stage, record) = (self.machine.stage(), self.machine.record().cloned());
-        for command in self.machine.apply(event) {
+        let commands = self.machine.apply(event);
+        let machine = &self.machine;
+        self.cx.arbiter.set_role(machine.epoch(), machine.installation_id(), machine.own_epoch_record());
+        for command in commands {
             self.perform(command);
         }
         if matches!(self.machine.stage(), Stage::Leading | Stage::Following) {
@@ -235,7 +238,7 @@ impl Driver {
         let (to, id) = (checked.status.to.clone(), checked.status.id.clone());
         let (required, event) = match checked.status.kind {
             MoveKind::Switchover => (Stage::Leading, Event::Switchover { to, id }),
-            MoveKind::Failover => (Stage::Following, Event::Failover),
+            MoveKind::Failover => (Stage::Following, checked.claimed_epoch.map_or(Event::Failover, Event::Claimed)),
         };
         if self.active_move().is_some() || self.machine.stage() != required {
             return checked.fail(

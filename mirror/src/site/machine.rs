@@ -63,6 +63,10 @@ pub(super) enum Event {
         id: String,
     },
     Failover,
+    /// A failover to which the arbiter has granted this epoch.
+    Claimed(u64),
+    /// The arbiter has granted this epoch, but its topology record has not arrived.
+    Superseded(u64),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,6 +149,8 @@ enum Takeover {
     ByRecord,
     /// An operator has accepted the loss.
     Failover,
+    /// The arbiter has granted this epoch.
+    Claimed(u64),
 }
 
 #[derive(Clone, Debug)]
@@ -220,6 +226,18 @@ impl Machine {
         self.local.as_ref().map(|(record, _)| record)
     }
 
+    /// Returns the record that makes this site the home, even if it does not serve yet.
+    pub(super) fn own_epoch_record(&self) -> Option<&Topology> {
+        let record = self.record().or(self.deleted.as_ref())?;
+        let is_standby = matches!(self.stage(), Stage::Following | Stage::Leaving | Stage::Taking);
+        (!is_standby && record.epoch >= self.epoch && record.leads(&self.config.region)).then_some(record)
+    }
+
+    /// Returns the cluster id that all of the installation's records have.
+    pub(super) fn installation_id(&self) -> Option<u64> {
+        Some(self.record().or(self.known.as_ref())?.cluster_id)
+    }
+
     /// Returns whether clients are waiting for a fence to be written.
     pub(super) fn is_fencing(&self) -> bool {
         matches!(&self.state, State::Writing(record, Purpose::Switchover) if !self.has_handed(record))
@@ -284,6 +302,11 @@ impl Machine {
                 self.enter(State::Reading, [Command::Read])
             }
             (State::Following, Event::Failover) => self.start_takeover(Takeover::Failover),
+            (State::Following, Event::Claimed(epoch)) => self.start_takeover(Takeover::Claimed(epoch)),
+            (State::Leading, Event::Superseded(epoch)) if epoch > self.epoch => {
+                self.epoch = epoch;
+                self.follow()
+            }
             (
                 State::StoppingMirror(cause) | State::ReadingForTakeover(cause),
                 Event::MirrorStopped,
@@ -616,7 +639,13 @@ impl Machine {
         // A failover may skip an epoch of which this cluster has no revision.
         let above = self.epoch.max(record.epoch);
         let record = record.with_sites(&self.config.sites);
-        let next = record.successor_above(above, region, self.revision.next(), !is_lossless);
+        let base = self.revision.next();
+        let next = match cause {
+            // Another site has claimed a later epoch since, or this one is already used.
+            Takeover::Claimed(epoch) if epoch < above || epoch == record.epoch => return self.follow(),
+            Takeover::Claimed(epoch) => record.successor_at(epoch, region, base, true),
+            Takeover::ByRecord | Takeover::Failover => record.successor_above(above, region, base, !is_lossless),
+        };
         // A failover does not wait for the other sites.
         self.peers_queried = true;
         self.write(next, Purpose::Takeover)

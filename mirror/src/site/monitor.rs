@@ -146,6 +146,7 @@ async fn poll_auth(cx: &Context) {
     loop {
         let local = auth_enabled(&cx.local.cluster).await;
         cx.fitness.lock().auth = local;
+        cx.arbiter.set_auth(local);
         if cx.lag().is_some()
             && let Some(enabled) = auth_enabled(&cx.hub.source().home).await
         {

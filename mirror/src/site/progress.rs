@@ -49,6 +49,8 @@ pub enum MoveStep {
     Mirror,
     /// Handing over to the target.
     Hand,
+    /// Claiming the next epoch at the arbiter.
+    Claim,
     /// Stopping the mirror.
     Stop,
     /// Writing the record of the new epoch.
@@ -140,6 +142,8 @@ pub(super) struct Move {
     pub(super) deadline: Instant,
     /// The last error, to report if the move fails.
     pub(super) failure: Option<String>,
+    /// The epoch that the arbiter has granted to a failover.
+    pub(super) claimed_epoch: Option<u64>,
     requested: Instant,
     paused_since: Option<Instant>,
     output: mpsc::Sender<Progress>,
@@ -163,6 +167,7 @@ impl Move {
             cost: PromotionCost::default(),
             deadline: now,
             failure: None,
+            claimed_epoch: None,
             requested: now,
             paused_since: None,
             output,
@@ -231,6 +236,10 @@ impl Move {
         // The command may have exited.
         let _ = self.output.try_send(outcome.clone());
         self.status.ended = Some(outcome);
+    }
+
+    pub(super) fn report_claim(&mut self, text: impl Into<String>) {
+        self.step(MoveStep::Claim, text);
     }
 
     pub(super) fn report_drained(&mut self, at: Revision, leases: usize, waiting: usize) {

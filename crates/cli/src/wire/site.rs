@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use meridian_conf::{Conf, Move};
+use meridian_conf::{Conf, Move, StandbyLoss};
 use meridian_delegate::{Hub, HubConfig, LinkStatus, Node, NodeConfig, WritePause};
 use meridian_home::{
     DirectWrite, Home, HomeStatus,
@@ -25,9 +25,9 @@ use meridian_home::{
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     Source, Standby,
-    site::{Fitness, SiteConfig, SiteHandle, SiteHub, WritePause as SitePause},
+    site::{FailoverConfig, Fitness, SiteConfig, SiteHandle, SiteHub, WritePause as SitePause},
 };
-use meridian_revlog::topology::{Role, Topology, Trust};
+use meridian_revlog::{Durability, ReleasePolicy, topology::{Role, Topology, Trust}};
 use meridian_runtime::TaskGroup;
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
@@ -111,7 +111,11 @@ impl Site {
         let config = site_config(conf, moving, self.hub.trust().clone());
         let own: Standby = standby::standby(home, tasks).context("cannot use [home]")?;
         let hub = Arc::clone(self) as Arc<dyn SiteHub>;
-        let driver = SiteHandle::start(config, hub, own, tasks).context("cannot start [move]")?;
+        let arbiter = match &moving.arbiter {
+            Some(arbiter) => standby::standby(arbiter, tasks).context("cannot use [move.arbiter]")?.members,
+            None => Vec::new(),
+        };
+        let driver = SiteHandle::start(config, hub, own, arbiter, tasks).context("cannot start [move]")?;
         let position = driver.clone();
         self.node
             .set_site_mirror(Arc::new(move || position.position()));
@@ -211,6 +215,15 @@ pub(crate) fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfi
         peer_wait: moving.peer_wait,
         lease_hold: moving.lease_hold,
         lockout: moving.lockout,
+        failover: FailoverConfig {
+            home_lease: moving.arbiter.is_some().then_some(moving.home_lease),
+            durability: match moving.durability {
+                meridian_conf::Durability::Home => Durability::Home,
+                meridian_conf::Durability::Standby => Durability::Standby,
+            },
+            continue_without_standby: moving.on_standby_loss.map_or(moving.arbiter.is_some(), |choice| choice == StandbyLoss::Continue),
+            standby_timeout: moving.standby_timeout,
+        },
         trust,
     }
 }
@@ -244,6 +257,10 @@ struct SiteReport {
 
 #[async_trait]
 impl SiteHub for Site {
+    fn is_elected(&self) -> bool {
+        true
+    }
+
     fn set_role(&self, role: &Role) {
         let location = match role {
             Role::Leading(_) | Role::Paused(_) => HomeLocation::Here,
@@ -316,6 +333,12 @@ impl SiteHub for Site {
             home: Cluster::new(self.node.home(), self.home_login.clone()),
             trust: self.hub.trust().clone(),
         }
+    }
+
+    fn set_release_policy(&self, _: ReleasePolicy) {}
+
+    async fn heartbeat(&self, _: &str, _: bytes::Bytes) -> Option<bytes::Bytes> {
+        None
     }
 
     fn report_position(&self) {

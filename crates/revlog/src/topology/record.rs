@@ -210,8 +210,23 @@ impl Topology {
 
     /// Like [`Topology::successor`], with a number above `epoch`.
     pub fn successor_above(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
+        self.successor_at(self.epoch_above(epoch, home, lossy), home, base, lossy)
+    }
+
+    /// Returns the epoch that `home` claims at the arbiter if `epoch` is the highest it has seen. It is above
+    /// a concurrent switchover, even one that exhausts its slot and is numbered like a failover.
+    pub fn claimable_epoch(&self, epoch: u64, home: &str) -> u64 {
+        let next = self.epoch_above(epoch, home, true);
+        match epoch % EPOCHS_PER_SLOT < EPOCHS_PER_SLOT / 2 {
+            true => next,
+            false => self.epoch_above(next, home, true),
+        }
+    }
+
+    /// Like [`Topology::successor`], with the number `epoch`.
+    pub fn successor_at(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
         let mut next = Self {
-            epoch: self.epoch_above(epoch, home, lossy),
+            epoch,
             home: home.to_owned(),
             base: base.get(),
             phase: Phase::Open,

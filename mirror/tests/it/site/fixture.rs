@@ -120,6 +120,12 @@ impl Fixture {
             max_pause: Duration::from_secs(30),
             peer_wait: *self.peer_wait.lock(),
             lease_hold: Duration::from_secs(600),
+            failover: meridian_mirror::site::FailoverConfig {
+                home_lease: None,
+                durability: meridian_revlog::Durability::Home,
+                continue_without_standby: false,
+                standby_timeout: Duration::from_secs(2),
+            },
             lockout: self.user.is_some(),
         }
     }
@@ -136,7 +142,7 @@ impl Fixture {
             members: vec![side.cluster.clone()],
             cluster: side.cluster.clone(),
         };
-        let handle = SiteHandle::start(self.config(at), hub, own, &tasks)?;
+        let handle = SiteHandle::start(self.config(at), hub, own, Vec::new(), &tasks)?;
         *side.hub.site.lock() = Some(handle.clone());
         *side.running.lock() = Some((handle, tasks));
         Ok(())

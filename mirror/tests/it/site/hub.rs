@@ -260,6 +260,16 @@ pub(super) struct HubHandle(pub(super) Arc<FakeHub>);
 
 #[async_trait]
 impl SiteHub for HubHandle {
+    fn is_elected(&self) -> bool {
+        true
+    }
+
+    fn set_release_policy(&self, _: meridian_revlog::ReleasePolicy) {}
+
+    async fn heartbeat(&self, _: &str, _: bytes::Bytes) -> Option<bytes::Bytes> {
+        None
+    }
+
     fn set_role(&self, role: &Role) {
         let hub = &self.0;
         if let Role::Leading(record) = role {

@@ -1,0 +1,334 @@
+//! Runs the arbiter protocol of `machine`: requests to the arbiter, heartbeats, and probes of the local etcd.
+
+mod machine;
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, future::select_ok};
+use meridian_home::cluster::{Cluster, ExpectedKey, Step, WriteOp};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_revlog::{
+    Durability, ReleasePolicy, RequiredStandbys,
+    topology::{EPOCH_MAX, Topology},
+};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+pub(super) use machine::Claim;
+pub use machine::FailoverConfig;
+use machine::{Machine, Record, Request, Response};
+
+/// Followed by the installation's cluster id, so that installations can share an arbiter.
+const KEY_PREFIX: &str = "meridian/v1/arbiter/";
+
+/// The time between two requests, heartbeats or probes.
+const INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The limit of `move.home_lease`.
+const LEASE_MS_MAX: u32 = 60_000;
+const RECORD_BYTES_MAX: usize = 1024;
+
+/// The state of automatic failover and synchronous mode at one site.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct FailoverStatus {
+    /// Whether an arbiter is configured.
+    pub automatic: bool,
+    /// The configured durability.
+    pub durability: Durability,
+    /// Whether the arbiter answered the last request.
+    pub arbiter_reachable: bool,
+    /// The standby that may take over automatically, as last read from the arbiter.
+    pub in_sync: Option<String>,
+    /// The rest of this site's lease. `None` on a standby, and without an arbiter.
+    pub lease_seconds: Option<f64>,
+    /// Whether this site is the home and acknowledges synchronous writes without a standby.
+    pub without_standby: bool,
+}
+
+struct State {
+    machine: Machine,
+    /// The installation's cluster id, once the site has a topology record.
+    cluster_id: Option<u64>,
+    error: Option<String>,
+    last_heartbeat: Option<Instant>,
+}
+
+/// A site's side of the arbiter protocol. Without an arbiter it only detects the loss of all standbys.
+pub(super) struct ArbiterClient {
+    config: FailoverConfig,
+    members: Vec<Cluster>,
+    state: Mutex<State>,
+    apply_policy: Box<dyn Fn(ReleasePolicy) + Send + Sync>,
+    /// Ends the pauses of all loops when the site's role changes or it starts a takeover.
+    wake: watch::Sender<()>,
+}
+
+impl ArbiterClient {
+    pub(super) fn new<'a>(
+        config: FailoverConfig,
+        members: Vec<Cluster>,
+        region: &str,
+        sites: impl Iterator<Item = &'a String>,
+        apply_policy: impl Fn(ReleasePolicy) + Send + Sync + 'static,
+    ) -> Self {
+        let others = sites.filter(|site| *site != region).cloned().collect();
+        let machine = Machine::new(config, region.to_owned(), others, fastrand::u64(..), Instant::now());
+        apply_policy(machine.policy());
+        Self {
+            config,
+            members,
+            state: Mutex::new(State { machine, cluster_id: None, error: None, last_heartbeat: None }),
+            apply_policy: Box::new(apply_policy),
+            wake: watch::Sender::new(()),
+        }
+    }
+
+    pub(super) fn lease(&self) -> Duration {
+        self.config.home_lease.unwrap_or_default()
+    }
+
+    /// Changes the machine, and applies its policy under the same lock.
+    fn update<T>(&self, change: impl FnOnce(&mut Machine, Instant) -> T) -> T {
+        let machine = &mut self.state.lock().machine;
+        let before = machine.policy();
+        let result = change(machine, Instant::now());
+        let policy = machine.policy();
+        if policy != before {
+            if self.config.durability == Durability::Standby && needs_no_standby(&policy) && !needs_no_standby(&before) {
+                tracing::warn!("synchronous mode suspended: no standby is in sync");
+            }
+            (self.apply_policy)(policy);
+        }
+        result
+    }
+
+    /// Must be called before the hub gets its new role. `home` is the site's record if it is the home.
+    pub(super) fn set_role(&self, epoch: u64, cluster_id: Option<u64>, home: Option<&Topology>) {
+        if cluster_id.is_some() {
+            self.state.lock().cluster_id = cluster_id;
+        }
+        let before = self.state.lock().machine.home_epoch();
+        self.update(|machine, now| machine.set_role(now, epoch, home));
+        if before != home.map(|home| home.epoch) {
+            self.wake.send_replace(());
+        }
+    }
+
+    pub(super) fn set_auth(&self, auth: Option<bool>) {
+        self.state.lock().machine.auth = auth;
+    }
+
+    /// Reads and writes the arbiter's record. Never returns.
+    pub(super) async fn run_requests(&self, is_elected: impl Fn() -> bool) {
+        let (mut wake, mut member) = (self.wake.subscribe(), None);
+        loop {
+            let sent = Instant::now();
+            let request = self.state.lock().machine.request(sent);
+            let cluster_id = self.state.lock().cluster_id;
+            let Some(cluster_id) = cluster_id.filter(|_| is_elected()) else {
+                let _ = timeout(RETRY_DELAY, wake.changed()).await;
+                continue;
+            };
+            let was_read = matches!(request, Request::Read);
+            let key = format!("{KEY_PREFIX}{cluster_id:x}");
+            let result = timeout(self.lease() / 4, self.send(&key, &request, member)).await;
+            let result = result.unwrap_or_else(|_| Err("the request timed out".to_owned()));
+            member = result.as_ref().ok().map(|(member, _)| *member);
+            self.log_changes(result.as_ref().map(|(_, response)| response));
+            let response = result.map_or(Response::Failed, |(_, response)| response);
+            let pause = if matches!(response, Response::Failed) { RETRY_DELAY } else { INTERVAL };
+            let next = self.update(|machine, now| {
+                machine.responded(now, sent, response);
+                machine.request(now)
+            });
+            if !(was_read && matches!(next, Request::Write(..))) {
+                let _ = timeout(pause, wake.changed()).await;
+            }
+        }
+    }
+
+    /// Uses the member that responded last. The read that follows a failure goes to all members.
+    async fn send(&self, key: &str, request: &Request, member: Option<usize>) -> Result<(usize, Response), String> {
+        let indexes = member.map_or(0..self.members.len(), |index| index..index + 1);
+        let calls = indexes.map(|index| {
+            async move { call(&self.members[index], key, request).await.map(|response| (index, response)) }.boxed()
+        });
+        Ok(select_ok(calls).await?.0)
+    }
+
+    fn log_changes(&self, result: Result<&Response, &String>) {
+        let mut state = self.state.lock();
+        match (std::mem::replace(&mut state.error, result.err().cloned()), result) {
+            (None, Err(error)) => tracing::warn!(error, "arbiter unavailable"),
+            (Some(_), Ok(_)) => tracing::info!("arbiter available"),
+            _ => {}
+        }
+        if let Ok(Response::Read(Some(new), _) | Response::Written(new, _)) = result
+            && state.machine.record().is_none_or(|old| (old.epoch, &old.in_sync) != (new.epoch, &new.in_sync))
+        {
+            let in_sync = new.in_sync.as_deref().unwrap_or("none");
+            tracing::info!(home = new.home, epoch = new.epoch, in_sync, "arbiter record changed");
+        }
+    }
+
+    /// Collects the promises of `region` while this site is the home. Never returns.
+    pub(super) async fn run_heartbeats<F: Future<Output = Option<Bytes>>>(&self, region: &str, send: impl Fn(Bytes) -> F) {
+        let mut wake = self.wake.subscribe();
+        loop {
+            let (sent, mut pause) = (Instant::now(), INTERVAL);
+            let heartbeat = self.state.lock().machine.heartbeat(sent);
+            if let Some(heartbeat) = heartbeat {
+                let answer = timeout(self.lease() / 4, send(encode(&heartbeat))).await.ok().flatten();
+                match answer.and_then(|answer| serde_json::from_slice(&answer).ok()) {
+                    Some(length) => self.update(|machine, _| machine.promised(region, heartbeat.epoch, sent, length)),
+                    None => pause = RETRY_DELAY,
+                }
+            }
+            let _ = timeout(pause, wake.changed()).await;
+        }
+    }
+
+    pub(super) fn answer_heartbeat(&self, request: &[u8]) -> Option<Bytes> {
+        let heartbeat = serde_json::from_slice(request).ok()?;
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.last_heartbeat = Some(now);
+        Some(encode(&state.machine.promise(now, heartbeat)?))
+    }
+
+    /// Probes the site's etcd and measures the standbys' lag while this site is the home. Never returns.
+    ///
+    /// A probe is a write whose condition is false. It creates no revision but, unlike a read, it needs
+    /// a working disk.
+    pub(super) async fn run_probes(&self, members: &[Cluster], position: impl Fn(&str) -> Revision) {
+        let key = Bytes::from_static(KEY_PREFIX.as_bytes());
+        let probe = guarded(key.clone(), Revision::new(i64::MAX), WriteOp::Delete { key });
+        let mut failures = 0;
+        loop {
+            sleep(INTERVAL).await;
+            if self.state.lock().machine.home_epoch().is_none() {
+                continue;
+            }
+            match timeout(PROBE_TIMEOUT, members[failures % members.len()].step(&[&probe])).await {
+                Ok(Ok(result)) => self.update(|machine, now| machine.probed(now, result.header.revision, &position)),
+                Ok(Err(_)) | Err(_) => failures += 1,
+            }
+        }
+    }
+
+    pub(super) fn should_take_over(&self) -> bool {
+        self.state.lock().machine.should_take_over(Instant::now())
+    }
+
+    pub(super) fn superseded_by(&self) -> Option<u64> {
+        self.state.lock().machine.superseded_by()
+    }
+
+    /// Whether a home has sent a heartbeat within one lease.
+    pub(super) fn receives_heartbeats(&self) -> bool {
+        self.state.lock().last_heartbeat.is_some_and(|at| at.elapsed() < self.lease())
+    }
+
+    /// Returns the revision that a successor must have, and whether it must have authentication enabled.
+    pub(super) fn successor_requirements(&self) -> (Revision, bool) {
+        let state = self.state.lock();
+        state.machine.record().map_or((Revision::ZERO, false), |record| (Revision::new(record.revision), record.auth))
+    }
+
+    /// Claims the record and waits for the home's lease to expire. Returns the new epoch, or `None` if
+    /// the claim was not granted in time.
+    pub(super) async fn claim(&self, claim: Claim, topology: Topology) -> Option<u64> {
+        self.update(|machine, _| machine.set_claim(Some((claim, topology))));
+        self.wake.send_replace(());
+        let granted = async {
+            loop {
+                let epoch = self.state.lock().machine.granted_epoch(Instant::now());
+                if epoch.is_some() || (claim != Claim::Operator && !self.should_take_over()) {
+                    return epoch;
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        let epoch = timeout(self.lease() * 3, granted).await.ok().flatten();
+        self.update(|machine, _| machine.set_claim(None));
+        epoch
+    }
+
+    /// Returns why the last request to the arbiter failed.
+    pub(super) fn error(&self) -> Option<String> {
+        self.state.lock().error.clone()
+    }
+
+    pub(super) fn status(&self) -> FailoverStatus {
+        let State { machine, error, .. } = &*self.state.lock();
+        let automatic = self.config.home_lease.is_some();
+        let rest = machine.lease_end().map_or(Duration::ZERO, |end| end - Instant::now());
+        FailoverStatus {
+            automatic,
+            durability: self.config.durability,
+            arbiter_reachable: automatic && error.is_none(),
+            in_sync: machine.record().and_then(|record| record.in_sync.clone()),
+            lease_seconds: (automatic && machine.home_epoch().is_some()).then_some(rest.as_secs_f64()),
+            without_standby: needs_no_standby(&machine.policy()),
+        }
+    }
+
+    pub(super) fn problems(&self) -> Vec<String> {
+        let status = self.status();
+        let unavailable = self.error().map(|error| {
+            format!("the arbiter is unavailable ({error}), so writes stop if a site fails. Check the cluster in move.arbiter")
+        });
+        let home = match status.lease_seconds {
+            Some(0.0) => Some("the home has no lease, so writes and linearizable reads wait. Check its etcd, and its connections to the arbiter and the other sites"),
+            _ if status.without_standby && status.durability == Durability::Standby => {
+                Some("no standby is in sync, so writes are stored only at the home. Run `meridian status` on each standby's hub")
+            }
+            Some(_) if status.in_sync.is_none() => {
+                Some("no standby is in sync, so a failover needs an operator. Run `meridian status` on each standby's hub")
+            }
+            Some(_) | None => None,
+        };
+        unavailable.into_iter().chain(home.map(str::to_owned)).collect()
+    }
+}
+
+fn needs_no_standby(policy: &ReleasePolicy) -> bool {
+    matches!(&policy.standbys, RequiredStandbys::All(regions) if regions.is_empty())
+}
+
+fn encode(message: &impl Serialize) -> Bytes {
+    serde_json::to_vec(message).expect("the messages contain no maps").into()
+}
+
+fn guarded(key: Bytes, mod_revision: Revision, op: WriteOp) -> Step {
+    Step { expect: vec![ExpectedKey { key, mod_revision, version: None, value: None }], ops: vec![op] }
+}
+
+async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response, String> {
+    let Request::Write(record, expect) = request else {
+        let (_, stored) = member.get(key.as_bytes()).await.map_err(|error| error.to_string())?;
+        let Some(stored) = stored else {
+            return Ok(Response::Read(None, Revision::ZERO));
+        };
+        let record = parse(stored.fields().value).ok_or_else(|| format!("its key {key} is invalid and must be deleted"))?;
+        return Ok(Response::Read(Some(record), stored.mod_revision()));
+    };
+    let key = Bytes::from(key.to_owned());
+    let put = WriteOp::Put { key: key.clone(), value: encode(record), lease: LeaseId::NONE };
+    let result = member.step(&[&guarded(key, *expect, put)]).await.map_err(|error| error.to_string())?;
+    Ok(match result.committed_step {
+        Some(_) => Response::Written(record.clone(), result.header.revision),
+        None => Response::Failed,
+    })
+}
+
+fn parse(value: &[u8]) -> Option<Record> {
+    let record: Record = serde_json::from_slice(value).ok()?;
+    (value.len() <= RECORD_BYTES_MAX && record.epoch < EPOCH_MAX && record.lease_ms <= LEASE_MS_MAX).then_some(record)
+}

@@ -1,0 +1,463 @@
+//! The arbiter protocol as a state machine without I/O or a clock. Decision 0015 has the safety argument.
+//!
+//! The home holds a lease. It renews the lease by writing the arbiter's record, or by collecting a promise
+//! from every other site. A standby claims the record, and takes over when both the last renewal that it saw
+//! and its own last promise have expired.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use meridian_keyspace::Revision;
+use meridian_revlog::{
+    Durability, HomeLease, ReleasePolicy, RequiredStandbys, topology::Topology,
+};
+use serde::{Deserialize, Serialize};
+
+/// The home renews its lease only if its etcd has committed a probe this recently.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often the home writes the record while promises alone renew its lease.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The most that one probe adds to a standby's lag, so that a stall of the home does not count as lag.
+const LAG_STEP_MAX: Duration = Duration::from_millis(500);
+
+/// The settings of automatic failover and synchronous mode.
+#[derive(Clone, Copy, Debug)]
+pub struct FailoverConfig {
+    /// The length of the home's lease. `None` if there is no arbiter.
+    pub home_lease: Option<Duration>,
+    /// The durability of writes that do not request one.
+    pub durability: Durability,
+    /// Whether synchronous writes are acknowledged while no standby is in sync.
+    pub continue_without_standby: bool,
+    /// The lag after which a standby is no longer in sync.
+    pub standby_timeout: Duration,
+}
+
+/// The value of the arbiter's key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) home: String,
+    pub(super) epoch: u64,
+    pub(super) lease_ms: u32,
+    /// The only site that may take over without an operator.
+    pub(super) in_sync: Option<String>,
+    /// A revision that `in_sync` has stored. It detects a standby that was restored from a backup since.
+    pub(super) revision: i64,
+    /// `home` is taking over, and the previous home's lease may still be valid.
+    pub(super) claimed: bool,
+    /// Whether the home's etcd has authentication enabled.
+    pub(super) auth: bool,
+    /// Identifies the process that wrote the record.
+    writer: u64,
+}
+
+/// A request to the arbiter. A site has at most one in flight.
+#[derive(Clone, Debug)]
+pub(super) enum Request {
+    Read,
+    /// Replaces the record if it still has this mod revision.
+    Write(Record, Revision),
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Response {
+    /// The record and its mod revision, which is zero if there is none.
+    Read(Option<Record>, Revision),
+    Written(Record, Revision),
+    /// The request failed or conflicted. A write may still be applied later.
+    Failed,
+}
+
+/// The home's request for a promise not to take over.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Heartbeat {
+    pub(super) epoch: u64,
+    /// The home cannot serve, so a standby that is able to take over should do so.
+    stalled: bool,
+}
+
+/// The reason for a takeover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Claim {
+    /// The home's lease has expired. The standby's cluster is at this revision.
+    Automatic(Revision),
+    /// An operator has accepted the loss.
+    Operator,
+}
+
+/// The home's view of one standby.
+#[derive(Default)]
+struct Standby {
+    position: Revision,
+    /// The home's revision when `lag` was last zero.
+    target: Option<Revision>,
+    lag: Duration,
+    /// It reached the previous target promptly.
+    is_current: bool,
+    promise: Option<Instant>,
+}
+
+/// A standby that is about to be recorded as in sync. Releases already wait for it.
+struct Candidate {
+    region: String,
+    /// No later revision was released without it. Set by the next probe.
+    barrier: Option<Revision>,
+}
+
+/// The state of a site while it is the home of one epoch.
+struct Term {
+    epoch: u64,
+    /// The last epoch that began with a failover.
+    last_failover: u64,
+    started: Instant,
+    last_probe: Instant,
+    /// When the last successful write of the record was sent.
+    renewed: Option<Instant>,
+    standbys: BTreeMap<String, Standby>,
+    /// Every standby that the record names, or that a delayed write could make it name.
+    required: BTreeSet<String>,
+    candidate: Option<Candidate>,
+    released: Revision,
+}
+
+pub(super) struct Machine {
+    config: FailoverConfig,
+    region: String,
+    others: BTreeSet<String>,
+    writer: u64,
+    /// The highest epoch that the site has seen in a topology record.
+    epoch: u64,
+    term: Option<Term>,
+    record: Option<Record>,
+    mod_revision: Revision,
+    /// Whether the last request succeeded.
+    is_connected: bool,
+    /// By this time, every lease that another process got by writing the record has expired.
+    renewals_expire: Instant,
+    promises_expire: Instant,
+    /// The takeover in progress, and the topology record that its epoch is derived from.
+    claim: Option<(Claim, Topology)>,
+    /// Whether this site's etcd has authentication enabled, if known.
+    pub(super) auth: Option<bool>,
+}
+
+/// How long to wait for another machine's lease to expire. Allows clock rates to differ by 10 %.
+fn with_drift(lease: Duration) -> Duration {
+    lease + lease / 10
+}
+
+impl Machine {
+    /// `writer` is a random number. The site's previous hub must have lost the election before `now`.
+    pub(super) fn new(config: FailoverConfig, region: String, others: BTreeSet<String>, writer: u64, now: Instant) -> Self {
+        Self {
+            config,
+            region,
+            others,
+            writer,
+            epoch: 0,
+            term: None,
+            record: None,
+            mod_revision: Revision::ZERO,
+            is_connected: false,
+            renewals_expire: now,
+            // The previous hub may just have given a promise.
+            promises_expire: now + with_drift(config.home_lease.unwrap_or_default()),
+            claim: None,
+            auth: None,
+        }
+    }
+
+    pub(super) fn lease(&self) -> Duration {
+        self.config.home_lease.unwrap_or_default()
+    }
+
+    pub(super) fn record(&self) -> Option<&Record> {
+        self.record.as_ref()
+    }
+
+    /// Returns the epoch in which this site's cluster is the home.
+    pub(super) fn home_epoch(&self) -> Option<u64> {
+        self.term.as_ref().map(|term| term.epoch)
+    }
+
+    /// Returns the record's epoch if it has replaced this site as the home.
+    pub(super) fn superseded_by(&self) -> Option<u64> {
+        let (own, record) = (self.home_epoch()?, self.record()?);
+        let is_foreign = record.epoch == own && record.home != self.region;
+        (record.epoch > own || is_foreign).then_some(record.epoch)
+    }
+
+    /// Sets the site's highest epoch, and its topology record if it is the home. Apply the new policy
+    /// before the hub gets its new role.
+    pub(super) fn set_role(&mut self, now: Instant, epoch: u64, home: Option<&Topology>) {
+        self.epoch = epoch;
+        if self.home_epoch() == home.map(|home| home.epoch) {
+            return;
+        }
+        self.claim = None;
+        self.term = home.map(|home| Term {
+            epoch: home.epoch,
+            last_failover: home.succession.iter().rfind(|entry| entry.lossy).map_or(0, |entry| entry.epoch),
+            started: now,
+            last_probe: now,
+            renewed: None,
+            standbys: self.others.iter().map(|region| (region.clone(), Standby::default())).collect(),
+            required: self.others.clone(),
+            candidate: None,
+            released: Revision::ZERO,
+        });
+    }
+
+    /// Returns what the hub may release.
+    pub(super) fn policy(&self) -> ReleasePolicy {
+        let continues = self.config.continue_without_standby;
+        if self.config.home_lease.is_none() {
+            let is_alone = self.others.iter().all(|region| self.is_lost(region));
+            let standbys = match continues && is_alone {
+                true => RequiredStandbys::All(BTreeSet::new()),
+                false => RequiredStandbys::Any,
+            };
+            return ReleasePolicy { lease: HomeLease::Unlimited, standbys };
+        }
+        let required = self.term.as_ref().map_or(&self.others, |term| &term.required);
+        ReleasePolicy {
+            lease: self.lease_end().map_or(HomeLease::None, HomeLease::Until),
+            standbys: match required.is_empty() && !continues {
+                true => RequiredStandbys::Any,
+                false => RequiredStandbys::All(required.clone()),
+            },
+        }
+    }
+
+    pub(super) fn lease_end(&self) -> Option<Instant> {
+        let term = self.term.as_ref().filter(|_| self.superseded_by().is_none())?;
+        let promised = term.standbys.values().map(|standby| standby.promise).min().flatten();
+        promised.max(term.renewed.map(|sent| sent + self.lease()))
+    }
+
+    fn is_lost(&self, region: &str) -> bool {
+        let standby = self.term.as_ref().and_then(|term| term.standbys.get(region));
+        standby.is_some_and(|standby| standby.lag >= self.config.standby_timeout)
+    }
+
+    /// Whether all writes stop with the standby, which therefore stays in sync however long it is down.
+    fn waits_for_standby(&self) -> bool {
+        self.config.durability == Durability::Standby && !self.config.continue_without_standby
+    }
+
+    /// Handles a probe of the home's etcd. Send the next probe only after applying the new policy.
+    pub(super) fn probed(&mut self, now: Instant, revision: Revision, position: impl Fn(&str) -> Revision) {
+        let (required, waits) = (self.policy().standbys, self.waits_for_standby());
+        let timeout = self.config.standby_timeout;
+        let Some(term) = &mut self.term else { return };
+        let elapsed = (now - std::mem::replace(&mut term.last_probe, now)).min(LAG_STEP_MAX);
+        let stored = required.stored(self.others.iter().map(|region| (region.as_str(), position(region))));
+        term.released = term.released.max(stored.min(revision));
+        for (region, standby) in &mut term.standbys {
+            standby.position = position(region);
+            let mut target = *standby.target.get_or_insert(revision);
+            // A standby that is not required receives only released revisions.
+            if !required.includes(region) && (waits || standby.lag < timeout) {
+                target = target.min(term.released);
+            }
+            let has_reached = standby.position > Revision::ZERO && standby.position >= target;
+            standby.is_current = has_reached && standby.lag <= timeout / 2;
+            match has_reached {
+                true => (standby.target, standby.lag) = (Some(revision), Duration::ZERO),
+                false => standby.lag += elapsed,
+            }
+        }
+        term.candidate.take_if(|candidate| term.standbys[&candidate.region].lag >= timeout);
+        if let Some(candidate) = &mut term.candidate {
+            candidate.barrier.get_or_insert(revision);
+        } else if self.is_connected {
+            term.choose_candidate(self.record.as_ref().and_then(|record| record.in_sync.as_ref()), timeout / 4);
+        }
+    }
+
+    /// Returns the heartbeat to send to the other sites, if this site is the home.
+    pub(super) fn heartbeat(&self, now: Instant) -> Option<Heartbeat> {
+        let term = self.term.as_ref()?;
+        let without_lease = now - self.lease_end().unwrap_or(term.started);
+        let stalled = !term.is_healthy(now) || without_lease > self.lease() / 2;
+        Some(Heartbeat { epoch: term.epoch, stalled })
+    }
+
+    /// Answers a heartbeat with the time for which this site will not take over.
+    pub(super) fn promise(&mut self, now: Instant, heartbeat: Heartbeat) -> Option<Duration> {
+        let lease = self.config.home_lease?;
+        let is_outdated = heartbeat.epoch < self.highest_epoch();
+        let can_replace = heartbeat.stalled && self.is_connected && self.is_in_sync();
+        if is_outdated || can_replace || self.term.is_some() || self.claim.is_some() {
+            return None;
+        }
+        self.promises_expire = now + with_drift(lease);
+        Some(lease)
+    }
+
+    /// Handles the answer to a heartbeat of `epoch` that was sent at `sent`.
+    pub(super) fn promised(&mut self, region: &str, epoch: u64, sent: Instant, length: Duration) {
+        let (is_lost, end) = (self.is_lost(region), sent + length.min(self.lease()));
+        if let Some(term) = self.term.as_mut().filter(|term| term.epoch == epoch)
+            // Asynchronous writes must not run ever further ahead of a standby that may take over.
+            && !(is_lost && term.required.contains(region))
+            && let Some(standby) = term.standbys.get_mut(region)
+        {
+            standby.promise = standby.promise.max(Some(end));
+        }
+    }
+
+    fn highest_epoch(&self) -> u64 {
+        self.epoch.max(self.record().map_or(0, |record| record.epoch))
+    }
+
+    fn is_in_sync(&self) -> bool {
+        self.record().is_some_and(|record| record.in_sync.as_ref() == Some(&self.region))
+    }
+
+    fn have_leases_expired(&self, now: Instant) -> bool {
+        now >= self.renewals_expire.max(self.promises_expire)
+    }
+
+    fn own_claim(&self) -> Option<u64> {
+        let record = self.record()?;
+        (record.claimed && record.home == self.region && record.epoch >= self.epoch).then_some(record.epoch)
+    }
+
+    /// Whether this site should take over now, or finish a takeover that was interrupted.
+    pub(super) fn should_take_over(&self, now: Instant) -> bool {
+        self.term.is_none()
+            && self.is_connected
+            && (self.is_in_sync() || self.own_claim().is_some())
+            && self.have_leases_expired(now)
+    }
+
+    /// Starts or abandons a takeover.
+    pub(super) fn set_claim(&mut self, claim: Option<(Claim, Topology)>) {
+        self.claim = claim;
+    }
+
+    /// Returns the epoch with which this site may now take over.
+    pub(super) fn granted_epoch(&self, now: Instant) -> Option<u64> {
+        self.own_claim().filter(|_| self.have_leases_expired(now))
+    }
+
+    /// Returns the next request. Check afterwards that this hub is still elected.
+    pub(super) fn request(&self, now: Instant) -> Request {
+        let record = match &self.term {
+            _ if !self.is_connected => None,
+            Some(term) => self.renewal(now, term),
+            None => self.claim_record(now),
+        };
+        record.map_or(Request::Read, |record| Request::Write(record, self.mod_revision))
+    }
+
+    fn new_record(&self, epoch: u64) -> Record {
+        Record {
+            home: self.region.clone(),
+            epoch,
+            lease_ms: u32::try_from(self.lease().as_millis()).unwrap_or(u32::MAX),
+            in_sync: None,
+            revision: 0,
+            claimed: false,
+            auth: self.auth.unwrap_or(self.record().is_some_and(|record| record.auth)),
+            writer: self.writer,
+        }
+    }
+
+    fn claim_record(&self, now: Instant) -> Option<Record> {
+        let (claim, topology) = self.claim.as_ref().filter(|_| self.own_claim().is_none())?;
+        let is_allowed = match claim {
+            Claim::Automatic(at) => self.should_take_over(now) && at.get() >= self.record()?.revision,
+            Claim::Operator => true,
+        };
+        let epoch = topology.claimable_epoch(self.highest_epoch(), &self.region);
+        is_allowed.then(|| Record { claimed: true, ..self.new_record(epoch) })
+    }
+
+    fn renewal(&self, now: Instant, term: &Term) -> Option<Record> {
+        let old = self.record();
+        // Checked again here, because the hub that claimed the record may have been replaced.
+        let is_early = old.is_some_and(|old| old.claimed) && !self.have_leases_expired(now);
+        if is_early || !term.is_healthy(now) || self.superseded_by().is_some() {
+            return None;
+        }
+        let mut record = self.new_record(term.epoch);
+        if let Some(region) = term.ready_candidate().or(self.still_in_sync(term)) {
+            record.in_sync = Some(region.clone());
+            record.revision = term.standbys[region].position.get().max(old.map_or(0, |old| old.revision));
+        }
+        let is_due = term.renewed.is_none_or(|sent| now - sent >= REFRESH_INTERVAL)
+            || self.lease_end().is_none_or(|end| end - now < self.lease() * 3 / 4)
+            || old.is_none_or(|old| (old.writer, &old.in_sync) != (self.writer, &record.in_sync))
+            || term.required != term.required_after(&record);
+        is_due.then_some(record)
+    }
+
+    /// Returns the standby that the next record inherits from the current one.
+    fn still_in_sync(&self, term: &Term) -> Option<&String> {
+        let old = self.record().filter(|old| old.epoch >= term.last_failover)?;
+        // After a switchover, the two sites have exchanged their roles.
+        let region = if self.is_in_sync() { &old.home } else { old.in_sync.as_ref()? };
+        let stays = !self.is_lost(region) || self.waits_for_standby() || term.candidate.is_some();
+        term.required.contains(region).then_some(region).filter(|_| stays)
+    }
+
+    /// Handles the response to the request that was sent at `sent`.
+    pub(super) fn responded(&mut self, now: Instant, sent: Instant, response: Response) {
+        self.is_connected = !matches!(response, Response::Failed);
+        match response {
+            Response::Failed => {}
+            Response::Read(record, at) if (&record, at) == (&self.record, self.mod_revision) => {}
+            Response::Read(record, at) => {
+                if record.as_ref().is_none_or(|record| record.writer != self.writer) {
+                    let lease = record.as_ref().map(|record| Duration::from_millis(record.lease_ms.into()));
+                    self.renewals_expire = self.renewals_expire.max(now + with_drift(lease.unwrap_or(self.lease())));
+                }
+                (self.record, self.mod_revision) = (record, at);
+            }
+            Response::Written(record, at) => {
+                if let Some(term) = self.term.as_mut().filter(|term| term.epoch == record.epoch && !record.claimed) {
+                    term.renewed = Some(sent);
+                    // No earlier write can be applied any more.
+                    term.required = term.required_after(&record);
+                    term.candidate.take_if(|candidate| record.in_sync.as_ref() == Some(&candidate.region));
+                }
+                (self.record, self.mod_revision) = (Some(record), at);
+            }
+        }
+    }
+}
+
+impl Term {
+    fn is_healthy(&self, now: Instant) -> bool {
+        now - self.last_probe <= HEALTH_TIMEOUT
+    }
+
+    /// Chooses the most advanced standby, unless `in_sync` lags by less than `lag_max`.
+    fn choose_candidate(&mut self, in_sync: Option<&String>, lag_max: Duration) {
+        let in_sync = in_sync.and_then(|region| self.standbys.get(region));
+        if in_sync.is_some_and(|standby| standby.lag < lag_max) {
+            return;
+        }
+        let current = self.standbys.iter().filter(|(_, standby)| standby.is_current);
+        if let Some((region, _)) = current.max_by_key(|(_, standby)| standby.position) {
+            self.required.insert(region.clone());
+            self.candidate = Some(Candidate { region: region.clone(), barrier: None });
+        }
+    }
+
+    fn ready_candidate(&self) -> Option<&String> {
+        let Candidate { region, barrier } = self.candidate.as_ref()?;
+        (self.standbys[region].position >= (*barrier)?).then_some(region)
+    }
+
+    fn required_after(&self, written: &Record) -> BTreeSet<String> {
+        let candidate = self.candidate.iter().map(|candidate| &candidate.region);
+        candidate.chain(&written.in_sync).cloned().collect()
+    }
+}

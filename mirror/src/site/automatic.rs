@@ -1,0 +1,101 @@
+//! Connects the arbiter client to the site, and starts a failover when the home's lease has expired.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use meridian_keyspace::Revision;
+use tokio::time::sleep;
+
+use super::{
+    arbiter::Claim,
+    checks,
+    context::{Context, Input, record_of},
+    machine::{Event, Stage},
+    progress::{Move, MoveKind, Refused, refuse},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+pub(super) async fn run(cx: Arc<Context>) {
+    let (cx, config) = (&*cx, cx.config.failover);
+    let position = |region: &str| cx.hub.standby_position(region).borrow().unwrap_or(Revision::ZERO);
+    let probes = cx.arbiter.run_probes(&cx.local.members, position);
+    if config.home_lease.is_none() {
+        return match config.continue_without_standby {
+            true => probes.await,
+            false => std::future::pending().await,
+        };
+    }
+    let mut heartbeats = Vec::new();
+    for region in cx.config.sites.keys().filter(|region| **region != cx.config.region) {
+        heartbeats.push(cx.arbiter.run_heartbeats(region, move |request| cx.hub.heartbeat(region, request)));
+    }
+    tokio::join!(
+        probes,
+        join_all(heartbeats),
+        cx.arbiter.run_requests(|| cx.hub.is_elected()),
+        fail_over_when_due(cx),
+        step_down_when_superseded(cx),
+    );
+}
+
+async fn fail_over_when_due(cx: &Context) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if !cx.arbiter.should_take_over() || cx.snapshot.lock().stage != Stage::Following {
+            *cx.failover_problem.lock() = None;
+            continue;
+        }
+        if let Err(Refused { reason, fix }) = fail_over(cx).await {
+            let problem = format!("automatic failover refused: {reason}. {fix}");
+            if cx.failover_problem.lock().replace(problem.clone()).as_ref() != Some(&problem) {
+                tracing::warn!("{problem}");
+            }
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn fail_over(cx: &Context) -> Result<(), Refused> {
+    let (mut report, _) = Move::new(MoveKind::Failover, &cx.config.region);
+    let revision = checks::automatic_failover(cx).await?;
+    report.report_claim("automatic failover: the home's lease has expired");
+    claim(cx, &mut report, Claim::Automatic(revision)).await?;
+    report.start_timers(Duration::ZERO);
+    cx.send(Input::Start(report)).await;
+    Ok(())
+}
+
+/// Claims the next epoch at the arbiter, and stores it in `report`.
+pub(super) async fn claim(cx: &Context, report: &mut Move, claim: Claim) -> Result<(), Refused> {
+    let topology = record_of(&cx.snapshot.lock().role).cloned();
+    if let Some(topology) = topology {
+        report.claimed_epoch = cx.arbiter.claim(claim, topology).await;
+    }
+    let Some(epoch) = report.claimed_epoch else {
+        return refuse(
+            "the arbiter did not confirm this site's claim",
+            "Check `meridian status`: this site still takes over if the claim was stored",
+        );
+    };
+    report.report_claim(format!("claimed epoch {epoch} at the arbiter"));
+    Ok(())
+}
+
+/// A superseded home has no lease, and the new home's topology record normally demotes it. If the new
+/// home has failed too, this site must become a standby so that an operator can fail over to it.
+async fn step_down_when_superseded(cx: &Context) {
+    let mut last_current = Instant::now();
+    loop {
+        sleep(RETRY_DELAY).await;
+        match cx.arbiter.superseded_by() {
+            Some(epoch) if last_current.elapsed() > cx.arbiter.lease() * 2 => cx.send(Event::Superseded(epoch)).await,
+            Some(_) => {}
+            None => last_current = Instant::now(),
+        }
+    }
+}
