@@ -37,6 +37,15 @@ pub(crate) enum Campaign {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
+    /// Run the deterministic simulation of automatic failover, and search for its planted bugs.
+    FailoverSim {
+        /// Number of seeds.
+        #[arg(long, default_value_t = 100_000)]
+        seeds: u64,
+        /// First seed.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+    },
     /// Run the scenarios of docs/failures.md and print the observations.
     Failures {
         /// Run only scenarios whose name contains one of these words.
@@ -71,11 +80,12 @@ const MOVES: &str = "--workspace --test moves killing_any_process";
 const RECIPES: &str = "--workspace --test zookeeper recipes_never";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul a_frozen_home_resumes";
+const FAILOVER_SIM: &str = "--release --package meridian-mirror --lib arbiter::machine::simulation";
 const SIM: &str = "--release --package meridian-delegate --lib every_seed";
 
 impl Campaign {
     pub(crate) fn run(self, workspace: &Workspace) -> Result<()> {
-        if !matches!(self, Self::Sim { .. }) {
+        if !matches!(self, Self::Sim { .. } | Self::FailoverSim { .. }) {
             test::build(workspace)?;
         }
         let once =
@@ -104,6 +114,7 @@ impl Campaign {
             }
             Self::Recipes(options) => options.repeat(workspace, RECIPES, 2, &[""]),
             Self::Sim { seeds, seed } => once(SIM, format!("SEEDS={seeds} SEED={seed}")),
+            Self::FailoverSim { seeds, seed } => once(FAILOVER_SIM, format!("SEEDS={seeds} SEED={seed}")),
             Self::Failures { names, jobs } => once(
                 FAILURES,
                 format!("SCENARIOS={} JOBS={jobs}", names.join(",")),

@@ -50,6 +50,8 @@ pub struct FailoverStatus {
     pub lease_seconds: Option<f64>,
     /// Whether this site is the home and acknowledges synchronous writes without a standby.
     pub without_standby: bool,
+    /// Whether synchronous writes wait while no standby is in sync.
+    pub waits_for_standby: bool,
 }
 
 struct State {
@@ -275,6 +277,7 @@ impl ArbiterClient {
             arbiter_reachable: automatic && error.is_none(),
             in_sync: machine.record().and_then(|record| record.in_sync.clone()),
             lease_seconds: (automatic && machine.home_epoch().is_some()).then_some(rest.as_secs_f64()),
+            waits_for_standby: !self.config.continue_without_standby,
             without_standby: needs_no_standby(&machine.policy()),
         }
     }

@@ -461,3 +461,6 @@ impl Term {
         candidate.chain(&written.in_sync).cloned().collect()
     }
 }
+
+#[cfg(test)]
+mod simulation;
