@@ -184,7 +184,7 @@ impl SiteHandle {
             MoveRequest::Failover { .. } => Move::new(MoveKind::Failover, &cx.config.region),
         };
         self.cx.spawn("move", async move {
-            let mut pause = None;
+            let (mut pause, epoch) = (None, cx.arbiter.highest_epoch());
             let checked = match request {
                 MoveRequest::Switchover {
                     max_pause,
@@ -210,7 +210,7 @@ impl SiteHandle {
                 cx.hub.announce_pause(pause);
             } else if cx.config.failover.home_lease.is_some() {
                 report.report_claim("waiting for the arbiter, and for the home's lease to expire");
-                if let Err(Refused { reason, fix }) = automatic::claim(&cx, &mut report, arbiter::Claim::Operator).await {
+                if let Err(Refused { reason, fix }) = automatic::claim(&cx, &mut report, arbiter::Claim::Operator(epoch)).await {
                     return report.fail(reason, fix);
                 }
             }

@@ -228,6 +228,11 @@ impl ArbiterClient {
         self.state.lock().machine.should_take_over(Instant::now())
     }
 
+    /// Returns the highest epoch that the site or the arbiter has recorded.
+    pub(super) fn highest_epoch(&self) -> u64 {
+        self.state.lock().machine.highest_epoch()
+    }
+
     pub(super) fn superseded_by(&self) -> Option<u64> {
         self.state.lock().machine.superseded_by()
     }
@@ -251,7 +256,7 @@ impl ArbiterClient {
         let granted = async {
             loop {
                 let epoch = self.state.lock().machine.granted_epoch(Instant::now());
-                if epoch.is_some() || (claim != Claim::Operator && !self.should_take_over()) {
+                if epoch.is_some() || (matches!(claim, Claim::Automatic(_)) && !self.should_take_over()) {
                     return epoch;
                 }
                 sleep(RETRY_DELAY).await;

@@ -252,7 +252,7 @@ pub(super) async fn failover(
     let local = standby_record(cx, &snapshot).await?;
     check_is_copy(cx).await?;
     let newest = record_of(&snapshot.role).unwrap_or(&local);
-    let (home, epoch) = (&newest.home, snapshot.epoch.max(newest.epoch));
+    let (home, epoch) = (&newest.home, cx.arbiter.highest_epoch().max(newest.epoch));
     report.note(format!("{region} is a standby of {home} (epoch {epoch})"));
     let fitness = cx.fitness.lock().clone();
     fitness.check_writable(region)?;

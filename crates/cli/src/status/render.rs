@@ -73,6 +73,14 @@ pub(super) fn page(status: &Value) -> Option<String> {
     for problem in items(&status["problems"]) {
         page.row("PROBLEM", problem.as_str().map(str::to_owned));
     }
+    let failover = &status["site"]["failover"];
+    if let Some(automatic) = failover["automatic"].as_bool() {
+        let kind = match automatic {
+            true => fill_or(failover, "automatic, {in_sync} is in sync", "automatic, no standby is in sync"),
+            false => "manual".to_owned(),
+        };
+        page.row("failover", Some(kind + &fill_or(failover, "; durability: {durability}", "")));
+    }
     let rejected = "WARNING: {count} records ignored, the last {last}";
     page.row(
         "topology",

@@ -85,8 +85,8 @@ pub(super) struct Heartbeat {
 pub(crate) enum Claim {
     /// The home's lease has expired. The standby's cluster is at this revision.
     Automatic(Revision),
-    /// An operator has accepted the loss.
-    Operator,
+    /// An operator has accepted the loss of revisions up to this epoch.
+    Operator(u64),
 }
 
 /// The home's view of one standby.
@@ -311,7 +311,7 @@ impl Machine {
         }
     }
 
-    fn highest_epoch(&self) -> u64 {
+    pub(super) fn highest_epoch(&self) -> u64 {
         self.epoch.max(self.record().map_or(0, |record| record.epoch))
     }
 
@@ -373,7 +373,7 @@ impl Machine {
         let (claim, topology) = self.claim.as_ref().filter(|_| self.own_claim().is_none())?;
         let is_allowed = match claim {
             Claim::Automatic(at) => self.should_take_over(now) && at.get() >= self.record()?.revision,
-            Claim::Operator => true,
+            Claim::Operator(epoch) => self.highest_epoch() <= *epoch,
         };
         let epoch = topology.claimable_epoch(self.highest_epoch(), &self.region);
         is_allowed.then(|| Record { claimed: true, ..self.new_record(epoch) })

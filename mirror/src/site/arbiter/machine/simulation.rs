@@ -31,7 +31,7 @@ enum Bug {
     LeaseCheckedOnlyOnArrival,
     NoDriftMargin,
     WallClock,
-    RestartDropsPromise,
+    PromisesIgnored,
     RenewalsIgnored,
     WriteWithoutCompare,
     ReplacedHubContinues,
@@ -255,6 +255,16 @@ impl<'a> Simulator<'a> {
             self.inject_fault();
         }
         self.advance(3 * self.lease);
+        // If an operator's failover went to a site that turned out to have diverged, the operator tries the others.
+        for site in 0..self.sites.len() {
+            if let Some(Record { claimed: true, epoch, .. }) = self.record.0
+                && self.accepted.contains(&epoch)
+            {
+                self.advance(20_000);
+                self.claim(self.sites[site].hub, Claim::Operator(epoch));
+                self.advance(3 * self.lease);
+            }
+        }
         let healed = self.now;
         self.expect_within(20 * self.lease, NO_RECOVERY, |this| {
             let Some(Record { home, epoch, in_sync: Some(standby), .. }) = &this.record.0 else { return false };
@@ -330,7 +340,7 @@ impl<'a> Simulator<'a> {
                 self.notify(self.lease, id, Event::PauseOver);
             }
             _ if self.has(Bug::WallClock) => self.hubs[id].clock_jump += Duration::from_millis(length),
-            _ => self.claim(id, Claim::Operator),
+            _ => self.claim(id, Claim::Operator(self.hubs[id].arbiter.highest_epoch())),
         }
     }
 
@@ -370,10 +380,7 @@ impl<'a> Simulator<'a> {
         let regions = NAMES[..self.sites.len()].iter().map(|name| (*name).to_owned());
         let others = regions.clone().filter(|other| *other != region).collect();
         let now = self.origin + Duration::from_micros(self.now * rate);
-        let mut arbiter = Machine::new(self.config, region.clone(), others, id as u64, now);
-        if self.has(Bug::RestartDropsPromise) {
-            arbiter.promises_expire = now;
-        }
+        let arbiter = Machine::new(self.config, region.clone(), others, id as u64, now);
         let sites = regions.map(|region| (region, Vec::new())).collect();
         self.hubs.push(Hub {
             site,
@@ -538,6 +545,7 @@ impl<'a> Simulator<'a> {
                 let sent = if bug == Some(Bug::LeaseCountedFromResponse) { now } else { sent };
                 hub.arbiter.responded(now, sent, response);
                 match (bug, &mut hub.arbiter.record) {
+                    (Some(Bug::PromisesIgnored), _) => hub.arbiter.promises_expire = now,
                     (Some(Bug::RenewalsIgnored), _) => hub.arbiter.renewals_expire = expiry,
                     (Some(Bug::AnyStandbyTakesOver), Some(record)) if hub.mirrors && now > expiry => {
                         record.in_sync = Some(NAMES[site].to_owned());
@@ -602,7 +610,7 @@ impl<'a> Simulator<'a> {
         }
         let (hub, sent) = (&self.hubs[id], self.clock(id));
         let (site, request) = (hub.site, hub.arbiter.request(self.takeover_clock(id)));
-        if let (Request::Write(record, _), Some((Claim::Operator, _))) = (&request, &hub.arbiter.claim) {
+        if let (Request::Write(record, _), Some((Claim::Operator(_), _))) = (&request, &hub.arbiter.claim) {
             self.accepted.push(record.epoch);
         }
         let (there, timeout) = (self.transit(site, ARBITER), self.lease / 4);
@@ -636,7 +644,7 @@ impl<'a> Simulator<'a> {
                 arbiter.set_claim(None);
                 self.notify(1, id, Event::Claimed(epoch));
             }
-            (Some((Claim::Operator, _)), None) if self.now < self.faults_end => {}
+            (Some((Claim::Operator(epoch), _)), None) if *epoch >= arbiter.highest_epoch() => {}
             _ if is_due => self.claim(id, Claim::Automatic(at)),
             _ => arbiter.set_claim(None),
         }
@@ -794,7 +802,7 @@ fn every_planted_bug_is_found() {
         (Bug::ReadIndexReleasedEarly, STALE_READ),
         (Bug::LogReleasedEarly, WATCH_GAP),
         (Bug::RenewsWithoutEtcd, NO_FAILOVER),
-        (Bug::RestartDropsPromise, TWO_HOMES),
+        (Bug::PromisesIgnored, TWO_HOMES),
     ] {
         let finds = |seed: &u64| Simulator::new(*seed, Some(bug), &mut Totals::default()).run() == Some(violation);
         match (1..5_000).find(finds) {
