@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use meridian_keyspace::Revision;
-use meridian_revlog::{Epoch, topology::Topology};
+use meridian_revlog::{Epoch, Position, topology::Topology};
 use prost::Message;
 use tokio::{sync::watch, time::Interval};
 
@@ -20,6 +20,7 @@ use crate::{
     },
     local::LocalNode,
     machine::{HEARTBEAT_INTERVAL, Term},
+    site::SiteService,
     task,
 };
 
@@ -27,6 +28,8 @@ pub(crate) struct ControlStream<'a> {
     local: &'a LocalNode,
     pub(crate) link: &'a Link,
     pub(crate) send: SendStream,
+    /// See [`Heartbeat::lacks_lease`].
+    pub(crate) lacks_lease: bool,
     recv: RecvStream,
     topology: watch::Receiver<Option<Topology>>,
     /// The last record from the peer.
@@ -60,6 +63,7 @@ impl<'a> ControlStream<'a> {
             local,
             link,
             send,
+            lacks_lease: false,
             recv,
             topology: local.topology.subscribe(),
             peer_topology: Bytes::new(),
@@ -146,14 +150,17 @@ impl<'a> ControlStream<'a> {
 
     pub(crate) fn send_heartbeat(&mut self, term: Term, mirror: Option<&MirrorPosition>) {
         self.sent += 1;
+        let mirrored = mirror.and_then(MirrorPosition::get);
         let heartbeat = Heartbeat {
-            at: self.local.relay().at().map(Into::into),
+            at: self.local.relay().released_at().map(Into::into),
             term: term.get(),
             sequence: self.sent,
             acknowledged: self.received,
             received: self.local.received.load(Ordering::Relaxed),
-            mirrored: mirror.map(|mirror| (mirror.revision)().get()),
-            is_site_mirror: mirror.is_some_and(|mirror| mirror.is_site),
+            mirrored: mirrored.map(|at| at.revision.get()),
+            mirrored_epoch: mirrored.unwrap_or_default().epoch.get(),
+            is_site_mirror: matches!(mirror, Some(MirrorPosition::Site(_))),
+            lacks_lease: self.lacks_lease,
             epoch: self.local.newest_epoch().get(),
         };
         self.link.send_datagram(heartbeat.encode_to_vec().into());
@@ -161,8 +168,17 @@ impl<'a> ControlStream<'a> {
 }
 
 /// The progress of this process's mirror.
-pub(crate) struct MirrorPosition {
-    pub(crate) revision: Arc<dyn Fn() -> Revision + Send + Sync>,
-    /// Whether the mirror's standby can become the home.
-    pub(crate) is_site: bool,
+pub(crate) enum MirrorPosition {
+    Plain(Arc<dyn Fn() -> Revision + Send + Sync>),
+    /// The mirror's standby can become the home.
+    Site(Arc<dyn SiteService>),
+}
+
+impl MirrorPosition {
+    fn get(&self) -> Option<Position> {
+        match self {
+            Self::Plain(revision) => Some(Position { epoch: Epoch::ZERO, revision: revision() }),
+            Self::Site(site) => site.position(),
+        }
+    }
 }

@@ -1,20 +1,24 @@
 //! The hub: reads the log from the home with a single watch, serves it to all regions, and forwards their calls.
 
 mod admission;
+mod gated;
 mod keepalive;
 mod pump;
 mod registry;
+mod release;
 mod routing;
 mod server;
 mod spool;
 mod tokens;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_home::{DirectWrite, Home, ReadIndex, VirtualCluster};
 use meridian_keyspace::Revision;
 use meridian_revlog::{
-    Log,
+    Durability, Log, ReleasePolicy,
     topology::{Role, Topology, Trust},
 };
 use meridian_runtime::TaskGroup;
@@ -23,8 +27,10 @@ use tokio::sync::{Notify, watch};
 
 use self::{
     admission::Admission,
+    gated::GatedHome,
     pump::Pump,
     registry::{GatewayDirectory, Registry},
+    release::Release,
     routing::RoutedHome,
     server::HubServer,
     spool::Spool,
@@ -39,6 +45,7 @@ use crate::{
     relay::ClusterId,
     replica::ReplicaSource,
     serve::LogServer,
+    site,
     status::{LinkRole, LinkStatus, NodeDocument},
     task,
 };
@@ -84,14 +91,16 @@ impl Hub {
         let log_server = LogServer::new(config.window_bytes, Some(cluster.clone()));
         let local = LocalNode::start(endpoint, log_server, config.link.trust()?, tasks);
         let admission = Admission::new(local.server.gate.clone());
+        let release = Release::new(local.relay().clone());
         let home = Arc::new(RoutedHome::new(
-            cluster.clone(),
+            GatedHome::new(cluster.clone(), release.clone()),
             admission.clone(),
             tasks.clone(),
         ));
         let server = Arc::new(HubServer {
             local: local.clone(),
             admission,
+            release,
             anonymous_index: ReadIndexBatcher::for_hub(home.clone(), ReadIndex::Anonymous, tasks),
             node_index: ReadIndexBatcher::for_hub(home.clone(), ReadIndex::Node, tasks),
             home,
@@ -150,7 +159,38 @@ impl Hub {
                 .relay()
                 .lead(ClusterId(record.cluster_id), record.epoch());
         }
+        let home_epoch = match role {
+            Role::Leading(record) | Role::Paused(record) => Some(record.epoch()),
+            Role::Standby(_) | Role::Unknown => None,
+        };
+        self.server.release.set_role(home_epoch, matches!(role, Role::Paused(_)));
         self.server.admission.set_role(role);
+    }
+
+    /// Sets the regions of the other sites, and where every revision must be stored before clients see it.
+    /// Call this once, before the hub gets a role.
+    pub fn set_standbys(&self, regions: BTreeSet<String>, durability: Durability) {
+        self.server.release.configure(regions, durability);
+        task::spawn_permanent(&self.local.tasks, "release", self.server.release.clone().run());
+        if durability == Durability::Standby {
+            self.server.anonymous_index.expect_slow_probes();
+            self.server.node_index.expect_slow_probes();
+        }
+    }
+
+    /// Limits what the hub releases to clients. The previous policy applies to nothing that etcd commits or
+    /// reads after this call.
+    pub fn set_release_policy(&self, policy: ReleasePolicy) {
+        self.server.release.set_policy(policy);
+    }
+
+    /// Sends a small request to the connected hubs of `region`, and returns the first answer. See
+    /// [`SiteService::answer_heartbeat`](crate::SiteService::answer_heartbeat).
+    pub async fn heartbeat(&self, region: &str, request: Bytes) -> Option<Bytes> {
+        let mut links = self.server.registry.lock().links();
+        links.retain(|link| link.peer_is_hub() && link.peer().region == region);
+        let answers: FuturesUnordered<_> = links.into_iter().map(|link| site::heartbeat(link, request.clone())).collect();
+        answers.filter_map(std::future::ready).next().await
     }
 
     /// Returns recent revisions that no call through this hub created.

@@ -18,6 +18,7 @@ mod reader;
 mod relay;
 mod replica;
 mod serve;
+mod site;
 mod status;
 mod task;
 mod tracker;
@@ -34,6 +35,7 @@ pub use name::NodeName;
 pub use node::{Node, NodeConfig, RttMonitor, RttTarget};
 pub use peer::{PeerClient, SpoolDownload, SpoolError, SpoolOffset};
 pub use replica::ReplicaSource;
+pub use site::SiteService;
 pub use status::{
     LinkRole, LinkStatus, MemberStatus, NodeDocument, PeerStatus, RegionStatus, SnapshotProgress,
 };

@@ -34,6 +34,7 @@ use crate::{
     reader::RelayLog,
     replica::ReplicaSource,
     serve::LogServer,
+    site::SiteService,
     status::{LinkRole, LinkStatus, NodeDocument, fetch_documents},
     task,
 };
@@ -130,8 +131,17 @@ impl Node {
 
     /// The log, for this process's replica and mirror.
     pub fn log(&self) -> Arc<dyn Log> {
-        let origin = Arc::new(NodeOrigin(self.state.clone()));
-        Arc::new(RelayLog::new(self.state.local.relay().clone(), origin))
+        Arc::new(self.relay_log(false))
+    }
+
+    /// The log for a site's mirror, including the revisions that clients may not see yet.
+    pub fn unreleased_log(&self) -> Arc<dyn Log> {
+        Arc::new(self.relay_log(true).with_unreleased())
+    }
+
+    fn relay_log(&self, accepts_unreleased: bool) -> RelayLog {
+        let origin = NodeOrigin { node: self.state.clone(), accepts_unreleased };
+        RelayLog::new(self.state.local.relay().clone(), Arc::new(origin))
     }
 
     /// Advertises this process's etcd client URLs to the gateways of its region. The first call counts.
@@ -159,21 +169,16 @@ impl Node {
 
     /// Reports the last revision that this process's mirror has applied, for the hub's status.
     pub fn set_mirror(&self, revision: Arc<dyn Fn() -> Revision + Send + Sync>) {
-        let _ = self.state.components.mirror.set(MirrorPosition {
-            revision,
-            is_site: false,
-        });
+        let _ = self.state.components.mirror.set(MirrorPosition::Plain(revision));
     }
 
     /// Like [`Node::set_mirror`], for a standby that can become the home. A switchover relies on this position.
-    pub fn set_site_mirror(&self, revision: Arc<dyn Fn() -> Revision + Send + Sync>) {
-        let _ = self.state.components.mirror.set(MirrorPosition {
-            revision,
-            is_site: true,
-        });
+    pub fn set_site_mirror(&self, site: Arc<dyn SiteService>) {
+        let _ = self.state.components.mirror.set(MirrorPosition::Site(site));
     }
 
-    /// Sends the mirror's position within 10 ms instead of with the next heartbeat.
+    /// Sends the mirror's position within 10 ms, or at once in synchronous mode, instead of with the next
+    /// heartbeat.
     pub fn mirror_advanced(&self) {
         self.state.components.mirror_advanced.send_replace(());
     }

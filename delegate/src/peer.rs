@@ -60,6 +60,11 @@ impl PeerClient {
         LinkHome::new(self.clone(), tasks)
     }
 
+    /// Whether this client has a hub certificate.
+    pub fn is_hub(&self) -> bool {
+        self.endpoint.identity().is_hub
+    }
+
     /// Starts or resumes a download of the home's database, with the given etcd credentials.
     pub async fn spool_as(
         &self,

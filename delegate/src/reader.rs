@@ -11,7 +11,7 @@ use meridian_revlog::{
 };
 use tokio::sync::watch;
 
-use crate::relay::{ClusterId, NEEDS_SNAPSHOT, ReadCursor, Relay, unavailable};
+use crate::relay::{ClusterId, Generation, NEEDS_SNAPSHOT, ReadCursor, Relay, unavailable};
 
 /// Compressed bytes per read. They decode to about 5 to 20 times as much.
 const STEP_BYTES: usize = 64 << 10;
@@ -47,18 +47,29 @@ impl LogOrigin for VirtualCluster {
 pub(crate) struct RelayLog {
     relay: Arc<Relay>,
     origin: Arc<dyn LogOrigin>,
+    reads_unreleased: bool,
 }
 
 impl RelayLog {
     pub(crate) fn new(relay: Arc<Relay>, origin: Arc<dyn LogOrigin>) -> Self {
-        Self { relay, origin }
+        Self { relay, origin, reads_unreleased: false }
+    }
+
+    /// Also delivers the revisions that clients may not see yet.
+    pub(crate) fn with_unreleased(self) -> Self {
+        Self { reads_unreleased: true, ..self }
     }
 }
 
 #[async_trait]
 impl Log for RelayLog {
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        self.origin.snapshot().await
+        let (snapshot, mut changes) = (self.origin.snapshot().await?, self.relay.changes());
+        // A hub's snapshot comes from etcd. Other nodes get theirs from a replica, which has only released revisions.
+        while self.relay.leading().is_some() && self.relay.withholds(snapshot.revision) {
+            changes.changed().await.map_err(unavailable)?;
+        }
+        Ok(snapshot)
     }
 
     async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
@@ -72,6 +83,9 @@ impl Log for RelayLog {
             origin: self.origin.clone(),
             next_revision: from,
             bypass_cache: false,
+            reads_unreleased: self.reads_unreleased,
+            pending: Vec::new(),
+            pending_generation: Generation::default(),
             source: Source::Unpositioned,
         };
         let commits = stream::try_unfold(reader, |mut reader| async {
@@ -93,6 +107,10 @@ struct Reader {
     epoch: Option<Epoch>,
     /// Set after a cache miss, until the reader has caught up.
     bypass_cache: bool,
+    reads_unreleased: bool,
+    /// Commits that were read from the source but not delivered yet.
+    pending: Vec<Commit>,
+    pending_generation: Generation,
     source: Source,
 }
 
@@ -109,6 +127,15 @@ impl Reader {
     async fn next(&mut self) -> Result<Vec<Commit>, LogError> {
         loop {
             self.changes.mark_unchanged();
+            if !self.pending.is_empty() {
+                match self.take_released() {
+                    Some(commits) => return Ok(commits),
+                    None if self.pending.is_empty() => {}
+                    None => self.changed().await?,
+                }
+                continue;
+            }
+            self.pending_generation = self.relay.generation();
             let commits = match &mut self.source {
                 Source::Unpositioned => {
                     self.seek().await?;
@@ -129,10 +156,9 @@ impl Reader {
                     }
                 },
             };
-            if let Some(fresh) = self.skip_delivered(commits) {
-                self.switch_to_window();
-                return Ok(fresh);
-            }
+            self.pending = commits;
+            let delivered = self.pending.partition_point(|commit| commit.revision < self.next_revision);
+            self.pending.drain(..delivered);
         }
     }
 
@@ -233,12 +259,22 @@ impl Reader {
         Ok(Some(commits))
     }
 
-    fn skip_delivered(&mut self, mut commits: Vec<Commit>) -> Option<Vec<Commit>> {
-        let delivered = commits.partition_point(|commit| commit.revision < self.next_revision);
-        commits.drain(..delivered);
+    /// Takes the pending commits that may be delivered, if there are any.
+    fn take_released(&mut self) -> Option<Vec<Commit>> {
+        let mut count = self.pending.len();
+        if let Some(released) = self.relay.released().filter(|_| !self.reads_unreleased) {
+            // After a reset, the same numbers may be released for other commits.
+            if self.relay.generation() != self.pending_generation {
+                self.pending.clear();
+                self.source = Source::Unpositioned;
+            }
+            count = self.pending.partition_point(|commit| commit.revision <= released);
+        }
         // The consumer checks for gaps.
-        self.next_revision = commits.last()?.revision.next();
-        Some(commits)
+        self.next_revision = self.pending[..count].last()?.revision.next();
+        self.switch_to_window();
+        let rest = self.pending.split_off(count);
+        Some(std::mem::replace(&mut self.pending, rest))
     }
 
     async fn changed(&mut self) -> Result<(), LogError> {

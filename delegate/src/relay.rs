@@ -2,6 +2,8 @@
 //!
 //! Batches are stored exactly as they arrived. A reader holds only a cursor, so a slow reader never blocks
 //! others.
+//!
+//! In synchronous mode the relay of a site is *gated*: it also contains revisions that clients may not see yet.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -85,6 +87,10 @@ struct State {
     newest_epoch: Epoch,
     /// How often the log was discarded as part of another history.
     discards: u64,
+    /// The last revision that clients may see, if the relay is gated. Never beyond the window's position.
+    released: Option<Revision>,
+    /// The regions whose hubs get unreleased revisions. `None` at a delegate, which passes on all that it has.
+    unreleased_to: Option<Vec<String>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -113,9 +119,66 @@ impl Relay {
                 epoch_is_assumed: false,
                 newest_epoch: Epoch::ZERO,
                 discards: 0,
+                released: None,
+                unreleased_to: None,
             }),
             changed: watch::Sender::new(0),
         })
+    }
+
+    /// A relay that becomes gated starts with nothing released.
+    pub(crate) fn set_gated(&self, is_gated: bool) {
+        let mut state = self.state.lock();
+        state.released = is_gated.then(|| state.released.unwrap_or_default());
+        drop(state);
+        self.wake();
+    }
+
+    pub(crate) fn withhold_all(&self) {
+        let mut state = self.state.lock();
+        state.released = state.released.and(Some(Revision::ZERO));
+    }
+
+    /// Lets clients see the log up to `position`, if that is in the log's epoch.
+    pub(crate) fn release(&self, position: Position) {
+        let mut state = self.state.lock();
+        let Some(at) = state.window.at().filter(|at| at.epoch == position.epoch) else { return };
+        // Subscribers get whole batches, and would appear to lag if a part of one were announced.
+        let revision = state.cache.round_down(position.revision.min(at.revision));
+        if state.released.is_some_and(|released| released < revision) {
+            state.released = Some(revision);
+            drop(state);
+            self.wake();
+        }
+    }
+
+    /// The last revision that clients may see, or `None` if the relay is not gated.
+    pub(crate) fn released(&self) -> Option<Revision> {
+        self.state.lock().released
+    }
+
+    pub(crate) fn withholds(&self, revision: Revision) -> bool {
+        self.released().is_some_and(|released| released < revision)
+    }
+
+    /// Like [`Relay::at`], without the unreleased revisions.
+    pub(crate) fn released_at(&self) -> Option<Position> {
+        let state = self.state.lock();
+        let at = state.window.at()?;
+        Some(Position { revision: state.released.unwrap_or(at.revision), ..at })
+    }
+
+    pub(crate) fn send_unreleased_to<'a>(&self, regions: impl Iterator<Item = &'a String> + Clone) {
+        let mut state = self.state.lock();
+        if state.unreleased_to.as_ref().is_none_or(|current| regions.clone().ne(current)) {
+            state.unreleased_to = Some(regions.cloned().collect());
+            drop(state);
+            self.wake();
+        }
+    }
+
+    pub(crate) fn sends_unreleased_to(&self, region: &String) -> bool {
+        self.state.lock().unreleased_to.as_ref().is_none_or(|regions| regions.contains(region))
     }
 
     /// Empties the window and continues after `position`.
@@ -229,6 +292,8 @@ impl Relay {
         let mut state = self.state.lock();
         state.next_generation();
         change(&mut state);
+        let end = state.window.at().unwrap_or_default().revision;
+        state.released = state.released.map(|released| released.min(end));
         drop(state);
         self.wake();
     }
@@ -417,6 +482,15 @@ impl CommitCache {
             && let Some((_, bytes)) = self.entries.pop_front()
         {
             self.bytes -= bytes;
+        }
+    }
+
+    /// If `revision` splits a cached batch, returns the revision before that batch.
+    fn round_down(&self, revision: Revision) -> Revision {
+        let next = self.entries.partition_point(|(commits, _)| commits[commits.len() - 1].revision <= revision);
+        match self.entries.get(next) {
+            Some((commits, _)) => revision.min(commits[0].revision.previous()),
+            None => revision,
         }
     }
 

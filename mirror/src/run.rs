@@ -5,7 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use meridian_home::cluster::Cluster;
+use meridian_home::{cluster::Cluster, durability::LeaseChange};
+use meridian_revlog::Position;
 use meridian_runtime::TaskGroup;
 use tokio::time::{MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -58,6 +59,27 @@ pub struct Mirror {
     drain: CancellationToken,
     drained: CancellationToken,
     tasks: TaskGroup,
+}
+
+/// Stores single leases of the home through a mirror, for as long as that runs.
+#[derive(Clone)]
+pub(crate) struct LeaseWriter {
+    tracker: StatusTracker,
+    leases: Arc<LeaseKeeper>,
+    drain: CancellationToken,
+}
+
+impl LeaseWriter {
+    /// Returns whether the standby has committed a change that the home had made by `at`.
+    pub(crate) async fn store(&self, change: LeaseChange, at: Position) -> bool {
+        let storing = async {
+            if change.ttl.is_none() {
+                let _ = self.tracker.position().wait_for(|applied| *applied >= at.revision).await;
+            }
+            self.tracker.stored().epoch == at.epoch && self.leases.store(change).await.is_ok()
+        };
+        self.drain.run_until_cancelled(storing).await == Some(true) && !self.drain.is_cancelled()
+    }
 }
 
 impl Mirror {
@@ -154,6 +176,10 @@ impl Mirror {
     pub fn status(&self) -> MirrorStatus {
         self.tracker.set_leases_held(self.leases.held());
         self.tracker.status()
+    }
+
+    pub(crate) fn lease_writer(&self) -> LeaseWriter {
+        LeaseWriter { tracker: self.tracker.clone(), leases: self.leases.clone(), drain: self.drain.clone() }
     }
 
     /// Returns the shared status.

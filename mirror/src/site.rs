@@ -28,9 +28,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use meridian_home::cluster::Cluster;
+use meridian_home::{cluster::Cluster, durability::LeaseChange};
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::{Role, Topology};
+use meridian_revlog::{Position, topology::{Role, Topology}};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -234,6 +234,18 @@ impl SiteHandle {
     /// Returns the revision up to which the standby equals the home. Zero if unknown, and on the home.
     pub fn position(&self) -> Revision {
         self.cx.position()
+    }
+
+    /// Like [`SiteHandle::position`], with the epoch of the cluster's topology record.
+    pub fn stored(&self) -> Position {
+        self.cx.tracker().map(|tracker| tracker.stored()).unwrap_or_default()
+    }
+
+    /// Repeats a lease change that the home had made by `at`. Returns whether the cluster has committed it.
+    /// The caller sets the timeout.
+    pub async fn store_lease(&self, change: LeaseChange, at: Position) -> bool {
+        let Some(leases) = self.cx.mirror.lock().leases.clone() else { return false };
+        leases.store(change, at).await
     }
 
     /// Returns the last observed health of the site's cluster.

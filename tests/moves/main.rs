@@ -15,6 +15,7 @@ mod leases;
 mod load;
 mod safety;
 mod switchover;
+mod synchronous;
 mod users;
 
 use std::collections::BTreeMap;
@@ -66,7 +67,7 @@ async fn run_without_faults(
     test: impl AsyncFn(&Sites) -> Result<()>,
 ) -> Result<()> {
     let plan = SitesPlan {
-        move_lines: "max_pause = \"15s\"\nlease_hold = \"10m\"".to_owned(),
+        move_lines: format!("max_pause = \"15s\"\nlease_hold = \"10m\"\n{}", plan.move_lines),
         ..plan
     };
     for _ in 1..RUNS {

@@ -27,7 +27,7 @@ async fn repeated_switchovers_are_invisible_to_clients() -> Result<()> {
     .await
 }
 
-async fn switch_repeatedly(sites: &Sites, mut rng: fastrand::Rng) -> Result<()> {
+pub(crate) async fn switch_repeatedly(sites: &Sites, mut rng: fastrand::Rng) -> Result<()> {
     let from = sites.mark("us").await?;
     let followers = start_watchers(sites, from);
     let writers = sites

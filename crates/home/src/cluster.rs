@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_etcd_api::Method;
+use meridian_revlog::Durability;
 use prost::Message;
 use tonic::metadata::MetadataMap;
 
@@ -40,6 +41,7 @@ pub struct Cluster {
     home: Arc<dyn Home>,
     login: Option<Arc<login::Login>>,
     peer_port: Option<Arc<PeerPort>>,
+    durability: Durability,
 }
 
 impl Cluster {
@@ -50,6 +52,7 @@ impl Cluster {
             home,
             login,
             peer_port: None,
+            durability: Durability::Home,
         }
     }
 
@@ -64,6 +67,12 @@ impl Cluster {
     pub fn with_home(&self, home: Arc<dyn Home>) -> Self {
         let login = self.login.as_ref();
         Self::new(home, login.map(|login| login.credentials.clone()))
+    }
+
+    /// Returns a client whose unary calls request this durability. It shares the login.
+    #[must_use]
+    pub fn with_durability(&self, durability: Durability) -> Self {
+        Self { durability, ..self.clone() }
     }
 
     /// The underlying home.
@@ -122,7 +131,7 @@ impl Cluster {
             metadata: self.login_metadata().await?,
             ..Call::new(method, message)
         };
-        Ok(self.home.unary(call).await?.message)
+        Ok(self.home.unary(call.with_durability(self.durability)).await?.message)
     }
 
     /// Returns metadata with the login's token, and logs in if necessary.

@@ -94,6 +94,7 @@ impl Home for EmbeddedHome {
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        call.check_durability()?;
         let response = services::unary(&self.node, call.method, call.message);
         let message = match call.deadline {
             Some(deadline) => {

@@ -8,6 +8,7 @@ mod api;
 pub mod call;
 mod call_class;
 pub mod cluster;
+pub mod durability;
 pub mod embedded;
 mod follower;
 pub mod keepalive;

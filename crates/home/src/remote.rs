@@ -149,6 +149,7 @@ impl Home for RemoteHome {
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        call.check_durability()?;
         calls::unary(&self.pool, call, self.call_timeout).await
     }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use meridian_home::{
     Call, CallError, EndpointStatus, HomeStatus, Method, Outcome, ResponseHeader, WatchError,
+    durability::DURABILITY,
 };
 use meridian_keyspace::Revision;
 use tonic::{Code, metadata::MetadataMap};
@@ -20,6 +21,10 @@ use crate::link::{
 const NOT_SENT: i32 = 1;
 const REJECTED: i32 = 2;
 const UNKNOWN: i32 = 3;
+
+/// Appended to the method of a call that needs a standby. A hub of release 0.1 would ignore the metadata,
+/// but it rejects unknown methods.
+const DURABLE_SUFFIX: &str = " with meridian-durability";
 
 /// A response, with the payload frame that follows [`ResponseBody::Success`].
 pub(super) type UnaryResult = Result<(ResponseBody, Option<Bytes>), CallError>;
@@ -50,15 +55,16 @@ impl CallHead {
             let remaining = deadline.saturating_duration_since(Instant::now());
             u64::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
         });
+        let suffix = if metadata.contains_key(DURABILITY) { DURABLE_SUFFIX } else { "" };
         Self {
-            method: method.path().to_owned(),
+            method: [method.path(), suffix].concat(),
             metadata: entries(metadata),
             timeout_ms,
         }
     }
 
     pub(super) fn into_call(self, message: Bytes) -> Result<Call, CallError> {
-        let Some(method) = Method::from_path(&self.method) else {
+        let Some(method) = Method::from_path(self.method.trim_end_matches(DURABLE_SUFFIX)) else {
             let text = format!("the hub does not support {}; upgrade it", self.method);
             return Err(CallError::new(Code::Unimplemented, text, Outcome::NotSent));
         };

@@ -19,6 +19,9 @@ pub(super) const REGION_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// With two probes in flight, a request waits at most half a probe longer than it would alone.
 const HUB_IN_FLIGHT_MAX: usize = 2;
 
+/// In synchronous mode a probe can take a round trip to the standby.
+const SLOW_IN_FLIGHT_MAX: usize = 32;
+
 /// Sustains the probe interval up to an RTT of 400 ms.
 const REGION_IN_FLIGHT_MAX: usize = 4;
 
@@ -29,7 +32,6 @@ type Probe = Box<dyn Fn() -> BoxFuture<'static, ProbeResult> + Send + Sync>;
 pub(crate) struct ReadIndexBatcher {
     probe: Probe,
     interval: Duration,
-    in_flight_max: usize,
     tasks: TaskGroup,
     state: Mutex<State>,
 }
@@ -37,6 +39,7 @@ pub(crate) struct ReadIndexBatcher {
 #[derive(Default)]
 struct State {
     in_flight: usize,
+    in_flight_max: usize,
     waiting: Vec<oneshot::Sender<ProbeResult>>,
     last_sent: Option<Instant>,
 }
@@ -58,10 +61,13 @@ impl ReadIndexBatcher {
         Arc::new(Self {
             probe,
             interval,
-            in_flight_max,
             tasks: tasks.clone(),
-            state: Mutex::default(),
+            state: Mutex::new(State { in_flight_max, ..State::default() }),
         })
+    }
+
+    pub(crate) fn expect_slow_probes(&self) {
+        self.state.lock().in_flight_max = SLOW_IN_FLIGHT_MAX;
     }
 
     /// Cancel-safe: the probe continues for the other requests.
@@ -70,7 +76,7 @@ impl ReadIndexBatcher {
         let starts = {
             let mut state = self.state.lock();
             // If others are waiting, a running task will pick up this request with theirs.
-            let starts = state.waiting.is_empty() && state.in_flight < self.in_flight_max;
+            let starts = state.waiting.is_empty() && state.in_flight < state.in_flight_max;
             state.waiting.push(waiter);
             state.in_flight += usize::from(starts);
             starts

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_home::{CallError, Home, Method, Outcome, StreamCall};
+use meridian_home::{CallError, Home, Method, Outcome, StreamCall, durability::UNGATED};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::encode_changes;
 use prost::Message;
@@ -32,6 +32,7 @@ pub(crate) async fn serve_call(
     (kind, send, mut recv): Accepted,
     home: &dyn Home,
     index: &Arc<ReadIndexBatcher>,
+    peer_is_hub: bool,
 ) -> Result<(), StreamError> {
     match kind {
         StreamKind::StreamingCall => serve_stream(home, send, recv).await,
@@ -40,7 +41,11 @@ pub(crate) async fn serve_call(
             let head: CallHead = recv.message().await?;
             let message = recv.frame().await?.ok_or(StreamError::Ended)?;
             let result = async {
-                let reply = home.unary(head.into_call(message)?).await?;
+                let mut call = head.into_call(message)?;
+                if !peer_is_hub {
+                    call.metadata.remove(UNGATED);
+                }
+                let reply = home.unary(call).await?;
                 let metadata = convert::entries(&reply.metadata);
                 Ok((
                     ResponseBody::Success(Success { metadata }),

@@ -296,6 +296,16 @@ impl Admission {
         route.ok_or_else(CallError::no_connection)
     }
 
+    /// Counts a call as waiting until `ready` completes, or until it needs another route.
+    pub(super) async fn wait_while_serving(&self, bytes: usize, ready: impl Future<Output = ()>) -> Result<(), CallError> {
+        let _waiting = WaitGuard::begin(self, bytes)?;
+        tokio::select! {
+            () = ready => {}
+            () = self.until(|state| !state.serves() || state.is_stopping) => {}
+        }
+        Ok(())
+    }
+
     async fn wait_for_route(self: &Arc<Self>, class: CallClass) -> Option<Route> {
         let mut changes = self.state.subscribe();
         loop {

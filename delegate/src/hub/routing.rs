@@ -20,10 +20,12 @@ use meridian_home::{
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::TaskGroup;
+use tokio::time::timeout_at;
 use tonic::Code;
 
 use super::{
     admission::{Admission, Permit, Route},
+    gated::{GatedHome, RELEASE_TIMEOUT},
     keepalive::KeepAliveProxy,
     tokens::TokenChecker,
 };
@@ -36,16 +38,18 @@ const UNSENT_RETRIES_MAX: usize = 2;
 
 pub(super) struct RoutedHome {
     home: Arc<dyn Home>,
+    gated: Arc<GatedHome>,
     admission: Arc<Admission>,
     tokens: Arc<TokenChecker>,
     tasks: TaskGroup,
 }
 
 impl RoutedHome {
-    pub(super) fn new(home: Arc<dyn Home>, admission: Arc<Admission>, tasks: TaskGroup) -> Self {
+    pub(super) fn new(gated: Arc<GatedHome>, admission: Arc<Admission>, tasks: TaskGroup) -> Self {
         Self {
             tokens: Arc::new(TokenChecker::new(admission.clone())),
-            home,
+            home: gated.clone(),
+            gated,
             admission,
             tasks,
         }
@@ -93,12 +97,21 @@ impl Home for RoutedHome {
         let class = CallClass::of(&call);
         // etcd ignores an old token on a login request.
         let mut is_checked = call.method == Method::AuthAuthenticate;
+        let mut blocked_until = None;
         loop {
-            match self
-                .admission
-                .admit(class, call.message.len(), call.deadline)
-                .await?
+            let route = self.admission.admit(class, call.message.len(), call.deadline).await?;
+            if let Route::Local(_) = route
+                && let Some(condition) = self.gated.blocker(&call, class)
             {
+                // The call waits unsent, so that it can still go to another home.
+                drop(route);
+                let limit = *blocked_until.get_or_insert_with(|| Instant::now() + RELEASE_TIMEOUT);
+                let waiting = self.admission.wait_while_serving(call.message.len(), self.gated.release.wait(condition));
+                let ready = timeout_at(limit.min(call.deadline.unwrap_or(limit)).into(), Box::pin(waiting)).await;
+                ready.map_err(|_| self.gated.not_released(Outcome::NotSent))??;
+                continue;
+            }
+            match route {
                 // Tokens are checked without a permit, so that a switchover does not wait for the check.
                 Route::Local(permit)
                     if !is_checked && self.tokens.may_be_from_former_home(&call.metadata) =>

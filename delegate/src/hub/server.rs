@@ -18,6 +18,7 @@ use tokio::{
 use super::{
     admission::Admission,
     registry::{GatewayDirectory, Registry},
+    release::{Condition, Release},
     spool::Spool,
 };
 use crate::{
@@ -25,7 +26,7 @@ use crate::{
     control::{ControlEvent, ControlStream},
     link::{
         Accepted, Link, LinkSlots, StreamError, StreamKind,
-        wire::{Complaint, Control, ControlBody, GatewayList, Hello, Moved, PROTOCOL},
+        wire::{Complaint, Control, ControlBody, GatewayList, Heartbeat, Hello, Moved, PROTOCOL},
     },
     local::{LocalNode, next_home},
     machine::{Assignment, TICK, Term, assign::LinkId},
@@ -57,6 +58,7 @@ const QUIET_MIN: Duration = Duration::from_millis(200);
 pub(super) struct HubServer {
     pub(super) local: Arc<LocalNode>,
     pub(super) admission: Arc<Admission>,
+    pub(super) release: Arc<Release>,
     pub(super) home: Arc<dyn Home>,
     pub(super) anonymous_index: Arc<ReadIndexBatcher>,
     pub(super) node_index: Arc<ReadIndexBatcher>,
@@ -78,7 +80,7 @@ impl HubServer {
                     id.0 += 1;
                     slots.spawn(&local.tasks, link, |link| self.clone().serve_link(link, id));
                 }
-                _ = ticks.tick() => self.registry.lock().tick(local.relay().revision()),
+                _ = ticks.tick() => self.registry.lock().tick(local.relay().released_at().unwrap_or_default().revision),
             }
         }
     }
@@ -122,7 +124,7 @@ impl HubServer {
                     _ => &self.anonymous_index,
                 };
                 let _open = (kind == StreamKind::UnaryCall).then(|| self.open_calls.track());
-                serve_call((kind, send, recv), &*home, index).await
+                serve_call((kind, send, recv), &*home, index, link.peer_is_hub()).await
             }
         }
     }
@@ -199,10 +201,11 @@ impl HubServer {
             tokio::select! {
                 event = control.next() => match event? {
                     ControlEvent::Message(body) => self.handle_message(node, id, body),
-                    ControlEvent::Heartbeat(beat) => self.registry.lock().heartbeat(node.clone(), id, &beat),
+                    ControlEvent::Heartbeat(beat) => self.handle_heartbeat(control.link, id, beat),
                     ControlEvent::PeerEpoch(epoch) => self.admission.observe_epoch(epoch),
                     ControlEvent::Outgoing(body) => control.send(body).await?,
                     ControlEvent::Tick => {
+                        control.lacks_lease = !self.release.allows(Condition::LEASE);
                         control.send_heartbeat(term, None);
                         if leads && directory.borrow_and_update().has_changed() {
                             let gateways = self.directory.of_region(&node.region);
@@ -242,6 +245,17 @@ impl HubServer {
         // Dropping the receiving half now could end the node's session before it reads the notice.
         let _ = control.recv(LINGER_TIMEOUT).await;
         Ok(())
+    }
+
+    fn handle_heartbeat(&self, link: &Link, id: LinkId, mut beat: Heartbeat) {
+        if let Some(position) = beat.site_position() {
+            self.release.report(link, position);
+            // After a failover, a site may not have noticed yet that it has revisions of another history.
+            if self.local.relay().divergence(position, self.admission.epoch()).is_some() {
+                beat.mirrored = Some(0);
+            }
+        }
+        self.registry.lock().heartbeat(link.peer().clone(), id, &beat);
     }
 
     fn handle_message(&self, node: &NodeName, id: LinkId, body: ControlBody) {

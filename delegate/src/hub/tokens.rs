@@ -69,7 +69,7 @@ impl TokenChecker {
             ..write.clone()
         };
         let invalid = EtcdError::INVALID_AUTH_TOKEN.message();
-        match home.unary(read).await {
+        match home.unary(read.ungated()).await {
             Ok(_) => {
                 self.record_applied(Epoch::new(1), index_of(&write.metadata).unwrap_or_default())
             }
@@ -124,7 +124,7 @@ async fn probe(home: &dyn Home, token: Option<AsciiMetadataValue>) -> ProbeResul
         call.metadata.insert(TOKEN_KEYS[0], token);
     }
     call.deadline = Some(Instant::now() + PROBE_TIMEOUT);
-    match timeout(PROBE_TIMEOUT, home.unary(call)).await {
+    match timeout(PROBE_TIMEOUT, home.unary(call.ungated())).await {
         Ok(Ok(_)) => ProbeResult::Accepted,
         Ok(Err(error)) if !error.is_transient() => ProbeResult::Rejected,
         Ok(Err(_)) | Err(_) => ProbeResult::TimedOut,

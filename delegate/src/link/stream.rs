@@ -62,13 +62,15 @@ pub enum StreamKind {
     OwnReadIndex = 20,
     /// The home's users and their read permissions.
     AuthPolicy = 21,
+    /// A heartbeat or a lease, from the home's hub to a standby site.
+    Site = 22,
 }
 
 impl StreamKind {
     /// Higher priorities send first. Snapshots share the log's priority, or a busy log would starve them.
     fn priority(self) -> i32 {
         match self {
-            Self::Control | Self::ReadIndex | Self::OwnReadIndex | Self::RegionReadIndex => 3,
+            Self::Control | Self::Site | Self::ReadIndex | Self::OwnReadIndex | Self::RegionReadIndex => 3,
             Self::Log | Self::FollowRange | Self::Snapshot => 1,
             Self::Spool => 0,
             _ => 2,
@@ -79,6 +81,7 @@ impl StreamKind {
     fn message_bytes_max(self) -> usize {
         match self {
             Self::Snapshot | Self::FollowRange => 4 << 20,
+            Self::Site => UNMETERED_BYTES,
             _ => 256 << 10,
         }
     }

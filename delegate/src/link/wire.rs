@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 use meridian_keyspace::{Fingerprint, Revision};
-use meridian_revlog::{LogError, Position};
+use meridian_revlog::{Epoch, LogError, Position};
 
 use crate::{
     machine::{Assignment, Term},
@@ -34,6 +34,12 @@ impl From<Position> for LogPosition {
             epoch: position.epoch.get(),
             revision: position.revision.get(),
         }
+    }
+}
+
+impl From<LogPosition> for Position {
+    fn from(position: LogPosition) -> Self {
+        Self { epoch: Epoch::new(position.epoch), revision: Revision::new(position.revision) }
     }
 }
 
@@ -111,13 +117,52 @@ pub struct Heartbeat {
     /// Whether that mirror writes to a cluster that can become the home.
     #[prost(bool, tag = "8")]
     pub is_site_mirror: bool,
+    /// The epoch of the topology record in that cluster, or zero.
+    #[prost(uint64, tag = "14")]
+    pub mirrored_epoch: u64,
+    /// Set by a home's hub that has no lease. Another site may have taken over.
+    #[prost(bool, tag = "15")]
+    pub lacks_lease: bool,
 }
 
 impl Heartbeat {
+    /// The position of the sender's site, if it names an epoch.
+    pub(crate) fn site_position(&self) -> Option<Position> {
+        let position = LogPosition { epoch: self.mirrored_epoch, revision: self.mirrored? };
+        (self.is_site_mirror && position.epoch > 0).then(|| position.into())
+    }
+
     /// The last revision in the sender's log, or zero.
     pub(crate) fn revision(&self) -> Revision {
         Revision::new(self.at.unwrap_or_default().revision)
     }
+}
+
+/// A request from the home's hub to a standby site. One field is set.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SiteRequest {
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub heartbeat: Option<Bytes>,
+    #[prost(message, optional, tag = "2")]
+    pub lease: Option<LeaseUpdate>,
+}
+
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct LeaseUpdate {
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    /// `None` if the lease was revoked.
+    #[prost(int64, optional, tag = "2")]
+    pub ttl: Option<i64>,
+    #[prost(message, optional, tag = "3")]
+    pub at: Option<LogPosition>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SiteReply {
+    /// `None` declines the request.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub answer: Option<Bytes>,
 }
 
 /// An `Assignment` on the wire.
@@ -262,6 +307,9 @@ pub struct Subscribe {
     /// The subscriber's latest write. A source that lacks it replies [`RejectReason::OtherCluster`].
     #[prost(message, optional, tag = "7")]
     pub last_write: Option<LastWrite>,
+    /// The subscriber can keep unreleased revisions from its clients. Ignored without a hub certificate.
+    #[prost(bool, tag = "15")]
+    pub accepts_unreleased: bool,
 }
 
 /// A [`Fingerprint`] on the wire.
@@ -303,6 +351,19 @@ pub struct Subscribed {
     pub epoch: u64,
     #[prost(int64, tag = "3")]
     pub head: i64,
+    /// The batches may be unreleased, and are wrapped in [`GatedChunk`] messages.
+    #[prost(bool, tag = "4")]
+    pub is_gated: bool,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct GatedChunk {
+    /// The next bytes of the batches. May be empty.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub data: Bytes,
+    /// Clients may see the log up to here.
+    #[prost(message, optional, tag = "2")]
+    pub released: Option<LogPosition>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]

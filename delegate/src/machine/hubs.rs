@@ -45,6 +45,8 @@ pub(crate) enum Event {
     NotHome(HubIndex),
     /// The current hub has stopped leading. It stays in use until another hub accepts this node.
     Moved(HubIndex),
+    /// Reverts [`Event::Moved`]: the current hub has its lease again.
+    Recovered(HubIndex),
     /// The home's hubs, in order of preference. May include new hubs.
     Leaders(Vec<HubIndex>),
     /// The hubs that are about to lead. They are dialled at once.
@@ -131,6 +133,11 @@ impl HubChooser {
             }
             Event::NotHome(hub) => self.down(now, hub, STANDBY_REDIAL_DELAY),
             Event::Moved(hub) => self.moved(now, hub),
+            Event::Recovered(recovered) => {
+                if let State::Using { hub, has_moved, .. } = &mut self.state {
+                    *has_moved &= *hub != recovered;
+                }
+            }
             Event::Leaders(leaders) => self.set_leaders(now, leaders),
             Event::NextLeaders(leaders) => {
                 self.set_leaders(now, leaders);

@@ -39,7 +39,8 @@ use crate::{
 /// Limits the hubs that one topology record can add. A region has one or two.
 const LEADERS_MAX: usize = 8;
 
-/// Time for the new assignment to reach a former delegate, which may have lost its hub.
+/// Time for a last message to reach a former peer: the new assignment for a delegate, which may have lost its
+/// hub, or the new record for a hub without a lease.
 const LINGER_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Driver {
@@ -73,6 +74,7 @@ struct HubSession {
     complaints: watch::Sender<Term>,
     /// The newest epoch that the hub has reported.
     epoch: Epoch,
+    lacks_lease: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -230,7 +232,13 @@ impl Driver {
             }
             HubEvent::Assigned(_) | HubEvent::Heartbeat { .. } if !leads => {}
             HubEvent::Assigned(assignment) => self.step_source(source::Event::Assigned(assignment)),
-            HubEvent::Heartbeat { head } => {
+            HubEvent::Heartbeat { head, lacks_lease } => {
+                // A hub that is cut off from the other sites cannot announce a failover, so look for one.
+                match (std::mem::replace(&mut session.lacks_lease, lacks_lease), lacks_lease) {
+                    (false, true) => self.step_hubs(hubs::Event::Moved(index)),
+                    (true, false) => self.step_hubs(hubs::Event::Recovered(index)),
+                    _ => {}
+                }
                 self.node.view.lock().head = head;
                 self.step_source(source::Event::HubHeartbeat { head });
             }
@@ -382,6 +390,7 @@ impl Driver {
             link: None,
             complaints,
             epoch: Epoch::ZERO,
+            lacks_lease: false,
         };
         self.sessions.insert(index, session);
     }
@@ -390,6 +399,10 @@ impl Driver {
         if let Some(former) = self.current_hub {
             if let Some(SessionPhase::Moved { .. }) = self.phase(former) {
                 metrics::count(metrics::MOVES);
+            }
+            // The new record makes that hub return its waiting calls as not sent.
+            if let Some(session) = self.sessions.remove(&former).filter(|session| session.lacks_lease) {
+                task::spawn(&self.node.local.tasks, "linger", sleep(LINGER_DELAY).map(|()| drop(session)));
             }
             self.end_session(former);
         }

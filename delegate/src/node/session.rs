@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::OptionFuture};
 use meridian_revlog::{Epoch, topology::Topology};
 use tokio::{
     sync::watch,
@@ -13,7 +13,7 @@ use tokio_util::sync::DropGuard;
 use super::state::{DelegateEvent, HubEvent, NodeState, Report, SessionError, TaskId};
 use crate::{
     calls::{client::LinkProvider, server::serve_call},
-    control::{ControlEvent, ControlStream},
+    control::{ControlEvent, ControlStream, MirrorPosition},
     link::{
         Accepted, Link, LinkSlots, StreamError, StreamKind,
         wire::{Assigned, Complaint, ControlBody, Hello, PROTOCOL, Welcome},
@@ -26,13 +26,14 @@ use crate::{
     name::NodeName,
     relay::ClusterId,
     serve::REQUEST_TIMEOUT,
-    task,
+    site, task,
 };
 
 /// A round trip and two retransmissions.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The minimum time between extra heartbeats for mirror progress. Limits them to about 6 KB/s.
+/// The minimum time between extra heartbeats for mirror progress, except in synchronous mode. Limits them to
+/// about 6 KB/s.
 const MIRROR_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Connects to a hub and runs the session until it fails.
@@ -95,7 +96,7 @@ async fn run_hub_session(
     let report = |event| node.report(Report::Hub(id, event));
     let components = &node.components;
     let mut mirror_advanced = components.mirror_advanced.subscribe();
-    let mut next_mirror_report = Instant::now();
+    let mut next_mirror_report = None;
     let (mut advertised, mut gateways) = (false, None);
     loop {
         tokio::select! {
@@ -111,7 +112,9 @@ async fn run_hub_session(
                     report(HubEvent::Moved { forwards: moved.forwards }).await;
                 }
                 ControlEvent::Message(_) => {}
-                ControlEvent::Heartbeat(beat) => report(HubEvent::Heartbeat { head: beat.revision() }).await,
+                ControlEvent::Heartbeat(beat) => {
+                    report(HubEvent::Heartbeat { head: beat.revision(), lacks_lease: beat.lacks_lease }).await;
+                }
                 ControlEvent::PeerEpoch(epoch) => report(HubEvent::Epoch(epoch)).await,
                 ControlEvent::Outgoing(body) => control.send(body).await?,
                 ControlEvent::Tick => {
@@ -125,8 +128,9 @@ async fn run_hub_session(
                     }
                 }
             },
-            Ok(()) = sleep_until(next_mirror_report).then(|()| mirror_advanced.changed()) => {
-                next_mirror_report = Instant::now() + MIRROR_REPORT_INTERVAL;
+            Ok(()) = OptionFuture::from(next_mirror_report.map(sleep_until)).then(|_| mirror_advanced.changed()) => {
+                let is_synchronous = node.local.relay().released().is_some();
+                next_mirror_report = (!is_synchronous).then(|| Instant::now() + MIRROR_REPORT_INTERVAL);
                 control.send_heartbeat(node.term(), components.mirror.get());
             }
             Ok(()) = complaints.changed() => {
@@ -308,8 +312,12 @@ async fn serve_stream(
             Ok(())
         }
         (StreamKind::RegionReadIndex, ..) => {
-            serve_call(accepted, &*node.home, &node.home.region_index).await
+            serve_call(accepted, &*node.home, &node.home.region_index, false).await
         }
+        (StreamKind::Site, send, recv) => match node.components.mirror.get() {
+            Some(MirrorPosition::Site(site)) => site::serve(&**site, &link, send, recv).await,
+            Some(MirrorPosition::Plain(_)) | None => Ok(()),
+        },
         // Only hubs serve other calls. Dropping the stream rejects it.
         _ => Ok(()),
     }

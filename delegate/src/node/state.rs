@@ -96,6 +96,7 @@ pub(super) enum HubEvent {
     Assigned(Assignment),
     Heartbeat {
         head: Revision,
+        lacks_lease: bool,
     },
     /// The hub has a record with this epoch.
     Epoch(Epoch),

@@ -7,6 +7,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::Revision;
 use meridian_revlog::{Commits, Decoder, Epoch, FrameReader, LogError, LogSnapshot, Position};
@@ -18,7 +19,7 @@ use super::{
 use crate::{
     link::{
         Link, RecvStream, StreamError, StreamKind,
-        wire::{GroupProgress, LogReply, RejectReason, Rejection, Subscribe, Subscribed},
+        wire::{GatedChunk, GroupProgress, LogReply, RejectReason, Rejection, Subscribe, Subscribed},
     },
     local::LocalNode,
     metrics,
@@ -43,14 +44,20 @@ pub(super) async fn run(node: Arc<NodeState>, id: TaskId, link: Link, mut reques
     let from = at.revision.next();
     request.last_write = replica.last_write(at.epoch).map(Into::into);
     let is_compared = request.last_write.is_some();
+    let is_from_hub = request.term == 0;
+    request.accepts_unreleased = node.local.endpoint.identity().is_hub;
     let reason = match subscribe(&link, relay, from, request).await {
         Err(error) => error.to_string(),
         Ok((Ok(accepted), recv)) => {
             enter_epoch(&node, Epoch::new(accepted.epoch));
+            // Only a hub can end synchronous mode. A delegate may just not have subscribed yet.
+            if accepted.is_gated || is_from_hub {
+                relay.set_gated(accepted.is_gated);
+            }
             if !was_empty {
                 report(StreamEvent::Up).await;
             }
-            let Err(error) = fill_relay(&node.local, recv).await;
+            let Err(error) = fill_relay(&node.local, recv, accepted.is_gated).await;
             error.to_string()
         }
         Ok((Err(rejection), _)) => match rejection.reason() {
@@ -100,14 +107,27 @@ async fn subscribe(
     Ok((LogReply::into_result(reply), recv))
 }
 
+/// Returns the next bytes of the batches. A gated stream also states how far they are released.
+async fn next_chunk(recv: &mut RecvStream, is_gated: bool) -> Result<Option<(Bytes, Option<Position>)>, StreamError> {
+    if !is_gated {
+        return Ok(recv.chunk().await?.map(|data| (data, None)));
+    }
+    match recv.message().await {
+        Ok(GatedChunk { data, released }) => Ok(Some((data, released.map(Into::into)))),
+        Err(StreamError::Ended) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Stores batches without decoding them.
 async fn fill_relay(
     local: &LocalNode,
     mut recv: RecvStream,
+    is_gated: bool,
 ) -> Result<Infallible, Box<dyn std::error::Error>> {
     let mut frames = FrameReader::default();
     loop {
-        let chunk = recv.chunk().await?.ok_or("the source ended the stream")?;
+        let (chunk, mut released) = next_chunk(&mut recv, is_gated).await?.ok_or("the source ended the stream")?;
         local
             .received
             .fetch_add(chunk.len() as u64, Ordering::Relaxed);
@@ -116,8 +136,14 @@ async fn fill_relay(
             let (bytes, last) = (batch.frame().len() as u64, batch.last());
             metrics::LOG.batches_received.increment(1);
             metrics::LOG.bytes_received.increment(bytes);
+            if !is_gated {
+                released = Some(Position { epoch: batch.epoch(), revision: last });
+            }
             local.relay().push(batch, None)?;
             metrics::LOG.position.set(last.get() as f64);
+        }
+        if let Some(released) = released {
+            local.relay().release(released);
         }
     }
 }
@@ -142,7 +168,10 @@ fn enter_epoch(node: &NodeState, epoch: Epoch) {
 }
 
 /// Fetches snapshots and old revisions from the node's current source.
-pub(super) struct NodeOrigin(pub(super) Arc<NodeState>);
+pub(super) struct NodeOrigin {
+    pub(super) node: Arc<NodeState>,
+    pub(super) accepts_unreleased: bool,
+}
 
 impl NodeOrigin {
     async fn history_from(
@@ -153,20 +182,21 @@ impl NodeOrigin {
     ) -> Result<Commits, LogError> {
         let request = Subscribe {
             bypass,
+            accepts_unreleased: self.accepts_unreleased,
             ..Subscribe::default()
         };
-        let opened = subscribe(link, self.0.local.relay(), from, request).await;
+        let opened = subscribe(link, self.node.local.relay(), from, request).await;
         let (reply, recv) = opened.map_err(unavailable)?;
-        reply?;
+        let is_gated = reply?.is_gated;
         let state = (recv, FrameReader::default(), Decoder::new());
-        let commits = stream::try_unfold(state, |(mut recv, mut frames, mut decoder)| async move {
+        let commits = stream::try_unfold(state, move |(mut recv, mut frames, mut decoder)| async move {
             loop {
                 if let Some(batch) = frames.next().map_err(unavailable)? {
                     let commits = decoder.decode(&batch).map_err(unavailable)?;
                     return Ok(Some((commits, (recv, frames, decoder))));
                 }
-                match recv.chunk().await.map_err(unavailable)? {
-                    Some(chunk) => frames.push(chunk),
+                match next_chunk(&mut recv, is_gated).await.map_err(unavailable)? {
+                    Some((chunk, _)) => frames.push(chunk),
                     None => return Ok(None),
                 }
             }
@@ -178,10 +208,10 @@ impl NodeOrigin {
 #[async_trait]
 impl LogOrigin for NodeOrigin {
     async fn history(&self, from: Revision) -> Result<Commits, LogError> {
-        let link = self.0.source_link().await?;
+        let link = self.node.source_link().await?;
         match (
             self.history_from(&link, from, false).await,
-            self.0.fallback_hub(&link),
+            self.node.fallback_hub(&link),
         ) {
             (Err(_), Some(hub)) => self.history_from(&hub, from, true).await,
             (result, _) => result,
@@ -189,15 +219,15 @@ impl LogOrigin for NodeOrigin {
     }
 
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        snapshot::fetch(self.0.clone()).await
+        snapshot::fetch(self.node.clone()).await
     }
 
     fn start_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), LogError> {
-        let is_lost = || from.get() <= self.0.lost.load(Ordering::SeqCst);
+        let is_lost = || from.get() <= self.node.lost.load(Ordering::SeqCst);
         if is_lost() {
             return Err(NEEDS_SNAPSHOT);
         }
-        let relay = self.0.local.relay();
+        let relay = self.node.local.relay();
         relay.position_for_reader(from, epoch);
         // The log may have been discarded concurrently.
         if is_lost() {

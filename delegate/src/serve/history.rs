@@ -63,6 +63,7 @@ impl<'s> History<'s> {
             return false;
         }
         match self.stalled_since {
+            _ if self.server.relay.withholds(next) => true,
             Some(since) => since.elapsed() >= STALL_TIMEOUT,
             None => {
                 self.rounds += 1;
@@ -119,6 +120,7 @@ impl<'s> History<'s> {
 }
 
 pub(super) fn replica_history(server: &LogServer, from: Revision) -> Option<Vec<Commit>> {
-    server.relay.at()?;
+    // The replica gets a revision only after a standby has read it.
+    server.relay.at().filter(|_| !server.relay.withholds(from))?;
     crate::replica::history(&*server.replica.replica()?, from)
 }

@@ -3,8 +3,9 @@
 use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
 use ::metrics::counter;
+use bytes::Bytes;
 use meridian_keyspace::{Fingerprint, KeyScope, Revision};
-use meridian_revlog::{DecodeError, Epoch, GroupId, LogError, Position, SeekError};
+use meridian_revlog::{Batch, DecodeError, Epoch, GroupId, LogError, Position, SeekError};
 use tokio::time::timeout;
 
 use super::{
@@ -14,8 +15,8 @@ use super::{
 };
 use crate::{
     link::{
-        RecvStream, SendStream, StreamError,
-        wire::{LogReply, RejectReason, Rejection, Subscribe, Subscribed},
+        FrameBuffer, NodeIdentity, RecvStream, SendStream, StreamError,
+        wire::{GatedChunk, LogReply, RejectReason, Rejection, Subscribe, Subscribed},
     },
     metrics,
     relay::{ClusterId, CursorError, Generation, ReadCursor},
@@ -23,6 +24,9 @@ use crate::{
 
 /// Compressed bytes per write.
 const STEP_BYTES: usize = 256 << 10;
+
+/// Half the size limit of a message.
+const GATED_CHUNK_BYTES: usize = 128 << 10;
 
 /// Shorter than the 3 s that a subscriber waits for the reply.
 const HISTORY_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -44,14 +48,15 @@ pub(crate) enum SubscriptionError {
     Corrupt(#[from] DecodeError),
 }
 
-/// Serves a subscription until either side ends it. Only keys in `scope` are sent.
+/// Serves a subscription until either side ends it. Only keys in the peer's scope are sent.
 pub(crate) async fn serve_log(
     server: &LogServer,
     mut send: SendStream,
     mut recv: RecvStream,
     distance: &'static str,
-    scope: &KeyScope,
+    peer: &NodeIdentity,
 ) -> Result<Infallible, SubscriptionError> {
+    let scope = &peer.scope;
     let mut request: Subscribe = recv.message_within(REQUEST_TIMEOUT).await?;
     if scope.is_restricted() {
         // The redactor has to decode from the start of a compression group.
@@ -75,10 +80,13 @@ pub(crate) async fn serve_log(
         }
     };
     let mut subscriber = Subscriber::new(server, &request, generation, distance);
+    subscriber.site = (request.accepts_unreleased && peer.is_hub).then_some(&peer.name.region);
+    subscriber.is_gated = subscriber.needs_gate();
     let accepted = Subscribed {
         cluster_id: server.relay.cluster_id().0,
         epoch: server.relay.epoch().get(),
         head: server.relay.revision().get(),
+        is_gated: subscriber.is_gated,
     };
     send.message(&LogReply::new(Ok(accepted))).await?;
     let (mut gate, stopped) = (server.gate.subscribe(), send.stopped());
@@ -191,6 +199,12 @@ struct Subscriber<'s> {
     generation: Generation,
     next: Revision,
     bypass: bool,
+    /// The subscriber's region, if it may get unreleased revisions.
+    site: Option<&'s String>,
+    /// See [`Subscribed::is_gated`].
+    is_gated: bool,
+    /// The last [`GatedChunk::released`].
+    announced: Option<Position>,
 }
 
 impl<'s> Subscriber<'s> {
@@ -211,6 +225,9 @@ impl<'s> Subscriber<'s> {
             generation,
             next,
             bypass,
+            site: None,
+            is_gated: false,
+            announced: None,
         }
     }
 
@@ -248,6 +265,9 @@ impl<'s> Subscriber<'s> {
             }
             match (&tier, batches.first()) {
                 (Tier::Window(_) | Tier::Join(_), None) => {
+                    if self.site.is_some() {
+                        self.send_batches(send, &[]).await?;
+                    }
                     let _ = changes.changed().await;
                     continue;
                 }
@@ -268,15 +288,47 @@ impl<'s> Subscriber<'s> {
                     .filter_map(|batch| redactor.redact(batch).transpose());
                 batches = redacted.collect::<Result<_, _>>()?;
             }
-            let mut chunks: Vec<_> = batches.iter().map(|batch| batch.frame().clone()).collect();
-            send.chunks(&mut chunks).await?;
+            self.send_batches(send, &batches).await?;
             if let Tier::History(history) = &mut tier {
+                if self.is_gated {
+                    // Releases are not announced while the subscriber waits at the end of etcd's history.
+                    self.server.catches_up_to(self.next.previous()).await;
+                }
                 if let Some(window) = self.enter_window() {
                     tier = window;
                 } else if history.should_give_up(self.next) {
                     tier = self.seek(None)?;
                 }
             }
+        }
+    }
+
+    fn needs_gate(&self) -> bool {
+        self.site.is_some() && self.server.relay.released().is_some()
+    }
+
+    /// Sends each batch as soon as this subscriber may have it.
+    async fn send_batches(&mut self, send: &mut SendStream, mut batches: &[Batch]) -> Result<(), SubscriptionError> {
+        let relay = &self.server.relay;
+        let mut changes = relay.changes();
+        loop {
+            let gets_all = self.is_gated && self.site.is_some_and(|region| relay.sends_unreleased_to(region));
+            let (ready, rest) = batches.split_at(batches.partition_point(|batch| gets_all || !relay.withholds(batch.last())));
+            let released = relay.released_at();
+            if relay.generation() != self.generation || self.is_gated != self.needs_gate() {
+                return Err(SubscriptionError::Reset);
+            }
+            let mut chunks: Vec<_> = ready.iter().map(|batch| batch.frame().clone()).collect();
+            if !self.is_gated {
+                send.chunks(&mut chunks).await?;
+            } else if std::mem::replace(&mut self.announced, released) != released || !ready.is_empty() {
+                send.frames(gated_chunks(chunks.concat().into(), released)).await?;
+            }
+            batches = rest;
+            if batches.is_empty() {
+                return Ok(());
+            }
+            let _ = changes.changed().await;
         }
     }
 
@@ -310,6 +362,17 @@ impl<'s> Subscriber<'s> {
                 Ok(Tier::History(History::new(self.server, self.next)))
             }
             Err(SeekError::Unpositioned | SeekError::Ahead { .. }) => Err(SubscriptionError::Reset),
+        }
+    }
+}
+
+fn gated_chunks(mut rest: Bytes, released: Option<Position>) -> FrameBuffer {
+    let mut frames = FrameBuffer::new();
+    loop {
+        let data = rest.split_to(rest.len().min(GATED_CHUNK_BYTES));
+        frames = frames.message(&GatedChunk { data, released: released.map(Into::into) });
+        if rest.is_empty() {
+            return frames;
         }
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use meridian_home::{Call, CallError, EPOCH, Home, Method, Outcome, ReadIndex, Reply};
 use meridian_keyspace::Revision;
 use meridian_revlog::{
-    Epoch,
+    Durability, Epoch, HomeLease, ReleasePolicy, RequiredStandbys,
     topology::{EpochEntry, Phase, Role, Topology},
 };
 use meridian_runtime::TaskGroup;
@@ -610,6 +610,22 @@ async fn hub_stops_serving_when_it_sees_a_newer_epoch() {
     sites.stop().await;
 }
 
+/// A site whose cluster has this revision of the first epoch.
+#[async_trait::async_trait]
+impl crate::SiteService for AtomicI64 {
+    fn position(&self) -> Option<meridian_revlog::Position> {
+        Some(wire::LogPosition { epoch: 1, revision: self.load(Ordering::SeqCst) }.into())
+    }
+
+    fn answer_heartbeat(&self, region: &str, request: &[u8]) -> Option<bytes::Bytes> {
+        Some([request, region.as_bytes()].concat().into())
+    }
+
+    async fn store_lease(&self, _: meridian_home::durability::LeaseChange, _: meridian_revlog::Position) -> bool {
+        false
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hub_tracks_the_position_of_site_mirrors() {
     let sites = Sites::new();
@@ -617,9 +633,7 @@ async fn hub_tracks_the_position_of_site_mirrors() {
     let mut mirrored = us.hub.site_mirror_position("ap");
     let position = Arc::new(AtomicI64::new(5));
     let shared = Arc::clone(&position);
-    ap.node.set_site_mirror(Arc::new(move || {
-        Revision::new(shared.load(Ordering::SeqCst))
-    }));
+    ap.node.set_site_mirror(shared);
     // This mirror is further ahead, but it is not the site's.
     let other = sites.remote("ap", &[us.address()]).await;
     other.node.set_mirror(Arc::new(|| Revision::new(1000)));
@@ -630,6 +644,8 @@ async fn hub_tracks_the_position_of_site_mirrors() {
     })
     .await;
     assert_eq!(*mirrored.borrow(), Some(Revision::new(5)));
+    assert_eq!(us.hub.heartbeat("ap", "from ".into()).await, Some("from us".into()));
+    assert_eq!(us.hub.heartbeat("eu", "from ".into()).await, None);
     for at in 6..20 {
         position.store(at, Ordering::SeqCst);
         ap.node.mirror_advanced();
@@ -716,5 +732,61 @@ async fn a_gateway_certificate_cannot_stop_a_hub_or_report_a_sites_mirror() {
     assert_eq!(us.hub.status().hub_role, Some("leading"));
     put(&*us.hub.home(), "after", TIMEOUT).await.unwrap();
     tasks.stop(TIMEOUT).await;
+    sites.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_leaves_a_hub_without_a_lease_for_the_new_home() {
+    let sites = Sites::new();
+    // The sites are not connected to each other.
+    let (us, ap) = (sites.site("us", true, &[]), sites.site("ap", false, &[]));
+    let first = record(&[], &us, None, FIRST);
+    us.hub.set_role(&Role::Leading(first.clone()));
+    ap.hub.set_role(&Role::Standby(first.clone()));
+    let remote = sites.remote("eu", &[us.address(), ap.address()]).await;
+    us.hub.set_release_policy(ReleasePolicy { lease: HomeLease::None, ..ReleasePolicy::default() });
+    let base = ap.cluster.put(b"taken");
+    ap.allow_writes();
+    ap.hub.set_role(&Role::Leading(record(&[], &ap, Some(&first), base)));
+    assert_eq!(put(&*remote.node.home(), "key", TIMEOUT).await.unwrap(), base + 1);
+    assert_eq!(us.cluster.head(), FIRST);
+    sites.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_required_site_in_the_current_epoch_releases_revisions() {
+    let sites = Sites::new();
+    let us = sites.site("us", true, &[]);
+    us.hub.set_standbys(["ap", "eu"].map(str::to_owned).into(), Durability::Standby);
+    let first = record(&[&us], &us, None, FIRST);
+    us.hub.set_role(&Role::Leading(first.clone()));
+    let require = |standbys| us.hub.set_release_policy(ReleasePolicy { standbys, ..ReleasePolicy::default() });
+    let join = |region, kind, revision| {
+        let node = sites.start_node(&node(region, "n"), kind, &[us.address()], &sites.tasks);
+        let position = Arc::new(AtomicI64::new(revision));
+        node.set_site_mirror(position.clone());
+        (node, position)
+    };
+    let reported = |nodes, revision| {
+        let regions = us.hub.status().regions.unwrap_or_default();
+        regions.iter().filter(|region| region.nodes[0].mirrored == Some(revision)).count() == nodes
+    };
+    let is_held = async || tokio::time::timeout(Duration::from_millis(100), us.hub.home().read_index(ReadIndex::Node)).await.is_err();
+
+    let _others = [join("ap", CertKind::Member, FIRST), join("sa", CertKind::Hub, FIRST)];
+    eventually("a gateway and an unknown site report", || reported(2, FIRST)).await;
+    assert!(is_held().await);
+    require(RequiredStandbys::All(["ap".to_owned()].into()));
+    let (_eu, position) = join("eu", CertKind::Hub, FIRST);
+    eventually("a site that is not required reports", || reported(3, FIRST)).await;
+    assert!(is_held().await);
+    require(RequiredStandbys::Any);
+    us.hub.home().read_index(ReadIndex::Node).await.unwrap();
+
+    let base = us.cluster.put(b"second epoch");
+    us.hub.set_role(&Role::Leading(record(&[&us], &us, Some(&first), base)));
+    position.store(base, Ordering::SeqCst);
+    eventually("the position of the first epoch is void", || reported(1, 0)).await;
+    assert!(is_held().await);
     sites.stop().await;
 }

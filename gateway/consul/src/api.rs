@@ -27,6 +27,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use meridian_engine::Level;
+use meridian_home::durability;
 use meridian_runtime::{
     accept::{self, Server},
     browser::Verdict,
@@ -39,7 +40,7 @@ use crate::{
     error::{ApiError, Result, api_error, ensure},
     filter, metrics,
     model::Status,
-    store::Store,
+    store::{DURABILITY, Store},
 };
 use catalog::{Endpoints, Shape};
 use request::Request;
@@ -202,7 +203,12 @@ impl Route {
             // An unknown datacenter is an error even for data that all regions share.
             request.region()?;
         }
-        handler(request).await
+        let Some(value) = request.headers.get(durability::DURABILITY) else {
+            return handler(request).await;
+        };
+        let durability = durability::parse(value.as_bytes())
+            .ok_or_else(|| api_error!(BAD_REQUEST, "meridian: header Meridian-Durability must be home or standby"))?;
+        DURABILITY.scope(durability, handler(request)).await
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
 
 use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View};
 use meridian_keyspace::{LeaseId, Revision, fnv1a};
+use meridian_home::durability::Durability;
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
@@ -40,6 +41,11 @@ const CUT_OFF_STALENESS: Duration = Duration::from_secs(3);
 
 /// The time that other gateways get to restore their keys and write their results after an outage.
 const SETTLE_DELAY: Duration = Duration::from_secs(5);
+
+tokio::task_local! {
+    /// What the current HTTP request has asked for. Applies to every [`Store::write`] that it makes.
+    pub(crate) static DURABILITY: Durability;
+}
 
 pub(crate) struct Store {
     pub(crate) engine: Arc<Engine>,
@@ -116,6 +122,7 @@ impl Store {
         let deadline = tokio::time::Instant::now() + WRITE_TIMEOUT;
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         let mut level = Level::Serializable;
+        let cluster = self.engine.cluster().with_durability(DURABILITY.try_with(|asked| *asked).unwrap_or_default());
         for attempt in 0..WRITE_ATTEMPTS_MAX {
             if attempt > 0 {
                 metrics::WRITE_RETRIES.increment();
@@ -136,7 +143,7 @@ impl Store {
                     "leadership lost while committing log (timed out; the outcome is unknown)"
                 )
             };
-            let commit = self.engine.cluster().transact(&guards, &ops);
+            let commit = cluster.transact(&guards, &ops);
             let response = tokio::time::timeout_at(deadline, commit)
                 .await
                 .map_err(timed_out)??;

@@ -54,11 +54,15 @@ async fn send(call: &Call<'_>, message: Bytes) -> Result<home::Reply, Failure> {
 }
 
 pub(crate) fn home_call(call: &Call<'_>, message: Bytes) -> home::Call {
-    home::Call {
+    let forwarded = home::Call {
         method: call.method,
         metadata: metadata::to_home(call.headers),
         message,
         deadline: call.options.deadline,
+    };
+    match call.method.is_write() {
+        true => forwarded.with_durability(call.options.durability),
+        false => forwarded,
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
 use http::{HeaderMap, HeaderName, HeaderValue};
 use meridian_engine::{Epoch, Level};
 use meridian_etcd_api::EtcdError;
+use meridian_home::durability::{self, DURABILITY, Durability};
 use meridian_keyspace::Revision;
 use tonic::{Code, metadata::MetadataMap};
 
@@ -28,6 +29,7 @@ pub(crate) struct CallOptions {
     pub(crate) gzip: bool,
     pub(crate) min_revision: Option<(Option<Epoch>, Revision)>,
     max_staleness: Option<Duration>,
+    pub(crate) durability: Durability,
 }
 
 impl CallOptions {
@@ -56,6 +58,13 @@ impl CallOptions {
                     let age = humantime::parse_duration(&text())
                         .map_err(|_| invalid("a duration, such as 500ms or 2s"))?;
                     options.max_staleness = Some(age);
+                }
+                DURABILITY => {
+                    let requested = durability::parse(value.as_bytes()).ok_or_else(|| invalid("home or standby"))?;
+                    // Of several values, the strongest applies.
+                    if requested == Durability::Standby {
+                        options.durability = requested;
+                    }
                 }
                 _ => {}
             }
@@ -200,6 +209,7 @@ mod tests {
         for (name, values) in [
             (MIN_REVISION, ["", "-1", "x", "9999999999999999999999"]),
             (MAX_STALENESS, ["", "5", "-1s", "soon"]),
+            (DURABILITY, ["", "Standby", "sync", "home,standby"]),
         ] {
             for value in values {
                 let failure = parse(&[(name, value)]).unwrap_err();

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_etcd_api::{EtcdError, Method, Service};
-use meridian_home::scoped;
+use meridian_home::{durability::{self, Durability}, scoped};
 use meridian_runtime::limits::Resource;
+use tonic::Code;
 
 use crate::{
     auth,
@@ -95,6 +96,10 @@ fn check_options(call: &Call<'_>) -> Result<(), Failure> {
     call.check_deadline()?;
     if call.options.require_leader && !call.engine().has_leader() {
         return Err(EtcdError::NO_LEADER.into());
+    }
+    if call.options.durability == Durability::Standby && call.method.is_write() && !durability::is_mirrored(call.method) {
+        let text = "meridian: metadata meridian-durability: a standby confirms only writes to keys and leases. Omit it for this call";
+        return Err(Failure::new(Code::InvalidArgument, text));
     }
     Ok(())
 }

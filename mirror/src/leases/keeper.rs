@@ -15,6 +15,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_home::{
     CallError, Outcome, ResponseHeader,
     cluster::{Cluster, is_lease_present},
+    durability::LeaseChange,
     keepalive::Renewal,
 };
 use meridian_keyspace::{LeaseId, Revision};
@@ -92,6 +93,9 @@ pub struct LeaseKeeper {
     access: Mutex<Access>,
     /// Excludes grants during a sweep, so that a swept lease that is needed again is granted again.
     sweep_lock: RwLock<()>,
+    /// The replay locks this exclusively while it writes, so that [`Self::store`] never revokes a lease that is
+    /// just getting a key.
+    pub(crate) replay_lock: RwLock<()>,
     home_health: HomeHealth,
     promoted: AtomicBool,
     no_hold_warning: Once,
@@ -116,6 +120,7 @@ impl LeaseKeeper {
             table: Mutex::default(),
             access: Mutex::new(Access::Unchecked),
             sweep_lock: RwLock::new(()),
+            replay_lock: RwLock::new(()),
             home_health: HomeHealth::default(),
             promoted: false.into(),
             no_hold_warning: Once::new(),
@@ -169,6 +174,26 @@ impl LeaseKeeper {
         );
         let (_, ids) = self.home_health.record(list.await)?;
         self.grant_missing(&ids).await
+    }
+
+    /// Repeats a grant or revocation of the home now, instead of after the next comparison. For a revocation,
+    /// the standby must have applied the deletion of the lease's keys. Safe to retry.
+    pub(crate) async fn store(&self, LeaseChange { id, ttl }: LeaseChange) -> Result<(), CallError> {
+        if self.access() != Access::Admitted {
+            return Err(unavailable("the standby has not been checked yet"));
+        }
+        let hold = self.effective_hold().await?;
+        if id.is_none() || self.is_marker(id) {
+            return Ok(());
+        }
+        let _shared = self.sweep_lock.read().await;
+        if let Some(ttl) = ttl {
+            // The id may be that of an ended lease, which the next sweep would revoke.
+            self.table.lock().confirm(id, false);
+            return self.grant_with_ttl(id, ttl, hold, false).await;
+        }
+        let _not_writing = self.replay_lock.read().await;
+        self.revoke_if_empty(id).await.map(drop)
     }
 
     /// Revokes some of the leases that have ended at the home, and returns how many. The standby
@@ -344,6 +369,10 @@ impl LeaseKeeper {
             }
             Err(error) => return Err(error),
         };
+        self.grant_with_ttl(id, ttl, hold, is_guess).await
+    }
+
+    async fn grant_with_ttl(&self, id: LeaseId, ttl: i64, hold: Hold, is_guess: bool) -> Result<(), CallError> {
         let granted = self.standby.lease_grant(id, standby_ttl(ttl, hold)).await;
         let (due, is_unverified) = match granted {
             Ok(granted) => (next_renewal(granted, hold), is_guess),

@@ -17,7 +17,7 @@ use meridian_home::{
     cluster::{Cluster, Proposer, ProposerError, Step},
 };
 use meridian_keyspace::{Commit, LeaseId, Revision};
-use meridian_revlog::topology::{Phase, Topology, Trust};
+use meridian_revlog::{Epoch, topology::{Phase, Topology, Trust}};
 use meridian_runtime::{Backoff, TaskGroup};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -152,6 +152,8 @@ struct Queue {
     guard: Guard,
     /// The topology record that the last revision pushed has written, and that revision.
     topology: Option<(Topology, Revision)>,
+    /// The revision and epoch of each unconfirmed topology record.
+    epochs: VecDeque<(Revision, Epoch)>,
     /// Why the log has ended. Reported once the queue is empty.
     end: Option<Stop>,
 }
@@ -168,6 +170,7 @@ impl Queue {
                 return;
             }
             let planned = PlannedRevision::new(commit, &self.guard);
+            self.epochs.extend(topology.as_ref().map(|record| (commit.revision, record.epoch())));
             self.topology = topology.map(|topology| (topology, commit.revision));
             self.guard.clone_from(&planned.after);
             self.bytes += planned.bytes;
@@ -264,6 +267,7 @@ impl<'a> Replay<'a> {
             }
             if has_leases {
                 lease_backoff.reset();
+                let _writing = self.context.leases.replay_lock.write().await;
                 self.send_next().await?;
             } else {
                 lease_backoff.pause().await;
@@ -449,9 +453,9 @@ impl<'a> Replay<'a> {
             queue.bytes -= planned.bytes;
             (self.revision, self.guard) = (planned.revision, planned.after);
         }
-        self.context
-            .tracker
-            .set_standby_revision(self.revision, self.revision);
+        let confirmed = queue.epochs.partition_point(|(at, _)| *at <= self.revision);
+        let epoch = queue.epochs.drain(..confirmed).next_back().map(|(_, epoch)| epoch);
+        self.context.tracker.set_standby_position(epoch, self.revision, self.revision);
     }
 
     /// Reads the standby's state, and continues from there if it is the predicted one.

@@ -32,6 +32,7 @@ use super::{
 use crate::{
     Source, Standby,
     promote::Promoted,
+    run::LeaseWriter,
     status::{MirrorStatus, State, StatusTracker},
 };
 
@@ -178,6 +179,7 @@ pub(super) struct Snapshot {
 #[derive(Default)]
 pub(super) struct MirrorState {
     pub(super) tracker: Option<StatusTracker>,
+    pub(super) leases: Option<LeaseWriter>,
     pub(super) divergence: Option<Divergence>,
     pub(super) problem: Option<String>,
 }

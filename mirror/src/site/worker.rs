@@ -34,7 +34,6 @@ const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const RENEW_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Renewals after the mirror has taken over the leases, which it checks only every two seconds.
 const OVERLAPPING_RENEWALS: u32 = 3;
-const POSITION_REPORT_INTERVAL: Duration = Duration::from_millis(2);
 const DIVERGED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MISMATCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -209,6 +208,7 @@ impl Worker {
         let cx = self.cx.clone();
         let mirror = Mirror::start(config, cx.hub.source(), cx.local.clone(), &cx.tasks);
         cx.mirror.lock().tracker = Some(mirror.tracker().clone());
+        cx.mirror.lock().leases = Some(mirror.lease_writer());
         let position = mirror.tracker().position();
         let helpers = self.cx.spawn("mirror-helpers", async move {
             tokio::join!(
@@ -315,7 +315,6 @@ async fn save_mismatch(state: &StateFile, mismatch: impl Fn() -> Option<String>)
 async fn report_position(mut position: watch::Receiver<Revision>, cx: &Context) {
     while position.changed().await.is_ok() {
         cx.hub.report_position();
-        sleep(POSITION_REPORT_INTERVAL).await;
     }
 }
 

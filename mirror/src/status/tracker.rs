@@ -7,6 +7,7 @@ use std::{
 };
 
 use meridian_keyspace::Revision;
+use meridian_revlog::{Epoch, Position};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -177,6 +178,8 @@ struct Inner {
     /// The id of the standby cluster that the last verification applies to.
     standby_id: Option<u64>,
     position: watch::Sender<Revision>,
+    /// The epoch of the last topology record up to `position`.
+    epoch: Epoch,
     /// The result and send time of each probe that the standby has not caught up with.
     probes: VecDeque<(i64, Instant)>,
     last_probe: Option<Instant>,
@@ -206,6 +209,12 @@ impl StatusTracker {
     /// Watches the revision up to which the standby matches the home. Zero if unknown or diverged.
     pub fn position(&self) -> watch::Receiver<Revision> {
         self.0.lock().position.subscribe()
+    }
+
+    /// Like [`Self::position`], with the epoch of the standby's topology record.
+    pub(crate) fn stored(&self) -> Position {
+        let inner = self.0.lock();
+        Position { epoch: inner.epoch, revision: *inner.position.borrow() }
     }
 
     /// Returns the time since the standby last had all of the home's writes, if it ever had.
@@ -275,7 +284,13 @@ impl StatusTracker {
 
     /// Records the last home revision that the standby has applied, and the standby's own revision.
     pub(crate) fn set_standby_revision(&self, mirrored: Revision, own: Revision) {
+        self.set_standby_position(None, mirrored, own);
+    }
+
+    /// Like [`Self::set_standby_revision`]. `epoch` is that of a topology record among the applied revisions.
+    pub(crate) fn set_standby_position(&self, epoch: Option<Epoch>, mirrored: Revision, own: Revision) {
         let mut inner = self.0.lock();
+        inner.epoch = epoch.unwrap_or(inner.epoch);
         inner.status.mirrored_revision = mirrored.get();
         inner.status.standby_revision = own.get();
         let applied = inner.pending.partition_point(|(r, _)| *r <= mirrored.get());

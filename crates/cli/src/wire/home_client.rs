@@ -11,6 +11,7 @@ use meridian_delegate::{NodeName, PeerClient, SpoolError, SpoolOffset};
 use meridian_home::{
     Home,
     cluster::{Cluster, Credentials},
+    durability::MirrorHome,
     remote::RemoteHome,
 };
 use meridian_mirror::bootstrap::{
@@ -70,7 +71,12 @@ impl HomeClient {
         tasks: &TaskGroup,
     ) -> Result<Self> {
         let peer = PeerClient::open(&link_config(link), me, hubs, tasks)?;
-        let home = Cluster::new(peer.home(tasks), home_login);
+        // A site must be able to rebuild its standby while the home waits for one.
+        let home = match peer.is_hub() {
+            true => Arc::new(MirrorHome(peer.home(tasks))),
+            false => peer.home(tasks),
+        };
+        let home = Cluster::new(home, home_login);
         Ok(Self {
             snapshots: Box::new(HubSnapshots(peer, home.clone())),
             home,

@@ -15,11 +15,13 @@ use std::{
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
+use bytes::Bytes;
 use meridian_conf::{Conf, Move, StandbyLoss};
-use meridian_delegate::{Hub, HubConfig, LinkStatus, Node, NodeConfig, WritePause};
+use meridian_delegate::{Hub, HubConfig, LinkStatus, Node, NodeConfig, SiteService, WritePause};
 use meridian_home::{
     DirectWrite, Home, HomeStatus,
     cluster::{Cluster, Credentials},
+    durability::{LeaseChange, MirrorHome},
     remote::RemoteHome,
 };
 use meridian_keyspace::Revision;
@@ -27,7 +29,7 @@ use meridian_mirror::{
     Source, Standby,
     site::{FailoverConfig, Fitness, SiteConfig, SiteHandle, SiteHub, WritePause as SitePause},
 };
-use meridian_revlog::{Durability, ReleasePolicy, topology::{Role, Topology, Trust}};
+use meridian_revlog::{Durability, Position, ReleasePolicy, topology::{Role, Topology, Trust}};
 use meridian_runtime::TaskGroup;
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
@@ -75,6 +77,8 @@ impl Site {
         let hub =
             Arc::new(Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?);
         hub.set_role(&Role::Unknown);
+        let standbys = moving.sites.keys().filter(|site| **site != region);
+        hub.set_standbys(standbys.cloned().collect(), durability(moving));
         let record = record.and_then(|stored| hub.trust().read_key(&stored));
         let addresses = hubs_of(moving).remove(&region).unwrap_or_default();
         sole_hub::enforce(Arc::clone(&hub), region, addresses, record, tasks).await?;
@@ -116,9 +120,7 @@ impl Site {
             None => Vec::new(),
         };
         let driver = SiteHandle::start(config, hub, own, arbiter, tasks).context("cannot start [move]")?;
-        let position = driver.clone();
-        self.node
-            .set_site_mirror(Arc::new(move || position.position()));
+        self.node.set_site_mirror(Arc::new(StandbyService(driver.clone())));
         Ok(driver)
     }
 
@@ -217,14 +219,18 @@ pub(crate) fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfi
         lockout: moving.lockout,
         failover: FailoverConfig {
             home_lease: moving.arbiter.is_some().then_some(moving.home_lease),
-            durability: match moving.durability {
-                meridian_conf::Durability::Home => Durability::Home,
-                meridian_conf::Durability::Standby => Durability::Standby,
-            },
+            durability: durability(moving),
             continue_without_standby: moving.on_standby_loss.map_or(moving.arbiter.is_some(), |choice| choice == StandbyLoss::Continue),
             standby_timeout: moving.standby_timeout,
         },
         trust,
+    }
+}
+
+fn durability(moving: &Move) -> Durability {
+    match moving.durability {
+        meridian_conf::Durability::Home => Durability::Home,
+        meridian_conf::Durability::Standby => Durability::Standby,
     }
 }
 
@@ -329,16 +335,18 @@ impl SiteHub for Site {
 
     fn source(&self) -> Source {
         Source {
-            log: self.node.log(),
-            home: Cluster::new(self.node.home(), self.home_login.clone()),
+            log: self.node.unreleased_log(),
+            home: Cluster::new(Arc::new(MirrorHome(self.node.home())), self.home_login.clone()),
             trust: self.hub.trust().clone(),
         }
     }
 
-    fn set_release_policy(&self, _: ReleasePolicy) {}
+    fn set_release_policy(&self, policy: ReleasePolicy) {
+        self.hub.set_release_policy(policy);
+    }
 
-    async fn heartbeat(&self, _: &str, _: bytes::Bytes) -> Option<bytes::Bytes> {
-        None
+    async fn heartbeat(&self, region: &str, request: Bytes) -> Option<Bytes> {
+        self.hub.heartbeat(region, request).await
     }
 
     fn report_position(&self) {
@@ -346,6 +354,22 @@ impl SiteHub for Site {
     }
 }
 
+struct StandbyService(SiteHandle);
+
+#[async_trait]
+impl SiteService for StandbyService {
+    fn position(&self) -> Option<Position> {
+        Some(self.0.stored())
+    }
+
+    fn answer_heartbeat(&self, region: &str, request: &[u8]) -> Option<Bytes> {
+        self.0.answer_heartbeat(region, request)
+    }
+
+    async fn store_lease(&self, change: LeaseChange, at: Position) -> bool {
+        self.0.store_lease(change, at).await
+    }
+}
 struct HubWritePause(WritePause);
 
 #[async_trait]

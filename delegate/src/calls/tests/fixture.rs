@@ -243,7 +243,7 @@ pub(super) fn serve_all(
         while let Some((kind, send, recv)) = link.accept().await {
             let (home, batcher) = (home.clone(), batcher.clone());
             tasks.spawn("call", async move {
-                let _ = serve_call((kind, send, recv), &*home, &batcher).await;
+                let _ = serve_call((kind, send, recv), &*home, &batcher, false).await;
             });
         }
     });

@@ -7,11 +7,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use meridian_revlog::topology::{Role, Topology};
+use meridian_revlog::{HomeLease, ReleasePolicy, topology::{Role, Topology}};
 use tokio::sync::watch;
 
 use super::*;
-use crate::serve::Gate;
+use crate::{hub::release::Release, relay::Relay, serve::Gate};
 
 /// The local cluster is at raft index 7.
 const OLD_TOKEN: &str = "former.900";
@@ -140,10 +140,14 @@ impl Fixture {
         let admission = Admission::new(watch::Sender::new(Gate::Open));
         admission.set_uplink(remote.clone(), watch::channel(true).1);
         Self {
-            home: RoutedHome::new(local.clone(), admission, TaskGroup::root("test")),
+            home: RoutedHome::new(GatedHome::new(local.clone(), Release::new(Relay::new(0))), admission, TaskGroup::root("test")),
             local,
             remote,
         }
+    }
+
+    fn set_lease(&self, lease: HomeLease) {
+        self.home.gated.release.set_policy(ReleasePolicy { lease, ..ReleasePolicy::default() });
     }
 
     fn demote(&self) {
@@ -420,5 +424,46 @@ async fn unsent_read_index_is_retried_a_limited_number_of_times() {
         fixture.local.unsent_calls.store(unsent, Ordering::SeqCst);
         let result = fixture.home.read_index(ReadIndex::Anonymous).await;
         assert_eq!(result.is_ok(), succeeds, "{unsent} unsent attempts");
+    }
+}
+
+#[tokio::test]
+async fn responses_are_held_if_the_lease_ends_while_etcd_works() {
+    let fixture = Fixture::new();
+    fixture.local.responding.send_replace(false);
+    let put = || fixture.home.unary(Call::new(Method::KvPut, Bytes::new()));
+    let (mut renewed, mut executed, mut index) = (put(), put(), fixture.home.read_index(ReadIndex::Node));
+    for _ in ["before etcd responds", "after"] {
+        assert!((&mut renewed).now_or_never().is_none() && (&mut executed).now_or_never().is_none());
+        assert!((&mut index).now_or_never().is_none());
+        fixture.set_lease(HomeLease::Until(Instant::now()));
+        fixture.local.responding.send_replace(true);
+    }
+    fixture.set_lease(HomeLease::Until(Instant::now() + Duration::from_secs(600)));
+    assert_eq!(renewed.await.unwrap().message, "here");
+
+    fixture.set_lease(HomeLease::None);
+    let mut unsent = put();
+    assert!((&mut unsent).now_or_never().is_none() && (&mut executed).now_or_never().is_none());
+    assert_eq!(fixture.local.calls(), 3);
+    fixture.demote();
+    assert_eq!(executed.await.unwrap_err().outcome, Outcome::Unknown);
+    assert_eq!(unsent.await.unwrap().message, "there");
+    assert_eq!(index.await.unwrap().cluster_id, "there".len() as u64);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_mirrors_reads_pass_without_a_lease() {
+    let fixture = Fixture::new();
+    fixture.set_lease(HomeLease::None);
+    let call = |method| Call::new(method, Bytes::new());
+    assert!(fixture.home.unary(call(Method::KvRange).ungated()).await.is_ok());
+    for blocked in [call(Method::KvRange), call(Method::KvPut).ungated()] {
+        assert_eq!(fixture.home.unary(blocked).await.unwrap_err().outcome, Outcome::NotSent);
+    }
+    for method in [Method::LeaseKeepAlive, Method::Watch] {
+        let requests = stream::iter([Bytes::new()]).boxed();
+        let mut replies = fixture.home.stream(StreamCall { method, metadata: Default::default(), requests }).await.unwrap();
+        assert!(replies.messages.next().await.unwrap().unwrap_err().message.contains("no lease"));
     }
 }

@@ -5,10 +5,12 @@
 
 use std::net::IpAddr;
 
+use meridian_home::durability::Durability;
 use serde::Deserialize;
 
 use super::{request::Request, response::Response};
 use crate::{
+    store::DURABILITY,
     decode::Mode,
     draft::Draft,
     error::{ApiError, Result, api_error, ensure},
@@ -323,6 +325,11 @@ async fn heartbeat(request: &Request, status: Status, output: &str) -> Result<Re
     let check = check.ok_or_else(|| unknown("check", id))?;
     let has_ttl = check.record.definition.ttl != 0 && check.record.origin == Origin::Agent;
     ensure!(has_ttl, "CheckID {id:?} does not have associated TTL");
+    ensure!(
+        DURABILITY.try_with(|asked| *asked) != Ok(Durability::Standby),
+        BAD_REQUEST,
+        "meridian: header Meridian-Durability: check results are written in the background. Omit it for this request"
+    );
     request.checks.heartbeat(&check, status, output).await;
     Ok(Response::default())
 }

@@ -31,7 +31,7 @@ pub(super) struct Request {
     pub(super) name: String,
     pub(super) body: Vec<u8>,
     params: Vec<(String, String)>,
-    headers: HeaderMap,
+    pub(super) headers: HeaderMap,
     peer: IpAddr,
 }
 

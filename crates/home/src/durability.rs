@@ -1,0 +1,151 @@
+//! What synchronous mode needs to know about etcd's calls: their metadata, and what their responses reveal.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use meridian_etcd_api::{
+    Method, Service,
+    etcdserverpb::{LeaseGrantResponse, LeaseRevokeRequest, RangeRequest, RangeResponse},
+    fields::header_revision,
+};
+use meridian_keyspace::{KeyRange, LeaseId, Revision};
+use prost::Message;
+use tonic::{Code, metadata::MetadataValue};
+
+use crate::{
+    api::{Home, HomeStatus, RangeChanges, ReadIndex, WatchError},
+    call::{Call, CallError, Outcome, Replies, Reply, ResponseHeader, StreamCall, decode},
+    call_class::CallClass,
+};
+
+pub use meridian_revlog::Durability;
+
+/// The request metadata that selects a write's [`Durability`]. Gateways forward it only for `standby`, and
+/// the hub that fulfils it removes it.
+pub const DURABILITY: &str = "meridian-durability";
+
+/// The metadata of [`Call::ungated`]. A hub accepts it only from hub certificates.
+pub const UNGATED: &str = "meridian-ungated";
+
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Parses a value of [`DURABILITY`].
+pub fn parse(value: &[u8]) -> Option<Durability> {
+    match value {
+        b"home" => Some(Durability::Home),
+        b"standby" => Some(Durability::Standby),
+        _ => None,
+    }
+}
+
+impl Call {
+    /// Requests at least this durability.
+    #[must_use]
+    pub fn with_durability(mut self, durability: Durability) -> Self {
+        if durability == Durability::Standby {
+            self.metadata.insert(DURABILITY, MetadataValue::from_static("standby"));
+        }
+        self
+    }
+
+    /// Whether the response must wait for a standby, whatever the hub's configuration.
+    pub fn needs_standby(&self) -> bool {
+        self.metadata.contains_key(DURABILITY)
+    }
+
+    /// Lets a read or login see unreleased revisions. Its response must not reach a client.
+    #[must_use]
+    pub fn ungated(mut self) -> Self {
+        self.metadata.remove(DURABILITY);
+        self.metadata.insert(UNGATED, MetadataValue::from_static("true"));
+        self
+    }
+
+    /// Whether [`Call::ungated`] applies to this call.
+    pub fn is_ungated(&self) -> bool {
+        self.metadata.contains_key(UNGATED)
+            && (self.method == Method::AuthAuthenticate || matches!(CallClass::of(self), CallClass::Reads | CallClass::Leases))
+    }
+
+    /// Fails if no hub has taken on the requested durability before the call reaches the cluster.
+    pub(crate) fn check_durability(&self) -> Result<(), CallError> {
+        if self.needs_standby() {
+            let text = "meridian: meridian-durability is standby, but the home has no standby site. Configure [move] and connect this gateway to its hubs, or omit the option";
+            return Err(CallError::new(Code::FailedPrecondition, text, Outcome::Rejected));
+        }
+        Ok(())
+    }
+}
+
+/// Whether a standby can confirm the effect of a write with this method.
+pub fn is_mirrored(method: Method) -> bool {
+    method != Method::KvCompact && !matches!(method.service(), Service::Auth | Service::Cluster | Service::Maintenance)
+}
+
+/// Returns the highest revision that a response depends on. `None` if its header can understate that: etcd fills
+/// in some headers before it acts.
+pub fn revealed_revision(method: Method, response: &[u8]) -> Option<Revision> {
+    match (method.service(), method) {
+        (Service::Lease | Service::Lock | Service::Election, _) | (_, Method::KvRangeStream | Method::MaintenanceSnapshot) => None,
+        _ => Some(header_revision(response).unwrap_or_default()),
+    }
+}
+
+/// The start or end of a lease. The log contains neither.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseChange {
+    /// The lease.
+    pub id: LeaseId,
+    /// The granted TTL in seconds, or `None` if the lease was revoked.
+    pub ttl: Option<i64>,
+}
+
+impl LeaseChange {
+    /// Returns the change that a successful call has made, if any.
+    pub fn of(method: Method, request: &[u8], response: &[u8]) -> Option<Self> {
+        let (id, ttl) = match method {
+            Method::LeaseGrant => LeaseGrantResponse::decode(response).ok().map(|granted| (granted.id, Some(granted.ttl)))?,
+            Method::LeaseRevoke => (LeaseRevokeRequest::decode(request).ok()?.id, None),
+            _ => return None,
+        };
+        Some(Self { id: LeaseId::new(id), ttl })
+    }
+}
+
+/// Adds [`UNGATED`] to unary calls and read indexes. Otherwise they would wait for the standby that makes them.
+pub struct MirrorHome(pub Arc<dyn Home>);
+
+#[async_trait]
+impl Home for MirrorHome {
+    fn describe(&self) -> HomeStatus {
+        self.0.describe()
+    }
+
+    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        self.0.unary(call.ungated()).await
+    }
+
+    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
+        self.0.stream(call).await
+    }
+
+    /// Sends an anonymous read, because a read index carries no metadata.
+    async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
+        let request = RangeRequest { key: Bytes::from_static(&[0]), count_only: true, ..RangeRequest::default() };
+        let call = Call { deadline: Some(Instant::now() + READ_INDEX_TIMEOUT), ..Call::encode(Method::KvRange, &request) };
+        let response: RangeResponse = decode(self.unary(call).await?.message)?;
+        Ok(ResponseHeader::from_etcd(response.header))
+    }
+
+    async fn watch_range(&self, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+        self.0.watch_range(range, from).await
+    }
+
+    async fn auth_enabled(&self) -> Result<bool, CallError> {
+        self.0.auth_enabled().await
+    }
+}
