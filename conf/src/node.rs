@@ -263,7 +263,7 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
                copy or a spare that you promote by hand. For switchover and failover, use `[move]` instead.";
     let mirror = root.key("mirror", doc).optional_table(Mirror::read);
     let doc = "Makes this hub's region a site, which can become the home by switchover or failover. A site \
-               runs its own mirror and needs no `[mirror]`. It has exactly one hub.";
+               runs its own mirror and needs no `[mirror]`. If it has several hubs, they elect one.";
     let moving = root.key("move", doc).optional_table(Move::read);
     let doc = "The port for health probes, metrics, status and operator commands.";
     let admin = root.key("admin", doc).table(Admin::read);

@@ -8,6 +8,7 @@ mod registry;
 mod release;
 mod routing;
 mod server;
+mod sibling;
 mod spool;
 mod tokens;
 
@@ -37,7 +38,7 @@ use self::{
 };
 use crate::{
     calls::read_index::ReadIndexBatcher,
-    link::{Endpoint, LinkConfig, OpenError, StreamKind, wire::GatewayAddress},
+    link::{Endpoint, LinkConfig, OpenError, wire::GatewayAddress},
     local::LocalNode,
     name::NodeName,
     node::Node,
@@ -51,6 +52,7 @@ use crate::{
 };
 
 pub use self::admission::WritePause;
+pub use self::sibling::{Sibling, SiblingHandler};
 
 /// Unlike `/tmp`, this is normally on disk.
 const SPOOL_DIR: &str = "/var/tmp";
@@ -107,6 +109,7 @@ impl Hub {
             spool: Spool::start(cluster.clone(), SPOOL_DIR.into(), tasks),
             registry: Mutex::new(Registry::new()),
             directory: GatewayDirectory::default(),
+            siblings: Default::default(),
             open_calls: Default::default(),
             last_status: Default::default(),
         });
@@ -203,14 +206,25 @@ impl Hub {
         self.local.instance
     }
 
-    /// Returns the name and [`Hub::instance`] of the hub at `address`, if one of this region responds there.
-    /// The caller sets the timeout.
-    pub async fn identify(&self, address: &str) -> Option<(NodeName, u64)> {
-        let link = self.local.endpoint.connect_hub(address).await.ok()?;
-        let mut response = link.query(StreamKind::Instance).await.ok()?;
-        let instance = response.message().await.ok()?;
-        link.close("hub identified");
-        (link.peer().region == self.local.me.region).then(|| (link.peer().clone(), instance))
+    /// Connects to the hub of this region at `address`, which may be this hub.
+    pub async fn connect_sibling(&self, address: &str) -> Option<Sibling> {
+        Sibling::connect(&self.local, address).await
+    }
+
+    /// Sets the function that responds to [`Sibling::request`].
+    pub fn serve_siblings(&self, handler: SiblingHandler) {
+        let _ = self.server.siblings.handler.set(handler);
+    }
+
+    /// Sets whether this is its site's elected hub, and makes its role unknown. A hub that is not elected
+    /// forwards all calls to its uplink, in any role.
+    pub fn set_elected(&self, is_elected: bool) {
+        self.server.admission.set_elected(is_elected);
+    }
+
+    /// Excludes the revisions that earlier hubs may have written from [`Hub::direct_writes`].
+    pub fn ignore_writes_up_to(&self, revision: Revision) {
+        self.cluster.ignore_writes_up_to(revision);
     }
 
     /// The signer and verifier of topology records.

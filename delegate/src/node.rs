@@ -195,6 +195,16 @@ impl Node {
         self.state.has_hub.subscribe()
     }
 
+    /// Sets whether this process's hub is its site's elected hub. If not, the node also uses the site's other hubs.
+    pub fn set_hub_elected(&self, is_elected: bool) {
+        task::publish(&self.state.components.is_hub_unelected, !is_elected);
+    }
+
+    /// Sets whether this process's hub leads. Calls then fail as not sent instead of waiting for a link.
+    pub fn set_hub_leading(&self, leads: bool) {
+        task::publish(&self.state.links.is_unused, leads);
+    }
+
     /// Stores a record from the log or the state file. If it is newer, the node follows it and sends it to all peers.
     pub fn observe_topology(&self, record: &Topology) {
         self.state.local.observe_topology(record);

@@ -20,7 +20,7 @@ use crate::{
     },
     link::{
         Endpoint, Link, LinkConfig, OpenError, StreamError, StreamKind,
-        wire::{SpoolHead, SpoolReply, SpoolRequest},
+        wire::{NOT_LEADING, SpoolHead, SpoolReply, SpoolRequest},
     },
     name::NodeName,
 };
@@ -37,7 +37,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct PeerClient {
     endpoint: Endpoint,
     hubs: Vec<String>,
-    link: tokio::sync::Mutex<Option<Link>>,
+    /// The index of the current hub, modulo their number, and the link to it.
+    link: tokio::sync::Mutex<(usize, Option<Link>)>,
 }
 
 impl PeerClient {
@@ -71,28 +72,37 @@ impl PeerClient {
         resume: Option<SpoolOffset>,
         credentials: &MetadataMap,
     ) -> Result<SpoolDownload, SpoolError> {
-        let mut error = "timed out".to_owned();
-        match timeout(CONNECT_TIMEOUT, self.connect(&mut error)).await {
-            Ok(link) => SpoolDownload::start(link, resume, credentials).await,
-            Err(_) => Err(SpoolError::Interrupted(format!(
-                "no hub can be reached: {error}"
-            ))),
+        let mut attempts = 0;
+        loop {
+            let mut error = "timed out".to_owned();
+            let link = timeout(CONNECT_TIMEOUT, self.connect(&mut error)).await;
+            let link = link.map_err(|_| SpoolError::Interrupted(format!("no hub can be reached: {error}")))?;
+            attempts += 1;
+            match SpoolDownload::start(link, resume, credentials).await {
+                Err(SpoolError::Rejected(reason)) if reason == NOT_LEADING && attempts < self.hubs.len() => {
+                    let mut current = self.link.lock().await;
+                    *current = (current.0 + 1, None);
+                }
+                result => return result,
+            }
         }
     }
 
     async fn connect(&self, last_error: &mut String) -> Link {
         let mut current = self.link.lock().await;
-        if let Some(link) = current.as_ref().filter(|link| !link.is_closed()) {
+        if let Some(link) = current.1.as_ref().filter(|link| !link.is_closed()) {
             return link.clone();
         }
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
-            for address in &self.hubs {
+            for _ in &self.hubs {
+                let address = &self.hubs[current.0 % self.hubs.len()];
                 match self.endpoint.connect_hub(address).await {
-                    Ok(link) => return current.insert(link).clone(),
+                    Ok(link) => return current.1.insert(link).clone(),
                     Err(error) => *last_error = format!("{address}: {error}"),
                 }
                 tracing::debug!(error = %last_error, "hub unreachable");
+                current.0 += 1;
             }
             backoff.pause().await;
         }

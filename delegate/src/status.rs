@@ -58,7 +58,7 @@ pub struct LinkStatus {
     pub window_first: Option<i64>,
     pub snapshot: Option<SnapshotProgress>,
     pub peers: Vec<PeerStatus>,
-    /// A hub's role: `leading`, `holding`, `standing_by`, `outranked` or `unknown`.
+    /// A hub's role: `leading`, `holding`, `standing_by`, `outranked`, `waiting` (not elected) or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none", rename = "posture")]
     pub hub_role: Option<&'static str>,
     /// The nodes that are connected to a hub.

@@ -10,6 +10,7 @@ mod checks;
 mod context;
 mod drain;
 mod driver;
+mod election;
 mod fitness;
 mod lockout;
 mod loss;
@@ -20,6 +21,7 @@ pub(crate) mod progress;
 mod promotion_cost;
 pub(crate) mod record;
 mod repair;
+mod shared_state;
 pub(crate) mod state;
 mod verification;
 mod worker;
@@ -45,6 +47,7 @@ use progress::{Move, Refused};
 
 pub use arbiter::{FailoverConfig, FailoverStatus};
 pub use context::{Divergence, SiteConfig, SiteHub, WritePause};
+pub use election::{Candidacy, Election, ElectionRole};
 pub use fitness::Fitness;
 pub use lockout::DIRECT_ROLE;
 pub use loss::Loss;
@@ -55,6 +58,7 @@ pub use lost::{
 pub use machine::Stage;
 pub use progress::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord, TAKEOVER_TIMEOUT};
 pub use repair::{Repair, RepairError};
+pub use shared_state::{StateCopy, StateDir};
 pub use state::StateError;
 
 const INPUTS_MAX: usize = 64;

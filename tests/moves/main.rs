@@ -11,6 +11,7 @@ mod campaign;
 mod failover;
 mod failures;
 mod hostile;
+mod hubs;
 mod leases;
 mod load;
 mod safety;

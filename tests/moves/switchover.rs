@@ -109,7 +109,7 @@ async fn check_verification(sites: &Sites, home: &str) -> Result<()> {
 }
 
 /// Checks that each acknowledged write was applied once and reached every cluster and watcher.
-async fn check_history(
+pub(crate) async fn check_history(
     sites: &Sites,
     home: &str,
     from: i64,

@@ -58,6 +58,8 @@ pub struct SitesPlan {
     /// Lines added to `[move]`.
     pub move_lines: String,
     pub access: Access,
+    /// The sites that have a second hub.
+    pub two_hubs: &'static [&'static str],
 }
 
 impl SitesPlan {
@@ -70,6 +72,7 @@ impl SitesPlan {
                 env_number("MERIDIAN_RTT_MS").unwrap_or(0),
             )),
             move_lines: String::new(),
+            two_hubs: &[],
             access: match env_number("MERIDIAN_USERS") {
                 None | Some(0) => Access::Open,
                 Some(_) => Access::Users,
@@ -106,9 +109,13 @@ impl Sites {
         }
         let mut prepared = Vec::new();
         for ((region, cluster), seed) in REGIONS.iter().zip(clusters).zip(1..) {
-            prepared.push(PreparedSite::new(region, cluster, plan.conditions, seed)?);
+            let mut site = PreparedSite::new(region, cluster, plan.conditions, seed)?;
+            if plan.two_hubs.contains(region) {
+                site = site.with_another_hub(plan.conditions, seed)?;
+            }
+            prepared.push(site);
         }
-        let hubs: Vec<SocketAddr> = prepared.iter().map(PreparedSite::hub).collect();
+        let hubs: Vec<SocketAddr> = prepared.iter().flat_map(PreparedSite::hubs).collect();
         let site_plan = SitePlan {
             first: REGIONS[0].to_owned(),
             home,
@@ -200,13 +207,13 @@ impl Sites {
 
     /// See [`NodeProcess::has_lost_a_hub`].
     pub fn has_lost_a_hub(&self) -> bool {
-        let sites = self.sites.iter().map(|site| &site.machine);
+        let sites = self.sites.iter().flat_map(Site::machines);
         let mut machines = sites.chain(self.nodes.iter().map(|node| &node.machine));
         machines.any(NodeProcess::has_lost_a_hub)
     }
 
     pub fn log_tails(&self) -> String {
-        let sites = self.sites.iter().map(|site| site.machine.log_tail());
+        let sites = self.sites.iter().flat_map(Site::machines).map(NodeProcess::log_tail);
         let nodes = self.nodes.iter().map(|node| node.machine.log_tail());
         sites.chain(nodes).collect::<Vec<_>>().join("\n")
     }

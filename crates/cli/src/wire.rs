@@ -196,7 +196,7 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc
                 window_bytes: to_usize(link.window.bytes),
             };
             if let Some(moving) = moving {
-                let site = site::Site::open(config, home, credentials, moving, tasks).await?;
+                let site = site::Site::open(conf, config, home, credentials, moving, tasks).await?;
                 return Ok((site.upstream(), Some(site)));
             }
             let cluster = meridian_home::cluster::Cluster::new(home.clone(), credentials);
@@ -268,11 +268,9 @@ pub(crate) async fn start_node(
         anyhow::Ok(MirrorView::start(plan, &mirror_tasks))
     });
     let moving = site
-        .map(|site| site.start_driver(conf, &mirror_tasks))
-        .transpose()?
-        .map(|driver| {
+        .map(|site| {
             MoveView::new(
-                driver,
+                site,
                 conf.roles.moving().map(drill_record).unwrap_or_default(),
                 &mirror_tasks,
             )

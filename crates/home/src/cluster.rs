@@ -20,7 +20,7 @@ use prost::Message;
 use tonic::metadata::MetadataMap;
 
 use crate::{
-    Call, CallError, Home, ReadIndex, ResponseHeader, call::decode, transport::peer_port::PeerPort,
+    Call, CallError, Home, ReadIndex, ResponseHeader, Tenure, call::decode, transport::peer_port::PeerPort,
 };
 
 pub use auth::*;
@@ -67,6 +67,11 @@ impl Cluster {
     pub fn with_home(&self, home: Arc<dyn Home>) -> Self {
         let login = self.login.as_ref();
         Self::new(home, login.map(|login| login.credentials.clone()))
+    }
+
+    /// Creates a client whose calls are checked against `tenure`. Raft proposals are not checked.
+    pub fn guarded_by(&self, tenure: &Tenure) -> Self {
+        Self { home: tenure.guard(self.home.clone()), ..self.clone() }
     }
 
     /// Returns a client whose unary calls request this durability. It shares the login.

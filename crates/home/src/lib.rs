@@ -15,6 +15,7 @@ pub mod keepalive;
 mod paging;
 pub mod remote;
 pub mod scoped;
+mod tenure;
 mod transport;
 mod virtual_cluster;
 
@@ -25,4 +26,5 @@ pub use call::{Call, CallError, Outcome, Replies, Reply, ResponseHeader, StreamC
 pub use call_class::CallClass;
 pub use follower::{Anomaly, Follower, Watchdog};
 pub use meridian_etcd_api::{EtcdError, Method};
+pub use tenure::{GuardedHome, Tenure};
 pub use virtual_cluster::{DIRECT_WRITE_WINDOW, DirectWrite, EPOCH, VirtualCluster};

@@ -96,6 +96,11 @@ impl VirtualCluster {
         self.audit.report().await
     }
 
+    /// Excludes the revisions up to `revision` from [`Self::direct_writes`].
+    pub fn ignore_writes_up_to(&self, revision: Revision) {
+        self.audit.restart(revision);
+    }
+
     /// Records that this cluster is the home in `epoch`, and raises its presented raft terms above
     /// those of all earlier epochs.
     pub fn set_term_epoch(&self, epoch: u64) {

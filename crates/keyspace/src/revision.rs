@@ -45,6 +45,18 @@ impl LeaseId {
     /// The value for a key without a lease.
     pub const NONE: Self = Self(0);
 
+    const HUB_ELECTION: i64 = i64::from_be_bytes(*b"hubs\0\0\0\0");
+
+    /// Returns one of the ids that are reserved for the election of a site's hub.
+    pub const fn for_hub_election(number: u32) -> Self {
+        Self(Self::HUB_ELECTION | number as i64)
+    }
+
+    /// Returns whether this id is reserved for hub elections. Such a lease is local to its cluster.
+    pub const fn is_hub_election(self) -> bool {
+        self.0 >> 32 == Self::HUB_ELECTION >> 32
+    }
+
     /// Wraps a lease id.
     pub const fn new(id: i64) -> Self {
         Self(id)

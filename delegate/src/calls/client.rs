@@ -54,6 +54,11 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
     /// Waits for an open link to a hub.
     async fn hub(&self) -> Link;
 
+    /// Waits until no link is expected, because this process's own hub leads.
+    async fn unused(&self) {
+        std::future::pending().await
+    }
+
     /// Whether [`Self::hub`] would return this link now.
     fn is_current(&self, link: &Link) -> bool;
 
@@ -67,6 +72,7 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
 #[derive(Default)]
 pub(crate) struct CurrentLinks {
     pub(crate) hub: watch::Sender<Option<Link>>,
+    pub(crate) is_unused: watch::Sender<bool>,
     pub(crate) delegate: Mutex<Option<Link>>,
 }
 
@@ -81,6 +87,10 @@ impl LinkProvider for CurrentLinks {
                 _ => drop(changes.changed().await),
             }
         }
+    }
+
+    async fn unused(&self) {
+        let _ = self.is_unused.subscribe().wait_for(|is| *is).await;
     }
 
     fn is_current(&self, link: &Link) -> bool {
@@ -272,14 +282,18 @@ impl Client {
     ) -> Result<(Link, SendStream, RecvStream), CallError> {
         let opening = async {
             loop {
-                let link = self.0.hub().await;
+                let link = tokio::select! {
+                    biased;
+                    link = self.0.hub() => link,
+                    () = async { self.0.unused().await } => return Err(CallError::no_connection()),
+                };
                 // Fails only if the link has just closed.
                 if let Ok((send, recv)) = link.open(kind).await {
-                    return (link, send, recv);
+                    return Ok((link, send, recv));
                 }
             }
         };
-        wait_before_sending(LINK_TIMEOUT, deadline, opening).await
+        wait_before_sending(LINK_TIMEOUT, deadline, opening).await?
     }
 
     /// Sends a request and waits for its response. This is the only place where a node retries calls.

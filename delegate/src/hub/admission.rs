@@ -82,6 +82,8 @@ struct State {
     /// The process is shutting down: open calls finish, new ones are rejected.
     is_stopping: bool,
     expected_pause: Duration,
+    /// This hub belongs to a site and is not its elected hub.
+    is_unelected: bool,
 }
 
 /// A [`Role`] without its record.
@@ -105,12 +107,12 @@ enum Decision {
 impl State {
     /// While the role is unknown, the newest epoch may be this hub's own.
     fn is_superseded(&self) -> bool {
-        self.newest_epoch > self.epoch && self.mode != Mode::Unknown
+        self.newest_epoch > self.epoch && self.mode != Mode::Unknown && !self.is_unelected
     }
 
     fn serves(&self) -> bool {
         match self.mode {
-            Mode::Leading | Mode::Paused | Mode::HandedOver => !self.is_superseded(),
+            Mode::Leading | Mode::Paused | Mode::HandedOver => !self.is_superseded() && !self.is_unelected,
             Mode::Standby | Mode::Unknown => false,
         }
     }
@@ -118,6 +120,7 @@ impl State {
     fn decision(&self, class: CallClass) -> Decision {
         match self.mode {
             _ if self.is_superseded() || self.is_stopping => Decision::Wait,
+            _ if self.is_unelected => Decision::Forward,
             Mode::Unknown => Decision::Wait,
             Mode::Standby => Decision::Forward,
             // A switchover waits for the mirror, which needs lease lookups.
@@ -194,6 +197,13 @@ impl Admission {
         });
     }
 
+    pub(super) fn set_elected(&self, is_elected: bool) {
+        self.change(|state| {
+            state.is_unelected = !is_elected;
+            (state.mode, state.is_confirmed) = (Mode::Unknown, false);
+        });
+    }
+
     pub(super) fn expect_pause(&self, pause: Duration) {
         self.change(|state| state.expected_pause = pause);
     }
@@ -228,7 +238,8 @@ impl Admission {
     }
 
     pub(super) fn is_confirmed(&self) -> bool {
-        self.state.borrow().is_confirmed
+        let state = self.state.borrow();
+        state.is_confirmed && !state.is_unelected
     }
 
     /// Whether this hub's cluster is the home.
@@ -249,6 +260,7 @@ impl Admission {
     pub(super) fn label(&self) -> Option<&'static str> {
         let state = self.state.borrow();
         Some(match state.mode {
+            _ if state.is_unelected => "waiting",
             Mode::Leading if state.newest_epoch == Epoch::ZERO => return None,
             _ if state.is_superseded() => "outranked",
             Mode::Leading if state.pauses == 0 => "leading",

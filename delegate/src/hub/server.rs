@@ -18,6 +18,7 @@ use tokio::{
 use super::{
     admission::Admission,
     registry::{GatewayDirectory, Registry},
+    sibling::SiblingServer,
     release::{Condition, Release},
     spool::Spool,
 };
@@ -65,6 +66,7 @@ pub(super) struct HubServer {
     pub(super) spool: Arc<Spool>,
     pub(super) registry: Mutex<Registry>,
     pub(super) directory: GatewayDirectory,
+    pub(super) siblings: SiblingServer,
     pub(super) open_calls: OpenCalls,
     /// The last collection of status documents, and when it started.
     pub(super) last_status: tokio::sync::Mutex<(Option<Instant>, Vec<NodeDocument>)>,
@@ -108,6 +110,7 @@ impl HubServer {
                 result
             }
             StreamKind::Instance => send.finish_with(&self.local.instance).await,
+            StreamKind::Sibling => Box::pin(self.siblings.serve(&self.local, &link, send, recv)).await,
             StreamKind::StatusAll => send_documents(send, self.status_all().await).await,
             StreamKind::Spool => {
                 tracing::info!(node = %link.peer(), "database download requested");

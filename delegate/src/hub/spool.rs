@@ -26,7 +26,7 @@ use crate::{
     calls::convert,
     link::{
         RecvStream, SendStream, StreamError,
-        wire::{MetadataEntry, SpoolHead, SpoolRejection, SpoolReply, SpoolRequest},
+        wire::{MetadataEntry, NOT_LEADING, SpoolHead, SpoolRejection, SpoolReply, SpoolRequest},
     },
     serve::REQUEST_TIMEOUT,
     task,
@@ -86,9 +86,7 @@ impl Spool {
         let request: SpoolRequest = recv.message_within(REQUEST_TIMEOUT).await?;
         let file = match leads {
             true => self.open(request.id, request.metadata).await,
-            false => Err(rejection(
-                "this hub does not lead. Use the hub of the home region.",
-            )),
+            false => Err(rejection(NOT_LEADING)),
         };
         let file = match file {
             Ok(file) => file,

@@ -58,6 +58,8 @@ pub enum StreamKind {
     Spool = 13,
     /// The random number that identifies a hub process.
     Instance = 14,
+    /// A request from another hub of the same site.
+    Sibling = 31,
     /// A read index that is requested with the hub's login.
     OwnReadIndex = 20,
     /// The home's users and their read permissions.
@@ -90,7 +92,7 @@ impl StreamKind {
     fn frame_bytes_max(self) -> usize {
         match self {
             Self::UnaryCall | Self::StreamingCall | Self::FollowRange => i32::MAX as usize,
-            Self::AuthPolicy | Self::StatusAll => 16 << 20,
+            Self::AuthPolicy | Self::StatusAll | Self::Sibling => 16 << 20,
             Self::Status => 1 << 20,
             _ => self.message_bytes_max(),
         }
@@ -155,6 +157,11 @@ pub enum StreamError {
 }
 
 impl StreamError {
+    /// Whether the peer runs a release that lacks this kind of stream.
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Reset(code) if *code == UNKNOWN_KIND.into_inner())
+    }
+
     /// Runs stream operations with a timeout.
     pub(crate) async fn within<T>(
         limit: Duration,

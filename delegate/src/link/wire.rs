@@ -20,6 +20,9 @@ use crate::{
 /// The protocol version. Increased only for incompatible changes.
 pub const PROTOCOL: u32 = 1;
 
+/// The reason in a [`SpoolRejection`] after which a client tries its next hub.
+pub(crate) const NOT_LEADING: &str = "this hub does not lead. Use the hub of the home region.";
+
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct LogPosition {
     #[prost(uint64, tag = "1")]

@@ -28,6 +28,9 @@ pub(crate) const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(160);
 /// A standby's hub is polled because it may be promoted.
 pub(crate) const STANDBY_REDIAL_DELAY: Duration = Duration::from_millis(400);
 
+/// A hub of the home that is not elected delays its response, so this keeps a hello waiting there.
+const ELECTION_REDIAL_DELAY: Duration = Duration::from_millis(10);
+
 /// A hub's position in the list of known hubs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct HubIndex(pub(crate) usize);
@@ -131,6 +134,7 @@ impl HubChooser {
                 *backoff = delay;
                 self.down(now, hub, delay);
             }
+            Event::NotHome(hub) if self.leaders > 1 && self.order[..self.leaders].contains(&hub) => self.down(now, hub, ELECTION_REDIAL_DELAY),
             Event::NotHome(hub) => self.down(now, hub, STANDBY_REDIAL_DELAY),
             Event::Moved(hub) => self.moved(now, hub),
             Event::Recovered(recovered) => {
@@ -287,6 +291,10 @@ impl HubChooser {
         let mut delay = Duration::ZERO;
         let others = self.order.iter().copied().filter(|hub| Some(*hub) != last);
         for hub in others.chain(last) {
+            // Only one of a site's hubs accepts nodes, so they are dialled together.
+            if Some(hub) != last && self.rank(hub) < self.leaders {
+                delay = Duration::ZERO;
+            }
             if let Dial::Idle { until } = &mut self.dials[hub.0] {
                 *until = now.saturating_add(delay);
             }

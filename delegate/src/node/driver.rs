@@ -118,6 +118,7 @@ impl Driver {
         let mut ticks = task::ticker(TICK);
         let mut topology = self.node.local.topology.subscribe();
         topology.mark_changed();
+        let mut election = self.node.components.is_hub_unelected.subscribe();
         loop {
             tokio::select! {
                 Some(report) = reports.recv() => match report {
@@ -127,6 +128,7 @@ impl Driver {
                     Report::Gossip(assignment) => self.step_source(source::Event::Gossip(assignment)),
                 },
                 Ok(()) = topology.changed() => self.on_topology(),
+                Ok(()) = election.changed() => self.on_topology(),
                 _ = ticks.tick() => self.on_tick(),
             }
             let gate = self

@@ -48,7 +48,8 @@ pub(super) async fn with_hub(
     let hub = link.peer();
     if node.components.hub.get() == Some(hub) {
         link.close("this node is the hub's own uplink");
-        return Err(SessionError::NotHome);
+        report(HubEvent::Parked).await;
+        return std::future::pending().await;
     }
     // The configuration and the topology record may name one hub differently. A second hello would make
     // the hub drop the first session, with its open calls.

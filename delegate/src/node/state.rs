@@ -74,6 +74,7 @@ pub(super) struct Components {
     pub(super) gateway: OnceLock<GatewayAddress>,
     /// The hub that uses this node as its uplink.
     pub(super) hub: OnceLock<NodeName>,
+    pub(super) is_hub_unelected: watch::Sender<bool>,
     pub(super) mirror: OnceLock<MirrorPosition>,
     pub(super) mirror_advanced: watch::Sender<()>,
 }
@@ -105,7 +106,7 @@ pub(super) enum HubEvent {
         forwards: bool,
     },
     /// The session carries no log or calls, and blocks redials until it ends: it polls a standby, or
-    /// its hub is already connected under another address.
+    /// its hub runs in this process or is already connected under another address.
     Parked,
     Down(SessionError),
 }
@@ -190,12 +191,12 @@ impl NodeState {
         self.assignment.borrow().as_ref()?.delegate_name().cloned()
     }
 
-    /// Whether this process also runs a hub of `region`.
+    /// Whether this process also runs the elected hub of `region`.
     pub(super) fn is_hub_of(&self, region: &str) -> bool {
         self.components
             .hub
             .get()
-            .is_some_and(|hub| hub.region == region)
+            .is_some_and(|hub| hub.region == region && !*self.components.is_hub_unelected.borrow())
     }
 
     pub(super) fn hub_link(&self) -> Option<Link> {

@@ -116,6 +116,7 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult 
 
 /// Handles `LeaseKeepAlive` over the engine's shared streams. Responses keep the order of the requests.
 pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamResult {
+    let requests: Requests = Box::pin(requests.map(|request| check_renewal(request?)));
     // The shared streams carry no credentials.
     if call.engine().mode() != Mode::Local {
         return stream(call, requests).await;
@@ -124,6 +125,15 @@ pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamRes
     let renewals = requests.map(move |request| renew(Arc::clone(&connection), request));
     let frames = until_interrupted(call, renewals.buffered(RENEWALS_MAX).boxed());
     Ok(Reply::local(call.engine(), frames))
+}
+
+/// Renewing the lease of a dead hub would keep its site from electing another. Returns the canonical message.
+fn check_renewal(message: Bytes) -> Result<Bytes, Failure> {
+    let request = LeaseKeepAliveRequest::decode(message).map_err(Failure::malformed_stream_request)?;
+    match LeaseId::new(request.id).is_hub_election() {
+        true => Err(meridian_etcd_api::EtcdError::PERMISSION_DENIED.into()),
+        false => Ok(request.encode_to_vec().into()),
+    }
 }
 
 async fn renew(client: Arc<Connection>, request: Result<Bytes, Failure>) -> Result<Bytes, Failure> {

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{
-        LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+        LeaseGrantRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
         PutRequest, TxnRequest, request_op::Request,
     },
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
 };
-use meridian_keyspace::{KeySpan, RangeQuery, SpanEnd, shared::Step};
+use meridian_keyspace::{KeySpan, LeaseId, RangeQuery, SpanEnd, shared::Step};
 use prost::Message;
 
 use crate::{
@@ -31,6 +31,15 @@ const LEASES: [i64; 2] = [
     i64::from_be_bytes(*b"meridian"),
     i64::from_be_bytes(*b"mirrored"),
 ];
+
+/// Keys must not be attached to such a lease either: its revocation would delete them at one site only.
+fn is_election(lease: i64) -> bool {
+    LeaseId::new(lease).is_hub_election()
+}
+
+fn is_reserved_lease(id: i64) -> bool {
+    LEASES.contains(&id) || is_election(id)
+}
 
 /// The reserved keys.
 pub(crate) const SPAN: KeySpan<'static> = KeySpan {
@@ -73,6 +82,7 @@ impl Overlap {
         let ops = txn.success.iter().chain(&txn.failure);
         let ops = ops.map(|op| match &op.request {
             Some(Request::RequestRange(range)) => Self::of(&range.key, &range.range_end),
+            Some(Request::RequestPut(put)) if is_election(put.lease) => Self::Inside,
             Some(Request::RequestPut(put)) => Self::of(&put.key, &[]),
             Some(Request::RequestDeleteRange(delete)) => Self::of(&delete.key, &delete.range_end),
             Some(Request::RequestTxn(nested)) => Self::of_txn(nested),
@@ -114,15 +124,15 @@ pub(crate) async fn check_names(call: &Call<'_>, mut message: Bytes) -> Result<B
     // Locks and elections use the keys under `NAME/`.
     let name = |name: Bytes| contains(&name) || PREFIX.strip_suffix(b"/") == Some(&name[..]);
     let leader = |leader: Option<LeaderKey>| {
-        leader.is_some_and(|leader| contains(&leader.key) || name(leader.name))
+        leader.is_some_and(|leader| contains(&leader.key) || name(leader.name) || is_election(leader.lease))
     };
     let bytes = &mut message;
     let reserved = match call.method {
-        Method::KvPut => contains(&decode::<PutRequest>(bytes)?.key),
-        Method::LeaseGrant => LEASES.contains(&decode::<LeaseGrantRequest>(bytes)?.id),
-        Method::LockLock => name(decode::<LockRequest>(bytes)?.name),
+        Method::KvPut => decode(bytes).map(|put: PutRequest| contains(&put.key) || is_election(put.lease))?,
+        Method::LeaseGrant => is_reserved_lease(decode::<LeaseGrantRequest>(bytes)?.id),
+        Method::LockLock => decode(bytes).map(|lock: LockRequest| name(lock.name) || is_election(lock.lease))?,
         Method::LockUnlock => contains(&decode::<UnlockRequest>(bytes)?.key),
-        Method::ElectionCampaign => name(decode::<CampaignRequest>(bytes)?.name),
+        Method::ElectionCampaign => decode(bytes).map(|campaign: CampaignRequest| name(campaign.name) || is_election(campaign.lease))?,
         Method::ElectionLeader | Method::ElectionObserve => {
             name(decode::<LeaderRequest>(bytes)?.name)
         }
@@ -140,6 +150,9 @@ pub(crate) async fn check_names(call: &Call<'_>, mut message: Bytes) -> Result<B
 pub(crate) async fn time_to_live(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let reply = forward::unary(call, message).await?;
     let mut lease: LeaseTimeToLiveResponse = reply.decode()?;
+    if is_election(lease.id) {
+        Overlap::Inside.enforce(call).await?;
+    }
     if !lease.keys.iter().any(|key| contains(key)) || is_operator(call).await? {
         return Ok(reply);
     }
@@ -147,10 +160,18 @@ pub(crate) async fn time_to_live(call: &Call<'_>, message: Bytes) -> UnaryResult
     Ok(reply.with_message(&lease))
 }
 
+/// Handles `LeaseLeases`, and hides the leases of hub elections.
+pub(crate) async fn list_leases(call: &Call<'_>, message: Bytes) -> UnaryResult {
+    let reply = forward::unary(call, message).await?;
+    let mut list: LeaseLeasesResponse = reply.decode()?;
+    list.leases.retain(|lease| !is_election(lease.id));
+    Ok(reply.with_message(&list))
+}
+
 /// Handles `LeaseRevoke`.
 pub(crate) async fn revoke_lease(call: &Call<'_>, mut message: Bytes) -> UnaryResult {
     let LeaseRevokeRequest { id } = decode(&mut message)?;
-    if LEASES.contains(&id) || holds_reserved_keys(call, id).await? {
+    if is_reserved_lease(id) || holds_reserved_keys(call, id).await? {
         Overlap::Inside.enforce(call).await?;
     }
     forward::unary(call, message).await

@@ -48,6 +48,7 @@ async fn dispatch_unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
         Method::KvTxn => split::txn(call, message).boxed(),
         Method::KvDeleteRange => split::delete_range(call, message).boxed(),
         Method::KvCompact => compaction::compact(call, message).boxed(),
+        Method::LeaseLeases => reserved::list_leases(call, message).boxed(),
         Method::LeaseRevoke => reserved::revoke_lease(call, message).boxed(),
         Method::LeaseTimeToLive => reserved::time_to_live(call, message).boxed(),
         Method::ClusterMemberList => cluster::member_list(call, message).boxed(),

@@ -16,7 +16,7 @@ use meridian_revlog::topology::{EPOCH_MAX, Phase, Topology, Trust};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-const FILE: &str = "site.json";
+pub(super) const FILE: &str = "site.json";
 const NEW: &str = "site.json.new";
 const BACKUP: &str = "site.json.bak";
 const VERSION: u32 = 1;

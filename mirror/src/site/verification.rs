@@ -9,7 +9,7 @@ use tokio::fs;
 
 use crate::status::{Mode, StatusTracker, VerifySummary};
 
-const FILE: &str = "verified.json";
+pub(super) const FILE: &str = "verified.json";
 
 #[derive(Serialize, Deserialize)]
 struct Saved {

@@ -41,7 +41,7 @@ impl NodeProcess {
     }
 
     /// Writes the configuration file without starting the process.
-    pub(crate) fn prepare(
+    pub fn prepare(
         (region, name): (&str, &str),
         admin: SocketAddr,
         config: &str,

@@ -1,4 +1,4 @@
-//! A site: an etcd cluster that can be the home, and its hub process.
+//! A site: an etcd cluster that can be the home, and its hub processes.
 
 use std::{
     collections::BTreeMap,
@@ -34,6 +34,8 @@ pub struct Site {
     /// The emulator through which all other nodes reach the hub.
     pub wan: UdpWan,
     client: SocketAddr,
+    /// The same for the site's second hub. See [`Site::swap_hubs`].
+    other: Option<(NodeProcess, SocketAddr, UdpWan, SocketAddr)>,
 }
 
 /// Configuration that all sites share.
@@ -60,25 +62,29 @@ pub struct CommandOutput {
 pub struct PreparedSite {
     region: String,
     cluster: Cluster,
-    wan: UdpWan,
-    ports: [SocketAddr; 4],
+    hubs: Vec<(UdpWan, [SocketAddr; 4])>,
 }
 
 impl PreparedSite {
     pub fn new(region: &str, cluster: Cluster, conditions: Conditions, seed: u64) -> Result<Self> {
+        Self { region: region.to_owned(), cluster, hubs: Vec::new() }.with_another_hub(conditions, seed)
+    }
+
+    /// A site can have two hubs. They reach each other through their emulators too.
+    pub fn with_another_hub(mut self, conditions: Conditions, seed: u64) -> Result<Self> {
         let ports = ports::free::<4>()?;
         let wan = UdpWan::start(ports[0], seed)?;
         wan.set(conditions);
-        Ok(Self {
-            region: region.to_owned(),
-            cluster,
-            wan,
-            ports,
-        })
+        self.hubs.push((wan, ports));
+        Ok(self)
     }
 
     pub fn hub(&self) -> SocketAddr {
-        self.wan.address()
+        self.hubs[0].0.address()
+    }
+
+    pub fn hubs(&self) -> Vec<SocketAddr> {
+        self.hubs.iter().map(|(wan, _)| wan.address()).collect()
     }
 }
 
@@ -90,20 +96,21 @@ impl Site {
         authority: &Authority,
         dir: &Path,
     ) -> Result<Vec<Self>> {
-        let hubs: BTreeMap<String, SocketAddr> = prepared_sites
+        let hubs: BTreeMap<String, Vec<String>> = prepared_sites
             .iter()
-            .map(|prepared| (prepared.region.clone(), prepared.hub()))
+            .map(|prepared| (prepared.region.clone(), prepared.hubs().iter().map(ToString::to_string).collect()))
             .collect();
         let site = |prepared: PreparedSite| {
             let region = prepared.region.clone();
-            let identity = authority.issue_node(&NodeCertificate::hub(&region, "hub-0"))?;
+            let mut launched = prepared.hubs.into_iter().zip([("hub-0", "state"), ("hub-1", "state-1")]).map(|((wan, ports), (name, state))| {
+            let identity = authority.issue_node(&NodeCertificate::hub(&region, name))?;
             let sites = hubs
                 .iter()
-                .map(|(name, hub)| format!("{name} = [\"{hub}\"]\n"));
-            let [listen, node, client, admin] = prepared.ports;
-            let state: PathBuf = dir.join(format!("{region}-state"));
+                .map(|(name, hub)| format!("{name} = {hub:?}\n"));
+            let [listen, node, client, admin] = ports;
+            let state: PathBuf = dir.join(format!("{region}-{state}"));
             let config = format!(
-                "[node]\nname = \"hub-0\"\nregion = \"{region}\"\n\n\
+                "[node]\nname = \"{name}\"\nregion = \"{region}\"\n\n\
                  [home]\nendpoints = {:?}\n{}\n\n[hub]\nlisten = \"{listen}\"\n\n\
                  [link]\nca = {:?}\ncert = {:?}\nkey = {:?}\n\n\
                  [gateway.etcd]\nlisten = \"{client}\"\n\n\
@@ -119,18 +126,38 @@ impl Site {
                 plan.move_lines,
                 sites.collect::<String>(),
             );
-            let mut machine = NodeProcess::prepare((&region, "hub-0"), admin, &config, dir)?;
+            let mut machine = NodeProcess::prepare((&region, name), admin, &config, dir)?;
             machine.launch()?;
+            anyhow::Ok((machine, listen, wan, client))
+            });
+            let (machine, listen, wan, client) = launched.next().context("a hub")??;
+            let other = launched.next().transpose()?;
+            drop(launched);
             Ok(Self {
                 machine,
                 region,
                 cluster: prepared.cluster,
                 listen,
-                wan: prepared.wan,
+                wan,
+                other,
                 client,
             })
         };
         prepared_sites.into_iter().map(site).collect()
+    }
+
+    /// Makes all fields and methods refer to the site's other hub.
+    pub fn swap_hubs(&mut self) {
+        let (machine, listen, wan, client) = self.other.as_mut().expect("the site has two hubs");
+        std::mem::swap(&mut self.machine, machine);
+        std::mem::swap(&mut self.listen, listen);
+        std::mem::swap(&mut self.wan, wan);
+        std::mem::swap(&mut self.client, client);
+    }
+
+    /// Returns the processes of all hubs.
+    pub fn machines(&self) -> impl Iterator<Item = &NodeProcess> {
+        std::iter::once(&self.machine).chain(self.other.iter().map(|other| &other.0))
     }
 
     /// Returns the URL of the hub's own etcd frontend.

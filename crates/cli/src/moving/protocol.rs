@@ -158,7 +158,7 @@ pub(crate) enum Line {
 }
 
 impl Line {
-    fn to_json(&self) -> String {
+    pub(crate) fn to_json(&self) -> String {
         serde_json::to_string(self).expect("serializing plain data cannot fail") + "\n"
     }
 

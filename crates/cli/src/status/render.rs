@@ -93,6 +93,11 @@ pub(super) fn page(status: &Value) -> Option<String> {
     let tree = "{nodes} nodes, {ephemerals} ephemeral, zxid {zxid}, backlog {backlog_bytes}";
     page.row("zookeeper", fill(&status["zookeeper"], clients));
     page.row("", fill(&status["zookeeper"], tree));
+    if let Some(role) = fill(&status["election"], "{role}") {
+        let hubs = Vec::from_iter(items(&status["election"]["hubs"]).filter_map(Value::as_str)).join(", ");
+        let elected = fill_or(&status["election"], "{elected}", "UNKNOWN");
+        page.row("election", format!("{role} (hubs: {hubs}; elected: {elected})"));
+    }
     if status["link"].is_object() {
         page.link(&status["link"]);
         page.peers(&status["link"]);
@@ -145,6 +150,7 @@ impl Page {
             "holding" => "paused for a switchover",
             "standing_by" => "standby",
             "outranked" => "rejects all requests: a newer epoch exists",
+            "waiting" => "not elected; forwards calls",
             "unknown" => "not determined yet",
             other => other,
         });

@@ -321,7 +321,7 @@ impl GatewayView {
     /// The status of the `[mirror]`, or of the site's own mirror.
     fn mirror_status(&self) -> Option<MirrorStatus> {
         let configured = self.mirror.as_ref().map(MirrorView::status);
-        configured.or_else(|| self.moving.as_ref()?.site.standby_status())
+        configured.or_else(|| self.moving.as_ref()?.site()?.standby_status())
     }
 
     fn problems(&self) -> Vec<String> {
@@ -341,7 +341,7 @@ impl GatewayView {
         {
             all.extend(status::member_problems("local etcd", &members));
         }
-        all.extend(self.moving.iter().flat_map(|moving| moving.site.problems()));
+        all.extend(self.moving.iter().flat_map(MoveView::problems));
         all.extend(self.zookeeper.as_ref().and_then(ZooKeeperHandle::problem));
         all
     }
@@ -373,7 +373,8 @@ impl GatewayView {
             rejected_topology_records: self.engine.trust().rejected(),
             link: self.link(),
             mirror: self.mirror_status(),
-            fitness: self.moving.as_ref().map(|moving| moving.site.fitness()),
+            fitness: self.moving.as_ref().and_then(MoveView::site).map(|site| site.fitness()),
+            election: self.moving.as_ref().map(MoveView::election),
         }
     }
 }

@@ -1,12 +1,15 @@
 //! A site's admin routes and metrics. A move continues even if its client disconnects.
+//!
+//! A hub that is not elected relays these routes to the elected one.
 
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
 
+use futures_util::StreamExt;
 use meridian_mirror::{
-    site::{SiteHandle, SiteStatus, Stage},
+    site::{Progress, SiteHandle, SiteStatus, Stage},
     status::{MirrorStatus, Mode, State, StatusTracker, metrics as mirror_metrics},
 };
 use meridian_runtime::{
@@ -14,19 +17,29 @@ use meridian_runtime::{
     admin::{Lines, MirrorRoutes, MoveRoutes},
 };
 use metrics::{describe_gauge, gauge};
+use serde_json::{Map, Value, json};
+use tokio::sync::mpsc;
 
 use super::{
     mirror,
+    site::{Site, siblings::{AdminService, Documents, ElectionStatus}},
+    upstream::Links,
     verification::{Verification, VerifyRequest},
 };
-use crate::moving::protocol;
+use crate::{mirror::lines, moving::protocol};
 
 pub(crate) const NO_HASHKV: &str = "--hashkv is not supported on a site, because it leaves a guard key that prevents the home from becoming a standby again. Omit it to compare all keys";
 
-/// A shared handle to a site's driver.
+const NO_ELECTED_HUB: &str = "no elected hub of this site responds";
+
+// The commands that are relayed, each followed by its query.
+const MOVE: &str = "move?";
+const VERIFY: &str = "verify?";
+
+/// A shared handle to a site.
 #[derive(Clone)]
 pub(crate) struct MoveView {
-    pub(super) site: SiteHandle,
+    site: Arc<Site>,
     drill_record: Arc<Path>,
     tasks: TaskGroup,
 }
@@ -47,26 +60,42 @@ pub(crate) fn describe_metrics() {
 }
 
 impl MoveView {
-    pub(crate) fn new(site: SiteHandle, drill_record: PathBuf, tasks: &TaskGroup) -> Self {
-        Self {
+    pub(super) fn new(site: Arc<Site>, drill_record: PathBuf, tasks: &TaskGroup) -> Self {
+        let view = Self {
             site,
             drill_record: drill_record.into(),
             tasks: tasks.clone(),
-        }
+        };
+        view.site.siblings.set_admin(Arc::new(view.clone()));
+        view
+    }
+
+    /// The site's driver. `None` unless this hub is elected.
+    pub(super) fn site(&self) -> Option<SiteHandle> {
+        self.site.driver()
+    }
+
+    pub(super) fn election(&self) -> ElectionStatus {
+        self.site.siblings.status()
+    }
+
+    pub(super) fn problems(&self) -> Vec<String> {
+        self.site.problems()
     }
 
     pub(crate) fn publish_metrics(&self) {
+        let Some(site) = self.site() else { return };
         let SiteStatus {
             stage,
             epoch,
             divergence,
             ..
-        } = self.site.status();
+        } = site.status();
         let one = |flag: bool| f64::from(u8::from(flag));
         gauge!("meridian_site_leads").set(one(stage == Stage::Leading));
         gauge!("meridian_site_epoch").set(epoch as f64);
         gauge!("meridian_site_parted").set(one(divergence.is_some()));
-        match self.site.standby_status() {
+        match site.standby_status() {
             Some(status) => mirror_metrics::publish(&status),
             None => mirror_metrics::publish_inactive(),
         }
@@ -78,26 +107,20 @@ impl MoveView {
         let (view, verifier) = (self.clone(), self.clone());
         let runtime = tokio::runtime::Handle::current();
         MirrorRoutes {
-            status: Box::new(move || {
-                let status = view
-                    .site
-                    .standby_status()
-                    .unwrap_or_else(|| idle(&view.site.status().region));
-                serde_json::to_string_pretty(&status).expect("all map keys are strings")
-            }),
+            status: Box::new(move || view.site_documents().mirror),
             verify: Box::new(move |query| {
                 let _entered = runtime.enter();
-                verifier.verify(query.parse()?)
+                verifier.dispatch(format!("{VERIFY}{query}"))
             }),
         }
     }
 
-    fn verify(&self, request: VerifyRequest) -> Result<Lines, String> {
+    fn verify(&self, site: &SiteHandle, request: VerifyRequest) -> Result<Lines, String> {
         if request.hashkv {
             return Err(NO_HASHKV.to_owned());
         }
-        let verifiable = self.site.verifiable().ok_or_else(|| {
-            let home = self.site.status().home;
+        let verifiable = site.verifiable().ok_or_else(|| {
+            let home = site.status().home;
             format!(
                 "this site is not a standby{}. Run the command against a standby site's hub",
                 home.map_or_else(String::new, |home| format!("; {home} is home"))
@@ -113,7 +136,8 @@ impl MoveView {
         let runtime = tokio::runtime::Handle::current();
         MoveRoutes {
             status: Box::new(move || {
-                let mut status = serde_json::json!(view.site.status());
+                let mut status = Value::Object(view.site_documents().site);
+                status["election"] = json!(view.election());
                 // Hexadecimal as in /status.json: jq rounds a 64-bit number.
                 if let Some(id) = status.pointer_mut("/record/cluster_id")
                     && let Some(number) = id.as_u64()
@@ -125,17 +149,100 @@ impl MoveView {
             act: Box::new(move |query| {
                 // Spawn on the main runtime, not on the admin thread's.
                 let _entered = runtime.enter();
-                protocol::serve(query, &mover.site, &mover.tasks)
+                mover.dispatch(format!("{MOVE}{query}"))
             }),
         }
     }
+
+    /// The elected hub's documents, or else what this hub can report.
+    fn site_documents(&self) -> Documents {
+        let relayed = || Some(self.site.siblings.elected()?.1);
+        self.documents().or_else(relayed).unwrap_or_else(|| {
+            let newest = self.site.newest_topology().borrow().clone();
+            let (home, epoch) = newest.map(|record| (record.home, record.epoch)).unzip();
+            let problem = self.site.election_problem().unwrap_or(NO_ELECTED_HUB.to_owned());
+            let region = &self.site.region;
+            Documents {
+                site: object(json!({
+                    "region": region, "stage": Stage::Reading, "home": home, "epoch": epoch.unwrap_or(0),
+                    "position": 0, "problem": problem,
+                })),
+                mirror: mirror_document(&idle(region, &problem)),
+            }
+        })
+    }
+
+    fn run_here(&self, request: &str) -> Result<Lines, String> {
+        let site = self.site().ok_or_else(|| {
+            let problem = self.site.election_problem().unwrap_or(NO_ELECTED_HUB.to_owned());
+            format!("this site's role is not determined yet: {problem}")
+        })?;
+        match (request.strip_prefix(MOVE), request.strip_prefix(VERIFY)) {
+            (Some(query), _) => protocol::serve(query, &site, &self.tasks),
+            (_, Some(query)) => self.verify(&site, query.parse()?),
+            _ => Err("the elected hub does not support this command".to_owned()),
+        }
+    }
+
+    /// Runs a command on the elected hub. If the link fails, the client reports that the last line is missing.
+    fn dispatch(&self, request: String) -> Result<Lines, String> {
+        let Some((elected, _)) = self.site.siblings.elected().filter(|_| self.site().is_none()) else {
+            return self.run_here(&request);
+        };
+        let ((output, lines), stop) = (mpsc::channel(1), self.tasks.token());
+        self.tasks.spawn("relay", async move {
+            let relay = async {
+                let mut lines = elected.request(request).await.ok()?;
+                while let Some(line) = lines.next().await {
+                    output.send(line.ok()?).await.ok()?;
+                }
+                Some(())
+            };
+            tokio::select! {
+                _ = stop.run_until_cancelled(relay) => {}
+                () = output.closed() => {}
+            }
+        });
+        Ok(lines)
+    }
 }
 
-/// The mirror status of the home's own site.
-fn idle(region: &str) -> MirrorStatus {
+impl AdminService for MoveView {
+    fn documents(&self) -> Option<Documents> {
+        let site = self.site()?;
+        let at_home = || idle(&self.site.region, "this site is the home, so nothing is mirrored into its cluster");
+        Some(Documents {
+            site: object(json!(site.status())),
+            mirror: mirror_document(&site.standby_status().unwrap_or_else(at_home)),
+        })
+    }
+
+    fn run(&self, request: &str) -> Lines {
+        self.run_here(request).unwrap_or_else(|reason| {
+            let (output, lines) = mpsc::channel(1);
+            let what_to_do = "Nothing was changed".to_owned();
+            let _ = output.try_send(match request.starts_with(VERIFY) {
+                true => lines::Line::Failed { reason }.text(),
+                false => protocol::Line::Progress(Progress::Failed { why: reason, what_to_do, elapsed_ms: 0 }).to_json(),
+            });
+            lines
+        })
+    }
+}
+
+fn object(value: Value) -> Map<String, Value> {
+    serde_json::from_value(value).unwrap_or_default()
+}
+
+fn mirror_document(status: &MirrorStatus) -> String {
+    serde_json::to_string_pretty(status).expect("all map keys are strings")
+}
+
+/// The mirror status of a site that runs no mirror.
+fn idle(region: &str, reason: &str) -> MirrorStatus {
     MirrorStatus {
         state: State::Waiting,
-        reason: "this site is the home, so nothing is mirrored into its cluster".to_owned(),
+        reason: reason.to_owned(),
         ..StatusTracker::new(region, Mode::Parity).status()
     }
 }

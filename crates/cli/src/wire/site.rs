@@ -1,47 +1,52 @@
 //! Connects a site's hub, node and driver.
 //!
 //! The hub serves other nodes while the site is the home, and the node follows another site otherwise. The
-//! driver in `meridian_mirror::site` decides which applies.
+//! driver in `meridian_mirror::site` decides which applies. It runs only on the site's elected hub.
 
 mod log;
-mod sole_hub;
+pub(super) mod siblings;
+mod supervisor;
 
 use std::{
     collections::BTreeSet,
+    fs::{File, TryLockError},
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use meridian_conf::{Conf, Move, StandbyLoss};
 use meridian_delegate::{Hub, HubConfig, LinkStatus, Node, NodeConfig, SiteService, WritePause};
 use meridian_home::{
-    DirectWrite, Home, HomeStatus,
+    DirectWrite, Home, HomeStatus, Tenure,
     cluster::{Cluster, Credentials},
     durability::{LeaseChange, MirrorHome},
     remote::RemoteHome,
 };
 use meridian_keyspace::Revision;
 use meridian_mirror::{
-    Source, Standby,
-    site::{FailoverConfig, Fitness, SiteConfig, SiteHandle, SiteHub, WritePause as SitePause},
+    Source,
+    site::{FailoverConfig, Fitness, SiteConfig, SiteHandle, SiteHub, StateDir, WritePause as SitePause},
 };
 use meridian_revlog::{Durability, Position, ReleasePolicy, topology::{Role, Topology, Trust}};
 use meridian_runtime::TaskGroup;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
-use self::log::{HomeLocation, SiteLog};
+use self::{log::{HomeLocation, SiteLog}, siblings::Siblings, supervisor::Supervisor};
 use super::{
-    hub_role, standby,
+    COMPONENT_STOP_TIMEOUT, hub_role, standby,
     upstream::{Links, Side, Upstream},
 };
 
 /// The hub and the node of a site.
 pub(crate) struct Site {
+    pub(super) region: String,
     hub: Arc<Hub>,
     node: Arc<Node>,
     /// The site's own etcd cluster.
@@ -50,11 +55,22 @@ pub(crate) struct Site {
     location: watch::Sender<HomeLocation>,
     newest_record: watch::Sender<Option<Topology>>,
     responding_regions: watch::Sender<BTreeSet<String>>,
+    pub(super) siblings: Arc<Siblings>,
+    /// Present while this hub is elected.
+    driver: Mutex<Option<SiteHandle>>,
+    tenure: Tenure,
+    elected_until: Mutex<Option<Instant>>,
+    election_problem: Mutex<Option<String>>,
+    /// The election and the driver. The hub resigns when they stop.
+    election_tasks: TaskGroup,
+    /// Keeps other processes out of the state directory.
+    _state_dir: File,
 }
 
 impl Site {
-    /// Starts the hub and the node. They serve no requests until the driver sets a role.
+    /// Starts the hub, the node and the election.
     pub(super) async fn open(
+        conf: &Conf,
         config: HubConfig,
         home: Arc<RemoteHome>,
         home_login: Option<Credentials>,
@@ -72,21 +88,31 @@ impl Site {
             window_bytes: config.window_bytes,
         };
         let cluster = Cluster::new(home.clone(), home_login.clone());
-        let record = timeout(sole_hub::PROBE_TIMEOUT, hub_role::read_record(&cluster)).await;
+        let record = timeout(siblings::PROBE_TIMEOUT, hub_role::read_record(&cluster)).await;
         let record = record.ok().and_then(Result::ok).flatten();
+        let tenure = Tenure::default();
+        let home = tenure.guard(home);
         let hub =
             Arc::new(Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?);
+        hub.set_elected(false);
         hub.set_role(&Role::Unknown);
         let standbys = moving.sites.keys().filter(|site| **site != region);
         hub.set_standbys(standbys.cloned().collect(), durability(moving));
         let record = record.and_then(|stored| hub.trust().read_key(&stored));
-        let addresses = hubs_of(moving).remove(&region).unwrap_or_default();
-        sole_hub::enforce(Arc::clone(&hub), region, addresses, record, tasks).await?;
+        let config = site_config(conf, moving, hub.trust().clone());
+        let saved = StateDir::new(&config).record().await.context("cannot start [move]")?;
+        let state_dir = lock_state_dir(moving)?;
+        // The local etcd may be down for long. A former home that asks meanwhile must not lead again.
+        saved.iter().for_each(|record| hub.observe_topology(record));
+        let recorded = record.or(saved).and_then(|mut record| record.sites.remove(&region));
+        let siblings = Siblings::start(hub.clone(), &config, recorded.unwrap_or_default(), tasks).await?;
         let node = Node::start_with(node_config, hub.trust().clone(), tasks)
             .context("cannot open [move]")?;
+        node.set_hub_elected(false);
         hub.set_uplink(&node);
         tracing::info!(listen = %hub.local_addr(), other_sites = hubs.join(","), "site started");
         let site = Arc::new(Self {
+            region,
             hub,
             node: Arc::new(node),
             cluster: Arc::clone(cluster.home()),
@@ -94,34 +120,54 @@ impl Site {
             location: watch::Sender::new(HomeLocation::Unknown),
             newest_record: watch::Sender::new(None),
             responding_regions: watch::Sender::default(),
+            siblings,
+            driver: Mutex::default(),
+            tenure,
+            elected_until: Mutex::default(),
+            election_problem: Mutex::default(),
+            election_tasks: tasks.child("election"),
+            _state_dir: state_dir,
         });
         let (sharing, stop) = (Arc::clone(&site), tasks.token());
         tasks.spawn_permanent("records", async move {
             stop.run_until_cancelled(sharing.share_records()).await;
         });
-        Ok(site)
-    }
-
-    /// Starts the driver, which runs the mirror and performs moves.
-    pub(super) fn start_driver(
-        self: &Arc<Self>,
-        conf: &Conf,
-        tasks: &TaskGroup,
-    ) -> Result<SiteHandle> {
-        let (home, moving) = (conf.roles.home(), conf.roles.moving());
-        let (Some(home), Some(moving)) = (home, moving) else {
-            anyhow::bail!("a site requires [home] and [move]");
-        };
-        let config = site_config(conf, moving, self.hub.trust().clone());
-        let own: Standby = standby::standby(home, tasks).context("cannot use [home]")?;
-        let hub = Arc::clone(self) as Arc<dyn SiteHub>;
+        let home = conf.roles.home().context("a site requires [home]")?;
+        let own = standby::standby(home, tasks).context("cannot use [home]")?;
         let arbiter = match &moving.arbiter {
             Some(arbiter) => standby::standby(arbiter, tasks).context("cannot use [move.arbiter]")?.members,
             None => Vec::new(),
         };
-        let driver = SiteHandle::start(config, hub, own, arbiter, tasks).context("cannot start [move]")?;
-        self.node.set_site_mirror(Arc::new(StandbyService(driver.clone())));
-        Ok(driver)
+        site.node.set_site_mirror(site.clone());
+        let supervisor = Supervisor::new(site.clone(), config, &own, arbiter);
+        site.election_tasks.spawn_permanent("supervisor", supervisor.run());
+        Ok(site)
+    }
+
+    /// The driver, which runs the mirror and performs moves. `None` unless this hub is elected.
+    pub(super) fn driver(&self) -> Option<SiteHandle> {
+        self.driver.lock().clone()
+    }
+
+    /// Why the election fails.
+    pub(super) fn election_problem(&self) -> Option<String> {
+        self.election_problem.lock().clone()
+    }
+
+    pub(super) fn problems(&self) -> Vec<String> {
+        let of_driver = self.driver().map(|driver| driver.problems()).unwrap_or_default();
+        [Vec::from_iter(self.election_problem()), self.siblings.problems(), of_driver].concat()
+    }
+
+    fn set_elected(&self, is_elected: bool) {
+        self.node.set_hub_leading(false);
+        self.hub.set_elected(is_elected);
+        self.node.set_hub_elected(is_elected);
+        self.set_role(&Role::Unknown);
+    }
+
+    fn set_location(&self, location: HomeLocation) {
+        self.location.send_if_modified(|now| std::mem::replace(now, location) != location);
     }
 
     pub(super) fn upstream(self: &Arc<Self>) -> Upstream {
@@ -203,6 +249,24 @@ impl Links for Site {
     fn standby_members(&self) -> Option<HomeStatus> {
         (!self.leads()).then(|| self.cluster.describe())
     }
+
+    fn resign(&self, limit: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // The election and the standbys' links continue meanwhile, because responses wait for both.
+            let pause = self.hub.pause_writes();
+            pause.drained(Instant::now() + limit).await;
+            self.election_tasks.clone().stop(COMPONENT_STOP_TIMEOUT).await;
+        })
+    }
+}
+
+fn lock_state_dir(moving: &Move) -> Result<File> {
+    let name = format!("{} (move.state_dir)", moving.state_dir.display());
+    let dir = File::open(&moving.state_dir).with_context(|| format!("cannot open {name}"))?;
+    // Some file systems do not support locks.
+    let is_in_use = matches!(dir.try_lock(), Err(TryLockError::WouldBlock));
+    ensure!(!is_in_use, "another hub uses {name}. Give each hub its own directory");
+    Ok(dir)
 }
 
 /// The configuration of the site's driver.
@@ -264,7 +328,7 @@ struct SiteReport {
 #[async_trait]
 impl SiteHub for Site {
     fn is_elected(&self) -> bool {
-        true
+        self.elected_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     fn set_role(&self, role: &Role) {
@@ -273,12 +337,11 @@ impl SiteHub for Site {
             Role::Standby(_) => HomeLocation::Elsewhere,
             Role::Unknown => HomeLocation::Unknown,
         };
+        // The uplink must accept calls whenever the hub forwards them.
+        self.node.set_hub_leading(false);
         self.hub.set_role(role);
-        self.location.send_if_modified(|now| {
-            let changed = *now != location;
-            *now = location;
-            changed
-        });
+        self.node.set_hub_leading(matches!(role, Role::Leading(_)));
+        self.set_location(location);
     }
 
     fn broadcast(&self, record: &Topology) {
@@ -354,20 +417,19 @@ impl SiteHub for Site {
     }
 }
 
-struct StandbyService(SiteHandle);
-
 #[async_trait]
-impl SiteService for StandbyService {
+impl SiteService for Site {
     fn position(&self) -> Option<Position> {
-        Some(self.0.stored())
+        Some(self.driver()?.stored())
     }
 
     fn answer_heartbeat(&self, region: &str, request: &[u8]) -> Option<Bytes> {
-        self.0.answer_heartbeat(region, request)
+        self.driver()?.answer_heartbeat(region, request)
     }
 
     async fn store_lease(&self, change: LeaseChange, at: Position) -> bool {
-        self.0.store_lease(change, at).await
+        let Some(driver) = self.driver() else { return false };
+        driver.store_lease(change, at).await
     }
 }
 struct HubWritePause(WritePause);

@@ -18,6 +18,7 @@ use meridian_revlog::topology::{Phase, RejectedRecords};
 use meridian_runtime::StopReport;
 use serde::Serialize;
 
+use super::site::siblings::ElectionStatus;
 use crate::mirror::status::page::describe_state;
 
 pub(super) const PROBLEMS_METRIC: &str = "meridian_problems";
@@ -56,6 +57,9 @@ pub(super) struct NodeStatus {
     /// Whether this site's cluster could become the home. The home's hub reads this before a switchover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) fitness: Option<Fitness>,
+    /// Present on the hubs of a site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) election: Option<ElectionStatus>,
 }
 
 #[derive(Debug, Serialize)]

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::Result;
+use futures_util::future::BoxFuture;
 use meridian_delegate::{Hub, LinkStatus, Node, NodeDocument, NodeName, ReplicaSource};
 use meridian_engine::Engine;
 use meridian_gateway_consul::rtt::{RttSource, RttTarget};
@@ -50,6 +51,11 @@ pub(crate) trait Links: Send + Sync {
     /// The members of a site's own cluster, while it is not the home.
     fn standby_members(&self) -> Option<HomeStatus> {
         None
+    }
+
+    /// Leaves a site to its other hubs, after waiting up to `limit` for the writes in flight.
+    fn resign(&self, _limit: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 }
 
@@ -182,8 +188,10 @@ impl dyn Links {
 
     /// Waits up to `limit` for other nodes' calls through this process to finish.
     pub(super) async fn drain(&self, limit: Duration) {
+        let started = std::time::Instant::now();
+        self.resign(limit).await;
         if let Some(hub) = self.hub() {
-            hub.drain(limit).await;
+            hub.drain(limit.saturating_sub(started.elapsed())).await;
         }
     }
 

@@ -88,11 +88,12 @@ impl Cluster {
         }))
     }
 
-    /// Lists all leases. The responding member may lag behind the leader.
+    /// Lists all leases but those of hub elections. The responding member may lag behind the leader.
     pub async fn leases(&self) -> Result<(ResponseHeader, Vec<LeaseId>), CallError> {
         let request = LeaseLeasesRequest {};
         let response: LeaseLeasesResponse = self.call(Method::LeaseLeases, &request).await?;
         let ids = response.leases.iter().map(|lease| LeaseId::new(lease.id));
+        let ids = ids.filter(|id| !id.is_hub_election());
         Ok((ResponseHeader::from_etcd(response.header), ids.collect()))
     }
 

@@ -1,0 +1,202 @@
+//! Keeps a hub that was replaced, but has not noticed yet, from using its site's cluster.
+//!
+//! A write is sent, and a response or log batch is returned, only once the election has confirmed the hub
+//! up to that moment. A late confirmation is enough, so a slow etcd delays calls but does not fail them.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use futures_util::{StreamExt, TryStreamExt};
+use meridian_etcd_api::Service;
+use meridian_keyspace::{Fingerprint, KeyRange, Revision};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
+use parking_lot::Mutex;
+use tokio::{sync::watch, time::timeout};
+
+use crate::{
+    Call, CallClass, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply,
+    ResponseHeader, StreamCall, WatchError,
+    api::{AuthPolicy, PolicyRequest},
+};
+
+/// etcd's own timeout for a request while it has no leader.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// The period in which this hub is the elected one of its site. Clones share it.
+///
+/// Outside of a tenure nothing is checked: the hub then serves no client from its own cluster.
+#[derive(Clone, Default)]
+pub struct Tenure(Arc<Mutex<Option<watch::Sender<Instant>>>>);
+
+impl Tenure {
+    /// Starts or extends the tenure.
+    pub fn extend(&self, valid_until: Instant) {
+        self.0.lock().get_or_insert_with(|| watch::Sender::new(valid_until)).send_replace(valid_until);
+    }
+
+    /// Ends the tenure, and fails the calls that wait for a confirmation.
+    pub fn end(&self) {
+        if let Some(valid_until) = self.0.lock().take() {
+            valid_until.send_modify(|until| *until = Instant::now().min(*until));
+        }
+    }
+
+    /// Wraps the site's cluster.
+    pub fn guard<H: ?Sized>(&self, home: Arc<H>) -> Arc<GuardedHome<H>> {
+        Arc::new(GuardedHome { home, tenure: self.clone() })
+    }
+
+    fn validity(&self) -> Validity {
+        Validity(self.0.lock().as_ref().map(watch::Sender::subscribe))
+    }
+}
+
+/// The validity of the tenure in which a call started.
+struct Validity(Option<watch::Receiver<Instant>>);
+
+impl Validity {
+    fn has_lapsed(&self) -> bool {
+        self.0.as_ref().is_some_and(|until| *until.borrow() <= Instant::now())
+    }
+
+    /// Waits for proof that no other hub was elected up to now.
+    async fn confirm(&mut self) -> bool {
+        let (now, Some(until)) = (Instant::now(), &mut self.0) else {
+            return true;
+        };
+        let confirmed = timeout(CONFIRMATION_TIMEOUT, until.wait_for(|until| *until > now));
+        confirmed.await.is_ok_and(|result| result.is_ok())
+    }
+}
+
+/// A cluster that is checked against a [`Tenure`].
+pub struct GuardedHome<H: ?Sized> {
+    home: Arc<H>,
+    tenure: Tenure,
+}
+
+#[async_trait]
+impl<H: Home + ?Sized> Home for GuardedHome<H> {
+    fn describe(&self) -> HomeStatus {
+        self.home.describe()
+    }
+
+    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        // Operators need these most when etcd has no quorum.
+        if matches!(call.method.service(), Service::Cluster | Service::Maintenance) {
+            return self.home.unary(call).await;
+        }
+        let mut validity = self.tenure.validity();
+        if validity.has_lapsed()
+            && matches!(CallClass::of(&call), CallClass::Writes | CallClass::Waits)
+            && !validity.confirm().await
+        {
+            return Err(CallError::no_connection());
+        }
+        let reply = self.home.unary(call).await?;
+        validity.confirm().await.then_some(reply).ok_or_else(CallError::connection_lost)
+    }
+
+    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
+        self.home.stream(call).await
+    }
+
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        let mut validity = self.tenure.validity();
+        let header = self.home.read_index(kind).await?;
+        validity.confirm().await.then_some(header).ok_or_else(CallError::connection_lost)
+    }
+
+    async fn watch_range(&self, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+        self.home.watch_range(range, from).await
+    }
+
+    async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        self.home.auth_policy(request).await
+    }
+
+    async fn auth_enabled(&self) -> Result<bool, CallError> {
+        self.home.auth_enabled().await
+    }
+}
+
+#[async_trait]
+impl<H: Log + ?Sized> Log for GuardedHome<H> {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        self.home.snapshot().await
+    }
+
+    async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
+        let tenure = self.tenure.clone();
+        let confirm = move |batch| {
+            let mut validity = tenure.validity();
+            let error = || LogError::Unavailable("this hub's election is not confirmed".to_owned());
+            async move { validity.confirm().await.then_some(batch).ok_or_else(error) }
+        };
+        Ok(self.home.follow(from, epoch).await?.and_then(confirm).boxed())
+    }
+
+    async fn has_lost(&self, write: &Fingerprint) -> Result<bool, LogError> {
+        self.home.has_lost(write).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures_util::FutureExt;
+    use tokio::sync::Semaphore;
+
+    use super::*;
+    use crate::{Method, Outcome};
+
+    /// Responds to one call per permit.
+    struct SlowHome(Semaphore);
+
+    #[async_trait]
+    impl Home for SlowHome {
+        async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+            self.0.acquire().await.unwrap().forget();
+            Ok(Reply { metadata: call.metadata, message: call.message })
+        }
+
+        async fn stream(&self, _: StreamCall) -> Result<Replies, CallError> {
+            Err(CallError::no_connection())
+        }
+
+        async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
+            Ok(ResponseHeader::default())
+        }
+
+        async fn auth_enabled(&self) -> Result<bool, CallError> {
+            Ok(false)
+        }
+    }
+
+    #[tokio::test]
+    async fn calls_wait_for_a_confirmation_and_fail_if_the_hub_was_replaced() {
+        for is_replaced in [false, true] {
+            let (tenure, far) = (Tenure::default(), Instant::now() + Duration::from_secs(3600));
+            let guarded = tenure.guard(Arc::new(SlowHome(Semaphore::new(0))));
+            let put = || guarded.unary(Call::new(Method::KvPut, Bytes::new()));
+            let (mut sent, mut unsent, mut read) = (put(), put(), guarded.read_index(ReadIndex::Node));
+            tenure.extend(far);
+            assert!((&mut sent).now_or_never().is_none());
+            tenure.extend(Instant::now());
+            guarded.home.0.add_permits(2);
+            assert!((&mut sent).now_or_never().is_none() && (&mut unsent).now_or_never().is_none());
+            assert!((&mut read).now_or_never().is_none());
+            assert_eq!(guarded.home.0.available_permits(), 1);
+            if is_replaced {
+                tenure.end();
+            }
+            tenure.extend(far);
+            let outcomes = [sent.await.err(), unsent.await.err(), read.await.err()].map(|error| Some(error?.outcome));
+            let failed = [Outcome::Unknown, Outcome::NotSent, Outcome::Unknown];
+            assert_eq!(outcomes, failed.map(|outcome| is_replaced.then_some(outcome)));
+        }
+    }
+}

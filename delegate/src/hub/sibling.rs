@@ -1,0 +1,92 @@
+//! Requests between the hubs of one site. A request is a string, and its response a stream of strings.
+
+use std::sync::{Arc, OnceLock};
+
+use futures_util::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
+use tokio::sync::Semaphore;
+
+use crate::{
+    link::{Link, RecvStream, SendStream, StreamError, StreamKind},
+    local::LocalNode,
+    name::NodeName,
+    serve::REQUEST_TIMEOUT,
+};
+
+/// Each sibling has one permanent request, and those of its operators.
+const REQUESTS_MAX: usize = 64;
+
+/// Responds to a request from another hub of the site.
+pub type SiblingHandler = Arc<dyn Fn(String) -> BoxStream<'static, String> + Send + Sync>;
+
+/// A link to a hub of the same site.
+#[derive(Clone)]
+pub struct Sibling {
+    link: Link,
+    instance: u64,
+}
+
+impl Sibling {
+    pub(super) async fn connect(local: &LocalNode, address: &str) -> Option<Self> {
+        let link = local.endpoint.connect_hub(address).await.ok()?;
+        let mut response = link.query(StreamKind::Instance).await.ok()?;
+        let instance = response.message_within(REQUEST_TIMEOUT).await.ok()?;
+        is_sibling(local, &link).then_some(Self { link, instance })
+    }
+
+    /// The name in its certificate.
+    pub fn name(&self) -> &NodeName {
+        self.link.peer()
+    }
+
+    /// The random number that identifies its process.
+    pub fn instance(&self) -> u64 {
+        self.instance
+    }
+
+    /// Sends a request. The caller sets the timeout.
+    pub async fn request(&self, request: String) -> Result<BoxStream<'static, Result<String, StreamError>>, StreamError> {
+        let (mut send, recv) = self.link.open(StreamKind::Sibling).await?;
+        send.finish_with(&request).await?;
+        let lines = stream::try_unfold(recv, |mut recv| async move {
+            let frame = recv.frame().await?;
+            Ok(frame.map(|frame| (String::from_utf8_lossy(&frame).into_owned(), recv)))
+        });
+        Ok(lines.boxed())
+    }
+}
+
+/// Siblings relay operator commands, so they need the same rights as this hub.
+fn is_sibling(local: &LocalNode, link: &Link) -> bool {
+    link.peer_is_hub() && link.peer().region == local.me.region && !link.peer_identity().scope.is_restricted()
+}
+
+pub(super) struct SiblingServer {
+    pub(super) handler: OnceLock<SiblingHandler>,
+    slots: Semaphore,
+}
+
+impl Default for SiblingServer {
+    fn default() -> Self {
+        Self { handler: OnceLock::new(), slots: Semaphore::new(REQUESTS_MAX) }
+    }
+}
+
+impl SiblingServer {
+    pub(super) async fn serve(&self, local: &LocalNode, link: &Link, mut send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
+        let handler = self.handler.get().filter(|_| is_sibling(local, link));
+        // Dropping the stream rejects it.
+        let (Some(handler), Ok(_slot)) = (handler, self.slots.try_acquire()) else {
+            return Ok(());
+        };
+        let request = recv.message_within(REQUEST_TIMEOUT).await?;
+        let mut lines = handler(request).take_until(Box::pin(send.stopped()));
+        while let Some(line) = lines.next().await {
+            send.frame(line.into()).await?;
+        }
+        send.finish();
+        Ok(())
+    }
+}

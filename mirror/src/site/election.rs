@@ -1,0 +1,204 @@
+//! Elects one of a site's hubs through the site's own etcd cluster (decision 0014).
+//!
+//! A standby must not get revisions of its own, so the election uses only leases without keys. The ticket
+//! is stored in a lease's TTL.
+
+mod machine;
+#[cfg(test)]
+mod simulation;
+
+use std::time::{Duration, Instant};
+
+use aws_lc_rs::digest;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use meridian_home::{
+    CallError, EtcdError, Outcome, ReadIndex,
+    cluster::{Cluster, is_lease_present},
+};
+use meridian_keyspace::{LeaseId, Revision};
+use tokio::time::{sleep, sleep_until, timeout};
+
+use self::machine::{Command, Lease, Machine, Ticket};
+use super::record::with_timeout;
+use crate::Standby;
+
+pub use machine::{Candidacy, ElectionRole};
+
+/// Tickets are below this number. The lease ids from it on are for election leases, the others for tokens.
+const TICKETS: u32 = 1 << 31;
+
+/// Added to the ticket, so that the lease never expires.
+const TTL_BASE_S: i64 = 1_000_000_000;
+
+/// A successor that starts later than this waits as it would after a crash.
+const TOKEN_TTL_S: i64 = 600;
+
+/// Every second read also renews the lease.
+const RENEW_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A read without a response is repeated at the next member after this time.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One hub's part in the election of its site.
+pub struct Election {
+    region: String,
+    members: Vec<Cluster>,
+    /// The index of the member that responded last.
+    member: usize,
+    machine: Machine,
+    started: Instant,
+    next_read: Instant,
+    next_renewal: Instant,
+    revision: Revision,
+}
+
+struct Reading {
+    member: usize,
+    sent: Instant,
+    revision: Revision,
+    id: LeaseId,
+    lease: Option<Lease>,
+}
+
+impl Election {
+    /// Prepares the election in `local`, the cluster of the site in `region`.
+    pub fn new(region: &str, local: &Standby) -> Self {
+        let now = Instant::now();
+        Self {
+            region: region.to_owned(),
+            members: local.members.clone(),
+            member: 0,
+            machine: Machine::default(),
+            started: now,
+            next_read: now,
+            next_renewal: now,
+            revision: Revision::ZERO,
+        }
+    }
+
+    /// This hub's role after the last step.
+    pub fn role(&self) -> ElectionRole {
+        self.machine.role()
+    }
+
+    /// The time until which this hub may serve, if its role allows that. It is in the past while etcd is slow.
+    pub fn valid_until(&self) -> Option<Instant> {
+        Some(self.started + self.machine.valid_until()?)
+    }
+
+    /// The cluster's revision at the last step.
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Waits until the next read is due, reads the lease, and claims it if it is vacant. Cancel-safe.
+    pub async fn step(&mut self, candidacy: Candidacy) -> Result<(), CallError> {
+        sleep_until(self.next_read.into()).await;
+        self.next_read = Instant::now() + HEDGE_DELAY;
+        let reading = with_timeout(self.read_from_any()).await?;
+        (self.member, self.revision) = (reading.member, reading.revision);
+        if self.renews_at(reading.sent) {
+            self.next_renewal = reading.sent + RENEW_INTERVAL;
+        }
+        let times = (reading.sent - self.started, self.started.elapsed());
+        let command = self.machine.observe(times, reading.lease, candidacy, new_ticket());
+        self.next_read = self.started + self.machine.next_read();
+        let Some(command) = command else {
+            return Ok(());
+        };
+        match with_timeout(self.perform(command, reading.id)).await {
+            Ok(()) => self.next_read = Instant::now(),
+            Err(error) if is_lease_present(&error) => {}
+            Err(error) if error.is(EtcdError::NO_SPACE) => self.machine.reject_as_full(self.started.elapsed(), candidacy),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Lets a successor start at once. This hub must have stopped serving.
+    pub async fn resign(&mut self) {
+        if let Some(ticket) = self.machine.resign() {
+            let grant = self.members[self.member].lease_grant(LeaseId::for_hub_election(ticket), TOKEN_TTL_S);
+            // Without the token, the successor proceeds as after a crash.
+            let _ = timeout(RELEASE_TIMEOUT, grant).await;
+        }
+    }
+
+    fn renews_at(&self, time: Instant) -> bool {
+        self.machine.has_ticket() && time >= self.next_renewal
+    }
+
+    async fn perform(&mut self, mut command: Command, id: LeaseId) -> Result<(), CallError> {
+        let member = &self.members[self.member];
+        loop {
+            command = match command {
+                Command::TakeToken(ticket) => match member.lease_revoke(LeaseId::for_hub_election(ticket)).await? {
+                    true => self.machine.inherit(new_ticket()),
+                    false => return Ok(()),
+                },
+                Command::Replace(ticket) => member.lease_revoke(id).await.map(|_| Command::Grant(ticket))?,
+                Command::Grant(ticket) => return member.lease_grant(id, TTL_BASE_S + i64::from(ticket)).await.map(drop),
+            };
+        }
+    }
+
+    /// Returns the first response. Earlier attempts continue, because the cluster may only be slow.
+    async fn read_from_any(&self) -> Result<Reading, CallError> {
+        let (mut attempts, mut member, mut failures) = (FuturesUnordered::new(), self.member, 0);
+        loop {
+            attempts.push(self.read(member));
+            member = (member + 1) % self.members.len();
+            tokio::select! {
+                biased;
+                Some(result) = attempts.next() => {
+                    failures += 1;
+                    if result.is_ok() || failures == self.members.len() {
+                        return result;
+                    }
+                }
+                () = sleep(HEDGE_DELAY) => {}
+            }
+        }
+    }
+
+    /// etcd's leader answers lease lookups from its memory. The read index makes the lookup linearizable:
+    /// it proves that this leader was still current after `sent`.
+    async fn read(&self, member: usize) -> Result<Reading, CallError> {
+        let (cluster, sent) = (&self.members[member], Instant::now());
+        let index = cluster.home().read_index(ReadIndex::Node).await?;
+        let id = lease_id(&self.region, index.cluster_id);
+        if self.renews_at(sent) {
+            cluster.lease_keep_alive(&[id]).await?;
+        }
+        let mut lease = None;
+        if let Some(state) = cluster.lease_time_to_live(id, false).await? {
+            if state.header.raft_term != index.raft_term {
+                return Err(CallError::etcd(EtcdError::LEADER_CHANGED, Outcome::Rejected));
+            }
+            let ticket = state.granted_ttl.wrapping_sub(TTL_BASE_S) as u32 % TICKETS;
+            let token = cluster.lease_time_to_live(LeaseId::for_hub_election(ticket), false);
+            lease = Some(Lease {
+                ticket,
+                // etcd rounds the remaining time down to seconds.
+                is_idle: state.granted_ttl.saturating_sub(state.remaining_ttl) > 1,
+                is_released: !self.machine.has_ticket() && token.await?.is_some(),
+            });
+        }
+        Ok(Reading { member, sent, revision: index.revision, id, lease })
+    }
+}
+
+fn new_ticket() -> Ticket {
+    let mut bytes = [0; 4];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system provides random numbers");
+    u32::from_be_bytes(bytes) % TICKETS
+}
+
+/// Differs between clusters, so that a lease that was copied from another site has no effect.
+fn lease_id(region: &str, cluster_id: u64) -> LeaseId {
+    let hash = digest::digest(&digest::SHA256, format!("{region}/{cluster_id:x}").as_bytes());
+    let first = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
+    LeaseId::for_hub_election(TICKETS | u32::from_be_bytes(*first))
+}

@@ -1,0 +1,200 @@
+//! The state machine of a hub election. It has no I/O; times are durations on this hub's monotonic clock.
+//!
+//! etcd stores one ticket, and no ticket is stored twice. A hub that reads its own ticket is elected for
+//! [`VALIDITY`], counted from when it sent the read. A hub that stores a new ticket first waits for the
+//! validity of all earlier ones to end. Everything else here affects only how soon a hub is elected.
+
+use std::time::Duration;
+
+/// How long one read confirms the elected hub. Two reads in a row may be lost.
+pub(super) const VALIDITY: Duration = Duration::from_millis(500);
+
+/// [`VALIDITY`], on a clock that runs up to 10 % faster than the predecessor's.
+const TAKEOVER_DELAY: Duration = Duration::from_millis(550);
+
+const READ_INTERVAL: Duration = Duration::from_millis(150);
+
+/// A gap of this length between responses means that etcd or this hub has stalled. The elected hub then
+/// gets the same time to renew its lease.
+const STALL: Duration = Duration::from_millis(500);
+
+/// etcd logs a warning for each grant that it rejects.
+const FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A random number that identifies one claim.
+pub(super) type Ticket = u32;
+
+/// The election lease, from a linearizable read.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lease {
+    pub(super) ticket: Ticket,
+    /// It was not renewed for a second.
+    pub(super) is_idle: bool,
+    /// Its holder has resigned and left a release token.
+    pub(super) is_released: bool,
+}
+
+/// The conditions under which a hub takes part in the election.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Candidacy {
+    /// How long other hubs have precedence after the site has lost its elected hub.
+    pub delay: Duration,
+    /// Whether this hub serves if etcd is too full to grant the lease.
+    pub is_fallback: bool,
+}
+
+/// A hub's role in the election.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ElectionRole {
+    /// Another hub is elected, or none is.
+    #[default]
+    Waiting,
+    /// This hub has stored its ticket and waits for its predecessor's validity to end.
+    Candidate,
+    /// This hub was elected and has seen no successor.
+    Elected,
+    /// etcd is full, so no hub can be elected. This one serves without a guarantee that no other does.
+    Fallback,
+}
+
+/// What the hub must send to etcd, at most once, before its next read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Command {
+    /// Grant the lease with this ticket.
+    Grant(Ticket),
+    /// Revoke the lease, then grant it with this ticket.
+    Replace(Ticket),
+    /// Revoke this ticket's release token. If it existed, call [`Machine::inherit`].
+    TakeToken(Ticket),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Machine {
+    role: ElectionRole,
+    /// The ticket of this hub's latest claim.
+    ticket: Option<Ticket>,
+    /// Reads that are sent from this time on confirm the hub. Set when it first reads its ticket.
+    ready_at: Option<Duration>,
+    /// No other hub is elected before this time.
+    exclusive_until: Duration,
+    /// When the last successful read was sent, and when its response arrived.
+    last_read: Option<(Duration, Duration)>,
+    /// Since when the lease has been absent, idle or released.
+    vacant_since: Option<Duration>,
+    stall_ends: Duration,
+    next_grant: Duration,
+}
+
+impl Machine {
+    pub(super) fn role(&self) -> ElectionRole {
+        self.role
+    }
+
+    /// Whether this hub must renew the lease.
+    pub(super) fn has_ticket(&self) -> bool {
+        self.ticket.is_some()
+    }
+
+    /// The time until which this hub may serve. It can be in the past.
+    pub(super) fn valid_until(&self) -> Option<Duration> {
+        match self.role {
+            ElectionRole::Waiting | ElectionRole::Candidate => None,
+            ElectionRole::Elected => Some(self.exclusive_until),
+            ElectionRole::Fallback => Some(self.last_sent() + VALIDITY),
+        }
+    }
+
+    pub(super) fn next_read(&self) -> Duration {
+        let regular = self.last_sent() + READ_INTERVAL;
+        let ready_at = self.ready_at.filter(|at| *at > self.last_sent());
+        ready_at.map_or(regular, |at| at.min(regular))
+    }
+
+    fn last_sent(&self) -> Duration {
+        self.last_read.unwrap_or_default().0
+    }
+
+    /// Handles the response to a read that was `sent` after the previous response. `unused` is a new ticket.
+    pub(super) fn observe(
+        &mut self,
+        (sent, now): (Duration, Duration),
+        lease: Option<Lease>,
+        candidacy: Candidacy,
+        unused: Ticket,
+    ) -> Option<Command> {
+        let previous = self.last_read.replace((sent, now));
+        if previous.is_some_and(|(_, received)| now >= received + STALL) {
+            self.stall_ends = now + STALL;
+        }
+        let vacant_since = self.vacant_since.take().unwrap_or(now);
+        let may_claim = now >= vacant_since + candidacy.delay;
+        let Some(lease) = lease else {
+            self.vacant_since = Some(vacant_since);
+            let keeps_role = match self.role {
+                ElectionRole::Fallback => candidacy.is_fallback,
+                _ => now < self.exclusive_until,
+            };
+            if !keeps_role {
+                self.role = ElectionRole::Waiting;
+            }
+            // The lease is also absent for a moment while another hub replaces it.
+            let is_vacant = previous.is_none() || now > vacant_since;
+            let grants = (self.has_ticket() || may_claim && is_vacant) && now >= self.next_grant;
+            return grants.then(|| Command::Grant(self.claim(unused)));
+        };
+        if self.ticket == Some(lease.ticket) {
+            self.confirm(sent, now);
+            return None;
+        }
+        self.resign();
+        self.vacant_since = (lease.is_idle || lease.is_released).then_some(vacant_since);
+        if may_claim && lease.is_released {
+            return Some(Command::TakeToken(lease.ticket));
+        }
+        let replaces = may_claim && lease.is_idle && now >= self.stall_ends;
+        replaces.then(|| Command::Replace(self.claim(unused)))
+    }
+
+    fn confirm(&mut self, sent: Duration, now: Duration) {
+        // While this hub is still exclusive, no ticket that was stored in between can have become valid.
+        let ready_at = match now < self.exclusive_until {
+            true => sent,
+            false => now + TAKEOVER_DELAY,
+        };
+        self.role = ElectionRole::Candidate;
+        if sent >= *self.ready_at.get_or_insert(ready_at) {
+            (self.role, self.exclusive_until) = (ElectionRole::Elected, sent + VALIDITY);
+        }
+    }
+
+    fn claim(&mut self, unused: Ticket) -> Ticket {
+        (self.ticket, self.ready_at) = (Some(unused), None);
+        if self.role == ElectionRole::Waiting {
+            self.role = ElectionRole::Candidate;
+        }
+        unused
+    }
+
+    /// This hub has revoked the release token, so the last read confirms it in place of its predecessor.
+    pub(super) fn inherit(&mut self, unused: Ticket) -> Command {
+        self.exclusive_until = self.last_sent() + VALIDITY;
+        Command::Replace(self.claim(unused))
+    }
+
+    /// etcd has rejected a grant because it is full.
+    pub(super) fn reject_as_full(&mut self, now: Duration, candidacy: Candidacy) {
+        self.resign();
+        self.next_grant = now + FULL_RETRY_DELAY;
+        if candidacy.is_fallback {
+            self.role = ElectionRole::Fallback;
+        }
+    }
+
+    /// Gives up the ticket. Returns it if the hub may grant its release token, once.
+    pub(super) fn resign(&mut self) -> Option<Ticket> {
+        let was_elected = std::mem::take(&mut self.role) == ElectionRole::Elected;
+        let was_confirmed = self.ready_at.take().is_some();
+        self.exclusive_until = Duration::ZERO;
+        self.ticket.take().filter(|_| was_elected && was_confirmed)
+    }
+}

@@ -1,0 +1,110 @@
+//! Copies the elected hub's state directory to the site's other hubs, so that each can succeed it.
+
+use std::{path::PathBuf, time::SystemTime};
+
+use meridian_revlog::topology::{Topology, Trust};
+use serde::{Deserialize, Serialize};
+use tokio::fs;
+
+use super::{
+    context::SiteConfig,
+    state::{self, Contents, StateError, StateFile},
+    verification,
+};
+
+/// The contents of a state directory, for transfer to another hub.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StateCopy {
+    site: Contents,
+    verification: Option<String>,
+}
+
+/// A hub's `move.state_dir`. It must not be changed through this type while the site's driver runs.
+#[derive(Clone, Debug)]
+pub struct StateDir {
+    path: PathBuf,
+    trust: Trust,
+}
+
+impl StateDir {
+    /// Refers to the directory in `config`.
+    pub fn new(config: &SiteConfig) -> Self {
+        Self { path: config.state_dir.clone(), trust: config.trust.clone() }
+    }
+
+    /// Reads the stored topology record. Creates the directory if it is missing.
+    pub async fn record(&self) -> Result<Option<Topology>, StateError> {
+        Ok(self.open().await?.get().record)
+    }
+
+    /// Stores `record` unless the directory has a newer one.
+    pub async fn save_record(&self, record: Topology) -> Result<(), StateError> {
+        self.open().await?.save_record(record).await
+    }
+
+    /// When the files of a [`StateCopy`] last changed.
+    pub async fn modified(&self) -> Option<SystemTime> {
+        // They are replaced by renaming, which changes the directory.
+        fs::metadata(&self.path).await.ok()?.modified().ok()
+    }
+
+    /// Reads the directory.
+    pub async fn export(&self) -> Result<StateCopy, StateError> {
+        Ok(StateCopy {
+            site: self.open().await?.get(),
+            verification: fs::read_to_string(self.path.join(verification::FILE)).await.ok(),
+        })
+    }
+
+    /// Stores the elected hub's state. The epoch changes only with an authentic record, and never decreases.
+    pub async fn import(&self, copy: StateCopy) -> Result<(), StateError> {
+        let (file, site) = (self.open().await?, copy.site);
+        if let Some(record) = site.record.and_then(|record| self.trust.read_state(record)) {
+            file.save_record(record).await?;
+        }
+        file.update(move |own| {
+            own.promoted = own.promoted.max(site.promoted.min(own.epoch));
+            (own.unheld, own.mismatch) = (site.unheld, site.mismatch);
+        })
+        .await?;
+        let Some(text) = copy.verification else {
+            return Ok(());
+        };
+        let path = self.path.join(verification::FILE);
+        fs::write(&path, text).await.map_err(|error| StateError::Io(path, error))
+    }
+
+    async fn open(&self) -> Result<StateFile, StateError> {
+        let path = self.path.clone();
+        let opened = tokio::task::spawn_blocking(move || StateFile::open(&path)).await;
+        let file = opened.map_err(|error| StateError::Io(self.path.join(state::FILE), error.into()))??;
+        file.verify(&self.trust);
+        Ok(file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_keyspace::Revision;
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn import_copies_the_state_but_never_lowers_the_epoch() {
+        let root = TempDir::new().unwrap();
+        let [elected, waiting] = ["a", "b"].map(|name| StateDir { path: root.path().join(name), trust: Trust::insecure() });
+        let first = Topology::first("us", Revision::new(1), 7, Default::default());
+        elected.save_record(first.clone()).await.unwrap();
+        let old = elected.export().await.unwrap();
+        elected.save_record(first.successor("eu", Revision::new(9), false)).await.unwrap();
+        let file = elected.open().await.unwrap();
+        let change = |state: &mut Contents| (state.promoted, state.unheld, state.mismatch) = (1, [(5, 9_000)].into(), Some("differs".into()));
+        file.update(change).await.unwrap();
+        waiting.import(elected.export().await.unwrap()).await.unwrap();
+        assert_eq!(waiting.open().await.unwrap().get(), file.get());
+        waiting.import(old).await.unwrap();
+        let state = waiting.open().await.unwrap().get();
+        assert_eq!((state.epoch, state.promoted), (2, 1));
+    }
+}
