@@ -132,8 +132,9 @@ pub(crate) async fn check_history(
         compare(&name, &follower.stop().await?, &truth)?;
     }
     let written: usize = all.iter().map(|report| report.acknowledged.len()).sum();
+    let unknown: usize = all.iter().map(|report| report.unknown.len()).sum();
     ensure!(
-        written == truth.len(),
+        (written..=written + unknown).contains(&truth.len()),
         "{written} writes were acknowledged, {} revisions were made",
         truth.len()
     );
