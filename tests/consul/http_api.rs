@@ -414,7 +414,7 @@ async fn trailing_slashes_are_significant() -> Result<()> {
 
 #[tokio::test]
 async fn durability_header_is_rejected_without_a_standby() -> Result<()> {
-    let (_cluster, gateway) = single("").await?;
+    let (_cluster, gateway) = single().await?;
     let consul = (gateway.consul.address, Method::PUT, "/v1/kv/k");
     let etcd = (gateway.gateway.client, Method::POST, "/v3/kv/put");
     for (address, method, path) in [consul, etcd] {
