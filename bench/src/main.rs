@@ -6,6 +6,7 @@
 )]
 
 mod delay;
+mod failover;
 mod gateway;
 mod grpc;
 mod load;
@@ -69,6 +70,8 @@ enum Command {
     Zookeeper(zookeeper::Options),
     /// Measure how switchovers and failovers affect clients.
     Move(moves::Options),
+    /// Compare synchronous mode and automatic failover with a stretched etcd cluster.
+    Failover(failover::Options),
     /// Send load to any running etcd endpoint without TLS.
     Load(workload::Options),
     /// Answer every gRPC call with a fixed response.
@@ -86,7 +89,7 @@ fn main() -> Result<()> {
         Command::Gateway(_) | Command::Query(_) | Command::Zookeeper(_) | Command::Load(_) => {
             Builder::new_current_thread()
         }
-        Command::Relay(_) | Command::Mirror(_) | Command::Move(_) | Command::Echo { .. } => {
+        Command::Relay(_) | Command::Mirror(_) | Command::Move(_) | Command::Failover(_) | Command::Echo { .. } => {
             Builder::new_multi_thread()
         }
     };
@@ -122,6 +125,7 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Zookeeper(options) => {
             zookeeper::run(options, cli.quick, &launcher()?, report).await?
         }
+        Command::Failover(options) => failover::run(options, cli.quick, &launcher()?, report).await?,
         Command::Load(options) => workload::run(options, report).await?,
         Command::Echo {
             listen,

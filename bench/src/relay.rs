@@ -347,14 +347,15 @@ impl Benchmark<'_> {
 
     /// Connects many subscribers to one delegate. They verify checksums but do not decode the log.
     async fn fan_out(&self) -> Result<()> {
-        const LINKS_PER_PORT: usize = 100;
+        // A node accepts only 16 links with the same name.
+        const LINKS_PER_NAME: usize = 10;
         let (hub, count) = (self.hub().await?, self.options.subscribers);
         let mut region = self.region("eu", hub.address, 1, 1).await?;
         let (address, from) = (
             region.servers[0].address.to_string(),
             self.home.client.revision().await? + 1,
         );
-        for first in (0..count).step_by(LINKS_PER_PORT) {
+        for first in (0..count).step_by(LINKS_PER_NAME) {
             let name = node_name("eu", first + 1);
             let endpoint = Arc::new(Endpoint::open(
                 None,
@@ -362,7 +363,7 @@ impl Benchmark<'_> {
                 &name,
                 &region.tasks,
             )?);
-            for _ in (first..count).take(LINKS_PER_PORT) {
+            for _ in (first..count).take(LINKS_PER_NAME) {
                 let link = endpoint.connect_node(&address, &node_name("eu", 0)).await?;
                 let (mut send, mut receive) = link.open(StreamKind::Log).await?;
                 send.message(&Subscribe {

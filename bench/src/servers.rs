@@ -21,7 +21,7 @@ use meridian_tests::{
 };
 use tempfile::TempDir;
 
-use crate::grpc::Client;
+use crate::{delay::DelayProxy, grpc::Client};
 
 /// Slow elections, because members and load share the cores, and room for millions of keys.
 const ETCD_FLAGS: &str = "--heartbeat-interval=250 --election-timeout=2500 --quota-backend-bytes=8589934592 --logger=zap --log-level=warn";
@@ -64,6 +64,19 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    async fn wait_for_leader(mut members: Vec<Server>) -> Result<Self> {
+        let mut leader = None;
+        for (n, Server { process, address }) in members.iter_mut().enumerate() {
+            process
+                .wait_ready(|| async { is_leader(*address).await.map(drop) })
+                .await?;
+            leader = leader.or(is_leader(*address).await?.then_some(n));
+        }
+        members.swap(0, leader.context("the cluster has no leader")?);
+        let client = Client::connect(members[0].address).await?;
+        Ok(Self { members, client })
+    }
+
     pub(crate) fn leader(&self) -> SocketAddr {
         self.members[0].address
     }
@@ -148,16 +161,24 @@ impl Launcher {
                 address: member.client,
             });
         }
-        let mut leader = None;
-        for (n, Server { process, address }) in members.iter_mut().enumerate() {
-            process
-                .wait_ready(|| async { is_leader(*address).await.map(drop) })
-                .await?;
-            leader = leader.or(is_leader(*address).await?.then_some(n));
+        Cluster::wait_for_leader(members).await
+    }
+
+    /// Starts three members that are `rtt` apart, with etcd's default timeouts. Also returns the WAN between them.
+    pub(crate) async fn stretched_cluster(&self, rtt: Duration) -> Result<(Cluster, Vec<DelayProxy>)> {
+        let (mut layout, listen) = (layout(3, &self.new_dir("cluster")?)?, ports::free::<3>()?);
+        let (mut members, mut wan) = (Vec::new(), Vec::new());
+        for (member, listen) in layout.iter_mut().zip(listen) {
+            let proxy = DelayProxy::start(listen, rtt)?;
+            member.peer_url = format!("http://{}", proxy.address());
+            wan.push(proxy);
         }
-        members.swap(0, leader.context("the cluster has no leader")?);
-        let client = Client::connect(members[0].address).await?;
-        Ok(Cluster { members, client })
+        for (member, listen) in layout.iter().zip(listen) {
+            let mut command = member.command(&self.etcd, &layout);
+            command.arg(format!("--listen-peer-urls=http://{listen}")).arg("--log-level=error");
+            members.push(Server { process: self.spawn("etcd", &mut command)?, address: member.client });
+        }
+        Ok((Cluster::wait_for_leader(members).await?, wan))
     }
 
     pub(crate) async fn grpc_proxy(&self, home: SocketAddr) -> Result<Server> {

@@ -23,6 +23,7 @@ use crate::{
         wire::{NOT_LEADING, SpoolHead, SpoolReply, SpoolRequest},
     },
     name::NodeName,
+    status::{NodeDocument, fetch_documents},
 };
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -59,6 +60,18 @@ impl PeerClient {
     /// Returns the home, reached through the hub.
     pub fn home(self: &Arc<Self>, tasks: &TaskGroup) -> Arc<dyn Home> {
         LinkHome::new(self.clone(), tasks)
+    }
+
+    /// Connects once to the hub at `address`. Returns its name and the status of its nodes, which is empty if
+    /// the hub accepts the link but not the request.
+    pub async fn probe(&self, address: &str) -> Result<(NodeName, Vec<NodeDocument>), String> {
+        let link = self.endpoint.connect_hub(address).await.map_err(|error| error.to_string())?;
+        let nodes = StreamError::within(CONNECT_TIMEOUT, fetch_documents(&link)).await;
+        // The rejection of our certificate arrives after the handshake.
+        if link.is_closed() {
+            return Err(link.closed().await.to_string());
+        }
+        Ok((link.peer().clone(), nodes.unwrap_or_default()))
     }
 
     /// Whether this client has a hub certificate.

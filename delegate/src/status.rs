@@ -88,6 +88,8 @@ pub struct PeerStatus {
     pub bytes_received: u64,
     /// Outgoing packets that were lost.
     pub lost_packets: u64,
+    /// The largest UDP payload that is known to reach the peer. `None` until it has been probed.
+    pub mtu: Option<u16>,
 }
 
 /// A region as seen by its hub.

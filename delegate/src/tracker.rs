@@ -10,6 +10,9 @@ use crate::{link::Link, metrics, status::PeerStatus, task};
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLES_PER_EXPORT: u32 = 10;
 
+/// The number of probes in which QUIC finds the MTU of an Ethernet path.
+const MTU_PROBES_MIN: u64 = 4;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Distance {
     Wan,
@@ -109,6 +112,7 @@ impl LinkTracker {
                 bytes_sent: stats.udp_tx.bytes,
                 bytes_received: stats.udp_rx.bytes,
                 lost_packets: stats.path.lost_packets,
+                mtu: (stats.path.sent_plpmtud_probes >= MTU_PROBES_MIN).then_some(stats.path.current_mtu),
             }
         };
         let open = self.0.lock().open.clone();

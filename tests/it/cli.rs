@@ -1,4 +1,4 @@
-//! `meridian status`, `meridian config check`, and errors at startup.
+//! `meridian status`, `meridian doctor`, `meridian config check`, and errors at startup.
 
 use std::{fs, net::TcpListener, process::Command};
 
@@ -7,6 +7,7 @@ use meridian_tests::{
     expect,
     gateway::{binary, run_cli},
     request,
+    sites::{Sites, SitesPlan},
     wait::{TIMEOUT, eventually},
     wan::Network,
     watching::{self, WatchStream},
@@ -225,4 +226,38 @@ fn error_names_a_busy_port() -> Result<()> {
         "{code:?} {text}"
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
+    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
+    let config = sites.site("eu").machine.file().display().to_string();
+    let doctor = |env: &[(&str, &str)], exit: i32, expected: &[[&str; 3]]| {
+        let (code, text) = run_cli(&["doctor", "--config", &config, "--output", "json"], env)?;
+        let report: Value = serde_json::from_str(&text)?;
+        let findings = report["findings"].as_array().context("no findings")?;
+        for [check, level, part] in expected {
+            let is_match = |found: &Value| found["check"] == *check && found["level"] == *level && found.to_string().contains(part);
+            ensure!(findings.iter().any(is_match), "no {check} {level} with {part:?}: {text}");
+        }
+        ensure!(code == Some(exit), "exit code {code:?}: {text}");
+        anyhow::Ok(())
+    };
+    let healthy = ["certificates", "clocks", "disk", "mtu", "versions", "health"].map(|check| [check, "ok", "us/hub-0"]);
+    eventually(TIMEOUT, "no errors", || async { doctor(&[], 0, &healthy) }).await?;
+
+    sites.site_mut("eu").machine.kill();
+    sites.site_mut("ap").machine.kill();
+    let _taken = std::net::UdpSocket::bind(sites.site("eu").listen)?;
+    let own_cluster = sites.site("eu").cluster.endpoints().join(",");
+    let env = [("MERIDIAN__MOVE__ARBITER__ENDPOINTS", own_cluster.as_str())];
+    let faults = [
+        ["health", "warning", "not running"],
+        ["ports", "error", "(hub.listen)"],
+        ["ports", "error", "(move.sites.ap)"],
+        ["arbiter", "error", "same cluster"],
+        ["configuration", "warning", "move.arbiter"],
+        ["certificates", "ok", "us/hub-0"],
+    ];
+    eventually(TIMEOUT, "all faults are found", || async { doctor(&env, 1, &faults) }).await
 }

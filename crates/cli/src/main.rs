@@ -2,6 +2,7 @@
 
 mod command;
 mod dev;
+mod doctor;
 mod logging;
 mod mirror;
 mod moving;
@@ -61,6 +62,8 @@ enum Command {
     /// Check configuration files
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Check a node and its peers, and suggest fixes
+    Doctor(doctor::Options),
     /// Show the status of a running node
     Status(status::Options),
     /// Create, monitor, verify or promote a standby cluster
@@ -93,6 +96,7 @@ fn main() -> ExitCode {
     let exit = match command {
         Command::Run(options) => run::execute(&options),
         Command::Dev(options) => dev::execute(options),
+        Command::Doctor(options) => block_on(async |tasks| doctor::run(&options, tasks).await),
         Command::Pki(options) => pki::execute(options),
         Command::Config(ConfigCommand::Check { file }) => with_config(&file, async |conf, _| {
             report(conf.effective.trim_end(), conf.effective.parse::<toml::Table>()?);

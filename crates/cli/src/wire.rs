@@ -41,7 +41,7 @@ use self::config::{
 pub(crate) use config::{home_login, trust};
 pub(crate) use consul::{ConsulPlan, ConsulPorts};
 pub(crate) use gateway::{EtcdPlan, Gateway, GatewayPlan, GatewayView};
-pub(crate) use home_client::HomeClient;
+pub(crate) use home_client::{HomeClient, peer_client};
 pub(crate) use listener::named;
 pub(crate) use mirror::{MirrorPlan, MirrorView, mirror_config};
 pub(crate) use moves::{MoveView, NO_HASHKV};
@@ -299,6 +299,7 @@ pub(crate) async fn start_node(
             .map_or(READY_STALENESS, |gateway| gateway.replica.ready_staleness),
     };
     let gateway = Gateway::start(plan, upstream, root)?;
+    gateway.view().host.start(conf, root);
     let access = listener::admin_access(&conf.admin)?;
     // Last, so that its first check covers all certificates.
     metrics.start_upkeep(root);

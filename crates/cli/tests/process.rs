@@ -414,3 +414,23 @@ fn status_explains_a_missing_hub() {
     stderr.read_to_string(&mut rest).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0), "{rest}");
 }
+
+#[test]
+fn offline_commands_print_one_json_document() {
+    let dir = TempDir::new().unwrap();
+    config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");
+    fs::write(dir.path().join("login"), "user:password").unwrap();
+    for (command, code, field) in [
+        ("--output json config check gateway.toml", 0, "/node/region"),
+        ("pki init --dir . -o json", 0, "/nodes/1/cert"),
+        ("pki issue --dir . --region ap --name a --json", 0, "/key"),
+        ("pki revoke --dir . ap/a.crt --output json", 0, "/crl"),
+        ("zookeeper digest login --output json", 0, "/super_digest"),
+        ("doctor --config login --output json", 2, "/findings/0/fix"),
+    ] {
+        let output = meridian().current_dir(&dir).args(command.split(' ')).output().unwrap();
+        check(&output, code, &[]);
+        let document: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert!(document.pointer(field).is_some_and(|value| value.is_string()), "{command}: {document}");
+    }
+}

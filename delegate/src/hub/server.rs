@@ -139,7 +139,7 @@ impl HubServer {
     ) -> Result<(), StreamError> {
         let link = control.link;
         let (node, address) = (link.peer(), link.remote_address());
-        let ControlBody::Hello(hello) = control.recv(REQUEST_TIMEOUT).await? else {
+        let ControlBody::Hello(mut hello) = control.recv(REQUEST_TIMEOUT).await? else {
             return Ok(());
         };
         if let Err(reason) = check_hello(&hello, node) {
@@ -165,6 +165,8 @@ impl HubServer {
             return Ok(());
         }
         tracing::info!(%node, %address, "node joined");
+        // This hub may have been its region's delegate. It never joins itself, so the role must not be reserved for it.
+        hello.follows.take_if(|delegate| *delegate == self.local.me);
         let assignments = self.registry.lock().join(link, id, hello);
         self.run_session(control, id, assignments).await
     }

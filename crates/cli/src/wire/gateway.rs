@@ -36,6 +36,7 @@ use super::{
     upstream::LinkRtt,
     zookeeper::ZooKeeperPlan,
 };
+use crate::doctor::host::HostMonitor;
 use crate::status::all::{AllNodes, NodeResponse};
 
 /// Enough retries for the replica to load.
@@ -86,6 +87,7 @@ pub(crate) struct GatewayView {
     moving: Option<MoveView>,
     ready_staleness: Duration,
     started: Instant,
+    pub(super) host: HostMonitor,
     stopping: Arc<AtomicBool>,
 }
 
@@ -153,6 +155,7 @@ impl Gateway {
             moving,
             ready_staleness,
             started: Instant::now(),
+            host: HostMonitor::default(),
             stopping: Arc::default(),
         };
         if let Some(links) = &view.upstream.links {
@@ -361,6 +364,7 @@ impl GatewayView {
             not_ready,
             problems: self.problems(),
             listen: self.listen(),
+            host: self.host.report(),
             engine: self.engine.status(),
             connections: etcd.as_ref().map_or(0, |etcd| etcd.connections),
             frontend: etcd,

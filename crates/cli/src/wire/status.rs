@@ -34,6 +34,8 @@ pub(super) struct NodeStatus {
     pub(super) not_ready: Option<String>,
     /// What needs an operator's attention, whether or not the node is ready.
     pub(super) problems: Vec<String>,
+    /// The checks of this machine, for `meridian doctor`.
+    pub(super) host: crate::doctor::host::HostReport,
     /// The etcd frontend's address.
     pub(super) listen: Option<SocketAddr>,
     /// Open connections of etcd clients.

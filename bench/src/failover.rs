@@ -1,0 +1,262 @@
+//! Compares synchronous mode and automatic failover with one etcd cluster that is stretched over three regions.
+
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use meridian_testkit::wait::{TIMEOUT, eventually, within};
+use meridian_tests::{
+    sites::{REGIONS, Sites, SitesPlan},
+    wan::{Conditions, Gate},
+};
+use serde_json::Value;
+
+use crate::{
+    delay::DelayProxy,
+    grpc::Client,
+    load::{Schedule, Throughput},
+    measure::{CpuTimer, median},
+    report::{Goal, Report},
+    servers::{Cluster, Launcher, endpoints},
+    workload::{Dataset, Operation, Workload},
+};
+
+const STRETCHED: &str = "stretched etcd";
+const ASYNCHRONOUS: &str = "asynchronous";
+const PLACES: [&str; 2] = ["home region", "remote region"];
+const KEYS: u64 = 1000;
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The name, operation and number of clients of each load.
+const LOADS: [(&str, Operation, usize); 5] = [
+    ("serializable get", Operation::GetSerializable, 1),
+    ("linearizable get", Operation::GetLinearizable, 1),
+    ("put", Operation::Put, 1),
+    ("put", Operation::Put, 64),
+    ("put", Operation::Put, 512),
+];
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Round-trip time between any two regions, in milliseconds.
+    #[arg(long, default_value_t = 40)]
+    rtt: u64,
+}
+
+struct Benchmark<'a> {
+    launcher: &'a Launcher,
+    report: &'a Report,
+    rtt: Duration,
+    round: Duration,
+}
+
+/// Three sites in synchronous mode, and their arbiter.
+struct Deployment {
+    sites: Sites,
+    arbiter: Cluster,
+    _wan: Vec<DelayProxy>,
+}
+
+struct Sample {
+    load: Throughput,
+    cpu_us: f64,
+}
+
+pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
+    ensure!(
+        launcher.meridian == meridian_tests::gateway::binary(),
+        "this benchmark needs MERIDIAN_BIN instead of --meridian-bin"
+    );
+    let (round_ms, kills) = if quick { (500, 1) } else { (1500, 3) };
+    let benchmark = Benchmark {
+        launcher,
+        report,
+        rtt: Duration::from_millis(options.rtt),
+        round: Duration::from_millis(round_ms),
+    };
+    report.section("load", benchmark.load()).await;
+    report.section("kill", benchmark.kill(kills)).await;
+    Ok(())
+}
+
+impl Benchmark<'_> {
+    async fn load(&self) -> Result<()> {
+        let synchronous = self.measure_sites("synchronous", &self.deployment().await?.sites).await?;
+        let asynchronous = self.measure_sites(ASYNCHRONOUS, &self.sites(String::new()).await?).await?;
+        let (cluster, _wan) = self.launcher.stretched_cluster(self.rtt).await?;
+        let servers = [0, 1].map(|n| (cluster.members[n].address, cluster.members[n].process.id()));
+        let stretched = self.measure(STRETCHED, servers, async || Ok(())).await?;
+
+        for (n, (name, operation, clients, _)) in cases().enumerate() {
+            let systems = [("meridian", &synchronous[n]), (ASYNCHRONOUS, &asynchronous[n]), (STRETCHED, &stretched[n])];
+            let compare = |suffix: &str, unit, value: fn(&Sample) -> f64, goal| {
+                let values = systems.map(|(system, sample)| (system, value(sample)));
+                self.report.compare(format!("{name}{suffix}"), unit, values, goal);
+            };
+            let latency = |sample: &Sample| sample.load.latency_ms.p50;
+            let rate = |sample: &Sample| sample.load.per_second;
+            match (operation, clients) {
+                (Operation::Put, 1) => {
+                    let limit = latency(&asynchronous[n]) + milliseconds(self.rtt);
+                    compare(", p50", "ms", latency, Goal::AtMost(limit));
+                }
+                (Operation::Put, 64) => compare("", "/s", rate, Goal::AtLeastTimes(0.7, ASYNCHRONOUS)),
+                (Operation::Put, _) => compare("", "/s", rate, Goal::None),
+                _ => compare(", p50", "ms", latency, Goal::None),
+            }
+            if operation == Operation::GetSerializable {
+                compare(", CPU", "µs", |sample| sample.cpu_us, Goal::None);
+            }
+        }
+        Ok(())
+    }
+
+    async fn measure_sites(&self, system: &str, sites: &Sites) -> Result<Vec<Sample>> {
+        // The home's hub serves its region, because the emulator delays the links of all gateways.
+        let (hub, gateway) = (sites.site("us"), &sites.nodes[1]);
+        let servers = [
+            (address(&hub.endpoint())?, hub.machine.id()?),
+            (address(&gateway.endpoint())?, gateway.machine.id()?),
+        ];
+        let catch_up = async || sites.wait_for_revision(&REGIONS, sites.mark("us").await?).await;
+        self.measure(system, servers, catch_up).await
+    }
+
+    /// Measures all [`cases`]. `servers` has the address and process id for each of the [`PLACES`].
+    async fn measure(
+        &self,
+        system: &str,
+        servers: [(SocketAddr, u32); 2],
+        catch_up: impl AsyncFn() -> Result<()>,
+    ) -> Result<Vec<Sample>> {
+        let (data, mut samples) = (Dataset::new(KEYS), Vec::new());
+        data.fill(&Client::connect(servers[0].0).await?).await?;
+        for (name, operation, count, place) in cases() {
+            catch_up().await?;
+            let (address, pid) = servers[place];
+            let clients = Client::connect_many(address, count.min(8)).await?;
+            let mut workload = Workload::new(operation, data, &clients, count, &clients[0]).await?;
+            workload.run(Schedule::Count(count as u64)).await?;
+            let cpu = CpuTimer::start([pid])?;
+            let load = workload.run(Schedule::For(self.round)).await?;
+            self.report.detail(format!("{name}, {system}"), load);
+            samples.push(Sample { load, cpu_us: cpu.micros_per(load.operations)? });
+        }
+        Ok(samples)
+    }
+
+    async fn kill(&self, count: usize) -> Result<()> {
+        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        for _ in 0..count {
+            ours.push(self.kill_home().await?);
+            let (mut cluster, _wan) = self.launcher.stretched_cluster(self.rtt).await?;
+            let client = Client::connect(cluster.members[1].address).await?;
+            let killed = Instant::now();
+            cluster.members[0].process.kill();
+            theirs.push(first_write(&client, killed).await?);
+        }
+        let totals = Vec::from_iter(ours.iter().map(|parts| parts.iter().sum::<f64>()));
+        let systems = [("meridian", &totals), (STRETCHED, &theirs)];
+        for (name, values) in [
+            ("median", systems.map(|(system, ms)| (system, median(ms.iter().copied())))),
+            ("worst", systems.map(|(system, ms)| (system, ms.iter().copied().fold(0.0, f64::max)))),
+        ] {
+            self.report.compare(format!("kill to the first write, {name}"), "ms", values, Goal::AtMost(10_000.0));
+        }
+        let parts = ["until a standby starts the failover", "until it is the home", "until the write succeeds"];
+        for (n, part) in parts.iter().enumerate() {
+            let ms = median(ours.iter().map(|parts| parts[n]));
+            self.report.value(format!("... {part}, median"), "ms", ms, Goal::None);
+        }
+        Ok(())
+    }
+
+    /// Kills everything in the home region. Returns the milliseconds of detection, promotion and reconnection.
+    async fn kill_home(&self) -> Result<[f64; 3]> {
+        let Deployment { mut sites, mut arbiter, _wan } = self.deployment().await?;
+        let client = Client::connect(address(&sites.nodes[2].endpoint())?).await?;
+        Client::connect(address(&sites.site("us").endpoint())?).await?.put("bench/last", "x").await?;
+        let killed = Instant::now();
+        sites.site("us").gate(Gate::Blackhole);
+        sites.site_mut("us").machine.kill();
+        sites.site_mut("us").cluster.kill(0);
+        sites.nodes[0].machine.kill();
+        // The worst case: the arbiter's leader was in the home region.
+        arbiter.members[0].process.kill();
+
+        let takeover = async {
+            loop {
+                for site in &sites.sites[1..] {
+                    let status = site.status().await?;
+                    if status["stage"] == "leading" {
+                        return anyhow::Ok((milliseconds(killed.elapsed()), status));
+                    }
+                }
+                tokio::time::sleep(WRITE_INTERVAL / 2).await;
+            }
+        };
+        let both = async { tokio::try_join!(first_write(&client, killed), takeover) };
+        let result = within(TIMEOUT, "the failover", both).await.flatten();
+        let (written, (leading, status)) = result.with_context(|| sites.log_tails())?;
+        ensure!(client.get("bench/last").await?.count == 1, "an acknowledged write was lost");
+        let steps = &status["moving"]["steps"];
+        self.report.detail(format!("failover in {written:.0} ms"), steps);
+        let last = steps.as_array().and_then(|steps| steps.last()).unwrap_or(&Value::Null);
+        let promotion = last["elapsed_ms"].as_f64().context("the new home reports no failover")?;
+        let leading = leading.min(written);
+        Ok([leading - promotion, promotion, written - leading])
+    }
+
+    async fn deployment(&self) -> Result<Deployment> {
+        let (arbiter, mut wan) = self.launcher.stretched_cluster(self.rtt).await?;
+        let proxies = arbiter.addresses().map(|member| DelayProxy::start(member, self.rtt));
+        let proxies = proxies.collect::<Result<Vec<_>, _>>()?;
+        let urls = endpoints(proxies.iter().map(DelayProxy::address));
+        wan.extend(proxies);
+        let sites = self.sites(format!("durability = 'standby'\narbiter.{urls}")).await?;
+        eventually(TIMEOUT, "a standby is in sync", || async {
+            let status = sites.site("us").status().await?;
+            ensure!(status["failover"]["in_sync"].is_string(), "{status}");
+            anyhow::Ok(())
+        })
+        .await?;
+        Ok(Deployment { sites, arbiter, _wan: wan })
+    }
+
+    async fn sites(&self, move_lines: String) -> Result<Sites> {
+        let conditions = Conditions::half_of(self.rtt);
+        Sites::start(&SitesPlan { conditions, move_lines, ..SitesPlan::new(1) }).await
+    }
+}
+
+/// Returns each load for each index into [`PLACES`].
+fn cases() -> impl Iterator<Item = (String, Operation, usize, usize)> {
+    LOADS.into_iter().flat_map(|(name, operation, clients)| {
+        [0, 1].map(|place| (format!("{name}, {clients} in flight, {}", PLACES[place]), operation, clients, place))
+    })
+}
+
+/// Returns the milliseconds until a write succeeds. Attempts overlap, so that no client timeout affects the result.
+async fn first_write(client: &Client, since: Instant) -> Result<f64> {
+    let (mut ticks, mut attempts) = (tokio::time::interval(WRITE_INTERVAL), FuturesUnordered::new());
+    loop {
+        ensure!(since.elapsed() < TIMEOUT, "no write succeeded within {TIMEOUT:?}");
+        tokio::select! {
+            _ = ticks.tick() => attempts.push(client.put("bench/first", "x")),
+            Some(result) = attempts.next() => if result.is_ok() {
+                return Ok(milliseconds(since.elapsed()));
+            }
+        }
+    }
+}
+
+fn address(url: &str) -> Result<SocketAddr> {
+    Ok(url.trim_start_matches("http://").parse()?)
+}
+
+fn milliseconds(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}

@@ -1,0 +1,192 @@
+//! Connects to the hubs and etcd clusters of a configuration, as its node would.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use futures_util::future::join_all;
+use indicatif::HumanBytes;
+use meridian_conf::{Cluster, Conf};
+use meridian_home::{cluster::MemberStatus, remote::version};
+use meridian_runtime::TaskGroup;
+use rustix::net::sockopt;
+use tokio::net::{TcpStream, lookup_host};
+
+use super::{
+    finding::{Check, Finding, Level},
+    host::unix_ms,
+    peers::{MTU_FIX, Peers, etcd_bugs},
+};
+use crate::wire;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const MTU_MIN: u32 = 1280;
+
+/// Probes every hub, and adds the nodes that it reports to `peers`.
+pub(super) async fn hubs(conf: &Conf, is_stopped: bool, peers: &mut Peers, tasks: &TaskGroup) -> Vec<Finding> {
+    let mut hubs = Vec::new();
+    if let Some(uplink) = conf.roles.uplink() {
+        hubs.extend(uplink.hubs.iter().map(|hub| ("link.hubs".to_owned(), hub.to_string())));
+    }
+    for (region, addresses) in conf.roles.moving().iter().flat_map(|site| &site.sites) {
+        hubs.extend(addresses.iter().map(|hub| (format!("move.sites.{region}"), hub.to_string())));
+    }
+    let client = match conf.roles.link().map(|link| wire::peer_client(conf, link, tasks)) {
+        Some(Ok(client)) => client,
+        Some(Err(error)) => return vec![Check::Ports.rated(Level::Skipped, format!("cannot probe the hubs: {error}"), "Correct [link].")],
+        None => return Vec::new(),
+    };
+    let probes = hubs.iter().map(async |(_, address)| {
+        let started = unix_ms();
+        let result = client.probe(address).await;
+        (result, started..=unix_ms(), within(route_mtu(address)).await)
+    });
+    let mut findings = Vec::new();
+    // One address of its own site belongs to the stopped node.
+    let mut own_site = is_stopped.then(|| format!("move.sites.{}", conf.node.region));
+    for ((key, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
+        if let Ok(mtu) = mtu {
+            let message = format!("the route to {address} has an MTU of {mtu}");
+            findings.push(Check::Mtu.rated(Level::error_if(mtu < MTU_MIN), message, MTU_FIX));
+        }
+        let (hub, nodes) = match result {
+            Ok(response) => response,
+            Err(_) if own_site.take_if(|own| own == key).is_some() => continue,
+            Err(error) => {
+                findings.push(hub_error(format!("cannot connect to hub {address} ({key}): {error}")));
+                continue;
+            }
+        };
+        let is_misplaced = key.strip_prefix("move.sites.").is_some_and(|region| region != hub.region);
+        let message = format!("hub {hub} responds at {address} ({key})");
+        findings.push(Check::Ports.rated(Level::error_if(is_misplaced), message, "List each hub under its own region."));
+        if nodes.is_empty() {
+            let fix = "Run this on a node whose certificate is not restricted to key prefixes.";
+            findings.push(Check::Health.rated(Level::Skipped, format!("hub {hub} did not list its nodes"), fix));
+        }
+        for node in nodes {
+            let status = node.document.and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string()));
+            peers.add(node.node.to_string(), status, during.clone());
+        }
+    }
+    findings
+}
+
+fn hub_error(message: String) -> Finding {
+    match message.contains("certificate") {
+        true => Check::Certificates.error(message, "Use the same link.ca on both nodes. Renew expired or revoked certificates."),
+        false => Check::Ports.error(
+            message,
+            "Check that the hub runs, that its hub.listen covers this address, and that firewalls allow UDP packets of 1280 bytes.",
+        ),
+    }
+}
+
+/// Returns the kernel's path MTU. It sends nothing, so it also works if the MTU is too small for a link.
+async fn route_mtu(address: &str) -> Result<u32> {
+    let remote = lookup_host(address).await?.next().context("no address")?;
+    let any: IpAddr = if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.connect(remote)?;
+    Ok(if remote.is_ipv4() { sockopt::ip_mtu(&socket)? } else { sockopt::ipv6_mtu(&socket)? })
+}
+
+/// Probes the home, the standby and the arbiter.
+pub(super) async fn clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Finding> {
+    let roles = &conf.roles;
+    let clusters = [
+        (Check::Etcd, "home", roles.home()),
+        (Check::Etcd, "mirror.standby", roles.mirror().map(|mirror| &mirror.standby)),
+        (Check::Arbiter, "move.arbiter", roles.moving().and_then(|site| site.arbiter.as_ref())),
+    ];
+    let probes = clusters.map(async |(check, key, settings)| {
+        let mut findings = Vec::new();
+        let id = cluster(check, key, settings?, &mut findings, tasks).await;
+        Some((check, key, id, findings))
+    });
+    let (mut findings, mut ids) = (Vec::new(), Vec::new());
+    for (check, key, id, found) in join_all(probes).await.into_iter().flatten() {
+        findings.extend(found);
+        match id {
+            Ok(id) if ids.contains(&id) => {
+                findings.push(check.error(format!("[{key}] is the same cluster as [home]"), "Use a separate etcd cluster."));
+            }
+            Ok(id) => ids.push(id),
+            Err(error) => findings.push(check.error(
+                format!("cannot read from [{key}]: {error}"),
+                "Check the user and password, and that a majority of the members is running.",
+            )),
+        }
+    }
+    findings
+}
+
+/// Returns the cluster's id, if it serves linearizable reads.
+async fn cluster(check: Check, key: &str, settings: &Cluster, findings: &mut Vec<Finding>, tasks: &TaskGroup) -> Result<u64> {
+    let clients = wire::standby(settings, tasks)?;
+    let peer_ports = settings.peers.iter().flat_map(|peers| &peers.endpoints).map(async |url| {
+        match within(TcpStream::connect(url.address().to_string())).await {
+            Ok(_) => Check::Ports.ok(format!("{url} ({key}.peers) accepts connections")),
+            Err(error) => Check::Ports.warning(
+                format!("cannot connect to {url} ({key}.peers): {error}"),
+                "Allow TCP to etcd's peer port. Mirroring is slower without it.",
+            ),
+        }
+    });
+    let (statuses, read, members, peer_ports) = tokio::join!(
+        join_all(clients.members.iter().map(|member| within(member.status()))),
+        within(clients.cluster.read_index()),
+        within(clients.cluster.members_serializable()),
+        join_all(peer_ports),
+    );
+    findings.extend(peer_ports);
+    let mut id = None;
+    for (url, status) in settings.endpoints.iter().zip(statuses) {
+        match status {
+            Ok(status) if *id.get_or_insert(status.header.cluster_id) != status.header.cluster_id => {
+                findings.push(check.error(format!("{url} ({key}.endpoints) belongs to another cluster"), "List the members of one cluster."));
+            }
+            Ok(status) => findings.extend(member(check, &url.to_string(), &status)),
+            Err(error) => findings.push(check.error(
+                format!("cannot query {url} ({key}.endpoints): {error}"),
+                "Check that this member is running, and check the firewall and the TLS settings.",
+            )),
+        }
+    }
+    if let (Check::Arbiter, Ok(members)) = (check, members) {
+        let voters = members.iter().filter(|member| !member.is_learner).count();
+        let listed = settings.endpoints.len();
+        findings.push(check.rated(
+            Level::warning_if(voters.min(listed) < 3),
+            format!("voting members of the arbiter: {voters}, configured endpoints: {listed}"),
+            "Run three members in three places, and list all of them in move.arbiter.endpoints.",
+        ));
+    }
+    Ok(read?.cluster_id)
+}
+
+fn member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> {
+    let fix = "Check the member's log and `etcdctl alarm list`.";
+    let mut findings = Vec::from_iter(status.errors.iter().map(|error| check.error(format!("{url} reports: {error}"), fix)));
+    findings.push(check.ok(format!("{url} responds")));
+    findings.push(match status.version.parse().ok().and_then(version::warning) {
+        Some(bugs) => etcd_bugs(url, &bugs),
+        None => Check::Versions.ok(format!("{url} runs etcd {}", status.version)),
+    });
+    if let Some(quota) = status.db_quota {
+        let [used, total] = [status.db_size, quota].map(|bytes| HumanBytes(bytes.unsigned_abs()));
+        findings.push(Check::Disk.rated(
+            Level::warning_if(status.db_size > quota / 5 * 4),
+            format!("{url} uses {used} of its quota of {total}"),
+            "Compact and defragment the cluster, or raise --quota-backend-bytes.",
+        ));
+    }
+    findings
+}
+
+async fn within<T, E: Into<anyhow::Error>>(call: impl Future<Output = Result<T, E>>) -> Result<T> {
+    let result = tokio::time::timeout(TIMEOUT, call).await;
+    result.with_context(|| format!("no response within {TIMEOUT:?}"))?.map_err(Into::into)
+}
