@@ -35,7 +35,7 @@ use crate::{
     replica::ReplicaSource,
     serve::LogServer,
     site::SiteService,
-    status::{LinkRole, LinkStatus, NodeDocument, fetch_documents},
+    status::{LinkRole, LinkStatus, NodeDocument, fetch_documents, fetch_status},
     task,
 };
 
@@ -43,6 +43,9 @@ pub use self::rtt::{RttMonitor, RttTarget};
 
 /// Longer than the 2.5 s that the hub may need to collect all documents.
 const STATUS_ALL_TIMEOUT: Duration = Duration::from_millis(2800);
+
+/// Short, because the status page waits this long for every hub that is down.
+const STATUS_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings for a [`Node`].
 #[derive(Clone, Debug)]
@@ -232,6 +235,15 @@ impl Node {
                 hub.peer()
             )
         })
+    }
+
+    /// Fetches the status of the hub at `address` over a temporary link, whatever the hub's role.
+    pub async fn hub_status(&self, address: &str) -> Option<NodeDocument> {
+        let dial = self.state.local.endpoint.connect_hub(address);
+        let link = tokio::time::timeout(STATUS_DIAL_TIMEOUT, dial).await.ok()?.ok()?;
+        let document = fetch_status(link.clone()).await;
+        link.close("status received");
+        Some(document)
     }
 
     /// Returns the state of the links and the log.

@@ -1,5 +1,7 @@
 //! The link section of `meridian status`. Field names are part of the JSON output.
 
+use std::time::Duration;
+
 use prost::Message;
 use serde::Serialize;
 
@@ -7,6 +9,9 @@ use crate::{
     link::{Link, SendStream, StreamError, StreamKind},
     name::NodeName,
 };
+
+/// Time for a node to send its status. A request can wait for two collections, and nodes wait 2.8 s.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1250);
 
 /// A process's role in distributing the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -130,6 +135,8 @@ pub struct SnapshotProgress {
 pub struct NodeDocument {
     /// The node.
     pub node: NodeName,
+    /// Whether its certificate has the hub right.
+    pub is_hub: bool,
     /// The JSON document, or why it is missing.
     pub document: Result<String, String>,
 }
@@ -142,15 +149,18 @@ struct WireDocument {
     document: String,
     #[prost(string, optional, tag = "3")]
     error: Option<String>,
+    #[prost(bool, tag = "4")]
+    is_hub: bool,
 }
 
 pub(crate) async fn send_documents(
     mut send: SendStream,
     all: Vec<NodeDocument>,
 ) -> Result<(), StreamError> {
-    for NodeDocument { node, document } in all {
+    for NodeDocument { node, is_hub, document } in all {
         let message = WireDocument {
             node: Some(node),
+            is_hub,
             error: document.as_ref().err().cloned(),
             document: document.unwrap_or_default(),
         };
@@ -160,6 +170,19 @@ pub(crate) async fn send_documents(
     Ok(())
 }
 
+pub(crate) async fn fetch_status(link: Link) -> NodeDocument {
+    let fetching = async {
+        let frame = link.query(StreamKind::Status).await?.frame().await?;
+        Ok(String::from_utf8_lossy(&frame.ok_or(StreamError::Ended)?).into_owned())
+    };
+    let document = StreamError::within(STATUS_TIMEOUT, fetching).await;
+    NodeDocument {
+        node: link.peer().clone(),
+        is_hub: link.peer_is_hub(),
+        document: document.map_err(|error| error.to_string()),
+    }
+}
+
 pub(crate) async fn fetch_documents(hub: &Link) -> Result<Vec<NodeDocument>, StreamError> {
     let mut recv = hub.query(StreamKind::StatusAll).await?;
     let mut all = Vec::new();
@@ -167,6 +190,8 @@ pub(crate) async fn fetch_documents(hub: &Link) -> Result<Vec<NodeDocument>, Str
     while let Some(frame) = recv.frame().await? {
         let message = WireDocument::decode(frame)?;
         all.push(NodeDocument {
+            // Release 0.1 does not set the flag.
+            is_hub: message.is_hub || message.node.as_ref() == Some(hub.peer()),
             node: message.node.unwrap_or_default(),
             document: message.error.map_or(Ok(message.document), Err),
         });
@@ -185,15 +210,18 @@ mod tests {
         let documents = vec![
             NodeDocument {
                 node: node("eu", "gw-1"),
+                is_hub: false,
                 document: Ok("{}".to_owned()),
             },
             NodeDocument {
                 node: node("us", "hub-1"),
+                is_hub: true,
                 // A hub with a thousand links.
                 document: Ok("x".repeat(400 << 10)),
             },
             NodeDocument {
                 node: node("us", "hub-2"),
+                is_hub: true,
                 document: Err("no answer".to_owned()),
             },
         ];

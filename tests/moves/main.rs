@@ -14,6 +14,7 @@ mod hostile;
 mod hubs;
 mod leases;
 mod load;
+mod overview;
 mod safety;
 mod switchover;
 mod synchronous;

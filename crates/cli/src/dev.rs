@@ -184,6 +184,7 @@ fn welcome(dir: &std::path::Path, rtt: Duration, regions @ [us, eu, ap]: [&Regio
         let consul = region.view().consul();
         consul.expect("every dev region serves Consul").0
     });
+    let page = us.admin_address;
     let (dir, us, eu, ap) = (dir.display(), us.listen, eu.listen, ap.admin_address);
     format!(
         r#"One embedded home (NOT replicated: for development only), data in {dir}
@@ -196,6 +197,8 @@ fn welcome(dir: &std::path::Path, rtt: Duration, regions @ [us, eu, ap]: [&Regio
 {zookeeper}
 A mirror in ap keeps a standby at the same revisions, data in {dir}/standby.
 
+Status page: http://{page}/
+
 Try these in another terminal (Z3JlZXRpbmc= is `greeting` in base64):
 
   etcdctl --endpoints={us} put greeting hello
@@ -204,6 +207,7 @@ Try these in another terminal (Z3JlZXRpbmc= is `greeting` in base64):
   curl -s -X PUT http://{us_http}/v1/kv/greeting -d hello
   curl -s 'http://{eu_http}/v1/kv/greeting?raw&stale'
   meridian mirror status --admin=http://{ap} --watch
+  meridian top --admin={page}
 
 Press Ctrl-C to stop.
 "#

@@ -6,9 +6,11 @@ mod doctor;
 mod logging;
 mod mirror;
 mod moving;
+mod overview;
 mod pki;
 mod run;
 mod status;
+mod top;
 mod wire;
 mod zookeeper;
 
@@ -66,6 +68,8 @@ enum Command {
     Doctor(doctor::Options),
     /// Show the status of a running node
     Status(status::Options),
+    /// Watch whether the service would survive the loss of a region
+    Top(top::Options),
     /// Create, monitor, verify or promote a standby cluster
     Mirror(mirror::Options),
     /// Move the home region, or recover from losing it
@@ -104,6 +108,7 @@ fn main() -> ExitCode {
         }),
         Command::Status(options) => block_on(async |_| status::run(&options).await),
         Command::Mirror(options) => mirror::execute(options),
+        Command::Top(options) => block_on(async |_| top::run(&options).await),
         Command::Move(options) => moving::execute(options),
         Command::Zookeeper(command) => block_on(async |_| zookeeper::run(command).await),
     };

@@ -5,12 +5,14 @@
 
 mod config;
 mod consul;
+pub(crate) mod drill;
 mod gateway;
 mod home_client;
 mod hub_role;
 mod listener;
 mod mirror;
 mod moves;
+pub(crate) mod page;
 mod site;
 mod standby;
 mod status;
@@ -303,7 +305,8 @@ pub(crate) async fn start_node(
     let access = listener::admin_access(&conf.admin)?;
     // Last, so that its first check covers all certificates.
     metrics.start_upkeep(root);
-    let admin = admin::serve(admin, access, gateway.view().routes(metrics))
+    let page = page::start(gateway.view(), Some(conf), &mirror_tasks);
+    let admin = admin::serve(admin, access, gateway.view().routes(metrics, page))
         .context("cannot start admin port")?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),

@@ -7,6 +7,7 @@
 mod access;
 mod connections;
 pub mod local;
+mod page;
 
 use std::{
     convert::Infallible,
@@ -49,10 +50,10 @@ const STATUS_ALL_TIMEOUT: Duration = Duration::from_secs(3);
 const STATUS_ALL_MAX: usize = 2;
 
 const ROUTES: &str =
-    "routes: /healthz /readyz /metrics /status.json /status-all.json /mirror.json /move.json\n";
+    "routes: / /healthz /readyz /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
 
-/// The routes that anyone may read.
-const PUBLIC: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
+/// The routes that anyone may read, besides the status page's files.
+const PUBLIC: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/session.json"];
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
@@ -80,10 +81,22 @@ pub struct Routes {
     pub status: Box<dyn Fn() -> String + Send + Sync>,
     /// `/status-all.json`. The future is polled on the admin thread, so slow work belongs in a separate task.
     pub status_all: Box<dyn Fn() -> StatusFuture + Send + Sync>,
+    /// The status page.
+    pub page: PageRoutes,
     /// Present on a node with a mirror.
     pub mirror: Option<MirrorRoutes>,
     /// Present on the hub of a site.
     pub moving: Option<MoveRoutes>,
+}
+
+/// The routes of the status page.
+pub struct PageRoutes {
+    /// The paths and contents of its files. Anyone may read them.
+    pub files: &'static [(&'static str, &'static str)],
+    /// `/overview.json`. The future is polled on the admin thread, and must limit its own cost.
+    pub overview: Box<dyn Fn() -> StatusFuture + Send + Sync>,
+    /// `POST /drill`, on a node with a standby.
+    pub drill: Option<Action>,
 }
 
 /// The routes for moving the home.
@@ -109,6 +122,8 @@ struct State {
     routes: Routes,
     access: Access,
     local_token: Option<String>,
+    token_file: Option<String>,
+    drills: Arc<Semaphore>,
     status_all: Semaphore,
     verifications: Arc<Semaphore>,
     moves: Arc<Semaphore>,
@@ -160,6 +175,8 @@ pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<A
         routes,
         access,
         local_token: socket.as_ref().map(|socket| socket.token.clone()),
+        token_file: socket.as_ref().map(|socket| local::token_path(&socket.path).display().to_string()),
+        drills: Arc::new(Semaphore::new(1)),
         status_all: Semaphore::new(STATUS_ALL_MAX),
         verifications: Arc::new(Semaphore::new(1)),
         moves: Arc::new(Semaphore::new(1)),
@@ -255,10 +272,11 @@ async fn serve_connection<S>(
             common_name,
         };
         let service = service_fn(move |request: Request<Incoming>| async move {
-            let (request, _body) = request.into_parts();
+            let (mut request, _body) = request.into_parts();
+            page::accept_own_origin(&mut request.headers);
             Ok::<_, Infallible>(match state.access.browsers.check(&request) {
                 Verdict::Allow(cors) => {
-                    cors.apply(respond(&request, client, state, streaming.clone()).await)
+                    cors.apply(page::protect(respond(&request, client, state, streaming.clone()).await))
                 }
                 Verdict::Respond(response) => response.map(|body| Full::new(body).boxed_unsync()),
             })
@@ -299,11 +317,11 @@ async fn respond(
     streaming: Streaming,
 ) -> AdminResponse {
     let name = client.common_name.as_ref();
-    if needs_operator(request, client)
-        && !state
-            .access
-            .is_operator(&request.headers, name, state.local_token.as_ref())
-    {
+    let is_operator = || state.access.is_operator(&request.headers, name, state.local_token.as_ref());
+    if let Some(file) = page::file(request, state.routes.page.files) {
+        return file.map(BodyExt::boxed_unsync);
+    }
+    if needs_operator(request, client) && !is_operator() {
         let response = text(
             StatusCode::UNAUTHORIZED,
             "this request needs an operator's token or client certificate",
@@ -313,14 +331,20 @@ async fn respond(
     if request.method == Method::POST {
         tracing::info!(action = %request.uri, operator = name, local = client.is_local, "operator action requested");
     }
-    let Routes { mirror, moving, .. } = &state.routes;
-    let (action, permits, busy) = match (request.uri.path(), mirror, moving) {
-        ("/mirror/verify", Some(mirror), _) => (
+    let Routes { mirror, moving, page, .. } = &state.routes;
+    let (action, permits, busy) = match (request.uri.path(), mirror, moving, &page.drill) {
+        ("/session.json", ..) if request.method == Method::GET => {
+            let token_file = state.token_file.as_ref().filter(|_| client.is_local);
+            let session = serde_json::json!({"operator": is_operator(), "name": name, "token_file": token_file});
+            return reply(StatusCode::OK, JSON, session.to_string());
+        }
+        ("/drill", .., Some(drill)) => (drill, &state.drills, "a drill is in progress; retry when it has ended"),
+        ("/mirror/verify", Some(mirror), ..) => (
             &mirror.verify,
             &state.verifications,
             "a verification is in progress; retry when it has ended",
         ),
-        ("/move", _, Some(moving)) => (
+        ("/move", _, Some(moving), _) => (
             &moving.act,
             &state.moves,
             "a move is in progress (see /move.json); retry when it has ended",
@@ -360,6 +384,10 @@ async fn read(request: &Parts, state: &State) -> AdminResponse {
         "/metrics" => reply(StatusCode::OK, PROMETHEUS, (routes.metrics)()),
         "/status.json" => reply(StatusCode::OK, JSON, (routes.status)()),
         "/status-all.json" => match status_all(state).await {
+            Ok(document) => reply(StatusCode::OK, JSON, document),
+            Err(problem) => text(StatusCode::SERVICE_UNAVAILABLE, &problem),
+        },
+        "/overview.json" => match (routes.page.overview)().await {
             Ok(document) => reply(StatusCode::OK, JSON, document),
             Err(problem) => text(StatusCode::SERVICE_UNAVAILABLE, &problem),
         },

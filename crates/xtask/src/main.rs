@@ -6,6 +6,7 @@
 )]
 
 mod bench;
+mod browser;
 mod campaign;
 mod deny;
 mod fuzz;
@@ -42,6 +43,8 @@ enum Command {
     Deny,
     /// Compare Meridian's performance with other systems.
     Bench(bench::Options),
+    /// Test the status page in Chromium.
+    Browser(browser::Options),
     /// Fuzz the decoders with libFuzzer.
     Fuzz(fuzz::Options),
     #[command(flatten)]
@@ -66,6 +69,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Deny => deny::run(&workspace, deny::Offline::Fail),
         Command::Tidy => tidy::run(&workspace),
         Command::Bench(options) => bench::run(&workspace, &options),
+        Command::Browser(options) => browser::run(&workspace, &options),
         Command::Fuzz(options) => fuzz::run(&workspace, &options),
         Command::Campaign(campaign) => campaign.run(&workspace),
     }

@@ -33,7 +33,7 @@ use crate::{
     machine::{Assignment, TICK, Term, assign::LinkId},
     name::NodeName,
     serve::REQUEST_TIMEOUT,
-    status::{NodeDocument, send_documents},
+    status::{NodeDocument, fetch_status, send_documents},
     task,
 };
 
@@ -43,9 +43,6 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Time for a redirected node to read the notice and disconnect.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Time for a node to send its status. A request can wait for two collections, and nodes wait 2.8 s.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(1250);
 
 /// The longest `host:port` of a delegate. The hub repeats it to the region, and an oversized message would
 /// end the session of every node there.
@@ -295,6 +292,7 @@ impl HubServer {
             let own = self.local.status.get().map(|status| status());
             all.push(NodeDocument {
                 node: self.local.me.clone(),
+                is_hub: true,
                 document: own.ok_or_else(|| "the node is starting".to_owned()),
             });
             all.sort_by(|a, b| a.node.cmp(&b.node));
@@ -334,18 +332,6 @@ fn check_hello(hello: &Hello, peer: &NodeName) -> Result<(), &'static str> {
         Err("the node's name does not match its certificate. Issue one with `meridian pki issue`.")
     } else {
         Ok(())
-    }
-}
-
-async fn fetch_status(link: Link) -> NodeDocument {
-    let fetching = async {
-        let frame = link.query(StreamKind::Status).await?.frame().await?;
-        Ok(String::from_utf8_lossy(&frame.ok_or(StreamError::Ended)?).into_owned())
-    };
-    let document = StreamError::within(STATUS_TIMEOUT, fetching).await;
-    NodeDocument {
-        node: link.peer().clone(),
-        document: document.map_err(|error| error.to_string()),
     }
 }
 

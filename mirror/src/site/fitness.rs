@@ -85,6 +85,18 @@ impl Fitness {
         }
     }
 
+    /// Returns why the site could not accept writes as the home.
+    pub fn takeover_problem(&self, region: &str) -> Option<String> {
+        let (up, all) = (self.responding().count(), self.members.len());
+        if up * 2 <= all {
+            return Some(format!("{up} of {all} members of {region}'s etcd respond"));
+        }
+        if self.responding().all(|member| member.errors.iter().any(|error| error.contains("no leader"))) {
+            return Some(format!("{region}'s etcd has no leader"));
+        }
+        self.check_writable(region).err().map(|refused| refused.reason)
+    }
+
     /// Checks that the site can store what a move writes.
     pub(super) fn check_writable(&self, region: &str) -> Result<(), Refused> {
         let errors = || self.responding().flat_map(|member| &member.errors);

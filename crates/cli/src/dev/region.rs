@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 
 use crate::wire::{
     ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView, Upstream,
-    ZooKeeperPlan, named,
+    ZooKeeperPlan, named, page,
 };
 
 const READY_STALENESS: Duration = Duration::from_secs(10);
@@ -215,7 +215,7 @@ impl Region {
             ready_staleness: READY_STALENESS,
         };
         let gateway = Gateway::start(plan, upstream, &root.child(name))?;
-        let routes = gateway.view().routes(metrics.clone());
+        let routes = gateway.view().routes(metrics.clone(), page::start(gateway.view(), None, root));
         let admin = admin::serve(Listener::Tcp(admin), Access::default(), routes)
             .context("cannot start an admin port")?;
         Ok(Self {

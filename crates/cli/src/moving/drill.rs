@@ -4,17 +4,14 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use indicatif::{HumanBytes, ProgressBar};
+use indicatif::ProgressBar;
 use meridian_conf::Conf;
-use meridian_mirror::{
-    drill::{self, DrillConfig, Progress, Record},
-    promote::PromoteOptions,
-};
+use meridian_mirror::drill::{self, DrillConfig, Progress};
 use meridian_runtime::TaskGroup;
 
 use crate::{
     command::{Exit, report, show_note},
-    wire,
+    wire::drill::{prepare, result_file, summary},
 };
 
 #[derive(Args)]
@@ -50,29 +47,7 @@ pub(crate) struct Options {
 }
 
 pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
-    let (standby, mut promote, file) = if let Some(mirror) = conf.roles.mirror() {
-        let standby =
-            wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
-        let promote = PromoteOptions {
-            logical: wire::logical_scope(mirror)?,
-            ..PromoteOptions::default()
-        };
-        let file = mirror.drill_record.clone();
-        (
-            standby,
-            promote,
-            file.ok_or("mirror.drill_record is not set"),
-        )
-    } else if let (Some(local), Some(site)) =
-        (wire::site_cluster(conf, tasks)?, conf.roles.moving())
-    {
-        let (trust, region) = (wire::trust(conf)?, &conf.node.region);
-        let promote = drill::site_options(&local.cluster, &trust, region, &site.state_dir).await?;
-        let file = site.state_dir.is_dir().then(|| wire::drill_record(site));
-        (local, promote, file.ok_or("move.state_dir does not exist"))
-    } else {
-        bail!("--config has no [mirror] and no [move]. Use that of a mirror or of a site's hub");
-    };
+    let (standby, mut promote) = prepare(conf, tasks).await?;
     promote.hold = options.hold;
     let temporary = || std::env::temp_dir().join(format!("meridian-drill-{}", std::process::id()));
     let config = DrillConfig {
@@ -97,27 +72,11 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
         _ = tokio::signal::ctrl_c() => bail!("interrupted; the temporary copy was removed"),
     };
     report(&summary(&record), &record);
-    match file {
+    match result_file(conf) {
         Ok(path) => record
             .save(&path)
             .with_context(|| format!("cannot write {}", path.display()))?,
         Err(reason) => show_note(&format!("The result was not saved: {reason}.")),
     }
     Ok(Exit::Success)
-}
-
-fn summary(record: &Record) -> String {
-    let hash = match record.compared {
-        true => "The copy's hash matches the standby's",
-        false => "The hashes were not compared, because the standby compacted in the meantime",
-    };
-    format!(
-        "The standby at revision {} ({}) could take over in {:.2} s, restoring {} leases.\n\
-         {hash}. The drill took {:.1} s.",
-        record.revision,
-        HumanBytes(record.bytes),
-        record.takeover_ms as f64 / 1e3,
-        record.leases,
-        record.total_ms() as f64 / 1e3,
-    )
 }

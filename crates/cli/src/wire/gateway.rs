@@ -18,15 +18,16 @@ use meridian_gateway_consul::{
 };
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendStatus};
 use meridian_gateway_zookeeper::FrontendHandle as ZooKeeperHandle;
-use meridian_mirror::status::MirrorStatus;
+use meridian_mirror::{site::SiteStatus, status::{MirrorStatus, unix_now}};
 use meridian_runtime::{
     TaskGroup,
-    admin::{Readiness, Routes},
+    admin::{PageRoutes, Readiness, Routes},
     browser::BrowserPolicy,
     limits::{ClientLimits, Limiter},
     telemetry::Metrics,
     tls::ReloadableServer,
 };
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use super::{
@@ -36,8 +37,8 @@ use super::{
     upstream::LinkRtt,
     zookeeper::ZooKeeperPlan,
 };
+use crate::{overview::report::Supplement, status::all::{AllNodes, NodeResponse}};
 use crate::doctor::host::HostMonitor;
-use crate::status::all::{AllNodes, NodeResponse};
 
 /// Enough retries for the replica to load.
 const DEMO_ATTEMPTS: u32 = 60;
@@ -79,7 +80,7 @@ pub(crate) struct Gateway {
 pub(crate) struct GatewayView {
     engine: Arc<Engine>,
     limiter: Arc<Limiter>,
-    upstream: Upstream,
+    pub(super) upstream: Upstream,
     etcd: Option<(FrontendHandle, SocketAddr)>,
     consul: Option<ConsulView>,
     zookeeper: Option<ZooKeeperHandle>,
@@ -89,6 +90,8 @@ pub(crate) struct GatewayView {
     started: Instant,
     pub(super) host: HostMonitor,
     stopping: Arc<AtomicBool>,
+    /// What the status page records about this node.
+    pub(super) supplement: Arc<Mutex<Supplement>>,
 }
 
 #[derive(Clone)]
@@ -157,13 +160,14 @@ impl Gateway {
             started: Instant::now(),
             host: HostMonitor::default(),
             stopping: Arc::default(),
+            supplement: Arc::default(),
         };
         if let Some(links) = &view.upstream.links {
             if let Some(mirror) = view.mirror.clone() {
                 links.set_mirror(Arc::new(move || mirror.position()));
             }
             let view = view.clone();
-            links.set_status(Arc::new(move || view.status().to_json()));
+            links.set_status(Arc::new(move || view.peer_status()));
         }
         Ok(Self {
             view,
@@ -271,12 +275,13 @@ impl GatewayView {
         }
     }
 
-    pub(crate) fn routes(&self, metrics: Metrics) -> Routes {
+    pub(crate) fn routes(&self, metrics: Metrics, page: PageRoutes) -> Routes {
         let (ready, status, health) = (self.clone(), self.clone(), self.clone());
         let (mirror, moves) = (self.mirror.clone(), self.moving.clone());
         let (all, runtime) = (self.clone(), tokio::runtime::Handle::current());
         let limiter = Arc::clone(&self.limiter);
         Routes {
+            page,
             ready: Box::new(move || match ready.not_ready() {
                 None => Readiness::Ready("ready".to_owned()),
                 Some(why) => Readiness::NotReady(why),
@@ -308,7 +313,7 @@ impl GatewayView {
                 .status_all()
                 .await?
                 .into_iter()
-                .map(|NodeDocument { node, document }| {
+                .map(|NodeDocument { node, document, .. }| {
                     NodeResponse::new(node.region, node.name, document)
                 })
                 .collect(),
@@ -321,8 +326,30 @@ impl GatewayView {
         Ok(AllNodes { nodes }.to_json())
     }
 
+    /// The status document for other nodes, with what their overview needs.
+    pub(super) fn peer_status(&self) -> String {
+        let mut supplement = self.supplement.lock().clone();
+        supplement.history = supplement.history.summary(unix_now());
+        supplement.failover = self.site_status().map(|site| site.failover);
+        supplement.incomplete_seconds = self.incomplete_seconds();
+        let overview = serde_json::value::to_raw_value(&supplement).ok();
+        NodeStatus { overview, ..self.status() }.to_json()
+    }
+
+    pub(super) fn site_status(&self) -> Option<SiteStatus> {
+        Some(self.moving.as_ref()?.site()?.status())
+    }
+
+    /// Time since this node's standby was last known to have every write.
+    pub(super) fn incomplete_seconds(&self) -> Option<f64> {
+        match &self.mirror {
+            Some(view) => Some(view.mirror.tracker().incomplete_for()?.as_secs_f64()),
+            None => self.site_status()?.incomplete_seconds,
+        }
+    }
+
     /// The status of the `[mirror]`, or of the site's own mirror.
-    fn mirror_status(&self) -> Option<MirrorStatus> {
+    pub(super) fn mirror_status(&self) -> Option<MirrorStatus> {
         let configured = self.mirror.as_ref().map(MirrorView::status);
         configured.or_else(|| self.moving.as_ref()?.site()?.standby_status())
     }
@@ -375,6 +402,7 @@ impl GatewayView {
             }),
             zookeeper: self.zookeeper.as_ref().map(ZooKeeperHandle::status),
             rejected_topology_records: self.engine.trust().rejected(),
+            overview: None,
             link: self.link(),
             mirror: self.mirror_status(),
             fitness: self.moving.as_ref().and_then(MoveView::site).map(|site| site.fitness()),

@@ -36,7 +36,7 @@ pub(crate) struct MirrorPlan {
 /// A shared handle to a mirror. Its methods do not block, and work after the mirror has stopped.
 #[derive(Clone)]
 pub(crate) struct MirrorView {
-    mirror: Arc<Mirror>,
+    pub(super) mirror: Arc<Mirror>,
     verification: Verification,
     drill_record: Option<Arc<Path>>,
     tasks: TaskGroup,

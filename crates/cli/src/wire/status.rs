@@ -49,6 +49,9 @@ pub(super) struct NodeStatus {
     pub(super) consul: Option<ConsulReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) zookeeper: Option<serde_json::Value>,
+    /// Sent only to other nodes, for the status page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) overview: Option<Box<serde_json::value::RawValue>>,
     /// Topology records that this node has ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) rejected_topology_records: Option<RejectedRecords>,

@@ -40,6 +40,11 @@ fn start_with_routes(
         metrics: Box::new(|| "reads_total 1\n".into()),
         status: Box::new(|| "{\"node\":\"gw-1\"}".into()),
         status_all,
+        page: PageRoutes {
+            files: &[("/", "<html>")],
+            overview: Box::new(|| Box::pin(async { Ok("{}".into()) })),
+            drill: Some(Box::new(|_| Err("the action ran".into()))),
+        },
         mirror,
         moving,
     };
@@ -96,6 +101,35 @@ fn unknown_routes_and_methods_list_the_valid_ones() {
     check(&admin, "GET /nothing", 404, ROUTES);
     check(&admin, "POST /healthz", 405, "only GET and HEAD\n");
     assert!(send_as_operator(&admin, "DELETE /metrics").contains("allow: GET, HEAD"));
+    admin.stop();
+}
+
+#[test]
+fn only_operators_on_the_status_page_can_start_actions_from_a_browser() {
+    let admin = start(Arc::default());
+    let token = &*admin.socket.as_ref().unwrap().token;
+    for (site, host, token, expected) in [
+        ("same-origin", "localhost", token, "the action ran"),
+        ("same-origin", "localhost", "wrong", " 401 "),
+        // A page on another port of the same machine.
+        ("same-site", "localhost", token, " 403 "),
+        ("cross-site", "localhost", token, " 403 "),
+        ("same-origin", "rebound.example", token, " 421 "),
+    ] {
+        let headers = format!("host: {host}\r\norigin: http://{host}\r\nsec-fetch-site: {site}\r\nauthorization: Bearer {token}");
+        let response = send(&admin, &format!("POST /drill HTTP/1.1\r\n{headers}\r\n\r\n"));
+        assert!(response.contains(expected), "{headers}: {response}");
+    }
+    check(&admin, "GET /drill", 405, "only POST\n");
+    assert!(send_as_operator(&admin, "GET /session.json").contains("\"operator\":true"));
+    let anonymous = send(&admin, "GET /session.json HTTP/1.1\r\n\r\n");
+    assert!(anonymous.contains("\"operator\":false") && !anonymous.contains(token));
+    let page = send(&admin, "GET / HTTP/1.1\r\n\r\n");
+    for part in ["text/html", "default-src 'none'", "frame-ancestors 'none'", "nosniff", "<html>"] {
+        assert!(page.contains(part), "{page}");
+    }
+    let overview = Request::get("/overview.json").body(()).unwrap().into_parts().0;
+    assert!(needs_operator(&overview, &Client { is_local: false, common_name: None }));
     admin.stop();
 }
 

@@ -1,0 +1,373 @@
+// Shows /overview.json and runs operator actions. The node draws all conclusions (src/overview).
+//
+// Other nodes supply much of the text, so it enters the page only as text nodes. The content security
+// policy turns any use of innerHTML into an error.
+"use strict";
+
+const REFRESH_MS = 2000;
+const TIMEOUT_MS = 6000;
+const COLORS = ["#4f7cf0", "#d9822b", "#17a398", "#b362d6", "#d6567f", "#859a2b"];
+const TIME = { hourCycle: "h23", hour: "2-digit", minute: "2-digit" };
+
+const $ = (id) => document.getElementById(id);
+let overview = null;
+let session = { operator: false };
+
+// Elements and formats
+
+/** Creates an element from "tag.class.class", attribute objects and children. Skips null and false. */
+function h(selector, ...parts) {
+  const [tag, ...classes] = selector.split(".");
+  const element = document.createElement(tag);
+  element.classList.add(...classes);
+  for (const part of parts.flat(2)) {
+    if (part?.constructor === Object) Object.entries(part).forEach((entry) => element.setAttribute(...entry));
+    else if (part != null && part !== false) element.append(part);
+  }
+  return element;
+}
+
+/** Sets the children of `parent`. Reuses its nodes, so that focus, selection and scrolling survive. */
+function fill(parent, ...children) {
+  const nodes = [...h("div", ...children).childNodes];
+  nodes.forEach((node, index) => {
+    const old = parent.childNodes[index];
+    if (!old) parent.append(node);
+    else if (old.isEqualNode(node)) return;
+    else if (node instanceof Text || old.nodeName !== node.nodeName) old.replaceWith(node);
+    else {
+      old.getAttributeNames().filter((name) => !node.hasAttribute(name)).forEach((name) => old.removeAttribute(name));
+      for (const { name, value } of node.attributes) old.setAttribute(name, value);
+      fill(old, [...node.childNodes]);
+    }
+  });
+  while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
+}
+
+const prose = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
+const button = (label, action, value) => h("button", { type: "button", "data-action": action, value }, label);
+const command = (text) => h("span.command", h("code", text), button("Copy", "copy", text));
+const field = (label, value) => value != null && h("div", h("dt", label), h("dd", value));
+const table = (head, rows) => h("table",
+  h("thead", h("tr", head.map((name) => h("th", name)))),
+  h("tbody", rows.map((row) => h("tr", row.map((cell) => h("td", cell ?? "–"))))));
+
+const clock = (unix, seconds = true) => new Date(unix * 1000).toLocaleTimeString([], { ...TIME, second: seconds ? "2-digit" : undefined });
+const date = (unix) => new Date(unix * 1000).toLocaleString([], { ...TIME, year: "numeric", month: "short", day: "numeric", second: "2-digit", timeZoneName: "short" });
+
+const UNITS = {
+  milliseconds: [[6e4, " min"], [1e3, " s"], [1, " ms"]],
+  per_second: [[1e6, "M/s"], [1e3, "k/s"], [1, "/s"]],
+  bytes_per_second: [[1e6, " MB/s"], [1e3, " kB/s"], [1, " B/s"]],
+};
+
+function amount(value, unit = "milliseconds") {
+  if (value == null) return null;
+  const [size, name] = UNITS[unit].find(([size]) => value >= size || size === 1);
+  return Number((value / size).toFixed(value / size < 100 ? 1 : 0)) + name;
+}
+
+// The overview
+
+function showVerdict({ level, title, detail }, facts = []) {
+  document.title = `${title} · Meridian`;
+  $("verdict").className = `card ${level}`;
+  fill($("title"), title);
+  fill($("detail"), prose(detail));
+  fill($("facts"), facts.map(({ level, label, value, detail }) =>
+    h(`div.${level}`, h("dt", label), h("dd", h("strong", value), h("small.muted", detail)))));
+}
+
+function findingItem({ level, text, nodes, command: line, run_on, help }) {
+  const names = nodes.slice(0, 3).join(", ") + (nodes.length > 3 ? ` and ${nodes.length - 3} more` : "");
+  const href = `docs/${help.file}#:~:text=${encodeURIComponent(`# ${help.section}`)}`;
+  return h("li",
+    h(`p.status.${level}`, { title: level }, names && h("strong", `${names}: `), prose(text)),
+    h("div.row", run_on && h("small.muted", `On ${run_on}`), line && command(line),
+      h("a", { href, target: "_blank", rel: "noopener", "aria-label": `Help: ${help.section}` }, "Help")));
+}
+
+function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, nodes }) {
+  const count = (all) => (all.length ? `${all.filter((node) => node.responds).length} of ${all.length} up` : null);
+  return h(`article.card.region.${role}.${level}`, { "aria-label": `Region ${name}` },
+    h("div.row", h("h3", name), h("span.badge", role), standby?.in_sync && h("span.badge", "in sync"),
+      standby && h("div.buttons",
+        standby.can_drill && button("Drill…", "drill", name),
+        standby.is_site && overview.home_hub && [button("Run checks", "check", name), button("Switch over…", "switchover", name)])),
+    h("p.status", prose(state)),
+    h("dl",
+      field("Hubs", count(nodes.filter((node) => node.is_hub))),
+      field("Gateways", count(nodes.filter((node) => node.is_gateway))),
+      field("Last drill", standby?.last_drill),
+      field("Verified", standby?.last_verification),
+      field(`If ${name} is lost`, if_lost),
+      field("Staleness", amount(staleness_ms))));
+}
+
+function linkLabel({ level, rtt_ms, bytes_per_second }) {
+  const state = { ok: rtt_ms == null ? "link up" : `${amount(rtt_ms)} RTT`, critical: "link down" };
+  return h(`div.link.${level}`, h("span", state[level] ?? "link unknown"), h("span", amount(bytes_per_second, "bytes_per_second")));
+}
+
+function render() {
+  const { verdict, facts, attention, regions, moves } = overview;
+  $("content").hidden = false;
+  $("content").className = "";
+  fill($("observer"), `Seen from ${overview.node} at ${clock(overview.generated_unix)}`);
+  showVerdict(verdict, facts);
+  fill($("attention"), attention.length > 0 && [h("h2", "Needs attention"), h("ul.card", attention.map(findingItem))]);
+  fill($("regions"),
+    regions.filter((region) => !region.link).map(regionCard),
+    h("ul", regions.filter((region) => region.link).map((region) => h("li", linkLabel(region.link), regionCard(region)))));
+  fill($("moves"), moves.length === 0 ? h("p.muted", "The home has never moved.") : table(
+    ["Move", "Regions", "Time", "Epoch", "Result"],
+    moves.map((move) => [h(`div.status.${move.level}`, move.kind), `${move.from ?? ""} → ${move.to}`,
+      move.at_unix && date(move.at_unix), move.epoch, move.result])));
+  fill($("nodes"), table(
+    ["Node", "State", "Role", "Revision", "Staleness", "Connections", "Version"],
+    regions.flatMap((region) => region.nodes).map((node) => [node.page ? h("a", { href: node.page }, node.name) : node.name,
+      h(`div.status.${node.level}`, node.state), node.role, node.revision, amount(node.staleness_ms), node.connections, node.version])));
+  drawCharts();
+}
+
+let plots = [];
+let plotLayout = "";
+
+function drawCharts() {
+  if (!overview) return;
+  const { times, charts } = overview.history;
+  const { color, fontFamily } = getComputedStyle($("period"));
+  const regions = overview.regions.map((region) => region.name).sort();
+  const layout = JSON.stringify([color, $("charts").clientWidth, regions, charts.map((chart) => chart.series.map((one) => one.region))]);
+  const data = (chart) => [times, ...chart.series.map((one) => one.values)];
+  fill($("period"), times.length > 0 && `since ${clock(times[0], false)}`);
+  if (layout === plotLayout) return plots.forEach((plot, index) => plot?.setData(data(charts[index])));
+  plotLayout = layout;
+  plots.forEach((plot) => plot?.destroy());
+  const areas = charts.map(() => h("div"));
+  $("charts").replaceChildren(...charts.map((chart, index) =>
+    h("div.card", h("h3", chart.title, " ", h("small.muted", chart.detail)), areas[index])));
+  const axis = { stroke: color, font: `11px ${fontFamily}`, ticks: { show: false } };
+  plots = charts.map((chart, index) => chart.series.length === 0 ? fill(areas[index], h("p.muted", "No data")) : new uPlot({
+    width: areas[index].clientWidth,
+    height: 130,
+    cursor: { y: false, drag: { x: false }, sync: { key: "time" } },
+    scales: { y: { range: (_, min, max) => [0, Math.max(max * 1.15, 2)] } },
+    axes: [
+      { ...axis, size: 24, space: 80, grid: { show: false }, values: (_, ticks) => ticks.map((tick) => clock(tick, ticks[1] - ticks[0] < 60)) },
+      { ...axis, size: 60, space: 22, grid: { stroke: "#8883", width: 1 }, values: (_, ticks) => ticks.map((tick) => amount(tick, chart.unit)) },
+    ],
+    series: [{}, ...chart.series.map(({ region }) => ({
+      label: region,
+      stroke: COLORS.at(regions.indexOf(region) % COLORS.length),
+      width: 1.5,
+      points: { show: false },
+      // Without a cursor the legend has the newest value. The last interval may not have one yet.
+      value: (plot, value, series, at) => amount(at == null ? plot.data[series]?.at(-1) ?? plot.data[series]?.at(-2) : value, chart.unit) ?? "–",
+    }))],
+  }, data(chart), areas[index]));
+}
+
+// Requests
+
+async function request(path, { token = sessionStorage.token, ...options }) {
+  const response = await fetch(path, { headers: token ? { authorization: `Bearer ${token}` } : {}, redirect: "error", ...options });
+  if (response.ok) return response;
+  throw Object.assign(new Error((await response.text()).trim()), { status: response.status });
+}
+
+const get = async (path, token) => (await request(path, { token, signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
+
+function showOutdated(title, reason) {
+  $("content").className = "outdated";
+  const age = overview ? ` The data below is from ${clock(overview.generated_unix)}.` : "";
+  showVerdict({ level: "unknown", title, detail: reason + age });
+}
+
+async function refresh() {
+  try {
+    overview = await get("overview.json");
+    render();
+  } catch (error) {
+    if (error.status !== 401) return showOutdated("Unknown: this node does not respond", `${error.message}. Open the page of another node.`);
+    overview = null;
+    $("content").hidden = true;
+    showOutdated("Log in to see the status", "From another machine, only operators can read it.");
+    await loadSession();
+  }
+}
+
+/** A hidden tab causes no traffic between regions, and so it must not keep its last answer either. */
+async function poll() {
+  for (;;) {
+    if (document.hidden) {
+      showOutdated("Paused", "The page updates while it is visible.");
+      await new Promise((resume) => document.addEventListener("visibilitychange", resume, { once: true }));
+    }
+    await refresh();
+    await new Promise((resume) => setTimeout(resume, REFRESH_MS));
+  }
+}
+
+// Logging in
+
+async function loadSession() {
+  session = await get("session.json").catch(() => session);
+  const hasCertificate = session.operator && !sessionStorage.token;
+  $("account").disabled = hasCertificate;
+  fill($("account"), hasCertificate ? session.name ?? "Operator" : session.operator ? "Log out" : "Log in");
+}
+
+/** Asks for a token unless the user is an operator. Resolves to whether they are one. */
+async function logIn() {
+  await loadSession();
+  if (session.operator) return true;
+  fill($("local-token"), session.token_file && [h("p", "Or print the local token on the node's machine:"), command(`cat ${session.token_file}`)]);
+  fill($("login-error"));
+  $("login").showModal();
+  await new Promise((resume) => ($("login").onclose = resume));
+  $("token").value = "";
+  return session.operator;
+}
+
+$("login-form").onsubmit = async (event) => {
+  event.preventDefault();
+  const token = $("token").value.trim();
+  try {
+    if (!isSecureContext) throw new Error("A token can be sent only over HTTPS or to localhost.");
+    if (!(await get("session.json", token)).operator) throw new Error("This node does not accept the token.");
+    sessionStorage.token = token;
+    await loadSession();
+    $("login").close();
+    refresh();
+  } catch (error) {
+    fill($("login-error"), error.message);
+  }
+};
+
+// Operations
+
+let isRunning = false;
+
+function showOutcome(level, text) {
+  $("outcome").className = text && `status colored ${level}`;
+  fill($("outcome"), prose(text));
+}
+
+/** Opens the dialog of an operation that `node` has to run. Resolves to whether it can start here. */
+async function openOperation(title, description, node, line) {
+  const isHere = node === overview.node;
+  if (isHere && !isRunning && !(await logIn())) return false;
+  if (isRunning) return $("operation").showModal();
+  const page = overview.regions.flatMap((region) => region.nodes).find(({ name }) => name === node)?.page;
+  fill($("operation-title"), title);
+  fill($("introduction"), h("p", description), !isHere && [
+    h("p", "Start it from ", h(page ? "a" : "strong", page && { href: page }, `the status page of ${node}`), ", or run this on that node:"),
+    command(line)]);
+  fill($("steps"));
+  showOutcome("unknown", "");
+  $("confirmation").hidden = $("start").hidden = true;
+  $("operation").showModal();
+  return isHere;
+}
+
+/** Offers a button that runs `path`. If `word` is given, the operator must type it first. */
+function offer(label, path, word = "") {
+  fill($("start"), label);
+  fill($("confirm-label"), `Type ${word} to confirm`);
+  $("confirmation").hidden = !word;
+  Object.assign($("start"), { hidden: false, disabled: Boolean(word), value: path });
+  Object.assign($("confirm"), { value: "", oninput: () => ($("start").disabled = $("confirm").value !== word) });
+  $(word ? "confirm" : "start").focus();
+}
+
+$("confirm-form").onsubmit = (event) => {
+  event.preventDefault();
+  $("confirmation").hidden = $("start").hidden = $("start").disabled = true;
+  $("close").focus();
+  run($("start").value);
+};
+
+async function* jsonLines(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let rest = "", chunk; !(chunk = await reader.read()).done;) {
+    const lines = (rest + chunk.value).split("\n");
+    rest = lines.pop();
+    yield* lines.map((line) => JSON.parse(line));
+  }
+}
+
+/** Starts an action and shows its progress. Resolves to whether it succeeded. */
+async function run(path) {
+  isRunning = true;
+  fill($("steps"));
+  showOutcome("notice", "Running… Closing this dialog does not stop it.");
+  let last = {};
+  try {
+    for await (last of jsonLines(await request(path, { method: "POST" }))) {
+      if (last.line !== "step") continue;
+      const level = last.text.startsWith("warning") || last.step === "undo" ? "warning" : "ok";
+      $("steps").append(h("li", h(`span.status.${level}`, prose(last.text)), h("small.muted", amount(last.elapsed_ms))));
+      $("outcome").scrollIntoView({ block: "nearest" });
+    }
+  } catch (error) {
+    // Other statuses may come from a proxy, after the action has started.
+    if (error.status < 500) last = { line: "failed", why: error.message, what_to_do: "Nothing was started" };
+  }
+  if (last.line === "done") showOutcome("ok", last.text + (last.pause_ms == null ? "" : `; writes waited ${amount(last.pause_ms)}`));
+  else if (last.line === "failed") showOutcome("critical", `${last.why}. ${last.what_to_do}`);
+  else showOutcome("unknown", "The connection ended, so the outcome is unknown. Check the status before you retry.");
+  isRunning = false;
+  if (!$("operation").open) $("operation").showModal();
+  return last.line === "done";
+}
+
+const switchoverPath = (region) => `move?switchover&to=${encodeURIComponent(region)}`;
+
+function applyTheme() {
+  document.documentElement.dataset.theme = localStorage.theme ?? "auto";
+  fill($("theme"), `Theme: ${document.documentElement.dataset.theme}`);
+  drawCharts();
+}
+
+const ACTIONS = {
+  async check(region) {
+    const opened = openOperation(`Check a switchover to ${region}`, "The checks change nothing.",
+      overview.home_hub, `meridian move switchover --to ${region} --dry-run`);
+    if (await opened) run(`${switchoverPath(region)}&dry_run`);
+  },
+  async switchover(region) {
+    const opened = openOperation(`Switch over from ${overview.home} to ${region}`,
+      `Writes pause briefly in all regions, and none is lost. ${overview.home} becomes a standby.`,
+      overview.home_hub, `meridian move switchover --to ${region}`);
+    if ((await opened) && (await run(`${switchoverPath(region)}&dry_run`))) offer(`Switch over to ${region}`, switchoverPath(region), region);
+  },
+  async drill(region) {
+    const opened = openOperation(`Drill a takeover by ${region}`,
+      "A drill promotes a temporary copy of the standby, and changes neither the standby nor the home. The node needs etcd, etcdutl and temporary space for twice the database.",
+      overview.regions.find(({ name }) => name === region).standby.node, "meridian move drill --config FILE");
+    if (await opened) offer("Start the drill", "drill");
+  },
+  async account() {
+    if (!session.operator) return logIn();
+    sessionStorage.removeItem("token");
+    await loadSession();
+    refresh();
+  },
+  theme() {
+    localStorage.theme = { light: "dark", dark: "auto" }[localStorage.theme] ?? "light";
+    applyTheme();
+  },
+  async copy(text, source) {
+    await navigator.clipboard.writeText(text);
+    fill(source, "Copied");
+  },
+  close: (_, source) => source.closest("dialog").close(),
+};
+
+document.addEventListener("click", ({ target }) => ACTIONS[target.dataset.action]?.(target.value, target));
+addEventListener("resize", drawCharts);
+matchMedia("(prefers-color-scheme: dark)").onchange = drawCharts;
+applyTheme();
+loadSession();
+poll();

@@ -1,0 +1,197 @@
+//! What the overview reads from the status documents of other nodes, which may be older or hostile.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+use meridian_delegate::NodeDocument;
+use meridian_mirror::{
+    drill::Record,
+    site::{FailoverStatus, Fitness, MoveStatus},
+    status::MirrorStatus,
+};
+use meridian_revlog::topology::Topology;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use super::history::History;
+
+const DOCUMENT_BYTES_MAX: usize = 1 << 20;
+const TEXT_CHARS_MAX: usize = 600;
+const PROBLEMS_MAX: usize = 16;
+const NODES_MAX: usize = 2048;
+pub(crate) const MOVES_MAX: usize = 32;
+
+/// How long a node that has disappeared is still listed.
+const MISSING_SECONDS_MAX: u64 = 600;
+
+/// Everything that one node has collected.
+#[derive(Default)]
+pub(crate) struct Observation {
+    pub(crate) now_unix: u64,
+    pub(crate) observer: String,
+    /// The observer's own verified record.
+    pub(crate) topology: Option<Topology>,
+    pub(crate) nodes: BTreeMap<String, ObservedNode>,
+}
+
+#[derive(Default)]
+pub(crate) struct ObservedNode {
+    pub(super) name: String,
+    pub(super) region: String,
+    /// Whether its certificate has the hub right.
+    pub(super) has_hub_right: bool,
+    /// The `host:port` at which a hub responded.
+    pub(crate) address: Option<String>,
+    /// If not, `report` is empty or outdated.
+    pub(super) responds: bool,
+    pub(super) report: Report,
+    listed_unix: u64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    pub(super) version: Option<String>,
+    pub(super) role: String,
+    pub(super) not_ready: Option<String>,
+    pub(super) problems: Vec<String>,
+    pub(super) connections: u64,
+    pub(super) epoch: u64,
+    pub(super) revision: i64,
+    pub(super) staleness_ms: Option<u64>,
+    pub(super) home_has_leader: bool,
+    pub(super) link: LinkReport,
+    pub(super) mirror: Option<MirrorStatus>,
+    pub(super) fitness: Option<Fitness>,
+    pub(super) election: Option<ElectionReport>,
+    pub(super) host: HostReport,
+    pub(super) overview: Supplement,
+}
+
+/// The node's checks of its own certificates, disks and configuration.
+#[derive(Default, Deserialize)]
+pub(super) struct HostReport {
+    pub(super) findings: Vec<HostFinding>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct HostFinding {
+    pub(super) level: String,
+    pub(super) message: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct LinkReport {
+    pub(super) role: String,
+    #[serde(rename = "posture")]
+    pub(super) hub_role: String,
+    pub(super) hub: Option<String>,
+    pub(super) peers: Vec<PeerReport>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct PeerReport {
+    pub(super) peer: String,
+    pub(super) rtt_ms: f64,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ElectionReport {
+    pub(super) role: String,
+}
+
+/// What a node adds to its status for the overview of other nodes.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Supplement {
+    pub(crate) admin: Option<SocketAddr>,
+    pub(crate) admin_tls: bool,
+    /// Present on the elected hub of a site.
+    pub(crate) failover: Option<FailoverStatus>,
+    /// Time since the standby was last known to have every write.
+    pub(crate) incomplete_seconds: Option<f64>,
+    /// Whether this node can run a drill and store its result.
+    pub(crate) can_drill: bool,
+    pub(crate) drill: Option<Record>,
+    pub(crate) journal: Journal,
+    pub(crate) history: History,
+}
+
+/// A hub's details of past moves. The topology record has neither times nor failed moves.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Journal {
+    /// The moves that this hub performed, without their steps.
+    pub(crate) moves: Vec<MoveStatus>,
+    /// When each epoch began, in Unix seconds.
+    pub(crate) epochs: BTreeMap<u64, u64>,
+}
+
+impl Observation {
+    /// Replaces all reports. A node may have several documents, one from each hub.
+    pub(crate) fn update(&mut self, now_unix: u64, mut documents: Vec<NodeDocument>) {
+        self.now_unix = now_unix;
+        self.nodes.retain(|_, node| {
+            node.responds = false;
+            now_unix.abs_diff(node.listed_unix) < MISSING_SECONDS_MAX
+        });
+        // Hubs first, so that a gateway with the same name cannot replace one.
+        documents.sort_by_key(|one| !one.is_hub);
+        for NodeDocument { node, is_hub, document } in documents {
+            let name = printable(&node.to_string());
+            if self.nodes.get(&name).map_or(self.nodes.len() >= NODES_MAX, |node| node.responds) {
+                continue;
+            }
+            let entry = self.nodes.entry(name.clone()).or_default();
+            (entry.name, entry.region, entry.listed_unix) = (name, printable(&node.region), now_unix);
+            let document = document.ok().filter(|text| text.len() <= DOCUMENT_BYTES_MAX);
+            if let Some(mut report) = document.and_then(|text| parse::<Report>(&text).ok()) {
+                report.problems.truncate(PROBLEMS_MAX);
+                report.host.findings.retain(|one| matches!(&*one.level, "warning" | "error"));
+                report.host.findings.truncate(PROBLEMS_MAX);
+                (entry.report, entry.responds, entry.has_hub_right) = (report, true, is_hub);
+            }
+        }
+    }
+
+    pub(super) fn responding(&self) -> impl Iterator<Item = &ObservedNode> + Clone {
+        self.nodes.values().filter(|node| node.responds)
+    }
+
+    /// The nodes whose statements about the home and the sites count: hubs and the observer itself.
+    pub(super) fn trusted(&self) -> impl Iterator<Item = &ObservedNode> + Clone {
+        self.responding().filter(|node| node.has_hub_right || node.name == self.observer)
+    }
+}
+
+impl ObservedNode {
+    pub(super) fn is_hub(&self) -> bool {
+        let Report { link, fitness, election, .. } = &self.report;
+        self.has_hub_right && (link.role == "hub" || fitness.is_some() || election.is_some())
+    }
+
+    pub(super) fn is_elected_hub(&self) -> bool {
+        self.is_hub() && self.report.election.as_ref().is_none_or(|election| election.role == "elected")
+    }
+}
+
+/// Parses JSON and makes every string in it safe to display.
+pub(crate) fn parse<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
+    fn clean(value: &mut Value) {
+        match value {
+            Value::String(text) => *text = printable(text),
+            Value::Array(items) => items.iter_mut().for_each(clean),
+            Value::Object(fields) => fields.values_mut().for_each(clean),
+            _ => {}
+        }
+    }
+    let mut value = serde_json::from_str(json)?;
+    clean(&mut value);
+    serde_json::from_value(value)
+}
+
+/// Shortens text, and replaces the characters that control a terminal or the direction of writing.
+pub(crate) fn printable(text: &str) -> String {
+    let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars().take(TEXT_CHARS_MAX).map(|c| if is_unsafe(c) { ' ' } else { c }).collect()
+}

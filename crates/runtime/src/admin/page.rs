@@ -1,0 +1,44 @@
+//! Serves the files of the status page, and restricts what a browser does with any response.
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Method, Response, header, request::Parts};
+use http_body_util::Full;
+
+/// No inline code, nothing from other origins, no framing, and no HTML from strings.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'; trusted-types 'none'";
+
+pub(super) fn file(request: &Parts, files: &[(&str, &'static str)]) -> Option<Response<Full<Bytes>>> {
+    let is_read = matches!(request.method, Method::GET | Method::HEAD);
+    let (path, text) = files.iter().find(|(path, _)| is_read && *path == request.uri.path())?;
+    let content_type = match path.rsplit('.').next() {
+        Some("/") => "text/html; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "text/plain; charset=utf-8",
+    };
+    Response::builder().header(header::CONTENT_TYPE, content_type).body(Full::from(*text)).ok()
+}
+
+/// Exempts the status page's requests from the origin check. No page can forge `Sec-Fetch-Site`, and browsers
+/// send it only over HTTPS and to loopback addresses. The host check still applies.
+pub(super) fn accept_own_origin(headers: &mut HeaderMap) {
+    if headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin") {
+        headers.remove(header::ORIGIN);
+    }
+}
+
+pub(super) fn protect<B>(mut response: Response<B>) -> Response<B> {
+    for (name, value) in [
+        ("content-security-policy", CONTENT_SECURITY_POLICY),
+        ("cross-origin-opener-policy", "same-origin"),
+        ("x-content-type-options", "nosniff"),
+        ("referrer-policy", "same-origin"),
+        ("cache-control", "no-store"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}

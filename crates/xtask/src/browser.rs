@@ -1,0 +1,28 @@
+//! `cargo xtask browser`: tests the status page in Chromium, with `tests/browser`.
+
+use anyhow::{Context, Result};
+
+use crate::{process, workspace::Workspace};
+
+/// Options of `browser`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Also replace the screenshots in docs/images. Needs pngquant.
+    #[arg(long)]
+    screenshots: bool,
+}
+
+pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+    let find = |name| process::on_path(name).with_context(|| format!("{name} is not in PATH. Install Node.js 20 or later, npm, Chromium, etcd and etcdctl"));
+    let (mut npm, mut node) = (workspace.program(find("npm")?), workspace.program(find("node")?));
+    find("etcd")?;
+    if std::env::var_os("CHROMIUM").is_none() {
+        node.env("CHROMIUM", find("chromium")?);
+    }
+    if options.screenshots {
+        node.env("SCREENSHOTS", "docs/images");
+    }
+    process::run(npm.args(["ci", "--ignore-scripts", "--no-audit", "--prefix", "tests/browser"]))?;
+    process::run(&mut workspace.cargo(["build", "--locked", "--package", "meridian-cli"]))?;
+    process::run(node.env("MERIDIAN", workspace.binary("debug", "meridian")).args(["--test-reporter=spec", "tests/browser/page.test.mjs"]))
+}

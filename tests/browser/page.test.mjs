@@ -1,0 +1,197 @@
+// The status page in Chromium, against real processes. Run it with `cargo xtask browser`.
+//
+// The tests share one installation and run in order.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { once } from "node:events";
+import { readFileSync, writeFileSync } from "node:fs";
+import { createServer } from "node:http";
+import { after, afterEach, test } from "node:test";
+import { chromium } from "playwright-core";
+import { admin, call, meridian, signal, start, token } from "./installation.mjs";
+
+const HEALTHY = "Yes, automatically and without losing a write";
+const MARKUP = "<img src=x onerror=alert(1)>";
+
+const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args: ["--disable-gpu"] });
+const stopTraffic = start();
+const errors = [];
+
+after(() => Promise.all([stopTraffic(), browser.close()]));
+afterEach(async () => {
+  await Promise.all(browser.contexts().map((context) => context.close()));
+  assert.deepEqual(errors.splice(0), []);
+});
+
+/** Opens a node's page. Script errors, policy violations and requests to other origins fail the test. */
+async function open(node, options) {
+  const page = await browser.newPage({ viewport: { width: 1200, height: 900 }, ...options });
+  page.setDefaultTimeout(90_000);
+  page.on("pageerror", (error) => errors.push(error.stack));
+  page.on("console", (message) => message.text().includes("Content Security Policy") && errors.push(message.text()));
+  page.on("request", (request) => request.isNavigationRequest() || request.url().startsWith(page.url()) || errors.push(request.url()));
+  for (const deadline = Date.now() + 60_000; !(await fetch(admin(node)).catch(() => false));) {
+    assert(Date.now() < deadline, `${node} has not started`);
+    await page.waitForTimeout(200);
+  }
+  await page.goto(admin(node));
+  return page;
+}
+
+const press = (scope, name) => scope.getByRole("button", { name }).click();
+const region = (page, name) => page.getByLabel(`Region ${name}`);
+const top = (node) => JSON.parse(meridian("top", "--admin", admin(node), "--output", "json"));
+const fitsWidth = (page) => page.evaluate(() => document.documentElement.scrollWidth <= document.documentElement.clientWidth);
+
+async function see(page, selector, hasText) {
+  await page.locator(selector, { hasText }).first().waitFor().catch(async () =>
+    assert.fail(`${selector} does not show ${hasText}:\n${await page.innerText("body")}`));
+}
+
+async function enter(page, label, text) {
+  await page.getByLabel(label).and(page.locator(":focus")).waitFor();
+  await page.keyboard.press("ControlOrMeta+A");
+  await page.keyboard.insertText(text);
+  await page.keyboard.press("Enter");
+}
+
+/** Writes an image for the docs: of one element, or of the page down to the element `until`. */
+async function screenshot(target, name, until) {
+  if (!process.env.SCREENSHOTS) return;
+  const bottom = until && await target.locator(until).first().evaluate((element) => element.getBoundingClientRect().bottom + scrollY);
+  const input = await target.screenshot(until && { fullPage: true, clip: { x: 0, y: 0, width: target.viewportSize().width, height: bottom + 9 } });
+  writeFileSync(`${process.env.SCREENSHOTS}/status-${name}.png`, execFileSync("pngquant", ["--nofs", "128", "-"], { input }));
+}
+
+test("a gateway shows all regions and hubs, as does meridian top", async () => {
+  const page = await open("ap/gateway");
+  await see(page, "h1", HEALTHY);
+  await see(page, ".region.standby", "in sync");
+  await see(page, "#nodes", "waiting hub");
+  await see(page, "#attention", "meridian mirror verify");
+  await see(page, "#charts > :nth-child(3) .u-legend", /[1-9][\d.]*\/s/);
+  assert.equal(await page.locator(".link.ok").count(), 2);
+  assert.equal(top("ap/gateway").home_hub, "us/hub-1");
+  assert.match(meridian("top", "--admin", admin("ap/gateway")), /^us +home .* Accepts writes$/m);
+  const [help] = await Promise.all([page.context().waitForEvent("page"), page.getByLabel("Help: Monitor").first().click()]);
+  await see(help, "body", "# Monitor and test a site");
+});
+
+test("the checks need a valid token", async () => {
+  const page = await open("us/hub-1");
+  await press(region(page, "eu"), "Run checks");
+  await enter(page, "Operator token", "not-the-right-token");
+  await see(page, "#login-error", "does not accept");
+  const file = (await page.innerText("#local-token code")).replace("cat ", "");
+  await enter(page, "Operator token", readFileSync(file, "utf8").trim());
+  await see(page, "#outcome.ok", "all checks passed");
+  await page.reload();
+  await press(page, "Log out");
+  await see(page, "#account", "Log in");
+  assert.deepEqual([await page.evaluate(() => sessionStorage.length), await page.context().cookies()], [0, []]);
+});
+
+test("another page cannot start an action, even if the browser adds credentials", async (t) => {
+  const host = new URL(admin("us/hub-1")).hostname;
+  const form = `<!doctype html><form method="post" action="${admin("us/hub-1")}/move?switchover&to=ap"><button>Send</button></form>`;
+  const server = createServer((_, response) => response.end(form)).listen(0, host);
+  t.after(() => server.close());
+  await once(server, "listening");
+  const page = await browser.newPage({ extraHTTPHeaders: { authorization: `Bearer ${token}` } });
+  await page.goto(`http://${host}:${server.address().port}`);
+  await press(page, "Send");
+  await see(page, "body", "requests from this web page are not allowed");
+});
+
+test("a drill runs on the standby's hub, and other nodes show its result", async () => {
+  for (const standby of ["ap", "eu"]) {
+    const page = await open("us/gateway");
+    await press(region(page, standby), "Drill");
+    await page.getByRole("link", { name: `the status page of ${standby}/` }).click();
+    await press(region(page, standby), "Drill");
+    await enter(page, "Operator token", token);
+    await press(page, "Start the drill");
+    await see(page, "#outcome.ok", "could take over in");
+    await see(page, "#steps", "promote the copy");
+    meridian("mirror", "verify", "--admin", new URL(page.url()).host);
+    await page.goBack();
+    await see(page, `[aria-label="Region ${standby}"]`, /Last drill\s*just now/);
+    await page.close();
+  }
+  const page = await open("us/hub-1");
+  await see(page, "h1", HEALTHY);
+  await page.locator("#attention").waitFor({ state: "hidden" });
+  await screenshot(page, "page", "#charts");
+});
+
+test("the page fits a phone, and follows the color scheme", async () => {
+  const page = await open("us/gateway", { viewport: { width: 360, height: 740 }, isMobile: true, colorScheme: "dark" });
+  const brightness = () => page.evaluate(() => Number(getComputedStyle(document.body).backgroundColor.match(/\d+/)));
+  await see(page, "h1", HEALTHY);
+  assert(await fitsWidth(page));
+  assert((await brightness()) < 50);
+  await screenshot(page, "phone", ".region.standby");
+  await press(page, "Theme");
+  assert((await brightness()) > 200);
+});
+
+test("a switchover works by keyboard alone, and shows its progress", async () => {
+  const page = await open("us/hub-1");
+  await see(page, "h1", HEALTHY);
+  const focused = page.locator("[data-action=switchover][value=eu]:focus");
+  for (let presses = 0; !(await focused.count()); presses++) {
+    assert(presses < 50, "Tab does not reach the button");
+    await page.keyboard.press("Tab");
+  }
+  // The focus must survive an update.
+  await page.locator("#observer", { hasNotText: await page.innerText("#observer") }).waitFor();
+  await page.keyboard.press("Enter");
+  await enter(page, "Operator token", token);
+  await enter(page, "Type eu to confirm", "ap");
+  await see(page, "#start:disabled", "Switch over to eu");
+  await enter(page, "Type eu to confirm", "eu");
+  await see(page, "#outcome.ok", "eu is now the home");
+  await see(page, "#steps", /writes paused.*handed over to eu/);
+  await screenshot(page.locator("#operation"), "switchover");
+  await page.keyboard.press("Escape");
+  await page.locator("#operation").waitFor({ state: "hidden" });
+  await see(page, "#moves", /us → eu.*writes waited/);
+});
+
+test("markup in a key or in any name is shown as text", async () => {
+  await call("eu/etcd", "put", MARKUP);
+  const page = await open(top("eu/gateway").home_hub, { viewport: { width: 360, height: 740 } });
+  await see(page, "h1", HEALTHY);
+  await press(region(page, "us"), "Switch over");
+  await enter(page, "Operator token", token);
+  await see(page, "#outcome.critical", MARKUP);
+  assert(await page.locator("#start").isHidden());
+  // These fields have fixed values, which no other node can choose.
+  const isFixed = (key, value) => ["level", "unit", "page"].includes(key) || ["home", "standby"].includes(value);
+  await page.route("**/overview.json", async (route) => route.fulfill({
+    json: JSON.parse(await (await route.fetch()).text(), (key, value) =>
+      (typeof value === "string" && !isFixed(key, value) ? `${value}"'>${MARKUP}${"x".repeat(63)}` : value)),
+  }));
+  for (const part of ["h1", "#attention", "#regions", ".u-legend", "#moves", "#nodes"]) await see(page, part, MARKUP);
+  assert.equal(await page.locator("img[src=x]").count(), 0);
+  assert(await fitsWidth(page));
+  await assert.rejects(page.evaluate((html) => (document.body.innerHTML = html), MARKUP), /TrustedHTML/);
+  await page.unrouteAll({ behavior: "ignoreErrors" });
+});
+
+test("a gateway follows the loss of the arbiter, of the home, and of itself", async () => {
+  const page = await open("ap/gateway", { colorScheme: "dark" });
+  await see(page, "h1", HEALTHY);
+  signal("arbiter", "SIGSTOP");
+  await see(page, "h1", "No: a failover needs the arbiter");
+  signal("eu");
+  await see(page, "h1", "The home is unavailable");
+  await see(page, ".region.standby", "Can take over at revision");
+  await screenshot(page, "outage", "#regions");
+  signal("arbiter", "SIGCONT");
+  await see(page, "#moves", /failover\s*eu → (ap|us)/);
+  await see(page, "h1", HEALTHY);
+  signal("ap/gateway");
+  await see(page, "h1", "this node does not respond");
+});
