@@ -5,12 +5,15 @@
 //! disconnects them at random.
 //!
 //! `MERIDIAN_SEED` sets the seed. `MERIDIAN_MINUTES` and `MERIDIAN_FAULTS` set the length. `MERIDIAN_RTT_MS`
-//! and `MERIDIAN_LOSS` (percent) configure the WAN. Use `cargo xtask faults` for long runs.
+//! and `MERIDIAN_LOSS` (percent) configure the WAN. Use `cargo xtask relay-faults` for long runs.
+//!
+//! [`sites`] has the campaign in which the home fails over.
 #![allow(clippy::print_stdout, reason = "tests report progress")]
 
 mod callers;
 mod fault;
 mod injector;
+mod sites;
 
 use std::{
     sync::Arc,

@@ -220,6 +220,22 @@ async fn kill_at_any_moment_loses_no_acknowledged_write() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn clients_continue_after_kill_home() -> Result<()> {
+    let dev = Dev::start_with(Duration::from_millis(20), &["--failover".to_owned()]).await?;
+    let client = connect(dev.us)?;
+    eventually(TIMEOUT, "a write", || client.write("before", "x")).await?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_key("after")).await?;
+    let dir = dev.dir().display().to_string();
+    let kill = move || gateway::run_cli(&["dev", "kill-home", "--dir", &dir], &[]);
+    let (code, output) = tokio::task::spawn_blocking(kill).await??;
+    ensure!(code == Some(0) && output.contains("took over"), "{output}");
+    let read = eventually(TIMEOUT, "a read", || client.range(request::get("before"))).await?;
+    expect::same("keys from before the failover", read.count, 1)?;
+    eventually(TIMEOUT, "a write", || client.write("after", "x")).await?;
+    watch.batch().await.map(drop)
+}
+
 /// The tour takes less than a minute on an idle machine.
 const TOUR_TIMEOUT: Duration = Duration::from_secs(180);
 

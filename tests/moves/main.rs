@@ -7,6 +7,7 @@
 //! distance between regions. `MERIDIAN_USERS=1` enables authentication.
 #![allow(clippy::print_stdout, reason = "tests print what they observe")]
 
+mod arbiter;
 mod campaign;
 mod failover;
 mod failures;

@@ -224,6 +224,11 @@ impl Dev {
         Ok(())
     }
 
+    /// Returns its `--dir`.
+    pub fn dir(&self) -> PathBuf {
+        self.dir.path().join("home")
+    }
+
     pub fn process(&mut self) -> &mut Process {
         &mut self.process
     }

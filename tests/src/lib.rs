@@ -10,6 +10,7 @@ pub mod campaign;
 pub mod client;
 pub mod cluster;
 pub mod consul;
+pub mod deployment;
 pub mod expect;
 pub mod gateway;
 pub mod linearize;

@@ -170,7 +170,7 @@ fn enter(name: &str) -> Result<tokio::runtime::Runtime> {
     runtime.enable_all().build().context("start a runtime")
 }
 
-fn ip(args: &[&str]) -> Result<String> {
+pub(crate) fn ip(args: &[&str]) -> Result<String> {
     let out = Command::new("ip").args(args).output().context("run ip")?;
     let stderr = String::from_utf8_lossy(&out.stderr);
     ensure!(

@@ -1,7 +1,7 @@
 //! Clients that read, write and compare-and-swap a few keys, and record a history for [`crate::linearize`].
 
 use std::{
-    collections::BTreeMap,
+    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -9,18 +9,23 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
+use http::{Method, StatusCode};
 use meridian_etcd_api::etcdserverpb::{
-    RangeRequest,
+    RangeRequest, RangeResponse,
     compare::{CompareResult, TargetUnion},
+    response_op::Response,
 };
 use tonic::{Code, Status};
 
+pub use crate::linearize::Histories;
 use crate::{
     client::Client,
+    consul::Consul,
     expect,
-    linearize::{Action, Operation, Value, Verdict, check},
+    linearize::{Action, Operation, Value, violations},
     request,
 };
 
@@ -31,20 +36,36 @@ pub const PREFIX: &str = "register/";
 /// State that the clients of one test share.
 #[derive(Debug)]
 pub struct Registers {
-    /// Endpoints, assigned to clients round-robin.
+    /// Endpoints, assigned to clients round-robin. `consul://ADDRESS` selects Consul's KV API.
     pub urls: Vec<String>,
     pub seed: u64,
     /// Number of registers.
     pub keys: u64,
     /// The outcome of a call that takes longer is unknown.
     pub timeout: Duration,
+    prefix: String,
+    interval: Duration,
     clock: AtomicU64,
     stopped: AtomicBool,
 }
 
 impl Registers {
     pub fn new(urls: Vec<String>, seed: u64, keys: u64, timeout: Duration) -> Arc<Self> {
+        Self::paced(urls, seed, keys, timeout, PREFIX, OPERATION_INTERVAL)
+    }
+
+    /// Like [`Self::new`], with a key prefix and the time between two operations of a client.
+    pub fn paced(
+        urls: Vec<String>,
+        seed: u64,
+        keys: u64,
+        timeout: Duration,
+        prefix: &str,
+        interval: Duration,
+    ) -> Arc<Self> {
         Arc::new(Self {
+            prefix: prefix.to_owned(),
+            interval,
             urls,
             seed,
             keys,
@@ -58,7 +79,7 @@ impl Registers {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    fn is_stopped(&self) -> bool {
+    pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::SeqCst)
     }
 
@@ -67,8 +88,20 @@ impl Registers {
     }
 }
 
-pub fn key(n: u64) -> Bytes {
-    format!("{PREFIX}{n}").into()
+enum Connection {
+    Etcd(Client),
+    Consul(Consul),
+}
+
+impl Connection {
+    fn open(url: &str) -> Result<Self> {
+        Ok(match url.strip_prefix("consul://") {
+            Some(address) => Self::Consul(Consul {
+                address: address.parse()?,
+            }),
+            None => Self::Etcd(Client::connect(url)?),
+        })
+    }
 }
 
 fn value(bytes: &[u8]) -> Result<Value> {
@@ -80,11 +113,13 @@ fn value(bytes: &[u8]) -> Result<Value> {
 /// Runs one client until [`Registers::stop`]. Returns its operations, each with the number of its register.
 pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u64, Operation)>> {
     let url = &registers.urls[usize::try_from(client)? % registers.urls.len()];
-    let mut connection = Client::connect(url)?;
+    let mut connection = Connection::open(url)?;
+    let mut indexes = HashMap::from([(None, 0)]);
     let mut rng = fastrand::Rng::with_seed(registers.seed ^ client);
     let mut history = Vec::new();
     let mut seen = vec![None; usize::try_from(registers.keys)?];
-    let mut pace = tokio::time::interval(OPERATION_INTERVAL);
+    let mut pace = tokio::time::interval(registers.interval);
+    pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !registers.is_stopped() {
         pace.tick().await;
         let register = rng.u64(0..registers.keys);
@@ -101,8 +136,16 @@ pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u
             _ => Action::Write(new),
         };
         let called = registers.tick();
-        let result =
-            tokio::time::timeout(registers.timeout, perform(&connection, register, intent)).await;
+        let key = format!("{}{register}", registers.prefix);
+        let call = async {
+            match &connection {
+                Connection::Etcd(client) => perform(client, key.into(), intent).await,
+                Connection::Consul(consul) => {
+                    perform_consul(consul, &key, intent, &mut indexes).await
+                }
+            }
+        };
+        let result = tokio::time::timeout(registers.timeout, call).await;
         let returned = registers.tick();
         match result {
             Ok(Ok(action)) => {
@@ -119,11 +162,11 @@ pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u
             Ok(Err(status)) => {
                 ensure!(is_transient(&status), "{intent:?} failed with {status:?}");
                 record_unknown(&mut history, register, intent, called);
-                connection = Client::connect(url)?;
+                connection = Connection::open(url)?;
             }
             Err(_) => {
                 record_unknown(&mut history, register, intent, called);
-                connection = Client::connect(url)?;
+                connection = Connection::open(url)?;
             }
         }
     }
@@ -170,16 +213,61 @@ fn is_transient(status: &Status) -> bool {
     )
 }
 
-async fn perform(client: &Client, register: u64, intent: Action) -> Result<Action, Status> {
-    let key = key(register);
-    match intent {
-        Action::Read(_) => {
-            let response = client.range(request::get(key)).await?;
-            let found = response.kvs.first().map(|kv| value(&kv.value)).transpose();
-            Ok(Action::Read(
-                found.map_err(|error| Status::data_loss(error.to_string()))?,
-            ))
+/// Consul's swap compares a modify index, so `indexes` has the index of each value that the client has read.
+/// A swap of any other value becomes a read.
+async fn perform_consul(
+    consul: &Consul,
+    key: &str,
+    intent: Action,
+    indexes: &mut HashMap<Option<Value>, u64>,
+) -> Result<Action, Status> {
+    let (method, query, body) = match intent {
+        Action::Write(new) => (Method::PUT, String::new(), new.to_string()),
+        Action::Swap { expected, new, .. } if indexes.contains_key(&expected) => (
+            Method::PUT,
+            format!("?cas={}", indexes[&expected]),
+            new.to_string(),
+        ),
+        Action::Read(_) | Action::Swap { .. } => (Method::GET, String::new(), String::new()),
+    };
+    let response = consul
+        .request(method.clone(), &format!("/v1/kv/{key}{query}"), &body)
+        .await;
+    let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
+    if response.status.is_server_error() {
+        return Err(Status::unavailable(response.status.as_str()));
+    }
+    let mut parse = || {
+        if method == Method::GET && response.status == StatusCode::NOT_FOUND {
+            return Some(Action::Read(None));
         }
+        let body = response.json().ok()?;
+        if method == Method::GET {
+            let found = value(&BASE64_STANDARD.decode(body[0]["Value"].as_str()?).ok()?).ok()?;
+            indexes.insert(Some(found), body[0]["ModifyIndex"].as_u64()?);
+            return Some(Action::Read(Some(found)));
+        }
+        match intent {
+            Action::Swap { expected, new, .. } => Some(Action::Swap {
+                expected,
+                new,
+                succeeded: Some(body.as_bool()?),
+            }),
+            Action::Read(_) | Action::Write(_) => body.as_bool()?.then_some(intent),
+        }
+    };
+    parse().ok_or_else(|| Status::data_loss(format!("unexpected response: {response:?}")))
+}
+
+fn found_value(response: &RangeResponse) -> Result<Option<Value>, Status> {
+    let found = response.kvs.first().map(|kv| value(&kv.value)).transpose();
+    found.map_err(|error| Status::data_loss(error.to_string()))
+}
+
+/// A failed swap returns the current value, and is recorded as a read.
+async fn perform(client: &Client, key: Bytes, intent: Action) -> Result<Action, Status> {
+    match intent {
+        Action::Read(_) => found_value(&client.range(request::get(key)).await?).map(Action::Read),
         Action::Write(new) => {
             client.put(request::put(key, new.to_string())).await?;
             Ok(intent)
@@ -195,15 +283,23 @@ async fn perform(client: &Client, register: u64, intent: Action) -> Result<Actio
             };
             let txn = request::txn_if(
                 vec![condition],
-                vec![request::op_put(key, new.to_string())],
-                vec![],
+                vec![request::op_put(key.clone(), new.to_string())],
+                vec![request::op_range(request::get(key))],
             );
-            let succeeded = Some(client.txn(txn).await?.succeeded);
-            Ok(Action::Swap {
-                expected,
-                new,
-                succeeded,
-            })
+            let txn = client.txn(txn).await?;
+            match txn.responses.first().and_then(|op| op.response.as_ref()) {
+                _ if txn.succeeded => Ok(Action::Swap {
+                    expected,
+                    new,
+                    succeeded: Some(true),
+                }),
+                Some(Response::ResponseRange(range)) if found_value(range)? != expected => {
+                    found_value(range).map(Action::Read)
+                }
+                _ => Err(Status::data_loss(format!(
+                    "the swap should have succeeded: {txn:?}"
+                ))),
+            }
         }
     }
 }
@@ -218,7 +314,7 @@ pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()
         pace.tick().await;
         let request = RangeRequest {
             serializable: rng.bool(),
-            ..request::list(&PREFIX.into())
+            ..request::list(&registers.prefix.clone().into())
         };
         let levelled = match rng.u8(0..4) {
             0 => client.with("meridian-min-revision", &last_revision.to_string())?,
@@ -256,35 +352,21 @@ pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()
     Ok(())
 }
 
-/// The operations of all clients, by register.
-pub type Histories = BTreeMap<u64, Vec<Operation>>;
-
 /// Fails if a register's history is not linearizable, or if there are too few operations.
 pub fn check_linearizable(history: &Histories, at_least: usize) -> Result<()> {
-    let (mut all, mut unknown) = (0, 0);
-    for (key, operations) in history {
-        all += operations.len();
-        unknown += operations
-            .iter()
-            .filter(|operation| operation.returned.is_none())
-            .count();
-        match check(operations) {
-            Verdict::Linearizable => {}
-            Verdict::Violated(at) => {
-                let near: Vec<_> = operations.iter().filter(|other| near(other, &at)).collect();
-                bail!("key {key} is not linearizable at {at:?}; nearby operations: {near:#?}")
-            }
-            Verdict::Undecided => println!("key {key}: undecided, {} operations", operations.len()),
-        }
-    }
+    let mut dir = tempfile::TempDir::with_prefix("meridian-history-")?;
+    let violations = violations(history, &dir.path().join("history.json"))?;
+    dir.disable_cleanup(!violations.is_empty());
+    ensure!(violations.is_empty(), "not linearizable: {violations:#?}");
+    let operations = history.values().flatten();
+    let (all, unknown) = (
+        operations.clone().count(),
+        operations.filter(|op| op.returned.is_none()).count(),
+    );
     println!("{all} operations, {unknown} of unknown outcome");
     ensure!(
         all > at_least,
         "only {all} operations, so the test is inconclusive"
     );
     Ok(())
-}
-
-fn near(one: &Operation, other: &Operation) -> bool {
-    one.called.abs_diff(other.called) < 40
 }

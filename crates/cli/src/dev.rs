@@ -2,9 +2,12 @@
 //!
 //! `us` is next to the home. `eu` and `ap` reach it with a simulated delay, and `ap` has a standby.
 
+mod clients;
+mod failover;
 mod links;
 mod live;
 mod region;
+mod sites;
 mod standby;
 mod tour;
 mod wan;
@@ -12,7 +15,7 @@ mod wan;
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
-use clap::Args;
+use clap::{Args, Subcommand};
 use meridian_conf::LogFormat;
 use meridian_home::embedded::restore;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
@@ -33,10 +36,15 @@ const PROGRESS_MIN: Duration = Duration::from_millis(100);
 const PROGRESS_MAX: Duration = Duration::from_secs(86_400);
 
 #[derive(Args)]
-#[command(after_help = "\
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "\
 Examples:
   meridian dev
   meridian dev --rtt 250ms --dir /tmp/three-regions
+  # Try an automatic failover; run the second command in another terminal
+  meridian dev --failover
+  meridian dev kill-home
   # Demonstrate a switchover, a failover and a rebuild
   meridian dev --tour
   # Use another port if an etcd listens on 2379
@@ -47,10 +55,16 @@ Then, in another terminal:
   etcdctl --endpoints=127.0.0.1:12379 get greeting
   meridian mirror status --admin 127.0.0.1:22378 --watch
 
-MERIDIAN_LOG sets the log level; only warnings are shown by default.")]
+MERIDIAN_LOG sets the log level; only warnings are shown by default."
+)]
 pub(crate) struct Options {
     /// Data directory of the embedded home
-    #[arg(long, value_name = "DIR", default_value = ".meridian/dev")]
+    #[arg(
+        long,
+        value_name = "DIR",
+        default_value = ".meridian/dev",
+        global = true
+    )]
     dir: PathBuf,
     /// Simulated round-trip time from eu and ap to the home
     #[arg(long, value_name = "TIME", default_value = "80ms", value_parser = round_trip)]
@@ -64,8 +78,19 @@ pub(crate) struct Options {
     /// Demonstrate a switchover, a failover and a rebuild, then exit. Only --rtt applies
     #[arg(long, conflicts_with_all = ["dir", "demo_services", "progress_notify_interval"])]
     tour: bool,
+    /// Give each region its own cluster, with an arbiter and synchronous writes. The data is temporary
+    #[arg(long, conflicts_with_all = ["tour", "demo_services"])]
+    failover: bool,
     #[command(flatten)]
     ports: RegionPorts,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Kill the home of a running `meridian dev --failover`, and show how a standby takes over
+    KillHome,
 }
 
 fn round_trip(text: &str) -> Result<Duration, String> {
@@ -82,13 +107,29 @@ fn progress_interval(text: &str) -> Result<Duration, String> {
 
 pub(crate) fn execute(options: Options) -> Result<Exit> {
     let live = Live::open();
-    // The tour causes failures on purpose, and explains them itself.
-    let level = if options.tour { "error" } else { "warn" };
+    // The demonstrations cause failures on purpose, and explain them.
+    let level = if options.tour || options.failover {
+        "error"
+    } else {
+        "warn"
+    };
     let writer = live.clone();
     logging::install_to(LogFormat::Text, level, move || writer.clone())?;
-    block_on(async |_| match options.tour {
-        true => tour::run(options.rtt).await,
-        false => run(options, live).await,
+    block_on(async |_| match options.command {
+        Some(Command::KillHome) => failover::request_kill(&options.dir).await,
+        None if options.tour => tour::run(options.rtt).await,
+        None if options.failover => {
+            let ports = options.ports.open()?;
+            failover::run(
+                &options.dir,
+                options.rtt,
+                ports,
+                options.progress_notify_interval,
+                &live,
+            )
+            .await
+        }
+        None => run(options, live).await,
     })
 }
 

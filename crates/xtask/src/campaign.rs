@@ -20,8 +20,16 @@ const GRACE_MINUTES: u64 = 20;
 pub(crate) enum Campaign {
     /// Run the differential and linearizability tests with many seeds.
     Soak(Options),
-    /// Kill, freeze, partition and restart hubs, gateways and the home.
-    Faults(Options),
+    /// Inject faults into three sites that fail over automatically, and check the clients' histories.
+    Faults {
+        #[command(flatten)]
+        options: Options,
+        /// The sites' `move.durability`. `home` loses writes, which the campaign must report.
+        #[arg(long, default_value = "standby", value_parser = ["standby", "home"])]
+        durability: String,
+    },
+    /// Kill, freeze, partition and restart the hubs, gateways and etcd members of a home without standbys.
+    RelayFaults(Options),
     /// Kill, freeze and partition a mirror and both its clusters, then compare the clusters.
     MirrorFaults(Options),
     /// Move the home between regions while killing processes.
@@ -74,7 +82,8 @@ pub(crate) struct Options {
 
 // Arguments of `cargo test`. Selecting the whole workspace reuses the build of `cargo xtask test`.
 const SOAK: &str = "--workspace --test differential --test histories";
-const FAULTS: &str = "--workspace --test faults";
+const FAULTS: &str = "--workspace --test faults sites::";
+const RELAY_FAULTS: &str = "--workspace --test faults faults_leave_every_replica";
 const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
 const MOVES: &str = "--workspace --test moves killing_any_process";
 const RECIPES: &str = "--workspace --test zookeeper recipes_never";
@@ -92,14 +101,17 @@ impl Campaign {
             |tests, settings: String| process::run(&mut command(workspace, tests, &settings)?);
         match self {
             Self::Soak(options) => options.repeat(workspace, SOAK, 1, &[""]),
-            Self::Faults(options) => {
+            Self::Faults { options: Options { minutes, seed }, durability } => {
+                once(FAULTS, format!("SEED={seed} MINUTES={minutes} DURABILITY={durability}"))
+            }
+            Self::RelayFaults(options) => {
                 let networks = [
                     "RTT_MS=80 LOSS=0",
                     "RTT_MS=220 LOSS=0",
                     "RTT_MS=80 LOSS=1",
                     "RTT_MS=20 LOSS=0",
                 ];
-                options.repeat(workspace, FAULTS, 10, &networks)
+                options.repeat(workspace, RELAY_FAULTS, 10, &networks)
             }
             Self::MirrorFaults(options) => {
                 options.repeat(workspace, MIRROR_FAULTS, 10, &["ETCD=3.", "ETCD=3.4."])

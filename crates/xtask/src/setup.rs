@@ -66,7 +66,12 @@ const ETCD_RELEASES: [Tool; 2] = [
     },
 ];
 
-const OPTIONAL_TOOLS: [Tool; 2] = [
+const OPTIONAL_TOOLS: &[Tool] = &[
+    Tool {
+        name: "iproute2 (Debian)",
+        is_installed: |_| process::on_path("ip").is_some(),
+        install: |_| debian::install(&["iproute2"]),
+    },
     Tool {
         name: "ZooKeeper and kazoo (Debian)",
         is_installed: |_| {

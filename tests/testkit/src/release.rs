@@ -86,6 +86,18 @@ pub fn tools_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.meridian/tools")
 }
 
+/// Returns the Go command that downloads, builds and runs the linearizability checker in `tests/porcupine`.
+pub fn porcupine() -> std::process::Command {
+    let mut go = std::process::Command::new("go");
+    let mut path = env::var_os("PATH").unwrap_or_default();
+    path.push(":/usr/local/go/bin");
+    go.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../porcupine"));
+    // With the flags of etcd's build, Go reuses the compiled standard library.
+    go.env("PATH", path).env("CGO_ENABLED", "0");
+    go.args(["run", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false", "."]);
+    go
+}
+
 fn find() -> Vec<Release> {
     let path = env::var_os("PATH").unwrap_or_default();
     let entries = [tools_dir(), "/opt/etcd".into()]

@@ -17,7 +17,7 @@ use crate::{
 const WINDOW_BYTES: usize = 64 << 20;
 
 pub(super) struct Links {
-    authority: CaDirectory,
+    pub(super) authority: CaDirectory,
     tasks: TaskGroup,
 }
 
@@ -50,11 +50,21 @@ impl Links {
         let Some(hub) = hub.links.as_ref().and_then(|links| links.hub()) else {
             anyhow::bail!("only a hub can be linked to");
         };
-        let (me, link) = self.identity(region, Privilege::Node)?;
         let proxy = wan::start(ANY_PORT, hub.local_addr(), round_trip / 2, &self.tasks).await?;
+        self.node(region, vec![proxy.to_string()], round_trip).await
+    }
+
+    /// Starts a node behind `hubs`, which are addresses of proxies that add the delay.
+    pub(super) async fn node(
+        &self,
+        region: &str,
+        hubs: Vec<String>,
+        round_trip: Duration,
+    ) -> Result<Upstream> {
+        let (me, link) = self.identity(region, Privilege::Node)?;
         let config = NodeConfig {
             me,
-            hubs: vec![proxy.to_string()],
+            hubs,
             listen: ANY_PORT,
             advertise: None,
             link,

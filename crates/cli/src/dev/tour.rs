@@ -1,29 +1,23 @@
 //! `meridian dev --tour`: demonstrates a switchover, a failover and a rebuild on three real sites in one
 //! process.
 
-mod clients;
-mod demo;
-
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use meridian_home::cluster::RangeRead;
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
-use serde_json::Value;
 use tokio::time::sleep;
 
+use super::{
+    clients::{COUNTER, Watch, Writer, put},
+    sites::{Demo, Failover, POLL_INTERVAL, STEP_TIMEOUT, Site},
+};
 use crate::{
     command::{Exit, Signals, show},
     moving::{self, protocol::Line},
-    status::fetch,
     wire::{self, COMPONENT_STOP_TIMEOUT},
 };
-use clients::{COUNTER, Watch, Writer, put};
-use demo::Demo;
-
-const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the writer runs before the switchover.
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -66,7 +60,7 @@ async fn run_sites(
     show(&format!(
         "Three regions, {apart} apart, each with its own cluster. us is the home; eu and ap are standbys."
     ));
-    let mut demo = Demo::start(dir, round_trip, metrics, root).await?;
+    let mut demo = Demo::start(dir, round_trip, Failover::Manual, metrics, root).await?;
     let result = steps(&mut demo).await;
     demo.stop().await;
     result
@@ -144,8 +138,7 @@ async fn failover(demo: &mut Demo, writer: &Writer) -> Result<u64> {
         ms(start)
     ));
     // The lost revisions may include a last write from the client in ap.
-    let status = fetch::get(&demo.sites[AP].admin, "/move.json").await?;
-    let status: Value = serde_json::from_str(&status)?;
+    let status = demo.sites[AP].status().await;
     let base = status["record"]["base"].as_i64();
     Ok((newest.get() + 1 - base.context("ap has no topology record")?).unsigned_abs())
 }
@@ -209,7 +202,7 @@ async fn check_clusters_equal(demo: &Demo, written: u64) -> Result<()> {
     Ok(())
 }
 
-async fn wait_for_revision(site: &demo::Site, revision: Revision) -> Result<()> {
+async fn wait_for_revision(site: &Site, revision: Revision) -> Result<()> {
     let client = site.cluster_client()?;
     let reaching = async {
         while client.read_index().await?.revision < revision {
@@ -226,42 +219,17 @@ async fn wait_settled(demo: &Demo, home: usize, others: &[usize]) -> Result<()> 
     wait_for_stage(demo, home, "leading").await?;
     for other in others {
         let site = &demo.sites[*other];
-        wait_until(site, "its mirror follows", |status| {
-            status["stage"] == "following"
-                && status["mirror"]["state"] == "following"
-                && status["position"].as_i64() > Some(0)
-        })
-        .await?;
+        site.wait_until("its mirror follows", super::sites::is_following)
+            .await?;
     }
     Ok(())
 }
 
 async fn wait_for_stage(demo: &Demo, site: usize, stage: &str) -> Result<()> {
-    wait_until(&demo.sites[site], stage, |status| status["stage"] == stage).await
-}
-
-async fn wait_until(
-    site: &demo::Site,
-    what: &str,
-    condition: impl Fn(&Value) -> bool,
-) -> Result<()> {
-    let deadline = Instant::now() + STEP_TIMEOUT;
-    loop {
-        let result = fetch::get(&site.admin, "/move.json").await;
-        let status = result
-            .ok()
-            .and_then(|text| serde_json::from_str(&text).ok());
-        let status: Value = status.unwrap_or_default();
-        if condition(&status) {
-            return Ok(());
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "timed out waiting for {} ({what}): {status}",
-            site.region
-        );
-        sleep(POLL_INTERVAL).await;
-    }
+    demo.sites[site]
+        .wait_until(stage, |status| status["stage"] == stage)
+        .await
+        .map(drop)
 }
 
 /// Runs a `meridian move` query against a site. Returns the number of lost revisions that it lists.

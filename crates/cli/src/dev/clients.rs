@@ -1,4 +1,4 @@
-//! The tour's etcd clients.
+//! The etcd clients of the demonstrations.
 
 use std::{
     collections::VecDeque,

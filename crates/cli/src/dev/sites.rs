@@ -1,14 +1,14 @@
-//! The tour's three sites. An embedded home behind an etcd frontend stands in for each site's cluster, so
+//! Three sites in one process. An embedded home behind an etcd frontend stands in for each site's cluster, so
 //! that the hub and the cluster can be restarted separately.
 
 use std::{
     fs,
     net::{SocketAddr, UdpSocket},
     path::PathBuf,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use meridian_conf::{Conf, Environment};
 use meridian_engine::EngineConfig;
 use meridian_gateway_etcd::ApiConfig;
@@ -17,14 +17,16 @@ use meridian_home::{
     remote::{RemoteConfig, RemoteHome},
 };
 use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
+use serde_json::Value;
 
 use crate::{
     dev::{
+        links::Links,
         region::open_home,
         wan::{self, ANY_PORT},
     },
     pki::{CaDirectory, Existing, NODE_DAYS, NodeFiles, Privilege, Subject},
-    status::fetch::AdminClient,
+    status::fetch::{self, AdminClient},
     wire::{self, COMPONENT_STOP_TIMEOUT, EtcdPlan, Gateway, GatewayPlan, Node, Ports, Upstream},
 };
 
@@ -33,8 +35,19 @@ pub(super) const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
 const READY_STALENESS: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failover {
+    Manual,
+    /// With an arbiter and synchronous writes.
+    Automatic,
+}
 
 pub(super) struct Demo {
+    links: Links,
+    arbiter: Option<(Gateway, TaskGroup)>,
     pub(super) sites: Vec<Site>,
     metrics: Metrics,
     one_way: Duration,
@@ -45,7 +58,7 @@ pub(super) struct Site {
     pub(super) region: &'static str,
     dir: PathBuf,
     files: NodeFiles,
-    /// `[move.sites]`.
+    /// The end of `[move]`, and its tables.
     table: String,
     /// The address of the proxy in front of the hub.
     public_address: SocketAddr,
@@ -63,12 +76,20 @@ impl Demo {
     pub(super) async fn start(
         dir: PathBuf,
         round_trip: Duration,
+        failover: Failover,
         metrics: Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
-        let ca = CaDirectory::create(&dir.join("pki"), Existing::Replace)?;
-        let mut addresses = Vec::new();
-        let mut table = String::new();
+        let links = Links::new(&dir, root.child("links"))?;
+        let (mut addresses, mut table, mut arbiter) = (Vec::new(), String::new(), None);
+        if failover == Failover::Automatic {
+            let address = free_tcp()?;
+            arbiter = Some(start_cluster("arbiter", dir.join("arbiter"), address).await?);
+            table = format!(
+                "durability = \"standby\"\n[move.arbiter]\nendpoints = [\"http://{address}\"]\n"
+            );
+        }
+        table += "[move.sites]\n";
         for region in REGIONS {
             let public_address = free_udp()?;
             table += &format!("{region} = [\"{public_address}\"]\n");
@@ -79,11 +100,13 @@ impl Demo {
             sites.push(Site::new(
                 region,
                 public_address,
-                (&dir, &ca, &table),
+                (&dir, &links.authority, &table),
                 root,
             )?);
         }
         let mut demo = Self {
+            links,
+            arbiter,
             sites,
             metrics,
             one_way: round_trip / 2,
@@ -116,15 +139,24 @@ impl Demo {
         Ok(())
     }
 
+    /// Connects a gateway in `region` to the hubs of all sites.
+    pub(super) async fn upstream(&self, region: &str) -> Result<Upstream> {
+        let hubs = self
+            .sites
+            .iter()
+            .map(|site| site.public_address.to_string());
+        self.links
+            .node(region, hubs.collect(), self.one_way * 2)
+            .await
+    }
+
     pub(super) async fn stop(self) {
         for mut site in self.sites {
             site.stop_hub().await;
-            site.stop_cluster().await;
+            site.kill().await;
             site.calls.stop(COMPONENT_STOP_TIMEOUT).await;
-            if let Some(proxy) = site.proxy.take() {
-                proxy.stop(COMPONENT_STOP_TIMEOUT).await;
-            }
         }
+        stop_cluster(self.arbiter, DRAIN_TIMEOUT).await;
     }
 }
 
@@ -180,7 +212,7 @@ impl Site {
              [home]\nendpoints = [\"http://{cluster_address}\"]\n\n[hub]\nlisten = \"{hub}\"\n\n\
              [link]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n\
              [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{node}\"\npeer_wait = \"1s\"\n\n\
-             [move.sites]\n{table}\n[gateway.etcd]\nlisten = \"{gateway_address}\"\n\n\
+             {table}\n[gateway.etcd]\nlisten = \"{gateway_address}\"\n\n\
              [admin]\nlisten = \"{admin_address}\"\n",
             REGIONS[0],
         );
@@ -193,31 +225,8 @@ impl Site {
     }
 
     pub(super) async fn start_cluster(&mut self) -> Result<()> {
-        let tasks = TaskGroup::root(format!("cluster-{}", self.region));
-        let url = format!("http://{}", self.cluster_address);
-        let home = open_home(self.dir.join("cluster"), vec![url.clone()], &tasks).await?;
-        let plan = GatewayPlan {
-            zookeeper: None,
-            limits: Default::default(),
-            engine: EngineConfig::new(format!("cluster-{}", self.region), self.region),
-            etcd: Some(EtcdPlan {
-                listener: accept::bind(self.cluster_address)?,
-                tls: None,
-                browsers: Default::default(),
-                advertise: vec![url],
-                // This port stands in for the site's etcd cluster.
-                api: ApiConfig {
-                    expose_reserved_keys: true,
-                    ..ApiConfig::default()
-                },
-            }),
-            consul: None,
-            mirror: None,
-            moving: None,
-            ready_staleness: READY_STALENESS,
-        };
-        let gateway = Gateway::start(plan, Upstream::direct(home), &tasks)?;
-        self.cluster = Some((gateway, tasks));
+        self.cluster =
+            Some(start_cluster(self.region, self.dir.join("cluster"), self.cluster_address).await?);
         Ok(())
     }
 
@@ -227,17 +236,46 @@ impl Site {
         }
     }
 
-    pub(super) async fn stop_cluster(&mut self) {
-        if let Some((gateway, tasks)) = self.cluster.take() {
-            gateway.stop(DRAIN_TIMEOUT).await;
-            tasks.stop(COMPONENT_STOP_TIMEOUT).await;
+    /// Disconnects the hub before stopping it and the cluster, so that other nodes observe a crash.
+    pub(super) async fn kill(&mut self) {
+        if let Some(proxy) = self.proxy.take() {
+            proxy.stop(COMPONENT_STOP_TIMEOUT).await;
+        }
+        let cluster = self.cluster.take();
+        tokio::join!(stop_cluster(cluster, Duration::ZERO), self.stop_hub());
+    }
+
+    /// Returns the hub's `/move.json`, or null if the hub does not respond.
+    pub(super) async fn status(&self) -> Value {
+        let text = fetch::get(&self.admin, "/move.json").await;
+        serde_json::from_str(&text.unwrap_or_default()).unwrap_or_default()
+    }
+
+    /// Returns the first status that meets `condition`.
+    pub(super) async fn wait_until(
+        &self,
+        what: &str,
+        condition: impl Fn(&Value) -> bool,
+    ) -> Result<Value> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        loop {
+            let status = self.status().await;
+            if condition(&status) {
+                return Ok(status);
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "timed out waiting for {} ({what}): {status}",
+                self.region
+            );
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Restarts the cluster without its data.
     pub(super) async fn reset_cluster(&mut self) -> Result<()> {
         self.stop_hub().await;
-        self.stop_cluster().await;
+        stop_cluster(self.cluster.take(), DRAIN_TIMEOUT).await;
         fs::remove_dir_all(self.dir.join("cluster")).context("cannot remove a cluster's data")?;
         self.start_cluster().await
     }
@@ -250,10 +288,56 @@ impl Site {
         self.client(self.gateway_address)
     }
 
-    fn client(&self, at: SocketAddr) -> Result<Cluster> {
+    pub(super) fn client(&self, at: SocketAddr) -> Result<Cluster> {
         let config = RemoteConfig::of([format!("http://{at}")]);
         let home = RemoteHome::connect(config, &self.calls)?;
         Ok(Cluster::new(home, None))
+    }
+}
+
+/// Whether a site's status shows a working standby.
+pub(super) fn is_following(status: &Value) -> bool {
+    status["stage"] == "following"
+        && status["mirror"]["state"] == "following"
+        && status["position"].as_i64() > Some(0)
+}
+
+async fn start_cluster(
+    region: &str,
+    dir: PathBuf,
+    address: SocketAddr,
+) -> Result<(Gateway, TaskGroup)> {
+    let tasks = TaskGroup::root(format!("cluster-{region}"));
+    let url = format!("http://{address}");
+    let home = open_home(dir, vec![url.clone()], &tasks).await?;
+    let plan = GatewayPlan {
+        zookeeper: None,
+        limits: Default::default(),
+        engine: EngineConfig::new(format!("cluster-{region}"), region),
+        etcd: Some(EtcdPlan {
+            listener: accept::bind(address)?,
+            tls: None,
+            browsers: Default::default(),
+            advertise: vec![url],
+            // This port stands in for the site's etcd cluster.
+            api: ApiConfig {
+                expose_reserved_keys: true,
+                ..ApiConfig::default()
+            },
+        }),
+        consul: None,
+        mirror: None,
+        moving: None,
+        ready_staleness: READY_STALENESS,
+    };
+    let gateway = Gateway::start(plan, Upstream::direct(home), &tasks)?;
+    Ok((gateway, tasks))
+}
+
+async fn stop_cluster(cluster: Option<(Gateway, TaskGroup)>, drain: Duration) {
+    if let Some((gateway, tasks)) = cluster {
+        gateway.stop(drain).await;
+        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
     }
 }
 

@@ -1,0 +1,247 @@
+//! `meridian dev --failover` and `meridian dev kill-home`: automatic failover, with the user's own clients.
+//!
+//! `kill-home` connects to a Unix socket in `--dir`. Each connection kills the home once, and receives a report.
+
+use std::{
+    convert::Infallible,
+    fs::{self, File, Permissions},
+    os::unix::fs::PermissionsExt,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::future::{join_all, select_ok};
+use meridian_runtime::{TaskGroup, telemetry::Metrics};
+use serde_json::Value;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::{UnixListener, UnixStream},
+    time::{sleep, timeout},
+};
+
+use super::{
+    clients::put,
+    live::Live,
+    region::{Ports, Region, RegionPlan},
+    sites::{Demo, Failover, POLL_INTERVAL, REGIONS, STEP_TIMEOUT, is_following},
+};
+use crate::{
+    command::{Exit, Signals, show},
+    wire::{self, COMPONENT_STOP_TIMEOUT},
+};
+
+const SOCKET: &str = "kill-home.sock";
+
+/// The last line of a report is `DONE`, or starts with `ERROR`.
+const DONE: &str = "done";
+const ERROR: &str = "error: ";
+
+pub(super) async fn request_kill(dir: &Path) -> Result<Exit> {
+    let stream = UnixStream::connect(dir.join(SOCKET)).await.with_context(|| {
+        format!("`meridian dev --failover` is not running with --dir {}. Start it in another terminal", dir.display())
+    })?;
+    let mut lines = BufReader::new(stream).lines();
+    while let Some(line) = lines.next_line().await? {
+        match line.strip_prefix(ERROR) {
+            Some(error) => bail!("{error}"),
+            None if line == DONE => return Ok(Exit::Success),
+            None => show(&line),
+        }
+    }
+    bail!("`meridian dev` stopped")
+}
+
+pub(super) async fn run(
+    dir: &Path,
+    round_trip: Duration,
+    ports: [Ports; 3],
+    progress_interval: Duration,
+    live: &Live,
+) -> Result<Exit> {
+    let mut signals = Signals::listen()?;
+    let (listener, _lock) =
+        listen(dir).with_context(|| format!("cannot use --dir {}", dir.display()))?;
+    let data = tempfile::tempdir().context("cannot create a temporary directory")?;
+    let root = TaskGroup::root("dev");
+    let metrics = Metrics::install("dev", "dev")?;
+    let mut demo = Demo::start(
+        data.path().to_owned(),
+        round_trip,
+        Failover::Automatic,
+        metrics.clone(),
+        &root,
+    )
+    .await?;
+    let (mut regions, mut table) = (Vec::new(), String::new());
+    for (name, ports) in REGIONS.into_iter().zip(ports) {
+        let upstream = demo.upstream(name).await?;
+        let plan = RegionPlan {
+            name,
+            ports,
+            upstream,
+            progress_interval,
+            mirror: None,
+        };
+        let region = Region::start(plan, &metrics, &root)?;
+        let (consul, _) = region
+            .view()
+            .consul()
+            .expect("every dev region serves Consul");
+        table += &format!(
+            "  {name:<8}http://{:<19}http://{consul:<19}http://{}\n",
+            region.listen, region.admin_address
+        );
+        regions.push(region);
+    }
+    let (eu, ap, dir) = (
+        regions[1].listen,
+        regions[2].listen,
+        std::path::absolute(dir)?,
+    );
+    let page = regions[1].admin_address;
+    live.print(&format!(
+        r#"Three sites and an arbiter, with synchronous writes. us is the home. The data is deleted at exit.
+
+  region  etcd endpoint             Consul HTTP               admin
+{table}
+Status page: http://{page}/
+
+Run each of these in its own terminal:
+
+  etcdctl --endpoints={ap} watch time
+  while sleep 1; do etcdctl --endpoints={eu} put time "$(date)"; done
+  meridian dev kill-home --dir {dir:?}
+
+Press Ctrl-C to stop.
+"#
+    ));
+    let result = tokio::select! {
+        _ = signals.next() => Ok(Exit::Success),
+        failure = root.failed() => Err(anyhow::anyhow!("{failure}")),
+        Err(error) = serve(&listener, &mut demo, &regions) => Err(error),
+        never = live.run([0, 1, 2].map(|n| &regions[n])) => match never {},
+    };
+    live.close();
+    let stopping = async {
+        let stopped = join_all(
+            regions
+                .into_iter()
+                .map(|region| region.stop(COMPONENT_STOP_TIMEOUT)),
+        )
+        .await;
+        demo.stop().await;
+        root.stop(COMPONENT_STOP_TIMEOUT).await;
+        wire::stop_admin(stopped.into_iter().map(|(_, admin)| admin).collect()).await;
+    };
+    tokio::select! {
+        () = stopping => result,
+        _ = signals.next() => Ok(Exit::Interrupted),
+    }
+}
+
+/// Binds the socket. The returned lock keeps a second instance from replacing it.
+fn listen(dir: &Path) -> Result<(UnixListener, File)> {
+    fs::create_dir_all(dir)?;
+    let (lock, path) = (File::open(dir)?, dir.join(SOCKET));
+    ensure!(
+        lock.try_lock().is_ok(),
+        "another `meridian dev --failover` uses it. Choose another directory"
+    );
+    let _ = fs::remove_file(&path);
+    let listener = UnixListener::bind(&path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    Ok((listener, lock))
+}
+
+async fn serve(listener: &UnixListener, demo: &mut Demo, regions: &[Region]) -> Result<Infallible> {
+    loop {
+        let (mut stream, _) = listener.accept().await?;
+        // The former home is restarted even if the command was interrupted.
+        let mut report =
+            async |line: String| drop(stream.write_all((line + "\n").as_bytes()).await);
+        let result = kill_home(demo, regions, &mut report).await;
+        report(result.map_or_else(|error| format!("{ERROR}{error:#}"), |()| DONE.to_owned())).await;
+    }
+}
+
+async fn kill_home(
+    demo: &mut Demo,
+    regions: &[Region],
+    report: &mut impl AsyncFnMut(String),
+) -> Result<()> {
+    const KEY: &str = "dev/kill-home";
+    let home = find_home(demo, |status| status["failover"]["in_sync"].is_string()).await?;
+    let (name, region) = (REGIONS[home], &regions[(home + 1) % regions.len()]);
+    let client = demo.sites[home].client(region.listen)?;
+    let revision = put(&client, KEY, "before").await?;
+    let start = Instant::now();
+    let mut step = async |text: String| {
+        report(format!("{:>5.1} s  {text}", start.elapsed().as_secs_f64())).await
+    };
+    step(format!(
+        "a client in {} wrote revision {revision}",
+        region.name
+    ))
+    .await;
+    step(format!(
+        "killing the hub and the cluster of {name}, the home"
+    ))
+    .await;
+    demo.sites[home].kill().await;
+
+    let successor = REGIONS[find_home(demo, |_| true).await?];
+    step(format!(
+        "{successor} took over after the lease of {name} expired"
+    ))
+    .await;
+    let resumed = timeout(STEP_TIMEOUT, async {
+        while put(&client, &format!("{KEY}/after"), "after")
+            .await
+            .is_err()
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+        client.get(KEY.as_bytes()).await
+    });
+    let (_, found) = resumed.await.context("writes keep failing")??;
+    ensure!(
+        found.is_some_and(|record| record.fields().mod_revision == revision),
+        "revision {revision} was lost"
+    );
+    step(format!(
+        "the client writes again through the same endpoint, and revision {revision} is intact"
+    ))
+    .await;
+
+    demo.sites[home].start_cluster().await?;
+    demo.start_hub(home).await?;
+    let returned = |status: &Value| is_following(status) || !status["parted"].is_null();
+    if !is_following(&demo.sites[home].wait_until("it returns", returned).await?) {
+        step(format!(
+            "rebuilding {name}: it has revisions that were never acknowledged"
+        ))
+        .await;
+        demo.sites[home].reset_cluster().await?;
+        demo.start_hub(home).await?;
+        demo.sites[home]
+            .wait_until("its mirror follows", is_following)
+            .await?;
+    }
+    step(format!(
+        "{name} was restarted and is now a standby of {successor}"
+    ))
+    .await;
+    Ok(())
+}
+
+/// Waits for a leading site whose status meets `condition`, and returns its index.
+async fn find_home(demo: &Demo, condition: fn(&Value) -> bool) -> Result<usize> {
+    let waits = demo.sites.iter().enumerate().map(|(n, site)| {
+        let wait = site.wait_until("a home", move |status| {
+            status["stage"] == "leading" && condition(status)
+        });
+        Box::pin(async move { wait.await.map(|_| n) })
+    });
+    Ok(select_ok(waits).await?.0)
+}

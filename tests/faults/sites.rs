@@ -1,0 +1,354 @@
+//! `cargo xtask faults`: three sites in synchronous mode stay consistent, and recover from every fault.
+//!
+//! `docs/testing-faults.md` describes the rounds and the checks.
+
+mod clients;
+mod fault;
+
+use std::{
+    process::Stdio,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use meridian_tests::{
+    campaign::Campaign,
+    deployment::{Deployment, Network, Roles, poll},
+    linearize,
+    sites::REGIONS,
+};
+use tokio::time::sleep;
+
+use clients::{Clients, Counts, count};
+use fault::{Fault, Kind};
+
+const ROUND_TRIP: Duration = Duration::from_millis(40);
+
+/// A failover starts the next block of epochs.
+const EPOCHS_PER_FAILOVER: u64 = 10_000;
+
+/// Longer than the home's lease, so that faults also end just before and during a takeover.
+const HOLD_MS_MAX: u64 = 9_000;
+
+#[tokio::test]
+async fn synchronous_sites_survive_every_fault() -> Result<()> {
+    const NAME: &str = "sites::synchronous_sites_survive_every_fault";
+    let campaign = Campaign::from_env();
+    if let Err(error) = Network::check_support() {
+        ensure!(
+            !campaign.is_timed(),
+            "cannot create network namespaces. Install iproute2 and run as root: {error:#}"
+        );
+        println!("SKIPPED: network namespaces are not permitted here: {error:#}");
+        return Ok(());
+    }
+    // Downloads the checker while the network is reachable.
+    linearize::violations(&Default::default(), tempfile::NamedTempFile::new()?.path())?;
+    let Some(network) = Network::isolate_test(NAME, ROUND_TRIP, campaign.seed)? else {
+        return Ok(());
+    };
+    let durability = std::env::var("MERIDIAN_DURABILITY").unwrap_or("standby".to_owned());
+    let mut sites =
+        Deployment::start(2, &format!("durability = {durability:?}"), Some(&network)).await?;
+    println!(
+        "seed {}, durability {durability}, logs in {}",
+        campaign.seed,
+        sites.dir().display()
+    );
+    let mut run = Run {
+        roles: sites.settle().await?,
+        sites,
+        network,
+        rng: fastrand::Rng::with_seed(campaign.seed),
+        started: Instant::now(),
+        summary: Summary::default(),
+    };
+    if let Err(error) = run.rounds(campaign).await {
+        run.summary
+            .violations
+            .push(format!("the campaign cannot continue: {error:#}"));
+    }
+    if !run.summary.violations.is_empty() {
+        println!("{}", run.sites.keep_logs());
+    }
+    run.print_summary();
+    ensure!(
+        run.summary.violations.is_empty(),
+        "seed {} found violations",
+        campaign.seed
+    );
+    for label in [
+        "etcd registers, completed",
+        "Consul registers, completed",
+        "acknowledged inserts",
+    ] {
+        ensure!(
+            run.summary.operations.get(label) > Some(&run.summary.rounds),
+            "inconclusive: too few {label}"
+        );
+    }
+    Ok(())
+}
+
+#[derive(Default)]
+struct Summary {
+    rounds: usize,
+    operations: Counts,
+    faults: Counts,
+    switchovers: usize,
+    /// Faults after which no standby could take over, because none was in sync.
+    unprotected: usize,
+    violations: Vec<String>,
+}
+
+/// How a round proceeds after its first fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Schedule {
+    /// The fault lasts until the other regions write again.
+    UntilRecovery,
+    /// The fault ends at a random time.
+    Timed,
+    /// A second fault follows before the first ends.
+    Overlapping,
+    /// The fault interrupts a switchover.
+    DuringSwitchover,
+}
+
+struct Run {
+    sites: Deployment,
+    network: Network,
+    roles: Roles,
+    rng: fastrand::Rng,
+    started: Instant,
+    summary: Summary,
+}
+
+impl Run {
+    async fn rounds(&mut self, campaign: Campaign) -> Result<()> {
+        let mut kinds = Kind::ALL;
+        if !campaign.is_timed() {
+            for kind in kinds.into_iter().take(Kind::SHORT_RUN) {
+                self.round(
+                    Fault {
+                        kind,
+                        region: self.roles.home,
+                    },
+                    Schedule::UntilRecovery,
+                )
+                .await?;
+            }
+            return Ok(());
+        }
+        while !campaign.is_over(self.started) {
+            let next = self.summary.rounds % kinds.len();
+            if next == 0 {
+                self.rng.shuffle(&mut kinds);
+            }
+            let fault = Fault::random(kinds[next], self.roles, &mut self.rng);
+            let schedule = match self.rng.u8(..6) {
+                0 => Schedule::Timed,
+                1 => Schedule::Overlapping,
+                2 => Schedule::DuringSwitchover,
+                _ => Schedule::UntilRecovery,
+            };
+            self.round(fault, schedule).await?;
+        }
+        Ok(())
+    }
+
+    async fn round(&mut self, fault: Fault, schedule: Schedule) -> Result<()> {
+        self.summary.rounds += 1;
+        let (
+            round,
+            Roles {
+                home,
+                in_sync,
+                epoch,
+            },
+        ) = (self.summary.rounds, self.roles);
+        self.log(&format!(
+            "round {round}: home {}, {} in sync, epoch {epoch}",
+            REGIONS[home], REGIONS[in_sync]
+        ));
+        let clients = Clients::start(&self.sites, home, round, &mut self.rng).await?;
+        self.hold(1_500).await;
+        let mut switchover = None;
+        if schedule == Schedule::DuringSwitchover {
+            let args = ["switchover", "--to", REGIONS[self.random_standby()]];
+            self.log(&format!("  starting a switchover to {}", args[2]));
+            let mut command = self.sites.move_command(home, &args).await?;
+            switchover = Some(
+                command
+                    .stdout(Stdio::null())
+                    .stderr(Stdio::null())
+                    .spawn()?,
+            );
+            self.hold(700).await;
+        }
+        self.inject(fault).await?;
+        if schedule == Schedule::UntilRecovery && fault.kind.is_tolerated() {
+            self.wait_for_writes(fault).await?;
+        } else {
+            self.hold(HOLD_MS_MAX).await;
+        }
+        if schedule == Schedule::Overlapping {
+            // A rolling restart waits for ready nodes, which the first fault may prevent.
+            let kinds: Vec<_> = Kind::ALL
+                .into_iter()
+                .filter(|kind| *kind != Kind::RollingRestart)
+                .collect();
+            let second = Fault {
+                kind: kinds[self.rng.usize(..kinds.len())],
+                region: self.rng.usize(..REGIONS.len()),
+            };
+            self.inject(second).await?;
+            self.hold(HOLD_MS_MAX).await;
+        }
+        self.log("  repairing");
+        self.network.heal();
+        self.sites.repair()?;
+        self.settle().await?;
+        drop(switchover);
+        if round % 3 == 0 {
+            self.switch_over().await?;
+        }
+        let violations = clients
+            .check(&self.sites, self.roles.home, &mut self.summary.operations)
+            .await?;
+        violations
+            .iter()
+            .for_each(|violation| self.report(violation));
+        self.roles = self.sites.settle().await?;
+        Ok(())
+    }
+
+    async fn inject(&mut self, fault: Fault) -> Result<()> {
+        self.log(&format!("  {}: {}", REGIONS[fault.region], fault.kind));
+        count(&mut self.summary.faults, fault.kind, 1);
+        fault
+            .inject(&mut self.sites, &self.network, &mut self.rng)
+            .await
+    }
+
+    /// Checks that the unaffected regions write again while the fault lasts.
+    async fn wait_for_writes(&mut self, fault: Fault) -> Result<()> {
+        let others = fault.other_regions();
+        // Some faults take effect late, such as a full disk or a lease that can no longer be renewed.
+        self.hold(HOLD_MS_MAX).await;
+        for region in others {
+            if let Err(error) = self.sites.write(region, "probe", "x").await {
+                let status = self
+                    .sites
+                    .status(region)
+                    .await
+                    .map(|(_, status)| status)
+                    .unwrap_or_default();
+                // On a stalled machine, the home may have dropped its standby just before the fault.
+                let failover = &status["failover"];
+                if status["home"] == REGIONS[fault.region]
+                    && failover["arbiter_reachable"] == true
+                    && failover["in_sync"].is_null()
+                {
+                    self.log("  no failover: no standby was in sync");
+                    self.summary.unprotected += 1;
+                } else {
+                    self.report(&format!(
+                        "no recovery during the fault: {error:#}: {status}"
+                    ));
+                }
+                break;
+            }
+        }
+        self.hold(1_000).await;
+        Ok(())
+    }
+
+    async fn settle(&mut self) -> Result<()> {
+        // A write comes first, because a takeover that is still due does not show in the status.
+        for region in 0..REGIONS.len() {
+            self.sites.write(region, "probe", "x").await?;
+        }
+        self.roles = self.sites.settle().await?;
+        Ok(())
+    }
+
+    async fn switch_over(&mut self) -> Result<()> {
+        let (home, to) = (self.roles.home, self.random_standby());
+        self.log(&format!(
+            "  switchover from {} to {}",
+            REGIONS[home], REGIONS[to]
+        ));
+        let args = ["switchover", "--to", REGIONS[to]];
+        poll("a switchover succeeds", || async {
+            if self.sites.status(to).await?.1["stage"] != "leading" {
+                self.sites.run_move(home, &args).await?;
+            }
+            Ok(())
+        })
+        .await?;
+        self.summary.switchovers += 1;
+        self.settle().await.context("after a switchover")
+    }
+
+    fn random_standby(&mut self) -> usize {
+        (self.roles.home + self.rng.usize(1..REGIONS.len())) % REGIONS.len()
+    }
+
+    /// Lets the clients run for a random time.
+    async fn hold(&mut self, millis_max: u64) {
+        sleep(Duration::from_millis(
+            self.rng.u64(millis_max / 10..millis_max),
+        ))
+        .await;
+    }
+
+    fn report(&mut self, violation: &str) {
+        self.log(&format!("  VIOLATION: {violation}"));
+        self.summary
+            .violations
+            .push(format!("round {}: {violation}", self.summary.rounds));
+    }
+
+    /// Prints a line with the time of day in UTC, which the nodes' logs use too.
+    fn log(&self, text: &str) {
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let seconds = now.as_secs();
+        println!(
+            "{:02}:{:02}:{:02}.{:03} {text}",
+            seconds / 3_600 % 24,
+            seconds / 60 % 60,
+            seconds % 60,
+            now.subsec_millis()
+        );
+    }
+
+    fn print_summary(&self) {
+        let summary = &self.summary;
+        println!(
+            "\n{} rounds in {:.0?}",
+            summary.rounds,
+            self.started.elapsed()
+        );
+        for (title, counts) in [
+            ("operations", &summary.operations),
+            ("faults", &summary.faults),
+        ] {
+            println!("{title}:");
+            counts
+                .iter()
+                .for_each(|(label, n)| println!("{n:>9}  {label}"));
+        }
+        println!(
+            "automatic failovers: {}",
+            self.roles.epoch / EPOCHS_PER_FAILOVER
+        );
+        println!("outages without a standby in sync: {}", summary.unprotected);
+        println!("switchovers between faults: {}", summary.switchovers);
+        println!("rebuilt sites: {}", self.sites.rebuilds);
+        println!("violations: {}", summary.violations.len());
+        summary
+            .violations
+            .iter()
+            .for_each(|violation| println!("  {violation}"));
+    }
+}
