@@ -7,14 +7,14 @@ use std::{
 };
 
 use crate::{
-    address::is_word,
-    cluster::Cluster,
+    address::{Endpoint, Scheme, is_word},
+    cluster::{ClientTls, Cluster},
     gateway::Gateway,
     link::{Hub, Link, Uplink, read_link},
     listener::{Admin, check_listeners},
     mirror::{Mirror, Move},
     section::{Environment, Fallback, Reader, Section, TableInfo, tables},
-    values::{Parser, name, one_of, string_if, timeout},
+    values::{Parser, endpoint, name, number, one_of, string_if, timeout},
 };
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -30,6 +30,8 @@ pub struct Conf {
     pub admin: Admin,
     /// Logging.
     pub log: Log,
+    /// OpenTelemetry traces.
+    pub tracing: Option<Tracing>,
     /// The configuration as TOML, with defaults and overrides applied and secrets hidden.
     pub effective: String,
 }
@@ -51,6 +53,24 @@ tables! {
         format: LogFormat = or("text", one_of(&[("text", LogFormat::Text), ("json", LogFormat::Json)])),
         /// Minimum level. `MERIDIAN_LOG` overrides it.
         level: String = or("info", log_level()),
+    }
+
+    /// OpenTelemetry traces.
+    pub struct Tracing checked by check {
+        /// The collector's OTLP/HTTP port, usually 4318.
+        endpoint: Endpoint = required(endpoint()),
+        /// How many of a million requests and log batches are traced. A client's `traceparent` overrides it.
+        samples_per_million: u64 = or(1000, number(0..=1_000_000)),
+        /// TLS settings for an `https` endpoint.
+        tls: Option<ClientTls> = optional_table(ClientTls::read),
+    }
+}
+
+impl Tracing {
+    fn check(&self, section: &mut Section<'_>) {
+        if self.tls.is_some() && self.endpoint.scheme() == Scheme::Http {
+            section.report("tls", "has no effect without an https endpoint; use https:// or remove it");
+        }
     }
 }
 
@@ -268,6 +288,8 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     let doc = "The port for health probes, metrics, status and operator commands.";
     let admin = root.key("admin", doc).table(Admin::read);
     let log = root.key("log", "Logging to stderr.").table(Log::read);
+    let doc = "Sends OpenTelemetry traces to a collector. Without this table, nothing is traced.";
+    let tracing = root.key("tracing", doc).optional_table(Tracing::read);
 
     if let (Some(node), Some(Some(moving))) = (&node, &moving)
         && !moving.sites.contains_key(&node.region)
@@ -315,6 +337,7 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
         roles,
         admin: admin?,
         log: log?,
+        tracing: tracing?,
         effective: String::new(),
     })
 }

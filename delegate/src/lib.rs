@@ -30,7 +30,7 @@ mod tests;
 
 pub use hub::{Hub, HubConfig, Sibling, SiblingHandler, WritePause};
 pub use link::{Congestion, Endpoint, Link, LinkConfig, OpenError, StreamKind};
-pub use metrics::describe as describe_metrics;
+pub use metrics::METRICS;
 pub use name::NodeName;
 pub use node::{Node, NodeConfig, RttMonitor, RttTarget};
 pub use peer::{PeerClient, SpoolDownload, SpoolError, SpoolOffset};

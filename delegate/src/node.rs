@@ -14,7 +14,6 @@ use std::{
     time::Duration,
 };
 
-use ::metrics::gauge;
 use meridian_home::Home;
 use meridian_keyspace::Revision;
 use meridian_revlog::{
@@ -29,7 +28,6 @@ use crate::{
     control::MirrorPosition,
     link::{Endpoint, LinkConfig, OpenError, StreamError, wire::GatewayAddress},
     local::LocalNode,
-    metrics,
     name::NodeName,
     reader::RelayLog,
     replica::ReplicaSource,
@@ -253,7 +251,6 @@ impl Node {
         let view = state.view.lock();
         let head = view.head.get().max(common.position);
         let lag_revisions = head.saturating_sub(common.position);
-        gauge!(metrics::LAG).set(lag_revisions as f64);
         LinkStatus {
             role: match delegate.as_ref() == Some(&state.local.me) {
                 true => LinkRole::Delegate,

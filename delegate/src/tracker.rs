@@ -2,13 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use ::metrics::gauge;
 use parking_lot::Mutex;
 
-use crate::{link::Link, metrics, status::PeerStatus, task};
+use crate::{link::Link, status::PeerStatus, task};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-const SAMPLES_PER_EXPORT: u32 = 10;
 
 /// The number of probes in which QUIC finds the MTU of an Ethernet path.
 const MTU_PROBES_MIN: u64 = 4;
@@ -121,40 +119,16 @@ impl LinkTracker {
         peers
     }
 
-    /// Updates the jitter and the metrics until dropped.
+    /// Updates the jitter until dropped.
     pub(crate) async fn sample(self: Arc<Self>) {
         let mut ticks = task::ticker(SAMPLE_INTERVAL);
-        for sample in (0..SAMPLES_PER_EXPORT).cycle() {
+        loop {
             ticks.tick().await;
             let open = self.0.lock().open.clone();
             for entry in open {
                 let (rtt, mut jitter) = (entry.link.rtt(), entry.jitter.lock());
                 let previous = jitter.last_rtt.replace(rtt).unwrap_or(rtt);
                 jitter.value = (jitter.value * 3 + rtt.abs_diff(previous)) / 4;
-            }
-            if sample == 0 {
-                self.export();
-            }
-        }
-    }
-
-    fn export(&self) {
-        let (totals, peers) = (self.totals(), self.peers());
-        for distance in [Distance::Wan, Distance::Lan] {
-            let (label, traffic) = (distance.label(), totals[distance as usize]);
-            for (direction, bytes) in [("in", traffic.received), ("out", traffic.sent)] {
-                gauge!(metrics::LINK_BYTES, "distance" => label, "direction" => direction)
-                    .set(bytes as f64);
-            }
-            let peers = peers
-                .iter()
-                .filter(|peer| peer.wan == (distance == Distance::Wan));
-            if let Some(nearest) = peers.min_by(|a, b| a.rtt_ms.total_cmp(&b.rtt_ms)) {
-                let rtt =
-                    |kind: &'static str| gauge!(metrics::RTT, "distance" => label, "kind" => kind);
-                rtt("smoothed").set(nearest.rtt_ms / 1e3);
-                rtt("min").set(nearest.rtt_min_ms / 1e3);
-                rtt("jitter").set(nearest.jitter_ms / 1e3);
             }
         }
     }

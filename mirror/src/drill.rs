@@ -30,7 +30,7 @@ use crate::{
     status::unix_now,
 };
 
-pub use record::{Record, Step, describe_metrics, publish};
+pub use record::{Record, Step};
 pub use scratch::DrillError;
 use scratch::{Scratch, disk_error};
 

@@ -12,6 +12,7 @@ mod hex_id;
 pub mod leases;
 pub mod logical;
 mod merge;
+mod metrics;
 mod parity;
 pub mod promote;
 pub mod reserved;
@@ -24,4 +25,5 @@ mod testing;
 pub mod verify;
 
 pub use clusters::{Side, Source, Standby};
+pub use metrics::METRICS;
 pub use run::{Mirror, MirrorConfig, MirrorMode};

@@ -53,7 +53,6 @@ pub async fn run(
     leases: Arc<LeaseKeeper>,
     tracker: StatusTracker,
 ) -> LogicalError {
-    writer::describe_metrics();
     let context = Context::new(config, source, standby, tracker);
     let mut writer = None;
     let mut backoff = Retry::with_delays(100, 5000).backoff();

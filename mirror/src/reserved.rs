@@ -37,14 +37,11 @@ pub fn checkpoint(name: &str) -> Vec<u8> {
     [b"meridian/v1/mirror/logical/", name.as_bytes()].concat()
 }
 
-/// Counts the calls of [`report_ignored`].
-pub(crate) const IGNORED_METRIC: &str = "meridian_reserved_keys_ignored_total";
-
 /// Reports a reserved key or lease whose contents Meridian did not write. Logging is rate-limited,
 /// because the writer controls how often this happens.
 pub(crate) fn report_ignored(key: &[u8], reason: &'static str) {
     static COUNT: AtomicU64 = AtomicU64::new(1);
-    metrics::counter!(IGNORED_METRIC).increment(1);
+    metrics::counter!(crate::metrics::KEYS_IGNORED).increment(1);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     if count <= 16 || count.is_power_of_two() {
         let key = key[..key.len().min(200)].escape_ascii();

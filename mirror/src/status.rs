@@ -1,6 +1,5 @@
 //! The status of a mirror, for `meridian mirror status`, metrics and `/readyz`.
 
-pub mod metrics;
 pub(crate) mod tracker;
 
 pub use tracker::{

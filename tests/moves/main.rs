@@ -15,6 +15,7 @@ mod hostile;
 mod hubs;
 mod leases;
 mod load;
+mod monitoring;
 mod overview;
 mod safety;
 mod switchover;

@@ -362,7 +362,7 @@ impl Deployment {
         .await
     }
 
-    fn admin(&self, region: usize, part: Part) -> SocketAddr {
+    pub fn admin(&self, region: usize, part: Part) -> SocketAddr {
         self.servers[&(region, part)]
             .admin
             .expect("a Meridian node")

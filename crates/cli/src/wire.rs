@@ -10,12 +10,14 @@ mod gateway;
 mod home_client;
 mod hub_role;
 mod listener;
+mod metrics;
 mod mirror;
 mod moves;
 pub(crate) mod page;
 mod site;
 mod standby;
 mod status;
+mod traces;
 mod upstream;
 mod verification;
 mod zookeeper;
@@ -45,6 +47,7 @@ pub(crate) use consul::{ConsulPlan, ConsulPorts};
 pub(crate) use gateway::{EtcdPlan, Gateway, GatewayPlan, GatewayView};
 pub(crate) use home_client::{HomeClient, peer_client};
 pub(crate) use listener::named;
+pub(crate) use metrics::describe_metrics;
 pub(crate) use mirror::{MirrorPlan, MirrorView, mirror_config};
 pub(crate) use moves::{MoveView, NO_HASHKV};
 pub(crate) use site::{drill_record, site_config};
@@ -133,7 +136,9 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let home = home.or_else(|| config::certificate_problem(conf));
     let home = home.into_iter().chain(login).chain(of_consul);
     let home = home.chain(config::consul_login_problem(conf));
-    let files = server.into_iter().chain(home).chain(link).chain(standby);
+    let tracing = conf.tracing.as_ref().and_then(|tracing| traces::load_tls(tracing).err());
+    let tracing = tracing.map(|error| format!("tracing.tls: {error}"));
+    let files = server.into_iter().chain(home).chain(link).chain(standby).chain(tracing);
     let arbiter = roles.moving().and_then(|moving| moving.arbiter.as_ref());
     let files = files.chain(arbiter.and_then(|arbiter| {
         let tls = client_problem(arbiter).map(|error| format!("move.arbiter.tls: {error}"));
@@ -233,6 +238,7 @@ pub(crate) async fn start_node(
     root: &TaskGroup,
 ) -> Result<Node> {
     describe_metrics();
+    traces::start(conf, root)?;
     let Ports {
         etcd,
         consul,
@@ -351,21 +357,4 @@ pub(crate) async fn stop_admin(servers: Vec<AdminServer>) {
     if tokio::task::spawn_blocking(stopping).await.is_err() {
         tracing::error!("an admin port did not stop");
     }
-}
-
-pub(crate) fn describe_metrics() {
-    meridian_engine::describe_metrics();
-    meridian_runtime::limits::describe_metrics();
-    meridian_gateway_etcd::describe_metrics();
-    meridian_gateway_consul::describe_metrics();
-    meridian_gateway_zookeeper::describe_metrics();
-    meridian_delegate::describe_metrics();
-    meridian_mirror::status::metrics::describe();
-    meridian_mirror::drill::describe_metrics();
-    meridian_revlog::topology::describe_metrics();
-    moves::describe_metrics();
-    metrics::describe_gauge!(
-        status::PROBLEMS_METRIC,
-        "Number of problems that `meridian status` lists for this node."
-    );
 }

@@ -230,6 +230,11 @@ macro_rules! define_methods {
 method_table!(define_methods);
 
 impl Method {
+    /// Returns the name in metrics and traces, such as `etcdserverpb.KV/Put`.
+    pub fn name(self) -> &'static str {
+        &self.path()[1..]
+    }
+
     /// Returns whether the effect is [`Effect::Write`].
     pub const fn is_write(self) -> bool {
         matches!(self.effect(), Effect::Write)

@@ -7,6 +7,7 @@ use futures_core::stream::BoxStream;
 use meridian_etcd_api::{EtcdError, Method, etcdserverpb as pb};
 use meridian_keyspace::Revision;
 use meridian_revlog::LogError;
+use meridian_runtime::trace::{Span, SpanKind};
 use prost::Message;
 use tonic::{Code, Status, metadata::MetadataMap};
 
@@ -32,6 +33,13 @@ impl Call {
             message,
             deadline: None,
         }
+    }
+
+    /// Starts a span for sending this call, and passes it on in the metadata.
+    pub fn start_span(&mut self, name: &'static str) -> Span {
+        let span = Span::child(name, SpanKind::Client).with("rpc.method", self.method.name());
+        span.inject(self.metadata.as_mut());
+        span
     }
 
     pub(crate) fn encode(method: Method, request: &impl Message) -> Self {

@@ -25,6 +25,7 @@ use meridian_keyspace::{Fingerprint, KeyRange, Revision};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 
+pub use self::metrics::METRICS;
 use self::{
     client::NodeClient,
     connector::Connector,
@@ -105,7 +106,6 @@ impl RemoteHome {
             ..
         } = config;
         let dialers = dialers(&config.endpoints, config.tls, config.forwards_clients)?;
-        metrics::describe();
         let endpoints = dialers
             .into_iter()
             .map(|dialer| Arc::new(Endpoint::new(dialer, config.connections)));

@@ -1,5 +1,5 @@
 //! Process infrastructure shared by all components: task groups, backoff, TCP servers, client limits, TLS,
-//! the admin port and metrics.
+//! the admin port, metrics and traces.
 
 pub mod accept;
 pub mod admin;
@@ -10,6 +10,7 @@ pub mod limits;
 mod tasks;
 pub mod telemetry;
 pub mod tls;
+pub mod trace;
 
 pub use backoff::Backoff;
 pub use level::{Level, NotReached};

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metrics::{counter, describe_counter, describe_gauge, gauge};
+use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use rustix::process::{Resource::Nofile, getrlimit, setrlimit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -45,15 +45,13 @@ const UNVERIFIED_CALLS_MAX: usize = 512;
 /// Minimum time between two warnings in the log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-const REJECTED: &str = "meridian_client_limit_rejections_total";
-const USED: &str = "meridian_client_limit_used";
-const TOTAL: &str = "meridian_client_limit_capacity";
-
-/// Registers the descriptions of the limiter's metrics.
-pub fn describe_metrics() {
-    describe_counter!(REJECTED, "Rejections by a client limit, by limit and scope");
-    describe_gauge!(USED, "Usage of all clients together, by limit");
-    describe_gauge!(TOTAL, "Maximum usage of all clients together, by limit");
+crate::declare_metrics! {
+    /// Requests and connections that a client limit rejected or delayed.
+    Counter REJECTED = "meridian_client_limit_rejections_total" { limit, scope: "per_client" | "total" };
+    /// Usage of all clients together.
+    Gauge USED = "meridian_client_limit_used" { limit };
+    /// Maximum usage of all clients together.
+    Gauge TOTAL = "meridian_client_limit_capacity" { limit };
 }
 
 /// Something that clients hold and that is limited.
@@ -220,11 +218,14 @@ impl Limiter {
         admitted.or_else(reject).ok()
     }
 
-    /// Sets the gauges to the current usage.
+    /// Sets the gauges to the current usage, and starts the counters at zero.
     pub fn publish_metrics(&self) {
         for (index, (name, ..)) in DEFAULTS.into_iter().enumerate() {
             gauge!(USED, "limit" => name).set(self.used[index].load(Relaxed) as f64);
             gauge!(TOTAL, "limit" => name).set(self.config.limits[index].total as f64);
+            for scope in ["per_client", "total"] {
+                counter!(REJECTED, "limit" => name, "scope" => scope).increment(0);
+            }
         }
     }
 

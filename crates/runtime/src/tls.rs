@@ -17,7 +17,7 @@ use rustls_pki_types::CertificateDer;
 use pem::SYSTEM_AUTHORITIES;
 pub use pem::TlsError;
 pub(crate) use reload::ExpiryMonitor;
-pub use reload::Reloading;
+pub use reload::{METRICS, Reloading};
 pub(crate) use server::serve;
 pub use server::{ClientAuth, Protocol, ReloadableServer, Stream, server_config};
 

@@ -62,6 +62,8 @@ pub(crate) enum Campaign {
         #[arg(long, default_value_t = 4)]
         jobs: usize,
     },
+    /// Cause the fault behind each alert rule, and run the dashboard's queries. Needs prometheus and promtool in PATH.
+    Alerts,
     /// Freeze the home while Consul service instances fail and recover.
     ConsulCut {
         /// How long the home stays frozen.
@@ -86,6 +88,7 @@ const FAULTS: &str = "--workspace --test faults sites::";
 const RELAY_FAULTS: &str = "--workspace --test faults faults_leave_every_replica";
 const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
 const MOVES: &str = "--workspace --test moves killing_any_process";
+const ALERTS: &str = "--workspace --test moves monitoring::alerts";
 const RECIPES: &str = "--workspace --test zookeeper recipes_never";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul a_frozen_home_resumes";
@@ -131,6 +134,7 @@ impl Campaign {
                 FAILURES,
                 format!("SCENARIOS={} JOBS={jobs}", names.join(",")),
             ),
+            Self::Alerts => process::run(command(workspace, ALERTS, "")?.arg("--ignored")),
             Self::ConsulCut { minutes } => once(CONSUL_CUT, format!("MINUTES={minutes}")),
         }
     }

@@ -183,7 +183,8 @@ impl Home for LinkHome {
         self.status.lock().clone()
     }
 
-    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+    async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {
+        let _span = call.start_span("call hub");
         let frames = || {
             let head = CallHead::new(call.method, &call.metadata, call.deadline);
             FrameBuffer::new()

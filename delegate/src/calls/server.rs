@@ -1,12 +1,13 @@
 //! The hub's end of calls.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_home::{CallError, Home, Method, Outcome, StreamCall, durability::UNGATED};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::encode_changes;
+use meridian_runtime::trace::Span;
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -45,7 +46,9 @@ pub(crate) async fn serve_call(
                 if !peer_is_hub {
                     call.metadata.remove(UNGATED);
                 }
-                let reply = home.unary(call).await?;
+                let mut span = Span::continued("serve call", call.metadata.as_ref()).with("rpc.method", call.method.name());
+                let reply = span.scope(pin!(home.unary(call))).await;
+                let reply = reply.inspect_err(|error| span.fail(format_args!("{:?}", error.code)))?;
                 let metadata = convert::entries(&reply.metadata);
                 Ok((
                     ResponseBody::Success(Success { metadata }),

@@ -398,11 +398,11 @@ impl RejectReason {
     pub const fn as_str_name(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
-            Self::NotServing => "not_held",
+            Self::NotServing => "not_serving",
             Self::Behind => "behind",
             Self::Compacted => "compacted",
             Self::OtherEpoch => "other_epoch",
-            Self::OtherCluster => "other_lineage",
+            Self::OtherCluster => "other_cluster",
         }
     }
 }

@@ -57,7 +57,7 @@ pub(super) async fn run(node: Arc<NodeState>, id: TaskId, link: Link, mut reques
             if !was_empty {
                 report(StreamEvent::Up).await;
             }
-            let Err(error) = fill_relay(&node.local, recv, accepted.is_gated).await;
+            let Err(error) = fill_relay(&node.local, &link, recv, accepted.is_gated).await;
             error.to_string()
         }
         Ok((Err(rejection), _)) => match rejection.reason() {
@@ -122,6 +122,7 @@ async fn next_chunk(recv: &mut RecvStream, is_gated: bool) -> Result<Option<(Byt
 /// Stores batches without decoding them.
 async fn fill_relay(
     local: &LocalNode,
+    source: &Link,
     mut recv: RecvStream,
     is_gated: bool,
 ) -> Result<Infallible, Box<dyn std::error::Error>> {
@@ -133,6 +134,7 @@ async fn fill_relay(
             .fetch_add(chunk.len() as u64, Ordering::Relaxed);
         frames.push(chunk);
         while let Some(batch) = frames.next()? {
+            let _span = metrics::batch_span(&batch, Some(&source.peer()));
             let (bytes, last) = (batch.frame().len() as u64, batch.last());
             metrics::LOG.batches_received.increment(1);
             metrics::LOG.bytes_received.increment(bytes);
@@ -140,7 +142,6 @@ async fn fill_relay(
                 released = Some(Position { epoch: batch.epoch(), revision: last });
             }
             local.relay().push(batch, None)?;
-            metrics::LOG.position.set(last.get() as f64);
         }
         if let Some(released) = released {
             local.relay().release(released);

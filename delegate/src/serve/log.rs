@@ -215,7 +215,7 @@ impl<'s> Subscriber<'s> {
         distance: &'static str,
     ) -> Self {
         let (next, bypass) = (Revision::new(request.from), request.bypass);
-        let kind = if bypass { "bypass" } else { "usual" };
+        let kind = if bypass { "bypass" } else { "normal" };
         counter!(metrics::SUBSCRIPTIONS_OPENED, "distance" => distance, "kind" => kind)
             .increment(1);
         server.subscribers.fetch_add(1, Ordering::Relaxed);

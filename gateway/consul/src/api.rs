@@ -15,6 +15,7 @@ mod txn;
 
 use std::{
     net::IpAddr,
+    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -32,13 +33,15 @@ use meridian_runtime::{
     accept::{self, Server},
     browser::Verdict,
     limits::{self, LimitExceeded, Limiter, Resource, ResponseKind},
+    telemetry::requests::{self, Outcome},
+    trace::Span,
 };
 use tokio::net::TcpListener;
 
 use crate::{
     checks::Checks,
     error::{ApiError, Result, api_error, ensure},
-    filter, metrics,
+    filter,
     model::Status,
     store::{DURABILITY, Store},
 };
@@ -58,7 +61,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 struct Route {
     /// A path under `/v1/`. A `*` matches anything, including slashes, and becomes [`Request::name`].
     pattern: &'static str,
-    handlers: &'static [(&'static str, Handler)],
+    /// The HTTP method, the name in metrics and traces, and the handler.
+    handlers: &'static [(&'static str, &'static str, Handler)],
 }
 
 type Handler = fn(&Request) -> BoxFuture<'_, Result<Response>>;
@@ -68,7 +72,11 @@ macro_rules! routes {
         &[$(Route {
             pattern: $pattern,
             handlers: &[$(
-                (stringify!($method), |request| Box::pin($($handler)::+(request $(, $argument)?)))
+                (
+                    stringify!($method),
+                    concat!(stringify!($method), " ", $pattern),
+                    |request| Box::pin($($handler)::+(request $(, $argument)?)),
+                )
             ),+],
         }),*]
     };
@@ -148,7 +156,7 @@ const ROUTES: &[Route] = routes! {
 };
 
 /// The route of `/`. Its pattern only names it in metrics.
-const ROOT: &[Route] = routes! { "none" => GET welcome; };
+const ROOT: &[Route] = routes! { "/" => GET welcome; };
 
 impl Route {
     /// Returns the route of a path, and the part that its `*` matches.
@@ -172,19 +180,19 @@ impl Route {
         self.pattern.split('/').next().unwrap_or_default()
     }
 
+    fn handler(&self, method: &Method) -> Option<(&'static str, &'static str, Handler)> {
+        let method = if method == Method::HEAD { "GET" } else { method.as_str() };
+        self.handlers.iter().copied().find(|(allowed, ..)| *allowed == method)
+    }
+
     async fn call(&self, request: &Request) -> Result<Response> {
-        let method = if request.method == Method::HEAD {
-            "GET"
-        } else {
-            request.method.as_str()
-        };
-        let Some((_, handler)) = self.handlers.iter().find(|(allowed, _)| *allowed == method)
+        let Some((method, _, handler)) = self.handler(&request.method)
         else {
             let response = match request.method {
                 Method::OPTIONS => Response::default(),
                 _ => api_error!(METHOD_NOT_ALLOWED, "method {} not allowed", request.method).into(),
             };
-            let allowed: Vec<_> = self.handlers.iter().map(|(method, _)| *method).collect();
+            let allowed: Vec<_> = self.handlers.iter().map(|(method, ..)| *method).collect();
             return Ok(response.with_header("allow", format!("OPTIONS,{}", allowed.join(","))));
         };
         authorize(request)?;
@@ -281,7 +289,7 @@ async fn respond(
         let body = tokio::time::timeout(RECEIVE_TIMEOUT, read_body(body)).await;
         let body =
             body.map_err(|_| api_error!(BAD_REQUEST, "timed out reading the request body"))??;
-        handle(Request::new(store, checks, parts, body, peer)?).await
+        Ok::<_, ApiError>(handle(Request::new(store, checks, parts, body, peer)?).await)
     };
     let mut response = result.await.unwrap_or_else(Response::from);
     if gzip {
@@ -313,11 +321,38 @@ async fn read_body(mut body: Incoming) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Charges a request to its client, runs its handler and records the metrics.
-async fn handle(mut request: Request) -> Result<Response> {
+/// Routes a request, and records its metrics and its span.
+async fn handle(mut request: Request) -> Response {
     let _ = request.store.has_clients.set(());
     let blocks = request.non_empty("hash").is_some()
         || request.non_empty("index").is_some_and(|index| index != "0");
+    let route = Route::find(&request.path).map(|(route, name)| {
+        request.name = name.to_owned();
+        route
+    });
+    let handler = route.and_then(|route| route.handler(&request.method));
+    let name = handler.map_or("unknown", |(_, name, _)| name);
+    let mut timer = requests::CONSUL.start(name, (!blocks).then(Instant::now));
+    let mut span = Span::of_request(name, &request.headers);
+    let result = span.scope(pin!(execute(&request, route, blocks))).await;
+    let response = result.unwrap_or_else(Response::from);
+    let status = response.0.status();
+    let outcome = match status.as_u16() {
+        ..400 => Outcome::Ok,
+        // These endpoints report a service's health as 429 or 503.
+        429 | 503 if name.starts_with("GET agent/health/") => Outcome::Ok,
+        429 | 500.. => Outcome::ServerError,
+        _ => Outcome::ClientError,
+    };
+    timer.finish(status.as_str(), outcome);
+    if outcome == Outcome::ServerError {
+        span.fail(status);
+    }
+    response
+}
+
+/// Charges a request to its client and runs its handler.
+async fn execute(request: &Request, route: Option<&Route>, blocks: bool) -> Result<Response> {
     let _watch = if blocks {
         limits::charge_current(Resource::Watches)?
     } else {
@@ -329,28 +364,10 @@ async fn handle(mut request: Request) -> Result<Response> {
     if let Some(expression) = request.non_empty("filter") {
         limits::add_request_bytes(filter::memory_estimate(expression))?;
     }
-    let started = Instant::now();
-    let (family, response) = match Route::find(&request.path) {
-        Some((route, name)) => {
-            request.name = name.to_owned();
-            (
-                route.family(),
-                route.call(&request).await.unwrap_or_else(Response::from),
-            )
-        }
-        None => ("none", unrouted(&request)),
+    let response = match route {
+        Some(route) => route.call(request).await.unwrap_or_else(Response::from),
+        None => unrouted(request),
     };
-    let class = match response.0.status().as_u16() {
-        ..300 => "2xx",
-        300..400 => "3xx",
-        400..500 => "4xx",
-        _ => "5xx",
-    };
-    metrics::REQUESTS.increment_for(&[("family", family), ("status", class)]);
-    if !blocks {
-        ::metrics::histogram!(metrics::REQUEST_SECONDS, "family" => family)
-            .record(started.elapsed());
-    }
     // A 429 would make the client of a write believe that nothing happened.
     if request.method.is_safe() {
         limits::reserve_response(response.0.body().len(), ResponseKind::Complete)?;

@@ -138,7 +138,7 @@ fn perform(checks: &Arc<Checks>, tasks: &TaskGroup, key: CheckKey, action: Actio
                 let kind = ["http", "tcp", "udp", "grpc", "h2ping"]
                     .into_iter()
                     .find(|kind| *kind == record.kind);
-                metrics::CHECK_RUNS.increment_for(&[("type", kind.unwrap_or("other"))]);
+                metrics::count_by(metrics::CHECK_RUNS, "type", kind.unwrap_or("other"));
                 if let Some(status) = checks.finished(&key, Some(result.status)) {
                     checks.report(&key, status, &result.output, Source::Gateway);
                 }
@@ -221,6 +221,6 @@ async fn deregister(store: Arc<Store>, node: String, service: String) {
     if let Err(error) = deletion.await {
         return tracing::debug!(node, service, %error, "deregistration of a critical service failed");
     }
-    metrics::DEREGISTERED.increment();
+    metrics::count(metrics::DEREGISTERED);
     tracing::info!(node, service, "service deregistered: critical for too long");
 }

@@ -38,5 +38,5 @@ mod testing;
 
 pub use config::{CheckRules, Settings};
 pub use frontend::{FrontendConfig, FrontendHandle, FrontendStatus, serve};
-pub use metrics::describe_metrics;
+pub use metrics::METRICS;
 pub use regions::{Regions, RegionsConfig, StalePolicy};

@@ -100,7 +100,7 @@ pub(crate) async fn end(store: &Store, id: &str, reason: EndReason) -> Result<()
     if lease == Some(session.record.lease) {
         store.revoke_lease(LeaseId::new(session.record.lease)).await;
     }
-    metrics::SESSIONS_ENDED.increment_for(&[("why", reason.as_str())]);
+    metrics::count_by(metrics::SESSIONS_ENDED, "reason", reason.as_str());
     Ok(())
 }
 

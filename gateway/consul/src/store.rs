@@ -125,7 +125,7 @@ impl Store {
         let cluster = self.engine.cluster().with_durability(DURABILITY.try_with(|asked| *asked).unwrap_or_default());
         for attempt in 0..WRITE_ATTEMPTS_MAX {
             if attempt > 0 {
-                metrics::WRITE_RETRIES.increment();
+                metrics::count(metrics::WRITE_RETRIES);
                 backoff.pause().await;
             }
             let mut draft = Draft::new(self.admit(level).await?.keyspace);

@@ -11,6 +11,7 @@ use std::{
 use meridian_home::{EtcdError, ResponseHeader};
 use meridian_keyspace::{Revision, SharedKeyspace};
 use meridian_revlog::Position;
+use meridian_runtime::trace::{Span, SpanKind};
 use tokio::time::timeout_at;
 
 use crate::{
@@ -207,6 +208,7 @@ impl<'a> PendingRead<'a> {
     }
 
     async fn at_least(&self, required: Revision, wait: Duration) -> Result<Admission, AdmitError> {
+        let _span = Span::child("wait for replica", SpanKind::Internal).with("meridian.revision", required);
         let until = self.deadline.min(Instant::now() + wait);
         if !self.engine.replica.wait_for(required, until).await {
             let at = self.engine.revision();
@@ -244,6 +246,7 @@ impl<'a> PendingRead<'a> {
     }
 
     async fn join(&self, probes: &Probes) -> Result<ProbeResult, AdmitError> {
+        let _span = Span::child("read index", SpanKind::Internal);
         let result = timeout_at(self.deadline.into(), probes.join()).await;
         result.map_err(|_| no_response(EtcdError::TIMEOUT).into())
     }

@@ -28,7 +28,7 @@ pub use epoch::{EpochBase, LostPosition};
 pub use error::AdmitError;
 pub use keepalive::KeepAlives;
 pub use meridian_revlog::{Epoch, Position, topology::Trust};
-pub use metrics::describe_metrics;
+pub use metrics::METRICS;
 pub use mode::Mode;
 pub use replication::Derived;
 pub use status::EngineStatus;

@@ -244,7 +244,6 @@ impl Replicator {
 
     fn publish(&self, keyspace: &SharedKeyspace) {
         self.engine.replica.publish(keyspace);
-        HANDLES.revision.set(keyspace.revision().get() as f64);
         HANDLES.applied.increment(1);
     }
 

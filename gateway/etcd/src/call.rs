@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -27,9 +27,6 @@ use crate::{
     metrics::FrontendMetrics,
     wire,
 };
-
-/// One call in this many is timed, because timing costs more than a local read.
-const LATENCY_SAMPLE_RATE: u32 = 64;
 
 /// What etcd adds to `--max-request-bytes` to get its limit for a gRPC message.
 const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
@@ -119,7 +116,6 @@ pub(crate) struct Connection {
     epoch: AtomicU64,
     /// [`Engine::replacements`] when the floor was set.
     replacements: AtomicU64,
-    calls: AtomicU32,
 }
 
 impl Connection {
@@ -133,7 +129,6 @@ impl Connection {
             floor: AtomicI64::new(0),
             epoch: AtomicU64::new(frontend.engine.epoch().get()),
             replacements: AtomicU64::new(frontend.engine.replacements()),
-            calls: AtomicU32::new(0),
             frontend,
             account,
             common_name,
@@ -190,12 +185,6 @@ impl Connection {
         if self.engine().epoch() > Epoch::ZERO {
             headers.entry(name).or_insert_with(|| epoch.get().into());
         }
-    }
-
-    /// Returns the current time if this call's latency is sampled.
-    pub(crate) fn sample_time(&self) -> Option<Instant> {
-        let call = self.calls.fetch_add(1, Ordering::Relaxed);
-        call.is_multiple_of(LATENCY_SAMPLE_RATE).then(Instant::now)
     }
 }
 

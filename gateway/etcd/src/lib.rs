@@ -29,7 +29,7 @@ mod watch;
 mod wire;
 
 pub use call::{ApiConfig, Peer};
-pub use metrics::{FrontendStatus, describe_metrics};
+pub use metrics::{FrontendStatus, METRICS};
 pub use server::{FrontendConfig, FrontendHandle, serve};
 
 #[cfg(test)]

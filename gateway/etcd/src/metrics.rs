@@ -1,40 +1,33 @@
 //! The frontend's Prometheus metrics and status counters.
 
 use std::{
-    sync::{
-        OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Instant,
 };
 
-use meridian_etcd_api::Method;
-use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
+use http::HeaderMap;
+use meridian_etcd_api::{Latency, Method, Shape};
+use meridian_runtime::{
+    telemetry::requests::{self, Outcome, RequestTimer},
+    trace::Span,
+};
+use metrics::{Counter, counter};
 use serde::Serialize;
 use tonic::Code;
 
 use crate::{failure::Failure, metadata::ServedBy};
 
-const CALLS: &str = "meridian_etcd_calls_total";
-const SECONDS: &str = "meridian_etcd_call_seconds";
-const STREAMS_OPENED: &str = "meridian_etcd_watch_streams_opened_total";
-const STREAMS_CLOSED: &str = "meridian_etcd_watch_streams_closed_total";
-const EVENTS: &str = "meridian_etcd_watch_events_total";
-const CONNECTIONS_OPENED: &str = "meridian_etcd_connections_opened_total";
-const CONNECTIONS_CLOSED: &str = "meridian_etcd_connections_closed_total";
-
-/// Values of the `served_by` label, indexed by whether the call was local.
-const SERVED_BY: [&str; 2] = ["home", "local"];
-
-/// Registers the help texts of the frontend's metrics.
-pub fn describe_metrics() {
-    describe_counter!(CALLS, "Calls by method, source and gRPC code.");
-    describe_histogram!(SECONDS, Unit::Seconds, "Latency of one in 64 calls.");
-    describe_counter!(STREAMS_OPENED, "Local watch streams opened.");
-    describe_counter!(STREAMS_CLOSED, "Local watch streams closed.");
-    describe_counter!(EVENTS, "Watch events delivered.");
-    describe_counter!(CONNECTIONS_OPENED, "Client connections opened.");
-    describe_counter!(CONNECTIONS_CLOSED, "Client connections closed.");
+meridian_runtime::declare_metrics! {
+    /// Local watch streams opened.
+    Counter STREAMS_OPENED = "meridian_etcd_watch_streams_opened_total";
+    /// Local watch streams closed.
+    Counter STREAMS_CLOSED = "meridian_etcd_watch_streams_closed_total";
+    /// Watch events delivered.
+    Counter EVENTS = "meridian_etcd_watch_events_total";
+    /// Client connections opened.
+    Counter CONNECTIONS_OPENED = "meridian_etcd_connections_opened_total";
+    /// Client connections closed.
+    Counter CONNECTIONS_CLOSED = "meridian_etcd_connections_closed_total";
 }
 
 /// The frontend's part of `/status.json`.
@@ -58,12 +51,33 @@ pub struct FrontendStatus {
     pub watch_events: u64,
 }
 
-/// Handles are registered on first use and cached, so that a call needs no lookup by name.
-#[derive(Default)]
-struct MethodMetrics {
-    succeeded: [OnceLock<Counter>; 2],
-    failed: [OnceLock<Counter>; Code::Unauthenticated as usize + 1],
-    seconds: [OnceLock<Histogram>; 2],
+/// The timer and the span of a call in progress.
+pub(crate) struct CallRecord {
+    method: Method,
+    timer: RequestTimer,
+    pub(crate) span: Span,
+}
+
+impl CallRecord {
+    pub(crate) fn start(method: Method, headers: &HeaderMap) -> Self {
+        let is_timed = method.shape() == Shape::Unary && method.latency() == Latency::Normal;
+        Self {
+            method,
+            timer: requests::ETCD.start(method.name(), is_timed.then(Instant::now)),
+            span: Span::of_request(method.name(), headers),
+        }
+    }
+
+    fn fail(&mut self, code: Code) {
+        let outcome = match code {
+            Code::DeadlineExceeded if self.method.latency() == Latency::Blocking => Outcome::ClientError,
+            Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted | Code::Internal | Code::DataLoss | Code::Unknown => Outcome::ServerError,
+            _ => Outcome::ClientError,
+        };
+        let code = format!("{code:?}");
+        self.timer.finish(&code, outcome);
+        self.span.fail(code);
+    }
 }
 
 #[derive(Default)]
@@ -77,7 +91,6 @@ struct Totals {
 }
 
 pub(crate) struct FrontendMetrics {
-    methods: Vec<MethodMetrics>,
     totals: Totals,
     streams_opened: Counter,
     streams_closed: Counter,
@@ -89,7 +102,6 @@ pub(crate) struct FrontendMetrics {
 impl FrontendMetrics {
     pub(crate) fn new() -> Self {
         Self {
-            methods: Method::ALL.iter().map(|_| Default::default()).collect(),
             totals: Totals::default(),
             streams_opened: counter!(STREAMS_OPENED),
             streams_closed: counter!(STREAMS_CLOSED),
@@ -99,31 +111,21 @@ impl FrontendMetrics {
         }
     }
 
-    pub(crate) fn record_call(&self, method: Method, result: Result<&ServedBy, &Failure>) {
-        let handles = &self.methods[method as usize];
-        let (handle, label, code) = match result.map(|source| usize::from(source.is_local())) {
-            Ok(source) => (&handles.succeeded[source], SERVED_BY[source], Code::Ok),
-            Err(failure) => (&handles.failed[failure.code as usize], "none", failure.code),
-        };
-        let counter = handle.get_or_init(|| {
-            let code = format!("{code:?}");
-            counter!(CALLS, "method" => method.path(), "served_by" => label, "code" => code)
-        });
-        counter.increment(1);
+    pub(crate) fn record_call(&self, mut call: CallRecord, result: Result<&ServedBy, &Failure>) {
+        match result {
+            Ok(source) => {
+                call.timer.finish("Ok", Outcome::Ok);
+                call.span.set("meridian.served_by", if source.is_local() { "local" } else { "home" });
+            }
+            Err(failure) => call.fail(failure.code),
+        }
         let total = match result {
             Ok(ServedBy::Local(_)) => &self.totals.reads_local,
-            Ok(ServedBy::Home(_)) if method.is_repeatable() => &self.totals.reads_home,
+            Ok(ServedBy::Home(_)) if call.method.is_repeatable() => &self.totals.reads_home,
             Ok(ServedBy::Home(_)) => &self.totals.writes,
             Err(_) => &self.totals.failures,
         };
         total.fetch_add(1, Relaxed);
-    }
-
-    pub(crate) fn record_latency(&self, method: Method, is_local: bool, latency: Duration) {
-        let label = SERVED_BY[usize::from(is_local)];
-        self.methods[method as usize].seconds[usize::from(is_local)]
-            .get_or_init(|| histogram!(SECONDS, "method" => method.path(), "served_by" => label))
-            .record(latency);
     }
 
     pub(crate) fn watch_stream_opened(&self) {

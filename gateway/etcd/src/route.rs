@@ -1,5 +1,7 @@
 //! Passes each call to the handler of its method, and records its metrics.
 
+use std::pin::pin;
+
 use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_etcd_api::{EtcdError, Method, Service};
@@ -13,22 +15,18 @@ use crate::{
     call::{Call, StreamResult, UnaryResult},
     cluster, compaction,
     failure::Failure,
-    forward, limits, range, reserved, split, watch,
+    forward, limits, metrics::CallRecord, range, reserved, split, watch,
 };
 
 pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
-    let started = call.connection.sample_time();
-    let result = dispatch_unary(call, message).await.and_then(|reply| {
+    let mut record = CallRecord::start(call.method, call.headers);
+    let result = record.span.scope(pin!(dispatch_unary(call, message))).await;
+    let result = result.and_then(|reply| {
         limits::reserve_response(call.method, reply.body.len())?;
         Ok(reply)
     });
-    let metrics = &call.frontend().metrics;
     let source = result.as_ref().map(|reply| &reply.served_by);
-    metrics.record_call(call.method, source);
-    if let Some(started) = started {
-        let is_local = source.is_ok_and(|source| source.is_local());
-        metrics.record_latency(call.method, is_local, started.elapsed());
-    }
+    call.frontend().metrics.record_call(record, source);
     result
 }
 
@@ -67,10 +65,11 @@ async fn dispatch_unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
 }
 
 pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult {
+    let record = CallRecord::start(call.method, call.headers);
     let opening = dispatch_stream(call, requests).boxed();
     let result = call.frontend().unless_draining(opening).await;
     let source = result.as_ref().map(|reply| &reply.served_by);
-    call.frontend().metrics.record_call(call.method, source);
+    call.frontend().metrics.record_call(record, source);
     result
 }
 

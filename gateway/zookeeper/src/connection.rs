@@ -214,7 +214,6 @@ async fn serve_session(
             count = input.read(&mut reader, &mut pipeline), if may_read => {
                 let count = count?;
                 if count > 0 {
-                    frontend.requests.increment(count);
                     frontend.traffic.lock().received += count;
                     let shared = &mut *peer.shared.lock();
                     shared.traffic.received += count;

@@ -46,7 +46,6 @@ pub(crate) struct Frontend {
     pub(crate) writer: Writer,
     pub(crate) submissions: mpsc::Sender<Submission>,
     pub(crate) traffic: Mutex<Traffic>,
-    pub(crate) requests: metrics::Counter,
 }
 
 impl Frontend {

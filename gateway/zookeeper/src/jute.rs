@@ -90,6 +90,12 @@ macro_rules! tagged {
                 match self { $(Self::$variant { .. } => $tag,)* }
             }
 
+            /// Returns the name of the variant with this tag.
+            #[allow(dead_code, reason = "only requests appear in metrics")]
+            pub(crate) fn name_of(tag: i32) -> &'static str {
+                match tag { $($tag => stringify!($variant),)* _ => "unknown" }
+            }
+
             fn encode_fields(&self, out: &mut Vec<u8>) {
                 match self {
                     $(Self::$variant $({ $($field),* })? => { $($($crate::jute::Encode::encode($field, out);)*)? })*

@@ -32,7 +32,7 @@ mod writer;
 
 pub use acl::digest_identity;
 pub use frontend::Config;
-pub use metrics::describe_metrics;
+pub use metrics::METRICS;
 pub use server::{FrontendHandle, serve};
 pub use simulation::fuzz;
 pub use state::State;

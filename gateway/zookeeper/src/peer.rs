@@ -1,12 +1,13 @@
 //! The part of a client connection that other tasks use: its identities and its outgoing queue.
 
 use std::{
+    collections::VecDeque,
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
-use meridian_runtime::limits::{Account, Charge, Resource};
+use meridian_runtime::{limits::{Account, Charge, Resource}, telemetry::requests::RequestTimer};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
@@ -51,6 +52,8 @@ pub(crate) struct Shared {
     pub(crate) output: Output,
     /// Commands that were submitted to the journal and have not been executed.
     pub(crate) in_flight: usize,
+    /// The timers of those commands, in order, while the connection is open.
+    pub(crate) timers: VecDeque<RequestTimer>,
     /// Whether one of those commands creates an ephemeral node.
     pub(crate) creates_ephemeral: bool,
     /// The result of the `Resume` command.
@@ -119,6 +122,7 @@ impl Peer {
             phase: Phase::Open,
             output: Output::new(&account),
             in_flight: 0,
+            timers: VecDeque::new(),
             creates_ephemeral: false,
             resumed: None,
             last_contact: Instant::now(),

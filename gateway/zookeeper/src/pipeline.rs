@@ -8,6 +8,7 @@ use std::{
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bytes::Bytes;
+use meridian_runtime::telemetry::requests::{self, RequestTimer};
 
 use crate::{
     acl,
@@ -16,6 +17,7 @@ use crate::{
     handshake::Mode,
     journal::Journal,
     jute::{Encode, decode},
+    metrics::record_reply,
     peer::{Peer, Phase},
     proto::{Error, Identity, Reply, Request},
     reads::Reads,
@@ -45,6 +47,7 @@ pub(crate) struct Frame {
     pub(crate) opcode: i32,
     pub(crate) body: Bytes,
     pub(crate) received: Instant,
+    timer: RequestTimer,
 }
 
 impl Frame {
@@ -55,6 +58,7 @@ impl Frame {
             opcode,
             body,
             received,
+            timer: requests::ZOOKEEPER.start(Request::name_of(opcode), Some(received)),
         })
     }
 
@@ -105,6 +109,13 @@ pub(crate) struct Pipeline<'a> {
     pub(crate) last_opcode: i32,
 }
 
+impl Drop for Pipeline<'_> {
+    /// Counts the writes in flight as canceled now, because the session outlives the connection.
+    fn drop(&mut self) {
+        self.peer.shared.lock().timers = VecDeque::new();
+    }
+}
+
 impl<'a> Pipeline<'a> {
     pub(crate) fn new(frontend: &'a Frontend, peer: &'a Arc<Peer>, mode: Mode) -> Self {
         Self {
@@ -125,12 +136,12 @@ impl<'a> Pipeline<'a> {
         self.queue.push_back(frame);
     }
 
-    fn pop(&mut self) {
+    fn pop(&mut self) -> Option<RequestTimer> {
         self.last_progress = Instant::now();
-        if let Some(frame) = self.queue.pop_front() {
-            self.queued_bytes -= frame.size();
-            self.last_opcode = frame.opcode;
-        }
+        let frame = self.queue.pop_front()?;
+        self.queued_bytes -= frame.size();
+        self.last_opcode = frame.opcode;
+        Some(frame.timer)
     }
 
     /// Returns when the oldest unanswered request was received.
@@ -148,12 +159,13 @@ impl<'a> Pipeline<'a> {
     /// Answers pings ahead of a slow write or sync, so that a pause of the home disconnects nobody.
     pub(crate) fn answer_delayed_pings(&mut self) {
         let journal = self.frontend.state.journal.read();
-        self.queue.retain(|frame| {
+        self.queue.retain_mut(|frame| {
             let is_due =
                 frame.opcode == Request::Ping.tag() && frame.received.elapsed() > PING_DELAY;
             if is_due {
-                self.peer
-                    .reply(frame.xid, journal.position.zxid, &Ok(Bytes::new()));
+                let reply = Ok(Bytes::new());
+                self.peer.reply(frame.xid, journal.position.zxid, &reply);
+                record_reply(&mut frame.timer, &reply);
                 self.queued_bytes -= frame.size();
             }
             !is_due
@@ -264,17 +276,19 @@ impl<'a> Pipeline<'a> {
         if request == Ok(Request::CloseSession) {
             state.sessions.lock().end(peer.session, Phase::Closing);
         }
-        self.pop();
+        if let Some(mut timer) = self.pop() {
+            record_reply(&mut timer, &reply);
+        }
         Ok(())
     }
 
     /// Submits the first request and the writes that directly follow it.
     fn submit_writes(&mut self) -> Result<(), Blocked> {
         self.writing_since = self.waiting_since();
-        let (mut commands, mut count, mut creates_ephemeral) = (Vec::new(), 0, false);
+        let (mut commands, mut timers, mut creates_ephemeral) = (Vec::new(), VecDeque::new(), false);
         while let Some(frame) = self.queue.front()
             && let Ok(request) = frame.request()
-            && (count == 0 || (request.is_write() && commands.len() + frame.size() <= BATCH_BYTES))
+            && (timers.is_empty() || (request.is_write() && commands.len() + frame.size() <= BATCH_BYTES))
         {
             let is_last = request == Request::CloseSession;
             creates_ephemeral |= request.creates_ephemeral();
@@ -284,14 +298,14 @@ impl<'a> Pipeline<'a> {
                 request,
             }
             .encode(&mut commands);
-            count += 1;
-            self.pop();
+            timers.extend(self.pop());
             if is_last {
                 break;
             }
         }
-        self.peer.shared.lock().in_flight = count;
-        self.peer.shared.lock().creates_ephemeral = creates_ephemeral;
+        let mut shared = self.peer.shared.lock();
+        (shared.in_flight, shared.timers, shared.creates_ephemeral) = (timers.len(), timers, creates_ephemeral);
+        drop(shared);
         self.frontend.submit(self.peer, commands);
         Err(Blocked::Writes)
     }

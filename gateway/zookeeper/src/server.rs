@@ -19,7 +19,6 @@ use tokio::{net::TcpListener, sync::mpsc};
 use crate::{
     admin, connection,
     frontend::{Config, Frontend},
-    metrics::REQUESTS,
     reaper::Reaper,
     state::State,
     writer::Writer,
@@ -92,7 +91,6 @@ pub fn serve(
         state,
         submissions,
         traffic: Default::default(),
-        requests: metrics::counter!(REQUESTS),
     });
     let server = Server::new("zookeeper", tasks);
     let background = Arc::clone(&frontend);

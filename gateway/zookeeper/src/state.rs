@@ -21,7 +21,7 @@ use crate::{
     command::Command,
     journal::{Executed, Journal},
     jute::decode,
-    metrics::{EXPIRED, UNEXPECTED_WRITES, WATCH_EVENTS},
+    metrics::{EXPIRED, UNEXPECTED_WRITES, WATCH_EVENTS, record_reply},
     peer::Phase,
     proto::{Error, Request},
     sessions::{Sessions, random_id},
@@ -96,7 +96,15 @@ impl State {
             } => {
                 if let Some(peer) = sessions.connections.get(&caller.session.connection) {
                     peer.reply(xid, zxid, &reply);
-                    peer.update(|shared| shared.in_flight = shared.in_flight.saturating_sub(1));
+                    peer.update(|shared| {
+                        shared.in_flight = shared.in_flight.saturating_sub(1);
+                        if let Some(mut timer) = shared.timers.pop_front() {
+                            record_reply(&mut timer, &reply);
+                        }
+                        if shared.timers.is_empty() {
+                            shared.timers.shrink_to_fit();
+                        }
+                    });
                 }
                 if request == Request::CloseSession && reply.is_ok() {
                     sessions.detach(caller.id, Phase::Closing);

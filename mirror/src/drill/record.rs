@@ -1,16 +1,12 @@
-//! The result of the last successful drill, as a file and as metrics.
+//! The result of the last successful drill.
 
 use std::{
     fs::{self, File},
     io::{self, BufReader, Read},
     path::Path,
-    time::Duration,
 };
 
-use metrics::{Unit, describe_gauge, gauge};
 use serde::{Deserialize, Serialize};
-
-use crate::status::unix_now;
 
 const BYTES_MAX: u64 = 64 << 10;
 
@@ -63,34 +59,4 @@ impl Record {
         };
         Ok(Some(serde_json::from_reader(BufReader::new(file))?))
     }
-}
-
-/// Registers the descriptions of the drill metrics.
-pub fn describe_metrics() {
-    describe_gauge!(
-        "meridian_drill_age_seconds",
-        Unit::Seconds,
-        "Time since the last successful drill; +Inf before the first."
-    );
-    describe_gauge!(
-        "meridian_drill_duration_seconds",
-        Unit::Seconds,
-        "Duration of the last successful drill."
-    );
-    describe_gauge!(
-        "meridian_drill_takeover_seconds",
-        Unit::Seconds,
-        "Time from promotion to the first write in the last successful drill."
-    );
-}
-
-/// Updates the drill metrics.
-pub fn publish(record: Option<&Record>) {
-    let age = record.map_or(f64::INFINITY, |record| {
-        unix_now().saturating_sub(record.at_unix) as f64
-    });
-    let ms = |ms: u64| Duration::from_millis(ms).as_secs_f64();
-    gauge!("meridian_drill_age_seconds").set(age);
-    gauge!("meridian_drill_duration_seconds").set(record.map_or(0.0, |r| ms(r.total_ms())));
-    gauge!("meridian_drill_takeover_seconds").set(record.map_or(0.0, |r| ms(r.takeover_ms)));
 }

@@ -21,14 +21,6 @@ use crate::{
 /// A claim can lose the race against a write of the previous mirror.
 const CLAIM_ATTEMPTS: usize = 8;
 
-const TRANSACTIONS: &str = "meridian_mirror_folds_total";
-const OPERATIONS: &str = "meridian_mirror_fold_operations_total";
-
-pub(super) fn describe_metrics() {
-    metrics::describe_counter!(TRANSACTIONS, "Transactions written by a logical mirror.");
-    metrics::describe_counter!(OPERATIONS, "Puts and deletes written by a logical mirror.");
-}
-
 pub(super) struct Writer<'a> {
     context: &'a Context,
     leases: &'a LeaseKeeper,
@@ -168,8 +160,8 @@ async fn write(
     let mut is_retry = false;
     let call = || attempt(mem::replace(&mut is_retry, true));
     let revision = context.retry(next.phase, bytes, call).await?;
-    metrics::counter!(TRANSACTIONS).increment(1);
-    metrics::counter!(OPERATIONS).increment(request.ops.len() as u64);
+    metrics::counter!(crate::metrics::LOGICAL_TRANSACTIONS).increment(1);
+    metrics::counter!(crate::metrics::LOGICAL_OPERATIONS).increment(request.ops.len() as u64);
     Ok((next, revision))
 }
 

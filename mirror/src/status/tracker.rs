@@ -310,10 +310,12 @@ impl StatusTracker {
 
     pub(crate) fn add_refused(&self, count: usize) {
         self.0.lock().status.refused += count as u64;
+        metrics::counter!(crate::metrics::REORDERED).increment(count as u64);
     }
 
     pub(crate) fn add_proposals(&self, count: usize) {
         self.0.lock().status.in_rows += count as u64;
+        metrics::counter!(crate::metrics::PROPOSALS).increment(count as u64);
     }
 
     /// Records a verification that could not finish. Differences found earlier are still reported.

@@ -33,6 +33,7 @@ use tokio::net::TcpListener;
 use super::{
     COMPONENT_STOP_TIMEOUT, ConsulPlan, MirrorView, MoveView, Upstream,
     consul::{ConsulFrontend, derived},
+    metrics::{self, LinkGauges},
     status::{self, ConsulReport, NodeStatus, all_ended, with_link_advice},
     upstream::LinkRtt,
     zookeeper::ZooKeeperPlan,
@@ -277,22 +278,15 @@ impl GatewayView {
 
     pub(crate) fn routes(&self, metrics: Metrics, page: PageRoutes) -> Routes {
         let (ready, status, health) = (self.clone(), self.clone(), self.clone());
-        let (mirror, moves) = (self.mirror.clone(), self.moving.clone());
         let (all, runtime) = (self.clone(), tokio::runtime::Handle::current());
-        let limiter = Arc::clone(&self.limiter);
+        let links = LinkGauges::default();
         Routes {
             page,
             ready: Box::new(move || match ready.not_ready() {
                 None => Readiness::Ready("ready".to_owned()),
                 Some(why) => Readiness::NotReady(why),
             }),
-            metrics: Box::new(move || {
-                mirror.iter().for_each(MirrorView::publish_metrics);
-                moves.iter().for_each(MoveView::publish_metrics);
-                metrics::gauge!(status::PROBLEMS_METRIC).set(health.problems().len() as f64);
-                limiter.publish_metrics();
-                metrics.render()
-            }),
+            metrics: Box::new(metrics.with_collector(move || health.publish_metrics(&links))),
             mirror: (self.mirror.as_ref().map(MirrorView::routes))
                 .or_else(|| self.moving.as_ref().map(MoveView::mirror_routes)),
             moving: self.moving.as_ref().map(MoveView::routes),
@@ -303,6 +297,30 @@ impl GatewayView {
                 let gathering = runtime.spawn(async move { all.gather().await });
                 Box::pin(async move { gathering.await.map_err(|error| error.to_string())? })
             }),
+        }
+    }
+
+    fn publish_metrics(&self, links: &LinkGauges) {
+        let status = self.status();
+        metrics::publish_node(&status);
+        self.limiter.publish_metrics();
+        if let Some(link) = &status.link {
+            links.publish(link);
+        }
+        if let Some(mirror) = &self.mirror {
+            let incomplete_seconds = mirror.incomplete_for().map(|time| time.as_secs_f64());
+            metrics::publish_standby(status.mirror.as_ref(), incomplete_seconds);
+            mirror.drill_record.as_deref().inspect(|path| metrics::publish_drill(path));
+        }
+        if let Some(moving) = &self.moving {
+            let site = moving.site().map(|site| site.status());
+            metrics::publish_site(site.as_ref(), moving.election().hubs.len());
+            metrics::publish_standby(status.mirror.as_ref(), site.and_then(|site| site.incomplete_seconds));
+            metrics::publish_drill(&moving.drill_record);
+        }
+        let standby = self.upstream.links.as_ref().and_then(|links| links.standby_members());
+        if status.link.as_ref().is_none_or(|link| link.role == LinkRole::Hub) || self.moving.is_some() {
+            metrics::publish_members(standby.as_ref().unwrap_or(&status.engine.home));
         }
     }
 

@@ -13,9 +13,8 @@ use meridian_home::cluster::Credentials;
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     Mirror, MirrorConfig, MirrorMode,
-    drill::{self, Record},
     logical::LogicalConfig,
-    status::{MirrorStatus, State, metrics},
+    status::{MirrorStatus, State},
 };
 use meridian_runtime::{TaskGroup, admin::MirrorRoutes};
 
@@ -38,7 +37,7 @@ pub(crate) struct MirrorPlan {
 pub(crate) struct MirrorView {
     pub(super) mirror: Arc<Mirror>,
     verification: Verification,
-    drill_record: Option<Arc<Path>>,
+    pub(super) drill_record: Option<Arc<Path>>,
     tasks: TaskGroup,
 }
 
@@ -65,14 +64,6 @@ impl MirrorPlan {
             )?,
             ends,
         })
-    }
-}
-
-/// Updates the drill metrics from the result file.
-pub(super) fn publish_drill(path: &Path) {
-    match Record::load(path) {
-        Ok(record) => drill::publish(record.as_ref()),
-        Err(error) => tracing::warn!(%error, "cannot read the last drill's result"),
     }
 }
 
@@ -127,11 +118,9 @@ impl MirrorView {
         Some(format!("mirror {name} {state}{reason}"))
     }
 
-    pub(crate) fn publish_metrics(&self) {
-        metrics::publish(&self.status());
-        if let Some(path) = &self.drill_record {
-            publish_drill(path);
-        }
+/// Returns the time since the standby last had all of the home's writes, if it ever had.
+    pub(super) fn incomplete_for(&self) -> Option<std::time::Duration> {
+        self.mirror.tracker().incomplete_for()
     }
 
     pub(crate) fn routes(&self) -> MirrorRoutes {

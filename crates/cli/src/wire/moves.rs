@@ -1,4 +1,4 @@
-//! A site's admin routes and metrics. A move continues even if its client disconnects.
+//! A site's admin routes. A move continues even if its client disconnects.
 //!
 //! A hub that is not elected relays these routes to the elected one.
 
@@ -9,19 +9,17 @@ use std::{
 
 use futures_util::StreamExt;
 use meridian_mirror::{
-    site::{Progress, SiteHandle, SiteStatus, Stage},
-    status::{MirrorStatus, Mode, State, StatusTracker, metrics as mirror_metrics},
+    site::{Progress, SiteHandle, Stage},
+    status::{MirrorStatus, Mode, State, StatusTracker},
 };
 use meridian_runtime::{
     TaskGroup,
     admin::{Lines, MirrorRoutes, MoveRoutes},
 };
-use metrics::{describe_gauge, gauge};
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
 use super::{
-    mirror,
     site::{Site, siblings::{AdminService, Documents, ElectionStatus}},
     upstream::Links,
     verification::{Verification, VerifyRequest},
@@ -40,23 +38,8 @@ const VERIFY: &str = "verify?";
 #[derive(Clone)]
 pub(crate) struct MoveView {
     site: Arc<Site>,
-    drill_record: Arc<Path>,
+    pub(super) drill_record: Arc<Path>,
     tasks: TaskGroup,
-}
-
-pub(crate) fn describe_metrics() {
-    describe_gauge!(
-        "meridian_site_leads",
-        "Whether this site's own cluster is the home: 1 or 0"
-    );
-    describe_gauge!(
-        "meridian_site_epoch",
-        "The highest epoch of the home that this site has seen"
-    );
-    describe_gauge!(
-        "meridian_site_parted",
-        "Whether this site's cluster has diverged from the home: 1 or 0"
-    );
 }
 
 impl MoveView {
@@ -81,25 +64,6 @@ impl MoveView {
 
     pub(super) fn problems(&self) -> Vec<String> {
         self.site.problems()
-    }
-
-    pub(crate) fn publish_metrics(&self) {
-        let Some(site) = self.site() else { return };
-        let SiteStatus {
-            stage,
-            epoch,
-            divergence,
-            ..
-        } = site.status();
-        let one = |flag: bool| f64::from(u8::from(flag));
-        gauge!("meridian_site_leads").set(one(stage == Stage::Leading));
-        gauge!("meridian_site_epoch").set(epoch as f64);
-        gauge!("meridian_site_parted").set(one(divergence.is_some()));
-        match site.standby_status() {
-            Some(status) => mirror_metrics::publish(&status),
-            None => mirror_metrics::publish_inactive(),
-        }
-        mirror::publish_drill(&self.drill_record);
     }
 
     /// The same routes as on a node with `[mirror]`.

@@ -21,8 +21,6 @@ use serde::Serialize;
 use super::site::siblings::ElectionStatus;
 use crate::mirror::status::page::describe_state;
 
-pub(super) const PROBLEMS_METRIC: &str = "meridian_problems";
-
 /// `/status.json`.
 #[derive(Debug, Serialize)]
 pub(super) struct NodeStatus {

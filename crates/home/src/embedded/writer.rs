@@ -93,9 +93,6 @@ impl Writer {
         if !mutations.is_empty() {
             let index = self.committed.index.load(Ordering::Acquire) + mutations.len() as u64;
             self.disk.commit(&mutations, index)?;
-            metrics::counter!("meridian_embedded_home_commits_total").increment(1);
-            metrics::counter!("meridian_embedded_home_steps_total")
-                .increment(mutations.len() as u64);
             self.committed.publish(&mutations, index);
         }
         self.publish_sizes();

@@ -117,12 +117,13 @@ pub(super) async fn unary(
 ) -> Result<Reply, CallError> {
     let method = call.method;
     call.metadata = forwarded(&call.metadata);
+    let mut span = call.start_span("call etcd");
     let result = match method {
         Method::MaintenanceDefragment => Box::pin(defragment(pool, call, call_timeout)).await,
         _ => send_with_retries(pool, call, call_timeout).await,
     };
     metrics::call_ended(method, &result);
-    result
+    result.inspect_err(|error| span.fail(format_args!("{:?}", error.code)))
 }
 
 /// Defragments every member, one at a time, because a gateway's clients cannot address a single one.

@@ -3,36 +3,28 @@
 use std::{sync::OnceLock, time::Duration};
 
 use meridian_etcd_api::Method;
-use metrics::{Counter, Unit, counter, describe_counter, describe_histogram, histogram};
+use metrics::{Counter, counter, histogram};
 
 use crate::{CallError, Outcome};
 
-const CALLS: &str = "meridian_home_calls_total";
-const RESENDS: &str = "meridian_home_resends_total";
-const OPENED: &str = "meridian_home_connections_opened_total";
-const CLOSED: &str = "meridian_home_connections_closed_total";
-const DIALS_FAILED: &str = "meridian_home_dials_failed_total";
-const READ_INDEXES: &str = "meridian_home_read_indexes_total";
-const READ_INDEX_SECONDS: &str = "meridian_home_read_index_seconds";
-
-pub(super) fn describe() {
-    describe_counter!(CALLS, "Calls to the home by method and outcome");
-    describe_counter!(RESENDS, "Retried calls to the home, by method");
-    describe_counter!(OPENED, "Connections to the home that became usable");
-    describe_counter!(CLOSED, "Connections to the home that were usable and ended");
-    describe_counter!(
-        DIALS_FAILED,
-        "Connections to the home that could not be opened"
-    );
-    describe_counter!(READ_INDEXES, "Read index requests to the home, by outcome");
-    describe_histogram!(
-        READ_INDEX_SECONDS,
-        Unit::Seconds,
-        "Latency of read index requests"
-    );
+meridian_runtime::declare_metrics! {
+    /// Calls from this node directly to an etcd cluster: the home, a standby or the arbiter.
+    Counter CALLS = "meridian_home_calls_total" { method, outcome: "ok" | "not_sent" | "rejected" | "unknown" };
+    /// Calls to etcd that were retried.
+    Counter RESENDS = "meridian_home_retries_total" { method };
+    /// Connections to etcd that became usable.
+    Counter OPENED = "meridian_home_connections_opened_total";
+    /// Connections to etcd that were usable and ended.
+    Counter CLOSED = "meridian_home_connections_closed_total";
+    /// Connections to etcd that could not be opened.
+    Counter DIALS_FAILED = "meridian_home_dials_failed_total";
+    /// Read index requests to etcd.
+    Counter READ_INDEXES = "meridian_home_read_indexes_total" { outcome: "ok" | "not_sent" | "rejected" | "unknown" };
+    /// Latency of successful read index requests to etcd.
+    Histogram READ_INDEX_SECONDS = "meridian_home_read_index_seconds";
 }
 
-const OUTCOMES: [&str; 4] = ["ok", "not_sent", "refused", "unknown"];
+const OUTCOMES: [&str; 4] = ["ok", "not_sent", "rejected", "unknown"];
 
 /// Cached, because looking up a counter costs as much as the rest of forwarding a call.
 static CALLS_ENDED: [[OnceLock<Counter>; OUTCOMES.len()]; Method::ALL.len()] =
@@ -41,12 +33,12 @@ static CALLS_ENDED: [[OnceLock<Counter>; OUTCOMES.len()]; Method::ALL.len()] =
 pub(super) fn call_ended<T>(method: Method, result: &Result<T, CallError>) {
     let outcome = outcome(result);
     let handle = CALLS_ENDED[method as usize][outcome]
-        .get_or_init(|| counter!(CALLS, "method" => method.path(), "outcome" => OUTCOMES[outcome]));
+        .get_or_init(|| counter!(CALLS, "method" => method.name(), "outcome" => OUTCOMES[outcome]));
     handle.increment(1);
 }
 
 pub(super) fn resent(method: Method) {
-    counter!(RESENDS, "method" => method.path()).increment(1);
+    counter!(RESENDS, "method" => method.name()).increment(1);
 }
 
 pub(super) fn read_index_ended<T>(result: &Result<T, CallError>, took: Duration) {

@@ -30,15 +30,8 @@ const ALWAYS_LOGGED_MAX: u64 = 16;
 /// Reasons quote hostile input, so they are cut to this length.
 const REASON_CHARS_MAX: usize = 300;
 
+/// The binary declares this metric, because this crate cannot depend on `runtime`.
 const REJECTED: &str = "meridian_topology_rejected_total";
-
-/// Registers the descriptions of this crate's metrics.
-pub fn describe_metrics() {
-    metrics::describe_counter!(
-        REJECTED,
-        "Topology records that were ignored, by source and reason"
-    );
-}
 
 /// When the signer's certificate must be valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +96,7 @@ impl Rejection {
             Self::Signature(_) => "signature",
             Self::Foreign(_) => "foreign",
             Self::Replayed => "replayed",
-            Self::Absurd(_) => "absurd",
+            Self::Absurd(_) => "implausible",
         }
     }
 }

@@ -16,7 +16,11 @@ use x509_parser::time::ASN1Time;
 
 use super::pem::{self, SYSTEM_AUTHORITIES, TlsError};
 
-const METRIC: &str = "meridian_certificate_expiry_timestamp_seconds";
+crate::declare_metrics! {
+    /// Unix time of the earliest expiry among the certificates that are loaded from a file.
+    Gauge EXPIRY = "meridian_certificate_expiry_timestamp_seconds" { file };
+}
+
 const DAY_SECONDS: i64 = 86_400;
 const WARNING_DAYS: i64 = 30;
 
@@ -179,10 +183,6 @@ pub(crate) struct ExpiryMonitor {
 
 impl ExpiryMonitor {
     pub(crate) fn check(&mut self) {
-        metrics::describe_gauge!(
-            METRIC,
-            "Unix time of the earliest expiry among the certificates loaded from a file"
-        );
         let sources: Vec<_> = SOURCES.lock().iter().filter_map(Weak::upgrade).collect();
         let mut expiries: Expiries = sources
             .iter()
@@ -193,7 +193,7 @@ impl ExpiryMonitor {
         let now = ASN1Time::now().timestamp();
         for (path, expiry) in expiries {
             let file = path.display().to_string();
-            metrics::gauge!(METRIC, "file" => file.clone()).set(expiry.timestamp() as f64);
+            metrics::gauge!(EXPIRY, "file" => file.clone()).set(expiry.timestamp() as f64);
             let days_left = (expiry.timestamp() - now).div_euclid(DAY_SECONDS);
             if self.days_left.insert(path, days_left) == Some(days_left) {
                 continue;

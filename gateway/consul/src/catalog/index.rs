@@ -291,7 +291,7 @@ impl Index {
     /// Counts an invalid record, and logs the first few.
     fn reject(&mut self, record: &Record, problem: &str) {
         self.invalid_records += 1;
-        metrics::INVALID_RECORDS.increment();
+        metrics::count(metrics::INVALID_RECORDS);
         if self.invalid_records <= 16 || self.invalid_records.is_power_of_two() {
             let key = record.key();
             let key = key[..key.len().min(256)].escape_ascii();

@@ -138,7 +138,7 @@ impl Checks {
             run.is_shared()
         };
         if !delay.is_zero() {
-            metrics::CHECK_DEFERRED.increment();
+            metrics::count(metrics::CHECK_DEFERRED);
             tokio::time::sleep(delay).await;
         }
         let connected = !self.store.is_cut_off();
@@ -205,7 +205,7 @@ impl Checks {
         let is_flapping = |run: &CheckState| !run.write_delay(now).is_zero();
         if !heartbeat && status < record.status && schedule.runs.get(key).is_some_and(is_flapping) {
             // Only a recovery is held back, never a failure. A later run reports it again.
-            metrics::CHECK_DEFERRED.increment();
+            metrics::count(metrics::CHECK_DEFERRED);
             return;
         }
         let is_runner = record.runner == me;
@@ -218,7 +218,7 @@ impl Checks {
         }
         let last = queued.and_then(|update| update.result.as_ref());
         if last.map_or(record.status, |(status, _)| *status) != status {
-            metrics::CHECK_CHANGES.increment();
+            metrics::count(metrics::CHECK_CHANGES);
         }
         let due = if urgent { now } else { now + OUTPUT_DELAY };
         let due = queued.map_or(due, |update| update.due.min(due));

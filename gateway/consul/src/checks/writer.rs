@@ -55,8 +55,7 @@ pub(crate) async fn write_results(checks: Arc<Checks>) {
             Ok(())
         };
         let result = store.write(plan).await;
-        metrics::CHECK_WRITES
-            .increment_for(&[("outcome", if result.is_ok() { "written" } else { "failed" })]);
+        metrics::count_by(metrics::CHECK_WRITES, "outcome", if result.is_ok() { "ok" } else { "failed" });
         match (result, &batch[..]) {
             (Ok(()), _) => {
                 batch_size = (batch_size * 2).min(BATCH_MAX);

@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::packet::{Request, Transport, without_records};
-use crate::metrics::DNS_FORWARDED;
+use crate::metrics;
 
 const REPLY_BYTES_MAX: usize = 65_535;
 
@@ -50,12 +50,12 @@ impl Resolvers {
                 ResponseCode::from_low(reply[3] & 0x0f),
                 ResponseCode::ServFail | ResponseCode::Refused
             ) {
-                (response, outcome) = (Some(reply), "answered");
+                (response, outcome) = (Some(reply), "ok");
                 break;
             }
             response.get_or_insert(reply);
         }
-        DNS_FORWARDED.increment_for(&[("outcome", outcome)]);
+        metrics::count_by(metrics::DNS_FORWARDED, "outcome", outcome);
         match response {
             Some(reply) if transport == Transport::Tcp || reply.len() <= request.bytes_max() => {
                 Some([&query[..2], &reply[2..]].concat())

@@ -159,7 +159,7 @@ impl Shared {
             return None;
         }
         let Ok(charge) = self.limiter.account(from).charge(Resource::DnsForwards, 1) else {
-            metrics::DNS_FORWARDED.increment_for(&[("outcome", "refused")]);
+            metrics::count_by(metrics::DNS_FORWARDED, "outcome", "rejected");
             if outcome == Outcome::Forward {
                 *reply = without_records(query, ResponseCode::Refused)?;
             }
@@ -225,7 +225,7 @@ async fn send(shared: &Shared, socket: &UdpSocket, query: &[u8], reply: &[u8], t
     if allowed {
         send_datagram(socket, reply, to).await;
     } else if let Some(truncated) = without_records(query, ResponseCode::NoError) {
-        metrics::DNS_RATE_LIMITED.increment();
+        metrics::count(metrics::DNS_RATE_LIMITED);
         send_datagram(socket, &truncated, to).await;
     }
 }
@@ -248,7 +248,7 @@ fn serve_tcp(shared: &Arc<Shared>, listener: TcpListener, tls: Option<Arc<Reload
             let draining = connection.draining.clone();
             let serving = serve_connection(Arc::clone(&state), connection);
             async move {
-                metrics::DNS_OPENED.increment();
+                metrics::count(metrics::DNS_OPENED);
                 let _closed = CountClose;
                 draining.run_until_cancelled(serving).await;
             }
@@ -260,7 +260,7 @@ struct CountClose;
 
 impl Drop for CountClose {
     fn drop(&mut self) {
-        metrics::DNS_CLOSED.increment();
+        metrics::count(metrics::DNS_CLOSED);
     }
 }
 

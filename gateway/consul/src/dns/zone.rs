@@ -1,6 +1,6 @@
 //! Answers DNS queries for services, nodes, prepared queries and addresses, without any I/O.
 
-use std::{collections::HashSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::HashSet, net::IpAddr, sync::Arc, time::{Duration, Instant}};
 
 use hickory_proto::{
     op::ResponseCode,
@@ -9,6 +9,7 @@ use hickory_proto::{
         rdata::{CNAME, NS, PTR},
     },
 };
+use meridian_runtime::telemetry::requests;
 
 use super::{
     config::ZoneConfig,
@@ -90,14 +91,15 @@ impl Zone {
         into: &mut Vec<u8>,
     ) -> Outcome {
         into.clear();
+        let started = Instant::now();
         let request = match Request::parse(packet, transport) {
             Ok(request) => request,
             Err(ParseError::Ignore) => {
-                metrics::DNS_IGNORED.increment();
+                metrics::count(metrics::DNS_IGNORED);
                 return Outcome::Ignore;
             }
             Err(ParseError::Refused(id, op_code, code)) => {
-                count_response("none", code);
+                record_response("none", code, started);
                 *into = error_response(id, op_code, code);
                 return Outcome::Reply;
             }
@@ -105,7 +107,7 @@ impl Zone {
         let Some((kind, reply)) = self.reply(&request, from) else {
             return Outcome::Forward;
         };
-        count_response(kind, reply.code);
+        record_response(kind, reply.code, started);
         reply.write(&request, &self.config, into);
         match reply.external_alias && self.config.recursion {
             true => Outcome::Alias,
@@ -476,17 +478,18 @@ fn with_soa(reply: Option<Reply>, domain: &Name) -> Reply {
     reply
 }
 
-fn count_response(kind: &'static str, code: ResponseCode) {
-    let code = match code {
-        ResponseCode::NoError => "noerror",
-        ResponseCode::FormErr => "formerr",
-        ResponseCode::ServFail => "servfail",
-        ResponseCode::NXDomain => "nxdomain",
-        ResponseCode::NotImp => "notimp",
-        ResponseCode::Refused => "refused",
-        _ => "other",
+fn record_response(kind: &'static str, code: ResponseCode, started: Instant) {
+    use requests::Outcome::{ClientError, Ok, ServerError};
+    let (code, outcome) = match code {
+        ResponseCode::NoError => ("noerror", Ok),
+        ResponseCode::FormErr => ("formerr", ClientError),
+        ResponseCode::ServFail => ("servfail", ServerError),
+        ResponseCode::NXDomain => ("nxdomain", ClientError),
+        ResponseCode::NotImp => ("notimp", ClientError),
+        ResponseCode::Refused => ("refused", ClientError),
+        _ => ("other", ClientError),
     };
-    metrics::DNS_ANSWERS.increment_for(&[("kind", kind), ("code", code)]);
+    requests::DNS.start(kind, Some(started)).finish(code, outcome);
 }
 
 #[cfg(test)]

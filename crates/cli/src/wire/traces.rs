@@ -1,0 +1,148 @@
+//! Sends spans to an OpenTelemetry collector, as OTLP over HTTP with JSON encoding.
+//!
+//! A failed export is not repeated, so an unavailable collector never delays requests.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use http::{Request, header};
+use http_body_util::Full;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use meridian_conf::{Conf, Endpoint, Scheme, Tracing};
+use meridian_home::remote::RemoteTls;
+use meridian_runtime::{
+    TaskGroup,
+    tls::{self, ReloadableClient, TlsError},
+    trace::{self, QUEUED_SPANS_MAX, SpanData},
+};
+use serde_json::{Value, json};
+use tokio::{
+    net::TcpStream,
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+use tokio_rustls::TlsConnector;
+use tokio_util::either::Either;
+
+use super::config::{node_name, remote_tls};
+
+/// With the size of the queue, this limits the spans per second that clients can cause.
+const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+meridian_runtime::declare_metrics! {
+    /// Spans sent to the trace collector.
+    Counter EXPORTED = "meridian_trace_spans_exported_total" { outcome: "ok" | "failed" };
+}
+
+struct Exporter {
+    endpoint: Endpoint,
+    tls: Option<ReloadableClient>,
+    resource: Value,
+}
+
+/// Starts recording and exporting spans, if `[tracing]` is configured.
+pub(super) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
+    let Some(tracing) = &conf.tracing else { return Ok(()) };
+    let node = node_name(conf).to_string();
+    let service = if conf.roles.hub().is_some() { "meridian-hub" } else { "meridian-gateway" };
+    let exporter = Exporter {
+        endpoint: tracing.endpoint.clone(),
+        tls: load_tls(tracing).context("cannot use [tracing.tls]")?,
+        resource: json!({"attributes": [
+            attribute("service.name", service),
+            attribute("service.version", env!("CARGO_PKG_VERSION")),
+            attribute("service.instance.id", &node),
+            attribute("cloud.region", &conf.node.region),
+        ]}),
+    };
+    if let Some(queue) = trace::enable(node, tracing.samples_per_million as u32) {
+        tasks.spawn_until_stopped("trace export", exporter.run(queue));
+    }
+    Ok(())
+}
+
+/// Reads the TLS files, if the endpoint uses `https`.
+pub(super) fn load_tls(tracing: &Tracing) -> Result<Option<ReloadableClient>, TlsError> {
+    let RemoteTls { ca, identity } = tracing.tls.as_ref().map(remote_tls).unwrap_or_default();
+    let uses_tls = tracing.endpoint.scheme() == Scheme::Https;
+    uses_tls.then(|| tls::client_config(ca.as_deref(), identity)).transpose()
+}
+
+impl Exporter {
+    async fn run(self, mut queue: mpsc::Receiver<Box<SpanData>>) {
+        let (mut batch, mut was_failing) = (Vec::new(), false);
+        while let count @ 1.. = queue.recv_many(&mut batch, QUEUED_SPANS_MAX).await {
+            let mut spans = Vec::new();
+            for span in batch.drain(..) {
+                spans.push(encode(&span).to_string());
+                tokio::task::consume_budget().await;
+            }
+            let spans = spans.join(",");
+            let body = format!(
+                r#"{{"resourceSpans":[{{"resource":{},"scopeSpans":[{{"scope":{{"name":"meridian"}},"spans":[{spans}]}}]}}]}}"#,
+                self.resource
+            );
+            let result = timeout(EXPORT_TIMEOUT, self.post(body)).await.context("no response").flatten();
+            match (&result, was_failing) {
+                (Err(error), false) => {
+                    tracing::warn!(endpoint = %self.endpoint, "cannot export traces: {error:#}. Check that tracing.endpoint is a collector's OTLP/HTTP port");
+                }
+                (Ok(()), true) => tracing::info!("trace export resumed"),
+                _ => {}
+            }
+            was_failing = result.is_err();
+            let outcome = if was_failing { "failed" } else { "ok" };
+            metrics::counter!(EXPORTED, "outcome" => outcome).increment(count as u64);
+            sleep(EXPORT_INTERVAL).await;
+        }
+    }
+
+    async fn post(&self, body: String) -> Result<()> {
+        let host = self.endpoint.host();
+        let tcp = TcpStream::connect((host, self.endpoint.port())).await?;
+        let stream = match self.tls.as_ref().map(ReloadableClient::current) {
+            None => Either::Left(tcp),
+            Some(mut config) => {
+                Arc::make_mut(&mut config).alpn_protocols = vec!["http/1.1".into()];
+                Either::Right(TlsConnector::from(config).connect(host.to_owned().try_into()?, tcp).await?)
+            }
+        };
+        let request = Request::post("/v1/traces")
+            .header(header::HOST, self.endpoint.address().to_string())
+            .header(header::CONTENT_TYPE, "application/json")
+            .body(Full::new(Bytes::from(body)))?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        let status = tokio::select! {
+            response = sender.send_request(request) => response?.status(),
+            Err(error) = connection => return Err(error.into()),
+        };
+        ensure!(status.is_success(), "the collector returned {status}");
+        Ok(())
+    }
+}
+
+fn encode(span: &SpanData) -> Value {
+    const STATUS_ERROR: u8 = 2;
+    let start = span.start.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    json!({
+        "traceId": format!("{:032x}", span.context.trace),
+        "spanId": format!("{:016x}", span.context.span),
+        "parentSpanId": span.parent.map(|id| format!("{id:016x}")).unwrap_or_default(),
+        "name": span.name,
+        "kind": span.kind as u8,
+        "startTimeUnixNano": start.as_nanos().to_string(),
+        "endTimeUnixNano": (start + span.duration).as_nanos().to_string(),
+        "attributes": Vec::from_iter(span.attributes.iter().map(|(key, value)| attribute(key, value))),
+        "status": span.error.as_ref().map_or(json!({}), |code| json!({"code": STATUS_ERROR, "message": code})),
+    })
+}
+
+fn attribute(key: &str, value: &str) -> Value {
+    json!({"key": key, "value": {"stringValue": value}})
+}

@@ -1,0 +1,286 @@
+//! Spans for OpenTelemetry traces, and their W3C `traceparent` header.
+//!
+//! Until [`enable`] is called, a span costs one atomic load. Spans must not contain keys, values,
+//! credentials or any other text from a client.
+
+use std::{
+    fmt::Display,
+    future::poll_fn,
+    pin::Pin,
+    sync::OnceLock,
+    time::{Duration, Instant, SystemTime},
+};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use http::{HeaderMap, HeaderValue};
+use tokio::sync::mpsc;
+
+const TRACEPARENT: &str = "traceparent";
+
+/// Finished spans that wait for the exporter: about 1 MiB.
+pub const QUEUED_SPANS_MAX: usize = 2048;
+
+crate::declare_metrics! {
+    /// Sampled spans that were dropped because the export queue was full.
+    Counter DROPPED = "meridian_trace_spans_dropped_total";
+}
+
+static TRACER: OnceLock<Tracer> = OnceLock::new();
+
+tokio::task_local! {
+    static CURRENT: SpanContext;
+}
+
+struct Tracer {
+    node: String,
+    samples_per_million: u32,
+    finished: mpsc::Sender<Box<SpanData>>,
+}
+
+/// Starts recording, and returns the queue of finished spans. `node` is `region/name`. Returns `None`
+/// if this process records already.
+pub fn enable(node: String, samples_per_million: u32) -> Option<mpsc::Receiver<Box<SpanData>>> {
+    let (finished, queue) = mpsc::channel(QUEUED_SPANS_MAX);
+    TRACER.set(Tracer { node, samples_per_million, finished }).ok()?;
+    Some(queue)
+}
+
+/// Identifies a span.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SpanContext {
+    /// The id of the trace.
+    pub trace: u128,
+    /// The id of the span.
+    pub span: u64,
+}
+
+/// The role of a span, numbered as in OTLP.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs, reason = "the names are OpenTelemetry's own")]
+pub enum SpanKind {
+    Internal = 1,
+    Server = 2,
+    Client = 3,
+    Producer = 4,
+    Consumer = 5,
+}
+
+/// A recorded span.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "documented only where the name is not enough")]
+pub struct SpanData {
+    pub name: &'static str,
+    pub kind: SpanKind,
+    pub context: SpanContext,
+    /// The id of the parent span.
+    pub parent: Option<u64>,
+    pub start: SystemTime,
+    pub duration: Duration,
+    pub attributes: Vec<(&'static str, String)>,
+    /// The status code, if the operation failed.
+    pub error: Option<String>,
+    started: Instant,
+}
+
+/// A span that ends when it is dropped. It does nothing unless its trace is sampled.
+#[must_use]
+pub struct Span(Option<Box<SpanData>>);
+
+impl Span {
+    /// Starts a new trace, if it is sampled.
+    #[inline]
+    pub fn root(name: &'static str, kind: SpanKind) -> Self {
+        Self(TRACER.get().and_then(|tracer| {
+            tracer.samples(fastrand::u32(..)).then(|| tracer.start(name, kind, fastrand::u128(1..), None))?
+        }))
+    }
+
+    /// Starts the span of a client's request. A valid `traceparent` decides whether it is sampled.
+    #[inline]
+    pub fn of_request(name: &'static str, headers: &HeaderMap) -> Self {
+        match TRACER.get().and_then(|_| parse(headers)) {
+            Some(_) => Self::continued(name, headers),
+            None => Self::root(name, SpanKind::Server),
+        }
+    }
+
+    /// Continues the trace in `headers`, if there is a sampled one.
+    #[inline]
+    pub fn continued(name: &'static str, headers: &HeaderMap) -> Self {
+        Self(TRACER.get().and_then(|tracer| {
+            let (parent, _) = parse(headers).filter(|(_, is_sampled)| *is_sampled)?;
+            tracer.start(name, SpanKind::Server, parent.trace, Some(parent.span))
+        }))
+    }
+
+    /// Starts a child of the span in whose [`Span::scope`] this is called.
+    #[inline]
+    pub fn child(name: &'static str, kind: SpanKind) -> Self {
+        Self(TRACER.get().and_then(|tracer| {
+            let parent = CURRENT.try_with(|parent| *parent).ok()?;
+            tracer.start(name, kind, parent.trace, Some(parent.span))
+        }))
+    }
+
+    /// Starts this node's span for a message that nodes relay unchanged. `source` is the node that sent it.
+    ///
+    /// The message carries no context. All nodes derive the same ids and sampling decision from its `key`.
+    #[inline]
+    pub fn relayed(name: &'static str, source: Option<&dyn Display>, key: impl FnOnce() -> String) -> Self {
+        Self(TRACER.get().and_then(|tracer| {
+            let trace = Some(hash(&key())).filter(|trace| tracer.samples(*trace as u32))?;
+            let id = |node: &dyn Display| hash(&format!("{trace} {node}")) as u64;
+            let kind = source.map_or(SpanKind::Producer, |_| SpanKind::Consumer);
+            let mut data = tracer.start(name, kind, trace, source.map(id))?;
+            data.context.span = id(&tracer.node);
+            Some(data)
+        }))
+    }
+
+    /// Adds an attribute.
+    #[inline]
+    pub fn with(mut self, key: &'static str, value: impl Display) -> Self {
+        self.set(key, value);
+        self
+    }
+
+    /// Adds an attribute to a span in progress.
+    #[inline]
+    pub fn set(&mut self, key: &'static str, value: impl Display) {
+        if let Some(data) = &mut self.0 {
+            data.attributes.push((key, value.to_string()));
+        }
+    }
+
+    /// Marks the operation as failed.
+    pub fn fail(&mut self, code: impl Display) {
+        if let Some(data) = &mut self.0 {
+            data.error = Some(code.to_string());
+        }
+    }
+
+    /// Makes this span the parent of an outgoing request.
+    #[inline]
+    pub fn inject(&self, headers: &mut HeaderMap) {
+        if let Some(data) = &self.0 {
+            let SpanContext { trace, span } = data.context;
+            let value = HeaderValue::try_from(format!("00-{trace:032x}-{span:016x}-01"));
+            // A peer may have filled the map.
+            let _ = headers.try_insert(TRACEPARENT, value.expect("the text is ASCII"));
+        }
+    }
+
+    /// Runs `work` with this span as the parent of new spans. The span fails if `work` does not complete.
+    ///
+    /// The caller pins `work`, so that it is not stored twice.
+    pub fn scope<F: Future>(&mut self, mut work: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        self.fail("canceled");
+        poll_fn(move |waker| {
+            let Some(data) = &mut self.0 else {
+                return work.as_mut().poll(waker);
+            };
+            let result = CURRENT.sync_scope(data.context, || work.as_mut().poll(waker));
+            if result.is_ready() {
+                data.error = None;
+            }
+            result
+        })
+    }
+}
+
+impl Drop for Span {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(data) = self.0.take()
+            && let Some(tracer) = TRACER.get()
+        {
+            tracer.finish(data);
+        }
+    }
+}
+
+impl Tracer {
+    fn samples(&self, random: u32) -> bool {
+        random % 1_000_000 < self.samples_per_million
+    }
+
+    fn start(&self, name: &'static str, kind: SpanKind, trace: u128, parent: Option<u64>) -> Option<Box<SpanData>> {
+        if self.finished.capacity() == 0 {
+            metrics::counter!(DROPPED).increment(1);
+            return None;
+        }
+        Some(Box::new(SpanData {
+            name,
+            kind,
+            context: SpanContext { trace, span: fastrand::u64(1..) },
+            parent,
+            start: SystemTime::now(),
+            duration: Duration::ZERO,
+            attributes: Vec::new(),
+            error: None,
+            started: Instant::now(),
+        }))
+    }
+
+    fn finish(&self, mut data: Box<SpanData>) {
+        data.duration = data.started.elapsed();
+        if self.finished.try_send(data).is_err() {
+            metrics::counter!(DROPPED).increment(1);
+        }
+    }
+}
+
+fn hash(text: &str) -> u128 {
+    let hash = digest(&SHA256, text.as_bytes());
+    u128::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
+}
+
+/// Returns the parent in a valid `traceparent`, and whether its trace is sampled.
+fn parse(headers: &HeaderMap) -> Option<(SpanContext, bool)> {
+    let mut fields = headers.get(TRACEPARENT)?.to_str().ok()?.split('-');
+    let mut hex = |digits: usize| {
+        let is_hex = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+        let field = fields.next().filter(|field| field.len() == digits && field.bytes().all(is_hex))?;
+        u128::from_str_radix(field, 16).ok()
+    };
+    let (version, trace, span, flags) = (hex(2)?, hex(32)?, hex(16)? as u64, hex(2)?);
+    // Later versions may append fields.
+    let is_valid = trace != 0 && span != 0 && version != 0xff && (version > 0 || fields.next().is_none());
+    is_valid.then_some((SpanContext { trace, span }, flags & 1 == 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IDS: &str = "000000000000000000000000000000ab-00000000000000cd";
+
+    fn headers(traceparent: &str) -> HeaderMap {
+        let value = traceparent.replace("IDS", IDS).parse().unwrap();
+        HeaderMap::from_iter([(TRACEPARENT.parse().unwrap(), value)])
+    }
+
+    #[test]
+    fn only_a_valid_traceparent_is_accepted() {
+        let parent = SpanContext { trace: 0xab, span: 0xcd };
+        assert_eq!(parse(&headers("00-IDS-01")), Some((parent, true)));
+        assert_eq!(parse(&headers("01-IDS-02-more")), Some((parent, false)));
+        for text in ["", "00-IDS", "ff-IDS-01", "00-IDS-01-more", "00-IDS-+1", "00-0IDS-01"] {
+            assert_eq!(parse(&headers(text)), None, "{text}");
+        }
+        for (from, to) in [("ab", "00"), ("cd", "00"), ("ab", "AB")] {
+            assert_eq!(parse(&headers(&format!("00-{}-01", IDS.replace(from, to)))), None);
+        }
+    }
+
+    #[test]
+    fn spans_are_recorded_only_while_enabled_sampled_and_within_the_limit() {
+        let is_recorded = |traceparent| Span::of_request("test", &headers(traceparent)).0.is_some();
+        assert!(!is_recorded("00-IDS-01"));
+        let _queue = enable("eu/gw-1".to_owned(), 1_000_000).unwrap();
+        assert!(!is_recorded("00-IDS-00"));
+        assert!(is_recorded("invalid"));
+        let recorded = (0..2 * QUEUED_SPANS_MAX).filter(|_| is_recorded("00-IDS-01"));
+        assert_eq!(recorded.count(), QUEUED_SPANS_MAX - 1);
+    }
+}

@@ -1,0 +1,227 @@
+# Alert rules for Meridian. docs/monitoring.md explains how to install them.
+# `cargo xtask alerts` causes the fault behind each one, and checks that it fires.
+groups:
+  - name: meridian-home
+    rules:
+      - alert: MeridianNoHome
+        expr: max by (installation) (meridian_site_is_home) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No site is the home"
+          runbook_url: docs/runbook.md#meridiannohome
+
+      - alert: MeridianMultipleHomes
+        expr: count by (installation) (max by (installation, region) (meridian_site_is_home) == 1) > 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} sites act as the home"
+          runbook_url: docs/runbook.md#meridianmultiplehomes
+
+      - alert: MeridianHomeUnavailable
+        expr: max by (installation, region) (meridian_home_available) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No node in {{ $labels.region }} can reach the home"
+          runbook_url: docs/runbook.md#meridianhomeunavailable
+
+      - alert: MeridianHomeLeaseExpired
+        expr: meridian_home_lease_remaining_seconds == 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "The home {{ $labels.region }} has no lease and acknowledges nothing"
+          runbook_url: docs/runbook.md#meridianhomeleaseexpired
+
+      - alert: MeridianNoElectedHub
+        expr: max by (installation, region) (meridian_hub_elected) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Site {{ $labels.region }} has no elected hub"
+          runbook_url: docs/runbook.md#meridiannoelectedhub
+
+      - alert: MeridianEtcdMemberUnhealthy
+        expr: max by (installation, region) (meridian_etcd_members{state="unhealthy"}) > 0
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "etcd members used by {{ $labels.region }} are unhealthy"
+          runbook_url: docs/runbook.md#meridianetcdmemberunhealthy
+
+  - name: meridian-failover
+    rules:
+      - alert: MeridianNoUsableStandby
+        expr: |
+          count by (installation) (meridian_failover_loss_seconds)
+          unless on (installation) meridian_failover_loss_seconds <= 30
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No standby is within 30 seconds of the home"
+          runbook_url: docs/runbook.md#meridiannousablestandby
+
+      - alert: MeridianStandbyBehind
+        expr: meridian_failover_loss_seconds > 30
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A failover to {{ $labels.region }} could lose more than 30 seconds of writes"
+          runbook_url: docs/runbook.md#meridianstandbybehind
+
+      - alert: MeridianMirrorStopped
+        expr: meridian_mirror_needs_operator == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The mirror on {{ $labels.region }}/{{ $labels.node }} needs an operator"
+          runbook_url: docs/runbook.md#meridianmirrorstopped
+
+      - alert: MeridianStandbyDiffers
+        expr: meridian_mirror_verified_differences > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} keys of the standby in {{ $labels.region }} differ from the home"
+          runbook_url: docs/runbook.md#meridianstandbydiffers
+
+      - alert: MeridianArbiterUnreachable
+        expr: meridian_arbiter_reachable == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Site {{ $labels.region }} cannot reach the arbiter"
+          runbook_url: docs/runbook.md#meridianarbiterunreachable
+
+      - alert: MeridianNoStandbyInSync
+        expr: meridian_standby_in_sync == 0 and meridian_site_is_home == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "No standby may take over from {{ $labels.region }} automatically"
+          runbook_url: docs/runbook.md#meridiannostandbyinsync
+
+      - alert: MeridianSynchronousModeSuspended
+        expr: meridian_synchronous_mode_active == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The home {{ $labels.region }} acknowledges writes that no standby has"
+          runbook_url: docs/runbook.md#meridiansynchronousmodesuspended
+
+  - name: meridian-clients
+    rules:
+      - alert: MeridianClientErrors
+        expr: |
+          sum by (installation, region, protocol) (rate(meridian_client_requests_total{method!="Ping", outcome=~"server_error|canceled"}[5m]))
+          / sum by (installation, region, protocol) (rate(meridian_client_requests_total{method!="Ping"}[5m])) > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of {{ $labels.protocol }} requests fail in {{ $labels.region }}"
+          runbook_url: docs/runbook.md#meridianclienterrors
+
+      - alert: MeridianClientLatencyHigh
+        expr: histogram_quantile(0.99, sum by (installation, region, protocol, method, le) (rate(meridian_client_request_duration_seconds_bucket[5m]))) > 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.protocol }} {{ $labels.method }} is slow in {{ $labels.region }}"
+          runbook_url: docs/runbook.md#meridianclientlatencyhigh
+
+      - alert: MeridianClientLimitReached
+        expr: rate(meridian_client_limit_rejections_total[2m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Clients of {{ $labels.region }}/{{ $labels.node }} exceed the limit of {{ $labels.limit }}"
+          runbook_url: docs/runbook.md#meridianclientlimitreached
+
+      - alert: MeridianZooKeeperConnectionsRejected
+        expr: rate(meridian_zookeeper_handshakes_rejected_total[2m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "ZooKeeper clients cannot connect to {{ $labels.region }}/{{ $labels.node }}"
+          runbook_url: docs/runbook.md#meridianzookeeperconnectionsrejected
+
+      - alert: MeridianZooKeeperUnexpectedWrite
+        expr: max by (installation) (increase(meridian_zookeeper_unexpected_writes_total[30m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Something other than a gateway changed ZooKeeper's keys"
+          runbook_url: docs/runbook.md#meridianzookeeperunexpectedwrite
+
+  - name: meridian-nodes
+    rules:
+      - alert: MeridianNodeDown
+        expr: up{job=~".*meridian.*"} == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          runbook_url: docs/runbook.md#meridiannodedown
+
+      - alert: MeridianNodeNotReady
+        expr: meridian_ready == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.region }}/{{ $labels.node }} is not ready"
+          runbook_url: docs/runbook.md#meridiannodenotready
+
+      - alert: MeridianReplicaStale
+        expr: meridian_replica_staleness_seconds > 10
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The replica of {{ $labels.region }}/{{ $labels.node }} is more than 10 seconds old"
+          runbook_url: docs/runbook.md#meridianreplicastale
+
+      - alert: MeridianNodeDegraded
+        expr: meridian_problems > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.region }}/{{ $labels.node }} reports a problem"
+          runbook_url: docs/runbook.md#meridiannodedegraded
+
+      - alert: MeridianCertificateExpiring
+        expr: meridian_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.file }} on {{ $labels.region }}/{{ $labels.node }} expires within 14 days"
+          runbook_url: docs/runbook.md#meridiancertificateexpiring
+
+      - alert: MeridianTopologyRecordRejected
+        expr: max by (installation, reason) (increase(meridian_topology_rejected_total[30m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Nodes ignored a topology record ({{ $labels.reason }})"
+          runbook_url: docs/runbook.md#meridiantopologyrecordrejected
