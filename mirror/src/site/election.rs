@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::digest;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_home::{
-    CallError, EtcdError, Outcome, ReadIndex,
+    CallError, EtcdError, Outcome,
     cluster::{Cluster, is_lease_present},
 };
 use meridian_keyspace::{LeaseId, Revision};
@@ -49,6 +49,8 @@ pub struct Election {
     member: usize,
     machine: Machine,
     started: Instant,
+    /// Grows with the duration of the last read, so that a slow cluster gets no additional load.
+    hedge_delay: Duration,
     next_read: Instant,
     next_renewal: Instant,
     revision: Revision,
@@ -72,6 +74,7 @@ impl Election {
             member: 0,
             machine: Machine::default(),
             started: now,
+            hedge_delay: HEDGE_DELAY,
             next_read: now,
             next_renewal: now,
             revision: Revision::ZERO,
@@ -102,12 +105,14 @@ impl Election {
         if self.renews_at(reading.sent) {
             self.next_renewal = reading.sent + RENEW_INTERVAL;
         }
+        self.hedge_delay = (reading.sent.elapsed() * 3).clamp(HEDGE_DELAY, HEDGE_DELAY * 4);
         let times = (reading.sent - self.started, self.started.elapsed());
         let command = self.machine.observe(times, reading.lease, candidacy, new_ticket());
         self.next_read = self.started + self.machine.next_read();
         let Some(command) = command else {
             return Ok(());
         };
+        tracing::debug!(?command, "claiming the election lease");
         match with_timeout(self.perform(command, reading.id)).await {
             Ok(()) => self.next_read = Instant::now(),
             Err(error) if is_lease_present(&error) => {}
@@ -158,16 +163,16 @@ impl Election {
                         return result;
                     }
                 }
-                () = sleep(HEDGE_DELAY) => {}
+                () = sleep(self.hedge_delay) => {}
             }
         }
     }
 
-    /// etcd's leader answers lease lookups from its memory. The read index makes the lookup linearizable:
+    /// etcd's leader answers lease lookups from its memory. The read of a key makes the lookup linearizable:
     /// it proves that this leader was still current after `sent`.
     async fn read(&self, member: usize) -> Result<Reading, CallError> {
         let (cluster, sent) = (&self.members[member], Instant::now());
-        let index = cluster.home().read_index(ReadIndex::Node).await?;
+        let (index, _) = cluster.get(&[0]).await?;
         let id = lease_id(&self.region, index.cluster_id);
         if self.renews_at(sent) {
             cluster.lease_keep_alive(&[id]).await?;

@@ -14,9 +14,10 @@ const TAKEOVER_DELAY: Duration = Duration::from_millis(550);
 
 const READ_INTERVAL: Duration = Duration::from_millis(150);
 
-/// A gap of this length between responses means that etcd or this hub has stalled. The elected hub then
-/// gets the same time to renew its lease.
-const STALL: Duration = Duration::from_millis(500);
+/// A longer gap between responses means that etcd or the machines are slow, so the holder's renewals may be
+/// late too. It gets four times the excess as a grace period, which then shrinks with each read.
+const GAP_MAX: Duration = Duration::from_millis(300);
+const GRACE_MAX: Duration = Duration::from_secs(3);
 
 /// etcd logs a warning for each grant that it rejects.
 const FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -81,7 +82,8 @@ pub(super) struct Machine {
     last_read: Option<(Duration, Duration)>,
     /// Since when the lease has been absent, idle or released.
     vacant_since: Option<Duration>,
-    stall_ends: Duration,
+    /// How long the lease must stay idle before this hub replaces it.
+    grace: Duration,
     next_grant: Duration,
 }
 
@@ -123,9 +125,8 @@ impl Machine {
         unused: Ticket,
     ) -> Option<Command> {
         let previous = self.last_read.replace((sent, now));
-        if previous.is_some_and(|(_, received)| now >= received + STALL) {
-            self.stall_ends = now + STALL;
-        }
+        let excess = previous.map(|(_, received)| now.saturating_sub(received + GAP_MAX));
+        self.grace = (excess.unwrap_or_default() * 4).clamp(self.grace * 4 / 5, GRACE_MAX);
         let vacant_since = self.vacant_since.take().unwrap_or(now);
         let may_claim = now >= vacant_since + candidacy.delay;
         let Some(lease) = lease else {
@@ -146,12 +147,16 @@ impl Machine {
             self.confirm(sent, now);
             return None;
         }
+        if self.has_ticket() {
+            // This hub was replaced although it runs. Two slow hubs must not keep replacing each other.
+            self.grace = GRACE_MAX;
+        }
         self.resign();
         self.vacant_since = (lease.is_idle || lease.is_released).then_some(vacant_since);
         if may_claim && lease.is_released {
             return Some(Command::TakeToken(lease.ticket));
         }
-        let replaces = may_claim && lease.is_idle && now >= self.stall_ends;
+        let replaces = may_claim && lease.is_idle && now + READ_INTERVAL >= vacant_since + self.grace;
         replaces.then(|| Command::Replace(self.claim(unused)))
     }
 
