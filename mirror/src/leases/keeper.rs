@@ -183,7 +183,7 @@ impl LeaseKeeper {
             return Err(unavailable("the standby has not been checked yet"));
         }
         let hold = self.effective_hold().await?;
-        if id.is_none() || self.is_marker(id) {
+        if id.is_none() || id.is_hub_election() || self.is_marker(id) {
             return Ok(());
         }
         let _shared = self.sweep_lock.read().await;

@@ -178,6 +178,8 @@ fn stream_kind_numbers_are_stable() {
         (StreamKind::Instance, 14),
         (StreamKind::OwnReadIndex, 20),
         (StreamKind::AuthPolicy, 21),
+        (StreamKind::Site, 22),
+        (StreamKind::Sibling, 31),
     ];
     let kinds: Vec<_> = stream_kinds().map(|kind| (kind, kind as u8)).collect();
     assert_eq!(kinds, golden);
