@@ -23,6 +23,7 @@ pub mod status;
 #[cfg(test)]
 mod testing;
 pub mod verify;
+mod versioned;
 
 pub use clusters::{Side, Source, Standby};
 pub use metrics::METRICS;

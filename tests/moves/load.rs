@@ -1,6 +1,7 @@
 //! Clients that write through a gateway and record the outcomes.
 
 use std::{
+    error::Error as _,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -53,8 +54,13 @@ pub(crate) struct Writer {
 impl Writer {
     /// Starts writing keys and values that contain `name`.
     pub(crate) fn start(name: &str, url: &str) -> Self {
+        Self::balanced(name, vec![url.to_owned()])
+    }
+
+    /// Like [`Self::start`], but uses several gateways in turn, as etcd's client does.
+    pub(crate) fn balanced(name: &str, urls: Vec<String>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let task = tokio::spawn(work(name.to_owned(), url.to_owned(), stop.clone()));
+        let task = tokio::spawn(work(name.to_owned(), urls, stop.clone()));
         Self { stop, task }
     }
 
@@ -64,9 +70,9 @@ impl Writer {
     }
 }
 
-async fn work(name: String, url: String, stop: Arc<AtomicBool>) -> Result<WriteReport> {
+async fn work(name: String, urls: Vec<String>, stop: Arc<AtomicBool>) -> Result<WriteReport> {
     let mut report = WriteReport::default();
-    let client = Client::connect(&url)?;
+    let mut clients = urls.iter().map(|url| Client::connect(url)).collect::<Result<Vec<_>>>()?;
     let mut pace = tokio::time::interval(WRITE_INTERVAL);
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for n in 0_u64.. {
@@ -77,7 +83,16 @@ async fn work(name: String, url: String, stop: Arc<AtomicBool>) -> Result<WriteR
         let key = format!("{PREFIX}{name}/{}", n % KEYS);
         let value = format!("{name} {n}");
         let start = Instant::now();
-        let put = client.put(request::put(key.clone(), value.clone()));
+        clients.rotate_left(1);
+        let put = async {
+            let request = request::put(key.clone(), value.clone());
+            match (clients[0].put(request.clone()).await, clients.get(1)) {
+                // Only a connection error has a source. If the gateway executed the write nevertheless,
+                // the history has more revisions than acknowledgements.
+                (Err(status), Some(next)) if status.source().is_some() => next.put(request).await,
+                (result, _) => result,
+            }
+        };
         match tokio::time::timeout(WRITE_TIMEOUT, put).await {
             Ok(Ok(response)) => {
                 let revision = expect::revision(response.header.as_ref())?;

@@ -19,6 +19,7 @@ mod monitoring;
 mod overview;
 mod safety;
 mod switchover;
+mod upgrade;
 mod synchronous;
 mod users;
 

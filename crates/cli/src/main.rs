@@ -2,6 +2,7 @@
 
 mod command;
 mod dev;
+mod generate;
 mod doctor;
 mod logging;
 mod mirror;
@@ -10,13 +11,14 @@ mod overview;
 mod pki;
 mod run;
 mod status;
+mod systemd;
 mod top;
 mod wire;
 mod zookeeper;
 
 use std::{path::PathBuf, process::ExitCode};
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use command::{Exit, Format, block_on, report, show_error, with_config};
 
@@ -77,6 +79,9 @@ enum Command {
     /// Import data from ZooKeeper
     #[command(subcommand)]
     Zookeeper(zookeeper::Command),
+    /// Generate shell completions or man pages
+    #[command(subcommand)]
+    Generate(generate::Command),
 }
 
 #[derive(Subcommand)]
@@ -93,8 +98,8 @@ fn main() -> ExitCode {
     let Arguments { command, output, json } = Arguments::parse();
     command::set_format(if json { Format::Json } else { output });
     // Snapshots, exports and state files hold cluster data, and so do the files that child processes
-    // such as etcdutl create. `pki` sets its own modes, because certificates are public.
-    if !matches!(command, Command::Pki(_)) {
+    // such as etcdutl create. Certificates and man pages are public.
+    if !matches!(command, Command::Pki(_) | Command::Generate(_)) {
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     }
     let exit = match command {
@@ -110,6 +115,7 @@ fn main() -> ExitCode {
         Command::Mirror(options) => mirror::execute(options),
         Command::Top(options) => block_on(async |_| top::run(&options).await),
         Command::Move(options) => moving::execute(options),
+        Command::Generate(command) => generate::execute(command, Arguments::command()),
         Command::Zookeeper(command) => block_on(async |_| zookeeper::run(command).await),
     };
     let exit = exit.unwrap_or_else(|error| {

@@ -63,6 +63,9 @@ struct Init {
     /// Hub to issue a certificate for (repeatable)
     #[arg(long = "hub", value_name = "REGION/NAME", value_parser = node_name)]
     hubs: Vec<NodeName>,
+    /// Create no node certificates
+    #[arg(long, conflicts_with_all = ["nodes", "hubs"])]
+    ca_only: bool,
     /// Replace an existing CA. Every node then needs a new certificate
     #[arg(long)]
     force: bool,
@@ -86,6 +89,9 @@ struct Issue {
     #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "hub",
           value_parser = clap::builder::NonEmptyStringValueParser::new())]
     prefixes: Vec<String>,
+    /// DNS name or IP address for the node's client and admin ports (repeatable)
+    #[arg(long = "host", value_name = "HOST", value_parser = authority::host)]
+    hosts: Vec<rcgen::SanType>,
     /// Validity period
     #[arg(long, value_name = "DAYS", default_value_t = NODE_DAYS,
           value_parser = clap::value_parser!(u32).range(1..=i64::from(NODE_DAYS_MAX)))]
@@ -129,7 +135,10 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
 }
 
 fn init(options: Init) -> Result<(String, Value)> {
-    let subjects = subjects(options.nodes, options.hubs);
+    let subjects = match options.ca_only {
+        true => Vec::new(),
+        false => subjects(options.nodes, options.hubs),
+    };
     let existing = Existing::from_force(options.force);
     let dir = absolute(&options.dir).context("invalid --dir")?;
     CaDirectory::check_free(&dir, &subjects, existing)?;
@@ -167,6 +176,7 @@ fn subjects(mut nodes: Vec<NodeName>, mut hubs: Vec<NodeName>) -> Vec<Subject> {
                 node,
                 privilege,
                 days: NODE_DAYS,
+                hosts: Vec::new(),
             });
         }
     }
@@ -183,6 +193,7 @@ fn issue(options: Issue) -> Result<(String, Value)> {
             (false, false) => Privilege::Restricted(options.prefixes),
         },
         days: options.days,
+        hosts: options.hosts,
     };
     let dir = absolute(&options.dir).context("invalid --dir")?;
     let ca = CaDirectory::open(&dir)?;
@@ -227,6 +238,7 @@ fn describe_files(subject: &Subject, files: &NodeFiles) -> String {
         node,
         privilege,
         days,
+        ..
     } = subject;
     let privilege = match privilege {
         Privilege::Node => "",

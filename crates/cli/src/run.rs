@@ -11,6 +11,7 @@ use crate::{
     command::{Exit, Signals, with_config},
     logging,
     mirror::dry_run::show_start,
+    systemd,
     wire::{self, Ports},
 };
 
@@ -55,7 +56,9 @@ async fn run(conf: &Conf) -> Result<Exit> {
             tracing::error!(%failure, "shutting down after a failure");
             true
         }
+        never = systemd::report_readiness(|| node.not_ready()) => match never {},
     };
+    systemd::report_stopping();
     tokio::select! {
         ended = node.stop(root) => {
             Ok(if failed || !ended { Exit::Failure } else { Exit::Success })

@@ -1,7 +1,5 @@
 //! Checks the help texts and the generated references.
 
-use clap::CommandFactory;
-
 use super::*;
 
 /// Compares a generated page with its file, or rewrites the file if `MERIDIAN_UPDATE_DOCS` is set.

@@ -332,6 +332,11 @@ pub(crate) async fn start_node(
 }
 
 impl Node {
+    /// Returns why `/readyz` fails, if it does.
+    pub(crate) fn not_ready(&self) -> Option<String> {
+        self.gateway.view().not_ready()
+    }
+
     /// Stops the components in order. Returns whether all their tasks ended.
     pub(crate) async fn stop(self, root: TaskGroup) -> bool {
         let Self {

@@ -122,6 +122,27 @@ fn a_busy_port_is_exit_code_1_and_one_line() {
 }
 
 #[test]
+fn systemd_is_notified_of_the_state_and_of_the_stop() {
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("notify");
+    let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let mut messages = std::iter::from_fn(|| {
+        let mut buffer = [0; 4096];
+        let length = socket.recv(&mut buffer).ok()?;
+        Some(text(&buffer[..length]))
+    });
+    let mut command = meridian();
+    command.args(["run", "--config"]).arg(config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0"));
+    let mut child = command.env("NOTIFY_SOCKET", &path).stderr(Stdio::null()).spawn().unwrap();
+    let first = messages.next();
+    signal(&child, "TERM");
+    let stopping = messages.any(|message| message.starts_with("STOPPING=1"));
+    assert!(child.wait().unwrap().success() && stopping);
+    assert!(first.unwrap().starts_with("STATUS=not ready: "));
+}
+
+#[test]
 fn unwritable_directory_exits_with_1() {
     let output = dev(Path::new("/proc/nothing")).output().unwrap();
     check(&output, 1, &["--dir: ", "/proc/nothing"]);

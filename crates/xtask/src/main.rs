@@ -9,6 +9,7 @@ mod bench;
 mod browser;
 mod campaign;
 mod deny;
+mod dist;
 mod fuzz;
 mod process;
 mod setup;
@@ -37,6 +38,12 @@ enum Command {
     Setup(setup::Options),
     /// Run all checks and tests, as CI does.
     Test(test::Options),
+    /// Build the binaries, packages, image and Helm chart of a release.
+    Dist(dist::Options),
+    /// Install and run what `dist` has built. Needs root.
+    TestDist(dist::test::DistOptions),
+    /// Upgrade three running regions from the previous release and back, under writes.
+    TestUpgrade(dist::test::Previous),
     /// Check dependencies between components, import cycles and source conventions.
     Tidy,
     /// Check dependencies for security advisories, licences and sources.
@@ -66,6 +73,9 @@ fn run(cli: Cli) -> Result<()> {
     match cli.command {
         Command::Setup(options) => setup::run(&workspace, &options),
         Command::Test(options) => test::run(&workspace, &options),
+        Command::Dist(options) => dist::run(&workspace, &options),
+        Command::TestDist(options) => dist::test::artifacts(&workspace, &options),
+        Command::TestUpgrade(previous) => dist::test::upgrade(&workspace, &previous),
         Command::Deny => deny::run(&workspace, deny::Offline::Fail),
         Command::Tidy => tidy::run(&workspace),
         Command::Bench(options) => bench::run(&workspace, &options),

@@ -47,7 +47,7 @@ impl Record {
     /// Replaces the file at `path` atomically.
     pub fn save(&self, path: &Path) -> io::Result<()> {
         let new = path.with_extension("new");
-        fs::write(&new, serde_json::to_string_pretty(self)? + "\n")?;
+        fs::write(&new, crate::versioned::encode(self)?)?;
         fs::rename(&new, path)
     }
 
@@ -57,6 +57,6 @@ impl Record {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?.take(BYTES_MAX),
         };
-        Ok(Some(serde_json::from_reader(BufReader::new(file))?))
+        Ok(Some(crate::versioned::decode(BufReader::new(file))?))
     }
 }

@@ -29,7 +29,7 @@ impl LastVerification {
     pub(super) fn open(dir: &Path) -> Self {
         let path = dir.join(FILE);
         let read = std::fs::read(&path).ok();
-        let saved: Option<Saved> = read.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let saved: Option<Saved> = read.and_then(|bytes| crate::versioned::decode(&bytes[..]).ok());
         let tracker = StatusTracker::new("verification", Mode::Parity);
         if let Some(id) = saved.as_ref().and_then(|saved| saved.cluster_id) {
             tracker.set_standby_id(id);
@@ -59,7 +59,7 @@ impl LastVerification {
             cluster_id: self.tracker.standby_id(),
             verification: last.clone(),
         };
-        let bytes = serde_json::to_vec(&saved).expect("serializing plain data cannot fail");
+        let bytes = crate::versioned::encode(&saved).expect("serializing plain data cannot fail");
         let new = self.path.with_extension("new");
         let written = async {
             fs::write(&new, bytes).await?;

@@ -22,6 +22,8 @@ pub struct NodeProcess {
     pub admin: SocketAddr,
     /// Environment variables for the next start.
     pub env: Vec<(&'static str, String)>,
+    /// The binary for the next start.
+    pub program: PathBuf,
     file: PathBuf,
     log: PathBuf,
     process: Option<Process>,
@@ -52,6 +54,7 @@ impl NodeProcess {
             name: format!("{region}/{name}"),
             admin,
             env: Vec::new(),
+            program: binary(),
             file: dir.join(format!("{stem}.toml")),
             log: dir.join(format!("{stem}.log")),
             process: None,
@@ -69,7 +72,7 @@ impl NodeProcess {
     /// Starts the process unless it is running. Does not wait for it.
     pub fn launch(&mut self) -> Result<()> {
         if self.process.is_none() {
-            let mut command = Command::new(binary());
+            let mut command = Command::new(&self.program);
             command
                 .args(["run", "--config"])
                 .arg(&self.file)

@@ -86,6 +86,7 @@ impl Links {
             node: node.clone(),
             privilege,
             days: NODE_DAYS,
+            hosts: Vec::new(),
         };
         let NodeFiles { ca, cert, key } = self.authority.issue(&subject, Existing::Replace)?;
         let link = LinkConfig {

@@ -174,6 +174,7 @@ impl Site {
             },
             privilege: Privilege::Hub,
             days: NODE_DAYS,
+            hosts: Vec::new(),
         };
         let files = ca.issue(&subject, Existing::Replace)?;
         let (cluster_address, gateway_address, admin_address) =

@@ -9,7 +9,7 @@ use rcgen::{
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, RevokedCertParams, SanType, SerialNumber,
 };
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, DnsName, pem::PemObject};
 use x509_parser::extensions::GeneralName;
 
 pub(super) const AUTHORITY_DAYS: u32 = 3650;
@@ -64,6 +64,21 @@ pub(crate) struct Subject {
     pub(crate) node: NodeName,
     pub(crate) privilege: Privilege,
     pub(crate) days: u32,
+    /// Additional names, for the client and admin ports.
+    pub(crate) hosts: Vec<SanType>,
+}
+
+/// Parses an IP address or a DNS name. Rejects wildcards and the names that grant rights on a link.
+pub(super) fn host(text: &str) -> Result<SanType> {
+    if let Ok(address) = text.parse() {
+        return Ok(SanType::IpAddress(address));
+    }
+    let name = text.trim_end_matches('.').to_ascii_lowercase();
+    DnsName::try_from(name.as_str()).context("expected a DNS name or an IP address, without a port")?;
+    if name.ends_with(".meridian.internal") {
+        bail!("names under meridian.internal are reserved");
+    }
+    Ok(SanType::DnsName(name.try_into()?))
 }
 
 /// A certificate and its key, as PEM.
@@ -167,6 +182,7 @@ impl Authority {
             node,
             privilege,
             days,
+            hosts,
         } = subject;
         let key = new_key()?;
         let mut params = params(&node.to_string(), *days)?;
@@ -174,6 +190,7 @@ impl Authority {
         let names = &mut params.subject_alt_names;
         names.push(SanType::URI(uri.try_into()?));
         names.push(SanType::DnsName(NODE_SERVER_NAME.try_into()?));
+        names.extend_from_slice(hosts);
         match privilege {
             Privilege::Node => {}
             Privilege::Restricted(prefixes) => {

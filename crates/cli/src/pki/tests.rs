@@ -17,6 +17,7 @@ fn hub() -> Subject {
         node: node_name("us/hub-1").unwrap(),
         privilege: Privilege::Hub,
         days: 30,
+        hosts: Vec::new(),
     }
 }
 
@@ -25,6 +26,7 @@ fn gateway() -> Subject {
         node: node_name("eu/gateway-1").unwrap(),
         privilege: Privilege::Node,
         days: 30,
+        hosts: Vec::new(),
     }
 }
 
@@ -157,6 +159,7 @@ fn files_are_overwritten_only_with_force() {
     let before = read();
 
     let error = init(Init {
+        ca_only: false,
         dir: dir.path().to_owned(),
         nodes: vec![],
         hubs: vec![],
@@ -173,6 +176,7 @@ fn files_are_overwritten_only_with_force() {
     assert!(!dir.path().join("eu").exists());
 
     init(Init {
+        ca_only: false,
         dir: dir.path().to_owned(),
         nodes: vec![],
         hubs: vec![],
@@ -206,6 +210,7 @@ fn missing_ca_suggests_pki_init() {
 fn init_prints_the_link_section() {
     let dir = tempfile::tempdir().unwrap();
     let (page, _) = init(Init {
+        ca_only: false,
         dir: dir.path().to_owned(),
         nodes: vec![node_name("eu/a").unwrap(), node_name("us/h").unwrap()],
         hubs: vec![node_name("us/h").unwrap()],
@@ -256,5 +261,22 @@ fn renewal_that_widens_a_prefix_restriction_is_detected() {
         ("a/,c/", true),
     ] {
         assert_eq!(ca.would_widen(&restricted(prefixes)), widens, "{prefixes}");
+    }
+}
+
+#[test]
+fn hosts_are_valid_server_names_and_cannot_grant_the_hub_right() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
+    let names = ["10.1.0.21", "::1", "etcd.example.org"];
+    let hosts = names.map(|name| authority::host(name).unwrap()).into();
+    let files = ca.issue(&Subject { hosts, ..gateway() }, Existing::Keep).unwrap();
+    let der = cert(&files.cert);
+    let parsed = rustls::server::ParsedCertificate::try_from(&der).unwrap();
+    for name in names {
+        rustls::client::verify_server_name(&parsed, &name.try_into().unwrap()).unwrap();
+    }
+    for name in ["HUB.meridian.internal.", "*.meridian.internal", "a:2379", ""] {
+        assert!(authority::host(name).is_err(), "{name}");
     }
 }

@@ -1,0 +1,93 @@
+//! `cargo xtask test-dist` and `cargo xtask test-upgrade`: the checks before a release.
+
+use std::{
+    fs,
+    path::{PathBuf, absolute},
+};
+
+use anyhow::{Context, Result, ensure};
+
+use super::release::{VERSION, output_dir};
+use crate::{process, test, workspace::Workspace};
+
+/// The commit of release 0.1.0.
+const PREVIOUS_RELEASE: &str = "3c2a222254e577d904de88c0a8b72dad4a80742c";
+
+/// The scripts in `tests/deploy`.
+const SUITES: [&str; 6] = ["deb", "rpm", "image", "chart", "kubernetes", "patroni"];
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DistOptions {
+    /// The tests to run.
+    #[arg(value_parser = SUITES, default_values = SUITES)]
+    suites: Vec<String>,
+    #[command(flatten)]
+    previous: Previous,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Previous {
+    /// The binary of the previous release. By default it is built from git.
+    #[arg(long, value_name = "FILE")]
+    previous: Option<PathBuf>,
+}
+
+impl Previous {
+    fn binary(&self, workspace: &Workspace) -> Result<PathBuf> {
+        if let Some(path) = &self.previous {
+            return Ok(absolute(path)?);
+        }
+        let dir = workspace.tools().join(format!("meridian-{PREVIOUS_RELEASE}"));
+        fs::create_dir_all(&dir)?;
+        let archive = dir.join("source.tar");
+        process::run(workspace.program("git").args(["archive", PREVIOUS_RELEASE, "-o"]).arg(&archive))
+            .context("cannot get the previous release. Run `git fetch --unshallow`, or use --previous")?;
+        process::run(workspace.program("tar").current_dir(&dir).arg("-xf").arg(&archive))?;
+        let mut cargo = workspace.cargo(["build", "--locked", "--package=meridian-cli"]);
+        process::run(cargo.arg("--target-dir=target").current_dir(&dir))?;
+        Ok(dir.join("target/debug/meridian"))
+    }
+}
+
+pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<()> {
+    let artifacts = output_dir(workspace);
+    ensure!(artifacts.join("SHA256SUMS").exists(), "run `cargo xtask dist` first");
+    ensure!(rustix::process::geteuid().is_root(), "these tests create namespaces. Run them as root");
+    for suite in &options.suites {
+        let mut script = workspace.program("bash");
+        script.arg(format!("tests/deploy/{suite}.sh"));
+        script.env("ARTIFACTS", &artifacts).env("VERSION", VERSION);
+        if ["deb", "rpm"].contains(&suite.as_str()) {
+            script.env("PREVIOUS", options.previous.binary(workspace)?);
+        }
+        process::run(&mut script)?;
+        println!("test-dist: {suite} passed");
+    }
+    Ok(())
+}
+
+pub(crate) fn upgrade(workspace: &Workspace, previous: &Previous) -> Result<()> {
+    let previous = previous.binary(workspace)?;
+    test::build(workspace)?;
+    let mut cargo = workspace.cargo(["test", "--locked", "--workspace", "--test=moves", "upgrade::"]);
+    cargo
+        .args(["--", "--ignored", "--nocapture"])
+        .env(test::BINARY_VARIABLE, previous)
+        .env("MERIDIAN_UPGRADE_BIN", workspace.binary("debug", "meridian"));
+    process::run(&mut cargo)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chart_and_changelog_have_the_current_version() {
+        let read = |path| fs::read_to_string(format!("../../{path}")).unwrap();
+        let versions = format!("\nversion: {VERSION}\nappVersion: {VERSION}\n");
+        assert!(read("deploy/helm/meridian/Chart.yaml").contains(&versions));
+        let changelog = read("CHANGELOG.md");
+        let newest = changelog.split("\n## ").nth(1).unwrap();
+        assert!(newest.starts_with(VERSION) && newest.contains("### What you must do"));
+    }
+}

@@ -1,0 +1,48 @@
+# Runs the image of each architecture as its own user, with a home that it must look up in DNS.
+source tests/deploy/lib.sh
+need skopeo umoci dnsmasq etcd etcdctl jq
+isolate
+etcd &>etcd.log &
+dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --local=/test/ --host-record=etcd.example.test,127.0.0.1 &>dns.log &
+
+platforms=$(skopeo inspect --raw "oci-archive:$ARTIFACTS/meridian-$VERSION.oci.tar" | jq -er '.manifests[].platform.architecture')
+for platform in $platforms; do
+    step "$platform"
+    unpack_image "$platform"
+    root=bundle/rootfs
+    same "$(sha256sum <$root/usr/bin/meridian)" \
+        "$(jq -r '.metadata.component.hashes[0].content' "$ARTIFACTS"/*-"$platform".cdx.json)  -"
+    user=$(jq -r '.process.user | "\(.uid):\(.gid)"' bundle/config.json)
+    same "$user $(stat -c %u $root/var/lib/meridian)" "65532:65532 65532"
+    mapfile -t command < <(jq -r '.process.args[]' bundle/config.json)
+    if [ "$platform" != "$arch" ]; then
+        cp "$(command -v "qemu-$(sed 's/amd64/x86_64/; s/arm64/aarch64/' <<<"$platform")-static")" $root/qemu
+        command=(/qemu "${command[@]}")
+    fi
+
+    mkdir -p $root/etc/meridian
+    printf 'nameserver 127.0.0.1\nsearch example.test\n' >$root/etc/resolv.conf
+    meridian pki init --dir $root/etc/meridian >/dev/null
+    chown -R "$user" $root/etc/meridian
+    cat >$root/etc/meridian/meridian.toml <<EOF
+node = { region = "us", name = "hub-1" }
+home.endpoints = ["http://etcd:2379"]
+hub = {}
+link = { ca = "ca.crt", cert = "us/hub-1.crt", key = "us/hub-1.key" }
+EOF
+    cat >$root/etc/meridian/gateway.toml <<EOF
+node = { region = "eu", name = "gateway-1" }
+link = { hubs = "127.0.0.1:7379", ca = "ca.crt", cert = "eu/gateway-1.crt", key = "eu/gateway-1.key" }
+gateway.etcd.listen = "127.0.0.1:12379"
+admin.listen = "127.0.0.1:0"
+EOF
+    chroot --userspec="$user" $root "${command[@]}" &>hub.log &
+    hub=$!
+    meridian run --config $root/etc/meridian/gateway.toml &>gateway.log &
+    gateway=$!
+    eventually etcdctl --endpoints 127.0.0.1:12379 put platform "$platform"
+    eventually prints "$platform" etcdctl --endpoints 127.0.0.1:12379 get platform --consistency=s
+    kill $gateway $hub
+    wait $gateway
+    wait $hub
+done
