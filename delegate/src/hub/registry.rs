@@ -91,7 +91,10 @@ impl Registry {
             position,
             follows: hello.follows,
         });
-        if link.peer_is_hub() {
+        // A site's mirror should not depend on a hub that is not elected.
+        let mut others = self.members.iter().filter(|(other, _)| other.region == node.region && **other != node);
+        let has_elected = others.any(|(_, member)| member.mirror.is_some_and(|report| report.is_site));
+        if link.peer_is_hub() && !has_elected {
             self.handle(Event::Preferred { node });
         }
         receiver
@@ -118,6 +121,7 @@ impl Registry {
         let position = heartbeat.revision();
         // A switchover relies on a site's position, so only a hub may report it.
         let is_site = heartbeat.is_site_mirror && member.link.peer_is_hub();
+        let is_newly_elected = is_site && member.mirror.is_none() && heartbeat.mirrored.is_some();
         member.position = position;
         member.mirror = heartbeat.mirrored.map(|revision| MirrorReport {
             revision: Revision::new(revision),
@@ -126,6 +130,9 @@ impl Registry {
         });
         if is_site {
             self.publish_site_mirrors();
+        }
+        if is_newly_elected {
+            self.handle(Event::Preferred { node: node.clone() });
         }
         self.handle(Event::Heartbeat { node, position });
     }
