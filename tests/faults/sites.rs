@@ -90,6 +90,11 @@ async fn synchronous_sites_survive_every_fault() -> Result<()> {
     Ok(())
 }
 
+/// A hub that was frozen may send a write after its successor took over, which counts that as a direct write.
+fn switchover_args(to: usize) -> [&'static str; 4] {
+    ["switchover", "--to", REGIONS[to], "--allow-direct-writes"]
+}
+
 #[derive(Default)]
 struct Summary {
     rounds: usize,
@@ -174,7 +179,7 @@ impl Run {
         self.hold(1_500).await;
         let mut switchover = None;
         if schedule == Schedule::DuringSwitchover {
-            let args = ["switchover", "--to", REGIONS[self.random_standby()]];
+            let args = switchover_args(self.random_standby());
             self.log(&format!("  starting a switchover to {}", args[2]));
             let mut command = self.sites.move_command(home, &args).await?;
             switchover = Some(
@@ -278,7 +283,7 @@ impl Run {
             "  switchover from {} to {}",
             REGIONS[home], REGIONS[to]
         ));
-        let args = ["switchover", "--to", REGIONS[to]];
+        let args = switchover_args(to);
         poll("a switchover succeeds", || async {
             if self.sites.status(to).await?.1["stage"] != "leading" {
                 self.sites.run_move(home, &args).await?;

@@ -231,7 +231,9 @@ impl Deployment {
         client: SocketAddr,
         admin: Option<SocketAddr>,
     ) -> Result<()> {
-        let (command, log) = (self.inside(region, command), self.file(region, part, "log"));
+        let (mut command, log) = (self.inside(region, command), self.file(region, part, "log"));
+        // Idle Go threads spin, which is a large part of the load of an almost idle etcd.
+        command.env("GOMAXPROCS", "1");
         self.servers.insert(
             (region, part),
             Server {

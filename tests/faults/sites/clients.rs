@@ -21,7 +21,7 @@ use tokio::{
 };
 
 const REGISTERS: u64 = 2;
-const INTERVAL: Duration = Duration::from_millis(300);
+const INTERVAL: Duration = Duration::from_millis(500);
 
 /// A client that gives up early continues during a fault. One that waits receives the responses of a process
 /// that was frozen for a whole failover. Rounds alternate between them.
