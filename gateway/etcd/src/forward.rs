@@ -116,7 +116,10 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult 
 
 /// Handles `LeaseKeepAlive` over the engine's shared streams. Responses keep the order of the requests.
 pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamResult {
-    let requests: Requests = Box::pin(requests.map(|request| check_renewal(request?)));
+    let requests: Requests = match call.frontend().api.expose_reserved_keys {
+        true => requests,
+        false => Box::pin(requests.map(|request| check_renewal(request?))),
+    };
     // The shared streams carry no credentials.
     if call.engine().mode() != Mode::Local {
         return stream(call, requests).await;

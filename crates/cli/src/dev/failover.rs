@@ -109,7 +109,7 @@ Status page: http://{page}/
 
 Run each of these in its own terminal:
 
-  etcdctl --endpoints={ap} watch time
+  while sleep 1; do etcdctl --endpoints={ap} get time --consistency=s; done
   while sleep 1; do etcdctl --endpoints={eu} put time "$(date)"; done
   meridian dev kill-home --dir {dir:?}
 
