@@ -71,12 +71,12 @@ groups:
           runbook_url: docs/runbook.md#meridiannousablestandby
 
       - alert: MeridianStandbyBehind
-        expr: meridian_failover_loss_seconds > 30
+        expr: meridian_failover_loss_seconds > 30 or meridian_mirror_lag_seconds > 30
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: "A failover to {{ $labels.region }} could lose more than 30 seconds of writes"
+          summary: "The standby in {{ $labels.region }} may lack more than 30 seconds of writes"
           runbook_url: docs/runbook.md#meridianstandbybehind
 
       - alert: MeridianMirrorStopped

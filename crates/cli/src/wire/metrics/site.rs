@@ -5,7 +5,7 @@ use std::path::Path;
 use meridian_mirror::{
     drill::Record,
     site::{SiteStatus, Stage},
-    status::{MirrorStatus, State, VerifyVerdict, unix_now},
+    status::{MirrorStatus, Mode, State, VerifyVerdict, unix_now},
 };
 use meridian_revlog::Durability;
 use metrics::gauge;
@@ -32,7 +32,7 @@ meridian_runtime::declare_metrics! {
     /// Hubs of this site that respond, including this one.
     Gauge HUBS = "meridian_site_hubs";
     /// Time since this standby last had all of the home's writes: the most that a failover to it would lose.
-    /// +Inf if that is unknown or the copy is unusable; NaN on the home.
+    /// +Inf if that is unknown or the copy is unusable; NaN on the home. A logical mirror does not export it.
     Gauge LOSS = "meridian_failover_loss_seconds";
     /// 1 if the arbiter responded to the last request; NaN without an arbiter.
     Gauge ARBITER_REACHABLE = "meridian_arbiter_reachable";
@@ -114,8 +114,11 @@ pub(in crate::wire) fn publish_standby(mirror: Option<&MirrorStatus>, incomplete
     let verified = status.last_verify.as_ref();
     let loss = incomplete_seconds.filter(|_| !matches!(status.state, State::Diverged | State::NeedsBootstrap));
     let lag = if status.state == State::Following { status.lag_seconds } else { loss };
+    // A logical copy cannot take over, so it must not count as a usable standby.
+    if status.mode == Mode::Parity {
+        gauge!(LOSS).set(mirror.map_or(f64::NAN, |_| loss.unwrap_or(f64::INFINITY)));
+    }
     let values: [(&str, f64); _] = [
-        (LOSS, loss.unwrap_or(f64::INFINITY)),
         (NEEDS_OPERATOR, status.state.needs_operator().into()),
         (HOME_REVISION, status.home_revision as f64),
         (MIRRORED, status.mirrored_revision as f64),

@@ -56,7 +56,7 @@ fn undeclared(path: &Path) -> Vec<String> {
     words
         .filter(|word| word.starts_with("meridian_") && word.chars().all(is_letter))
         // The docs also name log targets.
-        .filter(|word| !is_declared(word) && !text.contains(&format!("{word}=debug")))
+        .filter(|word| !is_declared(word) && !["=debug", "::"].iter().any(|end| text.contains(&format!("{word}{end}"))))
         .map(|word| format!("{}: {word}", path.display()))
         .collect()
 }
