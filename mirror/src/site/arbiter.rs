@@ -111,13 +111,14 @@ impl ArbiterClient {
         result
     }
 
-    /// Must be called before the hub gets its new role. `home` is the site's record if it is the home.
-    pub(super) fn set_role(&self, epoch: u64, cluster_id: Option<u64>, home: Option<&Topology>) {
+    /// Must be called before the hub gets its new role.
+    pub(super) fn set_role(&self, site: &super::machine::Machine) {
+        let (cluster_id, home) = (site.installation_id(), site.own_epoch_record());
         if cluster_id.is_some() {
             self.state.lock().cluster_id = cluster_id;
         }
         let before = self.state.lock().machine.home_epoch();
-        self.update(|machine, now| machine.set_role(now, epoch, home));
+        self.update(|machine, now| machine.set_role(now, site));
         if before != home.map(|home| home.epoch) {
             self.wake.send_replace(());
         }
@@ -226,6 +227,10 @@ impl ArbiterClient {
 
     pub(super) fn should_take_over(&self) -> bool {
         self.state.lock().machine.should_take_over(Instant::now())
+    }
+
+    pub(super) fn is_claiming(&self) -> bool {
+        self.state.lock().machine.is_claiming()
     }
 
     /// Returns the highest epoch that the site or the arbiter has recorded.

@@ -13,7 +13,7 @@ use super::{
     arbiter::Claim,
     checks,
     context::{Context, Input, record_of},
-    machine::{Event, Stage},
+    machine::Event,
     progress::{Move, MoveKind, Refused, refuse},
 };
 
@@ -46,7 +46,7 @@ pub(super) async fn run(cx: Arc<Context>) {
 async fn fail_over_when_due(cx: &Context) {
     loop {
         sleep(POLL_INTERVAL).await;
-        if !cx.arbiter.should_take_over() || cx.snapshot.lock().stage != Stage::Following {
+        if !cx.arbiter.should_take_over() || cx.arbiter.is_claiming() {
             *cx.failover_problem.lock() = None;
             continue;
         }

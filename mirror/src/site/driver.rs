@@ -171,8 +171,7 @@ impl Driver {
     fn apply(&mut self, event: Event) {
         let (stage, record) = (self.machine.stage(), self.machine.record().cloned());
         let commands = self.machine.apply(event);
-        let machine = &self.machine;
-        self.cx.arbiter.set_role(machine.epoch(), machine.installation_id(), machine.own_epoch_record());
+        self.cx.arbiter.set_role(&self.machine);
         for command in commands {
             self.perform(command);
         }

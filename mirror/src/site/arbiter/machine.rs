@@ -15,6 +15,8 @@ use meridian_revlog::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::site::machine::{Machine as SiteMachine, Stage};
+
 /// The home renews its lease only if its etcd has committed a probe this recently.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -131,6 +133,8 @@ pub(super) struct Machine {
     writer: u64,
     /// The highest epoch that the site has seen in a topology record.
     epoch: u64,
+    /// False until the hub has read its own cluster, which may be the home of a later epoch.
+    is_standby: bool,
     term: Option<Term>,
     record: Option<Record>,
     mod_revision: Revision,
@@ -159,6 +163,7 @@ impl Machine {
             others,
             writer,
             epoch: 0,
+            is_standby: false,
             term: None,
             record: None,
             mod_revision: Revision::ZERO,
@@ -191,10 +196,10 @@ impl Machine {
         (record.epoch > own || is_foreign).then_some(record.epoch)
     }
 
-    /// Sets the site's highest epoch, and its topology record if it is the home. Apply the new policy
-    /// before the hub gets its new role.
-    pub(super) fn set_role(&mut self, now: Instant, epoch: u64, home: Option<&Topology>) {
-        self.epoch = epoch;
+    /// Takes the role from the site's machine. Apply the new policy before the hub gets that role.
+    pub(super) fn set_role(&mut self, now: Instant, site: &SiteMachine) {
+        (self.epoch, self.is_standby) = (site.epoch(), site.stage() == Stage::Following);
+        let home = site.own_epoch_record();
         if self.home_epoch() == home.map(|home| home.epoch) {
             return;
         }
@@ -292,7 +297,7 @@ impl Machine {
         let lease = self.config.home_lease?;
         let is_outdated = heartbeat.epoch < self.highest_epoch();
         let can_replace = heartbeat.stalled && self.is_connected && self.is_in_sync();
-        if is_outdated || can_replace || self.term.is_some() || self.claim.is_some() {
+        if is_outdated || can_replace || !self.is_standby || self.is_claiming() {
             return None;
         }
         self.promises_expire = now + with_drift(lease);
@@ -330,10 +335,14 @@ impl Machine {
 
     /// Whether this site should take over now, or finish a takeover that was interrupted.
     pub(super) fn should_take_over(&self, now: Instant) -> bool {
-        self.term.is_none()
+        self.is_standby
             && self.is_connected
             && (self.is_in_sync() || self.own_claim().is_some())
             && self.have_leases_expired(now)
+    }
+
+    pub(super) fn is_claiming(&self) -> bool {
+        self.claim.is_some()
     }
 
     /// Starts or abandons a takeover.
