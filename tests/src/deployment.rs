@@ -433,7 +433,8 @@ impl Deployment {
     /// Waits until one site leads, the others follow, and one of them is in sync. Rebuilds diverged sites.
     pub async fn settle(&mut self) -> Result<Roles> {
         for _ in 0..REGIONS.len() {
-            match poll("the sites settle", || self.roles()).await? {
+            let revision = self.write(0, "settle", "x").await?;
+            match poll("the sites settle", || self.roles(revision)).await? {
                 Ok(roles) => return Ok(roles),
                 Err(diverged) => self.rebuild(diverged).await?,
             }
@@ -442,7 +443,7 @@ impl Deployment {
     }
 
     /// Returns the roles, or a site that has diverged from the home. Fails in any other state.
-    async fn roles(&self) -> Result<Result<Roles, usize>> {
+    async fn roles(&self, revision: i64) -> Result<Result<Roles, usize>> {
         let mut statuses = Vec::new();
         for region in 0..REGIONS.len() {
             statuses.push(self.status(region).await?.1);
@@ -463,13 +464,13 @@ impl Deployment {
                 "{status}"
             );
             if has_diverged(status) {
+                let reason = status["mirror"]["reason"].as_str().unwrap_or("it has a lost tail");
+                println!("{:15}rebuilding {}: {reason}", "", REGIONS[region]);
                 return Ok(Err(region));
             }
-            let is_current = status["position"].as_i64() >= leader["record"]["base"].as_i64();
-            ensure!(
-                status["mirror"]["state"] == "following" && is_current,
-                "{status}"
-            );
+            // A mirror detects a divergence only when it writes.
+            let is_current = status["position"].as_i64() >= Some(revision);
+            ensure!(status["mirror"]["state"] == "following" && is_current, "{status}");
         }
         let in_sync = REGIONS
             .iter()
@@ -536,9 +537,9 @@ pub struct Roles {
     pub epoch: u64,
 }
 
-/// Whether a site's status asks for a rebuild.
+/// Whether a site has revisions that the home lacks: from before a failover, or because a lease expired there.
 pub fn has_diverged(status: &Value) -> bool {
-    !status["parted"].is_null()
+    !status["parted"].is_null() || status["mirror"]["state"] == "diverged"
 }
 
 /// Like [`eventually`], with fewer attempts.
