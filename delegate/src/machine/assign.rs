@@ -1,6 +1,6 @@
 //! Chooses one delegate per region, at the hub.
 //!
-//! A delegate is replaced only if it fails and a better candidate exists. Every change has a new term and is
+//! A delegate is replaced only by a hub, or if it fails and a better candidate exists. Every change has a new term and is
 //! sent to all nodes of the region.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
@@ -121,6 +121,7 @@ impl Assigner {
                     last_contact: now,
                     complained_at: None,
                     complained_twice: false,
+                    is_preferred: false,
                 };
                 self.regions.entry(node.region.clone()).or_default();
                 let changes = self.update(now, &node, |region| {
@@ -132,6 +133,9 @@ impl Assigner {
                 }
             }
             Event::Preferred { node } => self.update(now, &node, |region| {
+                if let Some(node) = region.nodes.get_mut(&node) {
+                    node.is_preferred = true;
+                }
                 if region.can_serve(&node) {
                     region.slot = Slot::Taken(node.clone());
                 }
@@ -280,6 +284,9 @@ impl Region {
             return self.best(now, |_, _| true);
         }
         let is_eligible = |name: &NodeName| name != delegate && !self.is_penalised(now, name);
+        if !current.is_preferred && let Some(hub) = self.best(now, |name, node| node.is_preferred && is_eligible(name)) {
+            return Some(hub);
+        }
         let is_ahead = |name: &NodeName, node: &Node| {
             is_eligible(name)
                 && node.position > current.position
@@ -307,12 +314,12 @@ impl Region {
         }
     }
 
-    /// Returns the live candidate with the highest revision, preferring nodes without a penalty.
+    /// Returns the live candidate with the highest revision, preferring nodes without a penalty, and then hubs.
     fn best(&self, now: Duration, filter: impl Fn(&NodeName, &Node) -> bool) -> Option<NodeName> {
         self.nodes
             .iter()
             .filter(|(name, node)| node.relay.is_some() && node.is_alive(now) && filter(name, node))
-            .min_by_key(|(name, node)| (self.is_penalised(now, name), Reverse(node.position)))
+            .min_by_key(|(name, node)| (self.is_penalised(now, name), !node.is_preferred, Reverse(node.position)))
             .map(|(name, _)| name.clone())
     }
 
@@ -378,6 +385,8 @@ struct Node {
     last_contact: Duration,
     complained_at: Option<Duration>,
     complained_twice: bool,
+    /// See [`Event::Preferred`].
+    is_preferred: bool,
 }
 
 impl Node {

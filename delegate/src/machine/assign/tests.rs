@@ -276,3 +276,15 @@ fn reservation_for_absent_delegate_expires() {
     let sent = harness.advance(SECOND, &[("b", 5)]);
     assert_eq!(sent, ["b <- b @ 10"]);
 }
+
+#[test]
+fn hub_becomes_the_delegate_again_after_its_penalty() {
+    let mut harness = Harness::new();
+    harness.join("site", 5, None);
+    harness.on(Event::Preferred { node: node("site") });
+    harness.join("gw", 5, None);
+    assert_eq!(harness.advance(SECOND, &[("gw", 5)])[0], "gw <- gw @ 11");
+    let both = [("gw", 5), ("site", 5)];
+    assert!(harness.advance(SECOND, &both).is_empty());
+    assert_eq!(harness.advance(PENALTY_MIN, &both), ["gw <- site @ 12", "site <- site @ 12"]);
+}
