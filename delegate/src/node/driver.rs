@@ -46,6 +46,8 @@ const LINGER_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct Driver {
     node: Arc<NodeState>,
     started: Instant,
+    /// The time of the last tick, and [`Driver::dial_clock`] at that time.
+    last_tick: (Instant, Duration),
     last_task: TaskId,
     hub_chooser: HubChooser,
     source_chooser: SourceChooser,
@@ -100,6 +102,7 @@ impl Driver {
     pub(super) fn new(node: Arc<NodeState>, addresses: Vec<String>) -> Self {
         Self {
             started: Instant::now(),
+            last_tick: (Instant::now(), Duration::ZERO),
             last_task: TaskId::default(),
             hub_chooser: HubChooser::new(addresses.len()),
             source_chooser: SourceChooser::new(node.local.me.clone()),
@@ -145,7 +148,13 @@ impl Driver {
         }
     }
 
+    /// Runs slower while this process is starved. Otherwise handshakes time out, and their retries add load.
+    fn dial_clock(&self) -> Duration {
+        self.last_tick.1 + self.last_tick.0.elapsed().min(TICK * 6 / 5)
+    }
+
     fn on_tick(&mut self) {
+        self.last_tick = (Instant::now(), self.dial_clock());
         let received = self.node.local.received.load(Ordering::Relaxed);
         let revision = self.node.local.relay().revision();
         let before = std::mem::replace(&mut self.progress, (received, revision));
@@ -335,7 +344,7 @@ impl Driver {
     }
 
     fn step_hubs(&mut self, event: hubs::Event) {
-        for command in self.hub_chooser.handle(self.started.elapsed(), event) {
+        for command in self.hub_chooser.handle(self.dial_clock(), event) {
             match command {
                 hubs::Command::Dial(index) => self.dial(index),
                 hubs::Command::Use(index) => self.use_hub(index),
