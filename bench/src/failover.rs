@@ -84,7 +84,8 @@ pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, rep
 
 impl Benchmark<'_> {
     async fn load(&self) -> Result<()> {
-        let synchronous = self.measure_sites("synchronous", &self.deployment().await?.sites).await?;
+        // With "continue", an overloaded standby would turn this into a measurement of asynchronous writes.
+        let synchronous = self.measure_sites("synchronous", &self.deployment("wait").await?.sites).await?;
         let asynchronous = self.measure_sites(ASYNCHRONOUS, &self.sites(String::new()).await?).await?;
         let (cluster, _wan) = self.launcher.stretched_cluster(self.rtt).await?;
         let servers = [0, 1].map(|n| (cluster.members[n].address, cluster.members[n].process.id()));
@@ -176,7 +177,7 @@ impl Benchmark<'_> {
 
     /// Kills everything in the home region. Returns the milliseconds of detection, promotion and reconnection.
     async fn kill_home(&self) -> Result<[f64; 3]> {
-        let Deployment { mut sites, mut arbiter, _wan } = self.deployment().await?;
+        let Deployment { mut sites, mut arbiter, _wan } = self.deployment("continue").await?;
         let client = Client::connect(address(&sites.nodes[2].endpoint())?).await?;
         Client::connect(address(&sites.site("us").endpoint())?).await?.put("bench/last", "x").await?;
         let killed = Instant::now();
@@ -210,13 +211,13 @@ impl Benchmark<'_> {
         Ok([leading - promotion, promotion, written - leading])
     }
 
-    async fn deployment(&self) -> Result<Deployment> {
+    async fn deployment(&self, on_standby_loss: &str) -> Result<Deployment> {
         let (arbiter, mut wan) = self.launcher.stretched_cluster(self.rtt).await?;
         let proxies = arbiter.addresses().map(|member| DelayProxy::start(member, self.rtt));
         let proxies = proxies.collect::<Result<Vec<_>, _>>()?;
         let urls = endpoints(proxies.iter().map(DelayProxy::address));
         wan.extend(proxies);
-        let sites = self.sites(format!("durability = 'standby'\narbiter.{urls}")).await?;
+        let sites = self.sites(format!("durability = 'standby'\non_standby_loss = '{on_standby_loss}'\narbiter.{urls}")).await?;
         eventually(TIMEOUT, "a standby is in sync", || async {
             let status = sites.site("us").status().await?;
             ensure!(status["failover"]["in_sync"].is_string(), "{status}");

@@ -3,8 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
+    time::Duration,
 };
 
+use indicatif::HumanDuration;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -123,7 +125,7 @@ fn clock(time_ms: i64, during: &RangeInclusive<i64>) -> Finding {
         return Check::Clocks.ok(format!("the clock is within {bound} ms of this machine's"));
     }
     Check::Clocks.warning(
-        format!("the clock is {:.1} s {direction} this machine's", skew as f64 / 1e3),
+        format!("the clock is {} {direction} this machine's", HumanDuration(Duration::from_millis(skew.unsigned_abs()))),
         "Enable NTP on both machines. Certificate checks depend on the clock.",
     )
 }
