@@ -4,6 +4,7 @@ import { execFileSync, spawn } from "node:child_process";
 import { randomInt, randomUUID } from "node:crypto";
 import { mkdtempSync, openSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
+import { setTimeout as sleep } from "node:timers/promises";
 
 const REGIONS = ["us", "eu", "ap", "arbiter"];
 const MACHINES = ["etcd", "hub-1", "hub-2", "gateway"];
@@ -62,12 +63,14 @@ function configuration(node) {
     state_dir = "${node}"
     listen = "${ip(node)}:7380"
     max_pause = "15s"
+    home_lease = "15s"
+    standby_timeout = "5s"
     durability = "standby"
     sites = { us = ${hubs("us")}, eu = ${hubs("eu")}, ap = ${hubs("ap")} }
     arbiter.endpoints = ["http://${ip("arbiter/etcd")}:2379"]`;
 }
 
-/** Starts everything, with some client traffic. It stops when this process exits. */
+/** Starts everything, with some client traffic. Returns a function that ends the traffic; the rest stops at exit. */
 export function start() {
   for (const name of ["SIGINT", "SIGTERM"]) process.on(name, () => process.exit(130));
   process.on("exit", (code) => {
@@ -75,7 +78,7 @@ export function start() {
     if (code === 0) rmSync(directory, { recursive: true, maxRetries: 3 });
     else console.error(`The logs are in ${directory}`);
   });
-  writeFileSync(`${directory}/tokens`, token);
+  writeFileSync(`${directory}/tokens`, token, { mode: 0o600 });
   meridian("pki", "init", "--dir=pki", ...HUBS.map((hub) => `--hub=${hub}`), ...GATEWAYS.map((node) => `--node=${node}`));
   for (const region of REGIONS) {
     const [client, peer] = [2379, 2380].map((port) => `http://${ip(`${region}/etcd`)}:${port}`);
@@ -88,7 +91,12 @@ export function start() {
     launch(node, process.env.MERIDIAN, "run", "--config", file);
   }
   // These calls only fill the charts, and fail during outages.
-  const send = (gateway) => call(gateway, randomInt(3) ? "range" : "put", "key").catch(() => {});
-  const timers = GATEWAYS.map((gateway, index) => setInterval(send, 150 * (index + 1), gateway));
-  return () => timers.forEach(clearInterval);
+  let isStopped = false;
+  GATEWAYS.forEach(async (gateway, index) => {
+    for (let count = 0; !isStopped; count++) {
+      await call(gateway, count % 3 ? "range" : "put", "key").catch(() => {});
+      await sleep(150 * (index + 1));
+    }
+  });
+  return () => (isStopped = true);
 }

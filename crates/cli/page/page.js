@@ -154,7 +154,7 @@ function drawCharts() {
     cursor: { y: false, drag: { x: false }, sync: { key: "time" } },
     scales: { y: { range: (_, min, max) => [0, Math.max(max * 1.15, 2)] } },
     axes: [
-      { ...axis, size: 24, space: 80, grid: { show: false }, values: (_, ticks) => ticks.map((tick) => clock(tick, ticks[1] - ticks[0] < 60)) },
+      { ...axis, size: 26, gap: 10, space: 70, grid: { show: false }, values: (_, ticks) => ticks.map((tick) => clock(tick, ticks[1] - ticks[0] < 60)) },
       { ...axis, size: 60, space: 22, grid: { stroke: "#8883", width: 1 }, values: (_, ticks) => ticks.map((tick) => amount(tick, chart.unit)) },
     ],
     series: [{}, ...chart.series.map(({ region }) => ({

@@ -88,7 +88,7 @@ fn of_home(situation: &Situation<'_>) -> Option<Finding> {
             .run_on(&next.standby.node),
         (HomeState::Down, Some(next)) if next.standby.is_site => {
             let to = meridian_conf::check_name(next.region).map_or("REGION", |()| next.region);
-            critical("A partition looks the same as an outage. Confirm that the home is down, then check a failover.", RESTORE)
+            critical("Rule out a partition and try to restore the home. Otherwise check a failover.", RESTORE)
                 .command(&format!("move failover --to {to} --accept-loss any --dry-run"))
                 .run_on(&next.standby.node)
         }
@@ -142,7 +142,10 @@ fn of_node(situation: &Situation<'_>, node: &ObservedNode) -> Vec<Finding> {
     let is_consequence = |text: &str| is_remote && (text.starts_with("the home is unavailable") || text.to_lowercase().starts_with("mirror waiting"));
     let problems = report.problems.iter().filter(|text| !is_consequence(text));
     let problems = problems.chain(report.not_ready.iter().filter(|_| is_up && report.problems.is_empty()));
-    let mut all = Vec::from_iter(problems.map(|text| Finding::new(Level::Warning, text, FAILURES).command("status")));
+    let mut all = Vec::from_iter(problems.map(|text| {
+        let finding = Finding::new(Level::Warning, text, FAILURES);
+        if text.contains("`meridian ") { finding } else { finding.command("status") }
+    }));
     all.extend(report.host.findings.iter().map(|one| {
         let level = if one.level == "error" { Level::Critical } else { Level::Warning };
         Finding::new(level, &one.message, DOCTOR).command("doctor")

@@ -15,7 +15,7 @@ const STEPS: [u64; 3] = [SAMPLE_SECONDS, 10, PERIOD_SECONDS / POINTS_MAX];
 
 /// The columns of a [`Row`]. Nodes exchange rows, so the order must not change.
 const COLUMNS: [(&str, &str, Unit); 5] = [
-    ("Standby lag", "oldest write that may be missing", Unit::Milliseconds),
+    ("Standby lag", "age of the oldest write not yet applied", Unit::Milliseconds),
     ("Replica staleness", "upper bound for local reads", Unit::Milliseconds),
     ("Writes", "etcd API", Unit::PerSecond),
     ("Reads", "etcd API", Unit::PerSecond),

@@ -42,13 +42,13 @@ pub(super) fn verdict(situation: &Situation<'_>) -> Verdict {
             Answer::No,
             Level::Critical,
             "No: no standby can take over".to_owned(),
-            format!("If {home} is lost, writes stop in all regions until it is restored. Gateways continue to serve stale reads."),
+            format!("If region {home} is lost, writes stop in all regions until it is restored. Gateways continue to serve stale reads."),
         ),
         (.., Some(next)) if next.lacks_arbiter => (
             Answer::No,
             Level::Critical,
             "No: a failover needs the arbiter".to_owned(),
-            format!("If {home} is lost, writes stop until {} reaches the arbiter. {}", next.region, loss(next)),
+            format!("If region {home} is lost, writes stop until {} reaches the arbiter. {}", next.region, loss(next)),
         ),
         (.., Some(next)) => survival(situation, next),
     };
@@ -69,12 +69,12 @@ fn survival(situation: &Situation<'_>, next: &Takeover<'_>) -> (Answer, Level, S
         (Answer::Manual, "Yes, after a manual promotion", action)
     };
     let mut title = format!("{title}{}", if next.is_lossless { " and without losing a write" } else { ", but recent writes could be lost" });
-    let mut detail = format!("If {home} is lost, {action}. {}", loss(next));
+    let mut detail = format!("If region {home} is lost, {action}. {}", loss(next));
     let mut level = loss_level(situation, next).max(failover_level(situation, next));
     let dependence = situation.sites.iter().find_map(|site| Some((site, situation.dependence_on(site)?)));
     if let Some((site, reason)) = dependence {
         (answer, level, title) = (Answer::No, Level::Warning, format!("No: writes depend on {site}"));
-        detail = format!("If {site} is lost, writes stop because {reason}. If {home} is lost, {region} can take over. {}", loss(next));
+        detail = format!("If region {site} is lost, writes stop because {reason}. If {home} is lost, {region} can take over. {}", loss(next));
     }
     (answer, level, title, detail)
 }
