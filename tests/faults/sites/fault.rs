@@ -1,12 +1,15 @@
 //! The faults of the campaign.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use anyhow::Result;
 use meridian_tests::{
     deployment::{Deployment, Network, Part, Roles},
     sites::REGIONS,
 };
+
+const BALLAST_WRITES: usize = 8;
+const BALLAST_BYTES: usize = 128 << 10;
 
 /// The processes of a region that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,8 +145,13 @@ impl Fault {
             Kind::FullDisk => {
                 sites.fill_disk(region)?;
                 // etcd reuses free pages, so small writes would succeed for a long time.
-                let client = sites.connect(a, Part::Gateway)?;
-                tokio::spawn(async move { client.write("ballast", vec![b'x'; 256 << 10]).await });
+                let client = sites.connect(region, Part::Gateway)?;
+                for _ in 0..BALLAST_WRITES {
+                    let write = client.write("ballast", vec![b'x'; BALLAST_BYTES]);
+                    if !matches!(tokio::time::timeout(Duration::from_secs(2), write).await, Ok(Ok(_))) {
+                        break;
+                    }
+                }
             }
             Kind::RollingRestart => {
                 for part in sites.hubs().chain([Part::Gateway]) {

@@ -63,8 +63,6 @@ pub(crate) struct Site {
     election_problem: Mutex<Option<String>>,
     /// The election and the driver. The hub resigns when they stop.
     election_tasks: TaskGroup,
-    /// Keeps other processes out of the state directory.
-    _state_dir: File,
 }
 
 impl Site {
@@ -126,10 +124,11 @@ impl Site {
             elected_until: Mutex::default(),
             election_problem: Mutex::default(),
             election_tasks: tasks.child("election"),
-            _state_dir: state_dir,
         });
         let (sharing, stop) = (Arc::clone(&site), tasks.token());
         tasks.spawn_permanent("records", async move {
+            // Keeps other hubs out of the state directory until this one stops.
+            let _lock = state_dir;
             stop.run_until_cancelled(sharing.share_records()).await;
         });
         let home = conf.roles.home().context("a site requires [home]")?;
