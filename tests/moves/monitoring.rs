@@ -143,15 +143,23 @@ async fn traces_connect_client_gateway_delegate_and_hub() -> Result<()> {
     }
     let frontends = Frontends::enable(&mut region.nodes[0]).await?;
     let _clients = frontends.start_clients();
-    let client = region.nodes[0].connect()?.with("traceparent", &format!("00-{:032}-{:016}-01", 1, 2))?;
+    let parent = format!("00-{:032}-{:016}-01", 1, 2);
+    let client = region.nodes[0].connect()?.with("traceparent", &parent)?;
     poll("all traces are complete", || async {
         client.write("secret", "secret").await?;
+        for (port, method, path) in [(frontends.etcd, http::Method::POST, "/v3/kv/txn"), (frontends.consul, http::Method::PUT, "/v1/kv/secret")] {
+            let mut request = plain_http::request(port, method, path, "{}".into())?;
+            request.headers_mut().insert("traceparent", parent.parse()?);
+            plain_http::call(port, request).await?;
+        }
         let spans = spans.lock().expect("no panic").clone();
         ensure!(!serde_json::to_string(&spans)?.contains("secret"));
         let paths = std::collections::BTreeSet::from_iter(spans.iter().map(|span| path(span, &spans)));
         for expected in [
             "0000000000000002 > etcdserverpb.KV/Put > call hub > serve call > call etcd",
             "0000000000000002 > etcdserverpb.KV/Put > wait for replica",
+            "0000000000000002 > etcdserverpb.KV/Txn",
+            "0000000000000002 > PUT kv/*",
             " > etcdserverpb.KV/Range > read index",
             " > PUT kv/* > call hub > serve call > call etcd",
             " > append ZooKeeper writes > call hub > serve call > call etcd",

@@ -171,12 +171,12 @@ fn to_json(method: Method, message: &[u8]) -> Result<Vec<u8>, Failure> {
     })
 }
 
-/// Turns `Grpc-Metadata-X` into `x`, and keeps `Authorization` and `Meridian-Durability`.
+/// Turns `Grpc-Metadata-X` into `x`, and keeps `Authorization`, `Meridian-Durability` and `Traceparent`.
 fn request_metadata(headers: &HeaderMap) -> HeaderMap {
     let entries = headers.iter().filter_map(|(name, value)| {
         let metadata = match name.as_str().strip_prefix(METADATA_PREFIX) {
             Some(rest) => HeaderName::from_bytes(rest.as_bytes()).ok()?,
-            None if *name == header::AUTHORIZATION || name == meridian_home::durability::DURABILITY => name.clone(),
+            None if *name == header::AUTHORIZATION || name == "traceparent" || name == meridian_home::durability::DURABILITY => name.clone(),
             None => return None,
         };
         Some((metadata, value.clone()))

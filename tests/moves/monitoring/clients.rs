@@ -25,7 +25,7 @@ const DNS_QUERY: &[u8] = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x03web\x07service\x06con
 #[derive(Clone, Copy)]
 pub(super) struct Frontends {
     pub(super) etcd: SocketAddr,
-    consul: SocketAddr,
+    pub(super) consul: SocketAddr,
     dns: SocketAddr,
     zookeeper: SocketAddr,
 }

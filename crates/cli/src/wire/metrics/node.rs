@@ -40,7 +40,7 @@ meridian_runtime::declare_metrics! {
     Gauge MEMBERS = "meridian_etcd_members" { state: "healthy" | "unhealthy" };
     /// 1 if this node receives the log over the WAN for its region.
     Gauge IS_DELEGATE = "meridian_link_is_delegate";
-    /// Open links to each region that was connected at an earlier scrape.
+    /// Open links to a region; 0 after the last one is lost.
     Gauge LINKS = "meridian_links" { peer_region };
     /// Smoothed round-trip time to the nearest peer in a region; NaN without a link.
     Gauge ROUND_TRIP = "meridian_link_round_trip_seconds" { peer_region };
