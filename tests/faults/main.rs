@@ -33,6 +33,9 @@ use meridian_tests::{
 
 use injector::Totals;
 
+/// Each test needs about one core, so they take turns.
+static EXCLUSIVE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 const FAULTS: u64 = 12;
 
 const WRITES_PER_SECOND: u32 = 100;
@@ -51,6 +54,7 @@ fn plan(seed: u64) -> Result<RegionsPlan> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_every_replica_equal_and_every_watcher_complete() -> Result<()> {
+    let _exclusive = EXCLUSIVE.lock().await;
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
     retry_if(anyhow::Error::is::<UnplannedElection>, async || {

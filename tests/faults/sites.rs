@@ -33,6 +33,7 @@ const HOLD_MS_MAX: u64 = 9_000;
 #[tokio::test]
 async fn synchronous_sites_survive_every_fault() -> Result<()> {
     const NAME: &str = "sites::synchronous_sites_survive_every_fault";
+    let _exclusive = crate::EXCLUSIVE.lock().await;
     let campaign = Campaign::from_env();
     if let Err(error) = Network::check_support() {
         ensure!(
