@@ -17,6 +17,7 @@ use meridian_tests::{
     ports, request,
     sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan, cluster_revision},
     wait::{TIMEOUT, eventually, within},
+    wan::Wan,
 };
 use tonic::Code;
 
@@ -142,6 +143,24 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
     })
     .await?;
     check_history(&sites, "us", from, watchers, &reports).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_leave_an_elected_hub_that_cannot_reach_etcd() -> Result<()> {
+    let _permit = permit().await;
+    let mut sites = Sites::start(&SitesPlan { members: 1, two_hubs: &["us"], ..SitesPlan::new(1) }).await?;
+    let home = sites.site_mut("us");
+    let proxy = Wan::start(home.cluster.address(0)).await?;
+    let config = fs::read_to_string(home.machine.file())?;
+    fs::write(home.machine.file(), config.replace(&home.cluster.endpoint(0), &proxy.endpoint()))?;
+    restart(&mut home.machine).await?;
+    home.swap_hubs();
+    home.machine.kill();
+    sites.mark("eu").await?;
+    sites.site_mut("us").machine.launch()?;
+    select_elected(sites.site_mut("us")).await?;
+    drop(proxy);
+    sites.wait_for_revision(&REGIONS, sites.mark("eu").await?).await
 }
 
 /// The checks would fail if a hub reported its predecessor's writes as direct writes.

@@ -21,6 +21,11 @@ pub trait Home: Send + Sync + 'static {
         HomeStatus::default()
     }
 
+    /// Changes when the home is connected after all connections were lost. It may be another cluster then.
+    fn generation(&self) -> u64 {
+        0
+    }
+
     /// Makes a unary call. Not cancel-safe: a dropped call has an unknown outcome.
     async fn unary(&self, call: Call) -> Result<Reply, CallError>;
 

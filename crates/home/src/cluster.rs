@@ -144,7 +144,7 @@ impl Cluster {
         let mut metadata = MetadataMap::new();
         if let Some(login) = &self.login {
             login
-                .add_to(&mut metadata, async |call| self.home.unary(call).await)
+                .add_to(&mut metadata, || self.home.generation(), async |call| self.home.unary(call).await)
                 .await?;
         }
         Ok(metadata)

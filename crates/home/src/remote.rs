@@ -134,6 +134,10 @@ impl RemoteHome {
 
 #[async_trait]
 impl Home for RemoteHome {
+    fn generation(&self) -> u64 {
+        self.pool.generation()
+    }
+
     fn describe(&self) -> HomeStatus {
         let endpoints = self.pool.endpoints();
         let lowest = endpoints

@@ -10,11 +10,17 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt};
-use meridian_etcd_api::Service;
-use meridian_keyspace::{Fingerprint, KeyRange, Revision};
+use meridian_etcd_api::{
+    EtcdError, Method, Service,
+    etcdserverpb::{self as pb, request_op::Request},
+    v3electionpb as election, v3lockpb as lock,
+};
+use meridian_keyspace::{Fingerprint, KeyRange, LeaseId, Revision};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use parking_lot::Mutex;
+use prost::{DecodeError, Message};
 use tokio::{sync::watch, time::timeout};
+use tonic::Status;
 
 use crate::{
     Call, CallClass, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply,
@@ -46,7 +52,13 @@ impl Tenure {
 
     /// Wraps the site's cluster.
     pub fn guard<H: ?Sized>(&self, home: Arc<H>) -> Arc<GuardedHome<H>> {
-        Arc::new(GuardedHome { home, tenure: self.clone() })
+        Arc::new(GuardedHome { home, tenure: self.clone(), serves_clients: false })
+    }
+
+    /// Like [`Tenure::guard`], and denies calls that change the election's leases. etcd has no permissions
+    /// for them, and the hub cannot rely on the gateways' own check.
+    pub fn guard_for_clients<H: ?Sized>(&self, home: Arc<H>) -> Arc<GuardedHome<H>> {
+        Arc::new(GuardedHome { home, tenure: self.clone(), serves_clients: true })
     }
 
     fn validity(&self) -> Validity {
@@ -76,15 +88,50 @@ impl Validity {
 pub struct GuardedHome<H: ?Sized> {
     home: Arc<H>,
     tenure: Tenure,
+    serves_clients: bool,
+}
+
+/// Whether `call` grants or revokes a lease of the election, or attaches a key to one. A renewal does no harm,
+/// because it passes only through the hub that holds the lease.
+fn changes_election(call: &Call) -> Result<bool, DecodeError> {
+    let message = call.message.clone();
+    let lease = match call.method {
+        Method::LeaseGrant => pb::LeaseGrantRequest::decode(message)?.id,
+        Method::LeaseRevoke => pb::LeaseRevokeRequest::decode(message)?.id,
+        Method::KvPut => pb::PutRequest::decode(message)?.lease,
+        Method::KvTxn => return Ok(attaches_to_election(&pb::TxnRequest::decode(message)?)),
+        Method::LockLock => lock::LockRequest::decode(message)?.lease,
+        Method::ElectionCampaign => election::CampaignRequest::decode(message)?.lease,
+        Method::ElectionProclaim => election::ProclaimRequest::decode(message)?.leader.unwrap_or_default().lease,
+        _ => return Ok(false),
+    };
+    Ok(LeaseId::new(lease).is_hub_election())
+}
+
+/// The decoder's nesting limit bounds this recursion.
+fn attaches_to_election(txn: &pb::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Request::RequestPut(put)) => LeaseId::new(put.lease).is_hub_election(),
+        Some(Request::RequestTxn(nested)) => attaches_to_election(nested),
+        _ => false,
+    })
 }
 
 #[async_trait]
 impl<H: Home + ?Sized> Home for GuardedHome<H> {
+    fn generation(&self) -> u64 {
+        self.home.generation()
+    }
+
     fn describe(&self) -> HomeStatus {
         self.home.describe()
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        let malformed = |error: DecodeError| CallError::rejected(Status::invalid_argument(error.to_string()));
+        if self.serves_clients && changes_election(&call).map_err(malformed)? {
+            return Err(EtcdError::PERMISSION_DENIED.into());
+        }
         // Operators need these most when etcd has no quorum.
         if matches!(call.method.service(), Service::Cluster | Service::Maintenance) {
             return self.home.unary(call).await;
@@ -151,7 +198,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::{Method, Outcome};
+    use crate::Outcome;
 
     /// Responds to one call per permit.
     struct SlowHome(Semaphore);
@@ -173,6 +220,25 @@ mod tests {
 
         async fn auth_enabled(&self) -> Result<bool, CallError> {
             Ok(false)
+        }
+    }
+
+    #[tokio::test]
+    async fn clients_cannot_change_the_leases_of_the_election() {
+        let guarded = Tenure::default().guard_for_clients(Arc::new(SlowHome(Semaphore::new(100))));
+        let txn = |request| pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };
+        for (id, is_allowed) in [(7, true), (LeaseId::for_hub_election(7).get(), false)] {
+            let put = pb::PutRequest { lease: id, ..Default::default() };
+            for call in [
+                Call::encode(Method::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 5 }),
+                Call::encode(Method::LeaseRevoke, &pb::LeaseRevokeRequest { id }),
+                Call::encode(Method::LockLock, &lock::LockRequest { lease: id, ..Default::default() }),
+                Call::encode(Method::KvPut, &put),
+                Call::encode(Method::KvTxn, &txn(Request::RequestTxn(txn(Request::RequestPut(put))))),
+            ] {
+                let method = call.method;
+                assert_eq!(guarded.unary(call).await.is_ok(), is_allowed, "{method:?}");
+            }
         }
     }
 

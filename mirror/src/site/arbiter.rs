@@ -212,15 +212,18 @@ impl ArbiterClient {
     pub(super) async fn run_probes(&self, members: &[Cluster], position: impl Fn(&str) -> Revision) {
         let key = Bytes::from_static(KEY_PREFIX.as_bytes());
         let probe = guarded(key.clone(), Revision::new(i64::MAX), WriteOp::Delete { key });
-        let mut failures = 0;
+        let (probe, mut member) = (&probe, None::<usize>);
         loop {
             sleep(INTERVAL).await;
             if self.state.lock().machine.home_epoch().is_none() {
                 continue;
             }
-            match timeout(PROBE_TIMEOUT, members[failures % members.len()].step(&[&probe])).await {
-                Ok(Ok(result)) => self.update(|machine, now| machine.probed(now, result.header.revision, &position)),
-                Ok(Err(_)) | Err(_) => failures += 1,
+            // After a failure, trying one member at a time could take longer than the lease.
+            let indexes = member.take().map_or(0..members.len(), |index| index..index + 1);
+            let calls = indexes.map(|index| async move { members[index].step(&[probe]).await.map(|result| (index, result)) }.boxed());
+            if let Ok(Ok(((index, result), _))) = timeout(PROBE_TIMEOUT, select_ok(calls)).await {
+                member = Some(index);
+                self.update(|machine, now| machine.probed(now, result.header.revision, &position));
             }
         }
     }

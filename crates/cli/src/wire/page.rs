@@ -13,7 +13,6 @@ use meridian_delegate::{NodeDocument, NodeName};
 use meridian_mirror::{drill::Record, site::MoveStatus, status::{State, unix_now}};
 use meridian_runtime::{TaskGroup, admin::PageRoutes};
 use tokio::sync::Mutex;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::{GatewayView, drill, site::drill_record};
 use crate::overview::{
@@ -63,10 +62,13 @@ pub(crate) fn start(view: &GatewayView, conf: Option<&Conf>, tasks: &TaskGroup) 
         files: FILES,
         drill,
         overview: Box::new(move || {
-            let collector = collector.clone();
-            // The links belong to the main runtime, not to the admin thread's.
-            let task = AbortOnDropHandle::new(runtime.spawn(async move { collector.lock().await.overview().await }));
-            Box::pin(async move { task.await.map_err(|error| error.to_string()) })
+            let (collector, runtime) = (collector.clone(), runtime.clone());
+            Box::pin(async move {
+                let mut collector = collector.lock_owned().await;
+                // The links belong to the main runtime, not to the admin thread's. The task outlives a cancelled
+                // request, which could otherwise bypass the cache.
+                runtime.spawn(async move { collector.overview().await }).await.map_err(|error| error.to_string())
+            })
         }),
     }
 }

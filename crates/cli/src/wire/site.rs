@@ -89,7 +89,7 @@ impl Site {
         let record = timeout(siblings::PROBE_TIMEOUT, hub_role::read_record(&cluster)).await;
         let record = record.ok().and_then(Result::ok).flatten();
         let tenure = Tenure::default();
-        let home = tenure.guard(home);
+        let home = tenure.guard_for_clients(home);
         let hub =
             Arc::new(Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?);
         hub.set_elected(false);

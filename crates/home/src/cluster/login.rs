@@ -31,8 +31,8 @@ impl fmt::Debug for Credentials {
 
 pub(crate) struct Login {
     pub(super) credentials: Credentials,
-    /// Locked during a login, so that concurrent calls share it.
-    token: Mutex<Option<AsciiMetadataValue>>,
+    /// The token and its generation. Locked during a login, so that concurrent calls share it.
+    token: Mutex<Option<(AsciiMetadataValue, u64)>>,
     is_stale: AtomicBool,
 }
 
@@ -61,15 +61,20 @@ impl Login {
 
     /// Adds the token to `metadata`, and logs in through `unary` if necessary. Adds nothing if authentication
     /// is disabled.
+    ///
+    /// A token is used for one [`generation`](crate::Home::generation). A rebuilt cluster does not reject an older
+    /// one, but blocks until it reaches the raft index in that token.
     pub(crate) async fn add_to(
         &self,
         metadata: &mut MetadataMap,
+        generation: impl Fn() -> u64,
         unary: impl AsyncFnOnce(Call) -> Result<Reply, CallError>,
     ) -> Result<(), CallError> {
         let mut token = self.token.lock().await;
         if self.is_stale.swap(false, Ordering::AcqRel) {
             *token = None;
         }
+        token.take_if(|(_, issued_in)| *issued_in != generation());
         if token.is_none() {
             let Credentials {
                 user: name,
@@ -90,9 +95,9 @@ impl Login {
                     Outcome::Rejected,
                 )
             };
-            *token = Some(response.token.parse().map_err(invalid)?);
+            *token = Some((response.token.parse().map_err(invalid)?, generation()));
         }
-        if let Some(token) = &*token {
+        if let Some((token, _)) = &*token {
             metadata.insert("token", token.clone());
         }
         Ok(())

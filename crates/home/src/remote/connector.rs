@@ -59,6 +59,7 @@ impl Connector {
         }
         backoff.reset();
         let _open = OpenConnection::opened();
+        self.pool.start_generation_if_disconnected();
         let _registration = self.endpoint.register(self.index, connection);
         self.pool.notify_connected();
         let mut missed = 0;

@@ -28,6 +28,7 @@ pub(super) struct Pool {
     for_streams: AtomicUsize,
     /// Counts connections that became usable.
     connected: watch::Sender<u64>,
+    generation: AtomicU64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,11 +52,24 @@ impl Pool {
             round: AtomicUsize::new(0),
             for_streams: AtomicUsize::new(0),
             connected: watch::Sender::new(0),
+            generation: AtomicU64::new(0),
         }
     }
 
     pub(super) fn endpoints(&self) -> &[Arc<Endpoint>] {
         &self.endpoints
+    }
+
+    /// See [`Home::generation`](crate::Home::generation).
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::SeqCst)
+    }
+
+    /// Must be called before a connection is registered.
+    pub(super) fn start_generation_if_disconnected(&self) {
+        if self.endpoints.iter().all(|endpoint| endpoint.connection().is_none()) {
+            self.generation.fetch_add(1, Ordering::SeqCst);
+        }
     }
 
     /// Wakes the calls that wait for a connection.

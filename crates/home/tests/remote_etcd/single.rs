@@ -1,6 +1,6 @@
 //! Calls, snapshots, the log and authentication against a single member.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fs, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -16,7 +16,7 @@ use meridian_runtime::TaskGroup;
 use prost::Message;
 use tokio::time::timeout;
 
-use meridian_testkit::{Etcd, Release};
+use meridian_testkit::{Etcd, EtcdConfig, Release, wait::eventually};
 
 use super::etcd::{TIMEOUT, TestHome, put, start};
 
@@ -428,4 +428,32 @@ async fn idle_live_readers_do_not_block_calls() {
         check_idle_readers(&home, first, &value).await;
         home.stop().await;
     }
+}
+
+#[tokio::test]
+async fn login_is_repeated_after_the_cluster_was_replaced() {
+    let config = EtcdConfig::new(Release::newest().unwrap(), 1).flag("--bcrypt-cost=4");
+    let mut etcd = Etcd::start(&config).await.unwrap();
+    let enable_auth = |etcd: &Etcd| {
+        for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
+            etcd.etcdctl(&Vec::from_iter(command.split(' '))).unwrap();
+        }
+    };
+    // The first token gets a raft index that the new cluster does not reach.
+    let home = TestHome::of(&etcd).await;
+    for _ in 0..50 {
+        home.put("k", "v").await.unwrap();
+    }
+    enable_auth(&etcd);
+    let credentials = Credentials { user: "root".to_owned(), password: "secret".to_owned() };
+    let cluster = Cluster::new(home.home.clone(), Some(credentials));
+    cluster.get(b"k").await.unwrap();
+    etcd.kill(0);
+    fs::remove_dir_all(etcd.data_dir(0)).unwrap();
+    etcd.restart(0).unwrap();
+    etcd.wait_healthy(0).await.unwrap();
+    enable_auth(&etcd);
+    let read = eventually(TIMEOUT, "a read ends", || timeout(Duration::from_secs(2), cluster.get(b"k")));
+    assert!(read.await.unwrap().unwrap().1.is_none());
+    home.stop().await;
 }

@@ -175,15 +175,20 @@ impl Siblings {
         if self.own.lock().is_unlisted {
             problems.push("this hub's [move.sites] does not list both it and the site's other hubs. List all hubs at every site, or stop this hub".to_owned());
         }
+        if let Some(down) = self.unresponsive() {
+            problems.push(format!("a hub of this site does not respond at {}. Start it, or remove it from [move.sites]", down.join(", ")));
+        }
+        problems
+    }
+
+    /// The configured addresses that do not respond, if another hub's is among them.
+    pub(super) fn unresponsive(&self) -> Option<Vec<String>> {
         let addresses = self.addresses.borrow();
         let is_down = |address: &&String| matches!(addresses.get(*address), Some(Address::Unreachable | Address::Other(_, None)));
         let down: Vec<_> = self.configured.iter().filter(is_down).cloned().collect();
         // Behind NAT, a hub may be unable to reach its own address.
         let has_own = addresses.values().any(|found| matches!(found, Address::Own));
-        if down.len() > usize::from(!has_own) {
-            problems.push(format!("a hub of this site does not respond at {}. Start it, or remove it from [move.sites]", down.join(", ")));
-        }
-        problems
+        (down.len() > usize::from(!has_own)).then_some(down)
     }
 
     fn serve(self: Arc<Self>, request: &str) -> BoxStream<'static, String> {

@@ -12,15 +12,23 @@ use meridian_mirror::{
 };
 use meridian_revlog::topology::Role;
 use meridian_runtime::TaskGroup;
-use tokio::sync::OwnedMutexGuard;
+use tokio::{sync::OwnedMutexGuard, time::sleep_until};
 
-use super::{Site, log::HomeLocation};
+use super::{Site, log::HomeLocation, siblings::Siblings};
 
 /// An unlisted hub gives a listed one this long to restart.
 const UNLISTED_DELAY: Duration = Duration::from_secs(30);
 
 /// How long a hub that steps down waits for its writes, and for its driver. Clients wait meanwhile.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// After this long without a response from etcd, the elected hub believes another hub that claims to be elected.
+const REPLACED_AFTER: Duration = Duration::from_millis(1500);
+
+/// The same if another hub does not respond, and so may be elected. Longer than a leader election in etcd.
+const ISOLATED_AFTER: Duration = Duration::from_secs(5);
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 const FULL: &str = "this site's etcd is full and cannot elect a hub, so this hub serves unelected. Compact and defragment etcd, then run `etcdctl alarm disarm`";
 
@@ -56,6 +64,7 @@ impl Supervisor {
     /// Takes part in the election until the site's election tasks stop, then resigns.
     pub(super) async fn run(mut self) {
         let stop = self.site.election_tasks.token();
+        let mut last_read = Instant::now();
         loop {
             let (siblings, instance) = (&self.site.siblings, self.site.hub.instance());
             let (listed, is_unlisted) = (siblings.listed_instances(), siblings.own.lock().is_unlisted);
@@ -64,9 +73,20 @@ impl Supervisor {
             }
             let delay = if is_unlisted { UNLISTED_DELAY } else { Duration::ZERO };
             let is_fallback = listed.iter().all(|other| *other > instance);
-            let Some(result) = stop.run_until_cancelled(self.election.step(Candidacy { delay, is_fallback })).await else {
-                break;
+            let cut_off = wait_until_cut_off(self.site.siblings.clone(), self.driver.as_ref().map(|_| last_read));
+            let result = tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                () = cut_off => {
+                    tracing::warn!("this hub cannot confirm its election, and leaves the site to its other hubs");
+                    self.resign().await;
+                    continue;
+                }
+                result = self.election.step(Candidacy { delay, is_fallback }) => result,
             };
+            if result.is_ok() {
+                last_read = Instant::now();
+            }
             let role = self.election.role();
             self.set_problem(match &result {
                 Err(error) if self.driver.is_none() => Some(format!("a request to this site's etcd failed: {error}")),
@@ -161,5 +181,18 @@ impl Supervisor {
         site.set_location(HomeLocation::Elsewhere);
         // Last, because nothing is checked outside of a tenure.
         site.tenure.end();
+    }
+}
+
+/// A hub that cannot reach etcd never reads that it was replaced, and would keep all nodes from its successor.
+/// If etcd is down for all hubs, it stays, so that it still serves snapshots and maintenance calls.
+async fn wait_until_cut_off(siblings: Arc<Siblings>, last_read: Option<Instant>) {
+    let Some(last_read) = last_read else {
+        return std::future::pending().await;
+    };
+    sleep_until((last_read + REPLACED_AFTER).into()).await;
+    let is_isolated = || last_read.elapsed() > ISOLATED_AFTER && siblings.unresponsive().is_some();
+    while siblings.elected().is_none() && !is_isolated() {
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
