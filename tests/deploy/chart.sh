@@ -39,7 +39,7 @@ run eu site --set region=eu --set 'etcd.endpoints={http://etcd.eu.example.org:23
 run ap site --set region=ap --set hub.replicas=0
 wait_ready
 client ap put greeting hello
-in_hub() { nsenter --all --root --target "$(<us-meridian-hub-0.pid)" --setuid 65532 /usr/bin/meridian "$@"; }
+in_hub() { nsenter --all --root --target "$(<us-meridian-hub-0.pid)" --set{uid,gid}=65532 /usr/bin/meridian "$@"; }
 eventually in_hub move switchover --to eu --dry-run
 in_hub move switchover --to eu
 same "$(client us get greeting --print-value-only)" hello

@@ -26,6 +26,7 @@ chmod 755 "$cgroup"
     exec systemd-nspawn --directory=root --boot --register=no --keep-unit --link-journal=no --console=passive
 ) &>nspawn.log &
 nspawn=$!
+disown
 inside() { nsenter --all --target "$(pgrep --parent $nspawn --exact systemd)" env -i PATH=/usr/sbin:/usr/bin "$@"; }
 clean_up() {
     echo 1 >"$cgroup/cgroup.kill"

@@ -243,6 +243,14 @@ mod tests {
         assert!(!dir.path().join("deep/er").join(NEW).exists());
     }
 
+    /// That release rejects unknown fields, so a new one would prevent a rollback.
+    #[test]
+    fn file_of_the_previous_release_is_written_back_unchanged() {
+        let text = include_str!("../../../tests/previous-release/site.json");
+        let contents = parse(Path::new(FILE), text.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&contents).unwrap(), text);
+    }
+
     #[test]
     fn unreadable_file_is_an_error() {
         let dir = TempDir::new().unwrap();
