@@ -189,7 +189,7 @@ impl Run {
                     .stderr(Stdio::null())
                     .spawn()?,
             );
-            self.hold(700).await;
+            self.hold(450).await;
         }
         self.inject(fault).await?;
         if schedule == Schedule::UntilRecovery && fault.kind.is_tolerated() {
