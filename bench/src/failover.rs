@@ -65,7 +65,12 @@ struct Sample {
     cpu_us: f64,
 }
 
-pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
+pub(crate) async fn run(
+    options: &Options,
+    quick: bool,
+    launcher: &Launcher,
+    report: &Report,
+) -> Result<()> {
     ensure!(
         launcher.meridian == meridian_tests::gateway::binary(),
         "this benchmark needs MERIDIAN_BIN instead of --meridian-bin"
@@ -85,17 +90,26 @@ pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, rep
 impl Benchmark<'_> {
     async fn load(&self) -> Result<()> {
         // With "continue", an overloaded standby would turn this into a measurement of asynchronous writes.
-        let synchronous = self.measure_sites("synchronous", &self.deployment("wait").await?.sites).await?;
-        let asynchronous = self.measure_sites(ASYNCHRONOUS, &self.sites(String::new()).await?).await?;
+        let synchronous = self
+            .measure_sites("synchronous", &self.deployment("wait").await?.sites)
+            .await?;
+        let asynchronous = self
+            .measure_sites(ASYNCHRONOUS, &self.sites(String::new()).await?)
+            .await?;
         let (cluster, _wan) = self.launcher.stretched_cluster(self.rtt).await?;
         let servers = [0, 1].map(|n| (cluster.members[n].address, cluster.members[n].process.id()));
         let stretched = self.measure(STRETCHED, servers, async || Ok(())).await?;
 
         for (n, (name, operation, clients, _)) in cases().enumerate() {
-            let systems = [("meridian", &synchronous[n]), (ASYNCHRONOUS, &asynchronous[n]), (STRETCHED, &stretched[n])];
+            let systems = [
+                ("meridian", &synchronous[n]),
+                (ASYNCHRONOUS, &asynchronous[n]),
+                (STRETCHED, &stretched[n]),
+            ];
             let compare = |suffix: &str, unit, value: fn(&Sample) -> f64, goal| {
                 let values = systems.map(|(system, sample)| (system, value(sample)));
-                self.report.compare(format!("{name}{suffix}"), unit, values, goal);
+                self.report
+                    .compare(format!("{name}{suffix}"), unit, values, goal);
             };
             let latency = |sample: &Sample| sample.load.latency_ms.p50;
             let rate = |sample: &Sample| sample.load.per_second;
@@ -104,7 +118,9 @@ impl Benchmark<'_> {
                     let limit = latency(&asynchronous[n]) + milliseconds(self.rtt);
                     compare(", p50", "ms", latency, Goal::AtMost(limit));
                 }
-                (Operation::Put, 64) => compare("", "/s", rate, Goal::AtLeastTimes(0.7, ASYNCHRONOUS)),
+                (Operation::Put, 64) => {
+                    compare("", "/s", rate, Goal::AtLeastTimes(0.7, ASYNCHRONOUS))
+                }
                 (Operation::Put, _) => compare("", "/s", rate, Goal::None),
                 _ => compare(", p50", "ms", latency, Goal::None),
             }
@@ -122,7 +138,11 @@ impl Benchmark<'_> {
             (address(&hub.endpoint())?, hub.machine.id()?),
             (address(&gateway.endpoint())?, gateway.machine.id()?),
         ];
-        let catch_up = async || sites.wait_for_revision(&REGIONS, sites.mark("us").await?).await;
+        let catch_up = async || {
+            sites
+                .wait_for_revision(&REGIONS, sites.mark("us").await?)
+                .await
+        };
         self.measure(system, servers, catch_up).await
     }
 
@@ -144,7 +164,10 @@ impl Benchmark<'_> {
             let cpu = CpuTimer::start([pid])?;
             let load = workload.run(Schedule::For(self.round)).await?;
             self.report.detail(format!("{name}, {system}"), load);
-            samples.push(Sample { load, cpu_us: cpu.micros_per(load.operations)? });
+            samples.push(Sample {
+                load,
+                cpu_us: cpu.micros_per(load.operations)?,
+            });
         }
         Ok(samples)
     }
@@ -162,24 +185,47 @@ impl Benchmark<'_> {
         let totals = Vec::from_iter(ours.iter().map(|parts| parts.iter().sum::<f64>()));
         let systems = [("meridian", &totals), (STRETCHED, &theirs)];
         for (name, values) in [
-            ("median", systems.map(|(system, ms)| (system, median(ms.iter().copied())))),
-            ("worst", systems.map(|(system, ms)| (system, ms.iter().copied().fold(0.0, f64::max)))),
+            (
+                "median",
+                systems.map(|(system, ms)| (system, median(ms.iter().copied()))),
+            ),
+            (
+                "worst",
+                systems.map(|(system, ms)| (system, ms.iter().copied().fold(0.0, f64::max))),
+            ),
         ] {
-            self.report.compare(format!("kill to the first write, {name}"), "ms", values, Goal::AtMost(10_000.0));
+            self.report.compare(
+                format!("kill to the first write, {name}"),
+                "ms",
+                values,
+                Goal::AtMost(10_000.0),
+            );
         }
-        let parts = ["until a standby starts the failover", "until it is the home", "until the write succeeds"];
+        let parts = [
+            "until a standby starts the failover",
+            "until it is the home",
+            "until the write succeeds",
+        ];
         for (n, part) in parts.iter().enumerate() {
             let ms = median(ours.iter().map(|parts| parts[n]));
-            self.report.value(format!("... {part}, median"), "ms", ms, Goal::None);
+            self.report
+                .value(format!("... {part}, median"), "ms", ms, Goal::None);
         }
         Ok(())
     }
 
     /// Kills everything in the home region. Returns the milliseconds of detection, promotion and reconnection.
     async fn kill_home(&self) -> Result<[f64; 3]> {
-        let Deployment { mut sites, mut arbiter, _wan } = self.deployment("continue").await?;
+        let Deployment {
+            mut sites,
+            mut arbiter,
+            _wan,
+        } = self.deployment("continue").await?;
         let client = Client::connect(address(&sites.nodes[2].endpoint())?).await?;
-        Client::connect(address(&sites.site("us").endpoint())?).await?.put("bench/last", "x").await?;
+        Client::connect(address(&sites.site("us").endpoint())?)
+            .await?
+            .put("bench/last", "x")
+            .await?;
         let killed = Instant::now();
         sites.site("us").gate(Gate::Blackhole);
         sites.site_mut("us").machine.kill();
@@ -202,49 +248,86 @@ impl Benchmark<'_> {
         let both = async { tokio::try_join!(first_write(&client, killed), takeover) };
         let result = within(TIMEOUT, "the failover", both).await.flatten();
         let (written, (leading, status)) = result.with_context(|| sites.log_tails())?;
-        ensure!(client.get("bench/last").await?.count == 1, "an acknowledged write was lost");
+        ensure!(
+            client.get("bench/last").await?.count == 1,
+            "an acknowledged write was lost"
+        );
         let steps = &status["moving"]["steps"];
-        self.report.detail(format!("failover in {written:.0} ms"), steps);
-        let last = steps.as_array().and_then(|steps| steps.last()).unwrap_or(&Value::Null);
-        let promotion = last["elapsed_ms"].as_f64().context("the new home reports no failover")?;
+        self.report
+            .detail(format!("failover in {written:.0} ms"), steps);
+        let last = steps
+            .as_array()
+            .and_then(|steps| steps.last())
+            .unwrap_or(&Value::Null);
+        let promotion = last["elapsed_ms"]
+            .as_f64()
+            .context("the new home reports no failover")?;
         let leading = leading.min(written);
         Ok([leading - promotion, promotion, written - leading])
     }
 
     async fn deployment(&self, on_standby_loss: &str) -> Result<Deployment> {
         let (arbiter, mut wan) = self.launcher.stretched_cluster(self.rtt).await?;
-        let proxies = arbiter.addresses().map(|member| DelayProxy::start(member, self.rtt));
+        let proxies = arbiter
+            .addresses()
+            .map(|member| DelayProxy::start(member, self.rtt));
         let proxies = proxies.collect::<Result<Vec<_>, _>>()?;
         let urls = endpoints(proxies.iter().map(DelayProxy::address));
         wan.extend(proxies);
-        let sites = self.sites(format!("durability = 'standby'\non_standby_loss = '{on_standby_loss}'\narbiter.{urls}")).await?;
+        let sites = self
+            .sites(format!(
+                "durability = 'standby'\non_standby_loss = '{on_standby_loss}'\narbiter.{urls}"
+            ))
+            .await?;
         eventually(TIMEOUT, "a standby is in sync", || async {
             let status = sites.site("us").status().await?;
             ensure!(status["failover"]["in_sync"].is_string(), "{status}");
             anyhow::Ok(())
         })
         .await?;
-        Ok(Deployment { sites, arbiter, _wan: wan })
+        Ok(Deployment {
+            sites,
+            arbiter,
+            _wan: wan,
+        })
     }
 
     async fn sites(&self, move_lines: String) -> Result<Sites> {
         let conditions = Conditions::half_of(self.rtt);
-        Sites::start(&SitesPlan { conditions, move_lines, ..SitesPlan::new(1) }).await
+        Sites::start(&SitesPlan {
+            conditions,
+            move_lines,
+            ..SitesPlan::new(1)
+        })
+        .await
     }
 }
 
 /// Returns each load for each index into [`PLACES`].
 fn cases() -> impl Iterator<Item = (String, Operation, usize, usize)> {
     LOADS.into_iter().flat_map(|(name, operation, clients)| {
-        [0, 1].map(|place| (format!("{name}, {clients} in flight, {}", PLACES[place]), operation, clients, place))
+        [0, 1].map(|place| {
+            (
+                format!("{name}, {clients} in flight, {}", PLACES[place]),
+                operation,
+                clients,
+                place,
+            )
+        })
     })
 }
 
 /// Returns the milliseconds until a write succeeds. Attempts overlap, so that no client timeout affects the result.
 async fn first_write(client: &Client, since: Instant) -> Result<f64> {
-    let (mut ticks, mut attempts) = (tokio::time::interval(WRITE_INTERVAL), FuturesUnordered::new());
+    let (mut ticks, mut attempts) = (
+        tokio::time::interval(WRITE_INTERVAL),
+        FuturesUnordered::new(),
+    );
     loop {
-        ensure!(since.elapsed() < TIMEOUT, "no write succeeded within {TIMEOUT:?}");
+        ensure!(
+            since.elapsed() < TIMEOUT,
+            "no write succeeded within {TIMEOUT:?}"
+        );
         tokio::select! {
             _ = ticks.tick() => attempts.push(client.put("bench/first", "x")),
             Some(result) = attempts.next() => if result.is_ok() {

@@ -89,9 +89,11 @@ fn main() -> Result<()> {
         Command::Gateway(_) | Command::Query(_) | Command::Zookeeper(_) | Command::Load(_) => {
             Builder::new_current_thread()
         }
-        Command::Relay(_) | Command::Mirror(_) | Command::Move(_) | Command::Failover(_) | Command::Echo { .. } => {
-            Builder::new_multi_thread()
-        }
+        Command::Relay(_)
+        | Command::Mirror(_)
+        | Command::Move(_)
+        | Command::Failover(_)
+        | Command::Echo { .. } => Builder::new_multi_thread(),
     };
     let runtime = runtime.enable_all().build()?;
     let result = runtime.block_on(async {
@@ -125,7 +127,9 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Zookeeper(options) => {
             zookeeper::run(options, cli.quick, &launcher()?, report).await?
         }
-        Command::Failover(options) => failover::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Failover(options) => {
+            failover::run(options, cli.quick, &launcher()?, report).await?
+        }
         Command::Load(options) => workload::run(options, report).await?,
         Command::Echo {
             listen,

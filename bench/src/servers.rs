@@ -165,7 +165,10 @@ impl Launcher {
     }
 
     /// Starts three members that are `rtt` apart, with etcd's default timeouts. Also returns the WAN between them.
-    pub(crate) async fn stretched_cluster(&self, rtt: Duration) -> Result<(Cluster, Vec<DelayProxy>)> {
+    pub(crate) async fn stretched_cluster(
+        &self,
+        rtt: Duration,
+    ) -> Result<(Cluster, Vec<DelayProxy>)> {
         let (mut layout, listen) = (layout(3, &self.new_dir("cluster")?)?, ports::free::<3>()?);
         let (mut members, mut wan) = (Vec::new(), Vec::new());
         for (member, listen) in layout.iter_mut().zip(listen) {
@@ -175,8 +178,13 @@ impl Launcher {
         }
         for (member, listen) in layout.iter().zip(listen) {
             let mut command = member.command(&self.etcd, &layout);
-            command.arg(format!("--listen-peer-urls=http://{listen}")).arg("--log-level=error");
-            members.push(Server { process: self.spawn("etcd", &mut command)?, address: member.client });
+            command
+                .arg(format!("--listen-peer-urls=http://{listen}"))
+                .arg("--log-level=error");
+            members.push(Server {
+                process: self.spawn("etcd", &mut command)?,
+                address: member.client,
+            });
         }
         Ok((Cluster::wait_for_leader(members).await?, wan))
     }

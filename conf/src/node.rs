@@ -69,7 +69,10 @@ tables! {
 impl Tracing {
     fn check(&self, section: &mut Section<'_>) {
         if self.tls.is_some() && self.endpoint.scheme() == Scheme::Http {
-            section.report("tls", "has no effect without an https endpoint; use https:// or remove it");
+            section.report(
+                "tls",
+                "has no effect without an https endpoint; use https:// or remove it",
+            );
         }
     }
 }

@@ -324,10 +324,20 @@ fn syntax_errors_have_a_line_and_column() {
 /// The files are the previous release's `config check` output for its examples, so they include its defaults.
 #[test]
 fn configurations_of_the_previous_release_are_valid() {
-    let files = Vec::from_iter(fs::read_dir("../tests/previous-release/conf").unwrap().flatten());
+    let files = Vec::from_iter(
+        fs::read_dir("../tests/previous-release/conf")
+            .unwrap()
+            .flatten(),
+    );
     assert!(!files.is_empty());
     for file in files {
-        let result = read(&[], &fs::read_to_string(file.path()).unwrap().replace("\"FILE\"", "FILE"), &[]);
+        let result = read(
+            &[],
+            &fs::read_to_string(file.path())
+                .unwrap()
+                .replace("\"FILE\"", "FILE"),
+            &[],
+        );
         assert_eq!(result.err(), None, "{file:?}");
     }
 }

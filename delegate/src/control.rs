@@ -177,7 +177,10 @@ pub(crate) enum MirrorPosition {
 impl MirrorPosition {
     fn get(&self) -> Option<Position> {
         match self {
-            Self::Plain(revision) => Some(Position { epoch: Epoch::ZERO, revision: revision() }),
+            Self::Plain(revision) => Some(Position {
+                epoch: Epoch::ZERO,
+                revision: revision(),
+            }),
             Self::Site(site) => site.position(),
         }
     }

@@ -16,10 +16,11 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use meridian_home::release::{Durability, ReleasePolicy};
 use meridian_home::{DirectWrite, Home, ReadIndex, VirtualCluster};
 use meridian_keyspace::Revision;
 use meridian_revlog::{
-    Durability, Log, ReleasePolicy,
+    Log,
     topology::{Role, Topology, Trust},
 };
 use meridian_runtime::TaskGroup;
@@ -166,7 +167,9 @@ impl Hub {
             Role::Leading(record) | Role::Paused(record) => Some(record.epoch()),
             Role::Standby(_) | Role::Unknown => None,
         };
-        self.server.release.set_role(home_epoch, matches!(role, Role::Paused(_)));
+        self.server
+            .release
+            .set_role(home_epoch, matches!(role, Role::Paused(_)));
         self.server.admission.set_role(role);
     }
 
@@ -174,7 +177,11 @@ impl Hub {
     /// Call this once, before the hub gets a role.
     pub fn set_standbys(&self, regions: BTreeSet<String>, durability: Durability) {
         self.server.release.configure(regions, durability);
-        task::spawn_permanent(&self.local.tasks, "release", self.server.release.clone().run());
+        task::spawn_permanent(
+            &self.local.tasks,
+            "release",
+            self.server.release.clone().run(),
+        );
         if durability == Durability::Standby {
             self.server.anonymous_index.expect_slow_probes();
             self.server.node_index.expect_slow_probes();
@@ -192,7 +199,10 @@ impl Hub {
     pub async fn heartbeat(&self, region: &str, request: Bytes) -> Option<Bytes> {
         let mut links = self.server.registry.lock().links();
         links.retain(|link| link.peer_is_hub() && link.peer().region == region);
-        let answers: FuturesUnordered<_> = links.into_iter().map(|link| site::heartbeat(link, request.clone())).collect();
+        let answers: FuturesUnordered<_> = links
+            .into_iter()
+            .map(|link| site::heartbeat(link, request.clone()))
+            .collect();
         answers.filter_map(std::future::ready).next().await
     }
 

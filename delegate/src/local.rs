@@ -146,7 +146,8 @@ impl LocalNode {
         match accepted {
             (StreamKind::Log, send, recv) => {
                 let distance = self.distance(&link).label();
-                let Err(reason) = serve_log(&self.server, send, recv, distance, link.peer_identity()).await;
+                let Err(reason) =
+                    serve_log(&self.server, send, recv, distance, link.peer_identity()).await;
                 tracing::debug!(%node, %reason, "subscription ended");
             }
             (StreamKind::Snapshot, send, recv) => {

@@ -64,7 +64,15 @@ meridian_runtime::declare_metrics! {
 pub(crate) fn batch_span(batch: &Batch, source: Option<&dyn Display>) -> Span {
     let name = source.map_or("publish log batch", |_| "receive log batch");
     // The size distinguishes the same revisions of different installations, in most cases.
-    let key = || format!("{} {} {} {}", batch.epoch(), batch.first(), batch.last(), batch.frame().len());
+    let key = || {
+        format!(
+            "{} {} {} {}",
+            batch.epoch(),
+            batch.first(),
+            batch.last(),
+            batch.frame().len()
+        )
+    };
     Span::relayed(name, source, key)
         .with("meridian.first_revision", batch.first())
         .with("meridian.revision", batch.last())

@@ -141,7 +141,10 @@ impl Node {
     }
 
     fn relay_log(&self, accepts_unreleased: bool) -> RelayLog {
-        let origin = NodeOrigin { node: self.state.clone(), accepts_unreleased };
+        let origin = NodeOrigin {
+            node: self.state.clone(),
+            accepts_unreleased,
+        };
         RelayLog::new(self.state.local.relay().clone(), Arc::new(origin))
     }
 
@@ -170,7 +173,11 @@ impl Node {
 
     /// Reports the last revision that this process's mirror has applied, for the hub's status.
     pub fn set_mirror(&self, revision: Arc<dyn Fn() -> Revision + Send + Sync>) {
-        let _ = self.state.components.mirror.set(MirrorPosition::Plain(revision));
+        let _ = self
+            .state
+            .components
+            .mirror
+            .set(MirrorPosition::Plain(revision));
     }
 
     /// Like [`Node::set_mirror`], for a standby that can become the home. A switchover relies on this position.
@@ -238,7 +245,10 @@ impl Node {
     /// Fetches the status of the hub at `address` over a temporary link, whatever the hub's role.
     pub async fn hub_status(&self, address: &str) -> Option<NodeDocument> {
         let dial = self.state.local.endpoint.connect_hub(address);
-        let link = tokio::time::timeout(STATUS_DIAL_TIMEOUT, dial).await.ok()?.ok()?;
+        let link = tokio::time::timeout(STATUS_DIAL_TIMEOUT, dial)
+            .await
+            .ok()?
+            .ok()?;
         let document = fetch_status(link.clone()).await;
         link.close("status received");
         Some(document)

@@ -65,7 +65,11 @@ impl PeerClient {
     /// Connects once to the hub at `address`. Returns its name and the status of its nodes, which is empty if
     /// the hub accepts the link but not the request.
     pub async fn probe(&self, address: &str) -> Result<(NodeName, Vec<NodeDocument>), String> {
-        let link = self.endpoint.connect_hub(address).await.map_err(|error| error.to_string())?;
+        let link = self
+            .endpoint
+            .connect_hub(address)
+            .await
+            .map_err(|error| error.to_string())?;
         let nodes = StreamError::within(CONNECT_TIMEOUT, fetch_documents(&link)).await;
         // The rejection of our certificate arrives after the handshake.
         if link.is_closed() {
@@ -89,10 +93,13 @@ impl PeerClient {
         loop {
             let mut error = "timed out".to_owned();
             let link = timeout(CONNECT_TIMEOUT, self.connect(&mut error)).await;
-            let link = link.map_err(|_| SpoolError::Interrupted(format!("no hub can be reached: {error}")))?;
+            let link = link
+                .map_err(|_| SpoolError::Interrupted(format!("no hub can be reached: {error}")))?;
             attempts += 1;
             match SpoolDownload::start(link, resume, credentials).await {
-                Err(SpoolError::Rejected(reason)) if reason == NOT_LEADING && attempts < self.hubs.len() => {
+                Err(SpoolError::Rejected(reason))
+                    if reason == NOT_LEADING && attempts < self.hubs.len() =>
+                {
                     let mut current = self.link.lock().await;
                     *current = (current.0 + 1, None);
                 }

@@ -52,12 +52,19 @@ pub(crate) struct RelayLog {
 
 impl RelayLog {
     pub(crate) fn new(relay: Arc<Relay>, origin: Arc<dyn LogOrigin>) -> Self {
-        Self { relay, origin, reads_unreleased: false }
+        Self {
+            relay,
+            origin,
+            reads_unreleased: false,
+        }
     }
 
     /// Also delivers the revisions that clients may not see yet.
     pub(crate) fn with_unreleased(self) -> Self {
-        Self { reads_unreleased: true, ..self }
+        Self {
+            reads_unreleased: true,
+            ..self
+        }
     }
 }
 
@@ -157,7 +164,9 @@ impl Reader {
                 },
             };
             self.pending = commits;
-            let delivered = self.pending.partition_point(|commit| commit.revision < self.next_revision);
+            let delivered = self
+                .pending
+                .partition_point(|commit| commit.revision < self.next_revision);
             self.pending.drain(..delivered);
         }
     }
@@ -268,7 +277,9 @@ impl Reader {
                 self.pending.clear();
                 self.source = Source::Unpositioned;
             }
-            count = self.pending.partition_point(|commit| commit.revision <= released);
+            count = self
+                .pending
+                .partition_point(|commit| commit.revision <= released);
         }
         // The consumer checks for gaps.
         self.next_revision = self.pending[..count].last()?.revision.next();

@@ -142,7 +142,9 @@ impl Relay {
     /// Lets clients see the log up to `position`, if that is in the log's epoch.
     pub(crate) fn release(&self, position: Position) {
         let mut state = self.state.lock();
-        let Some(at) = state.window.at().filter(|at| at.epoch == position.epoch) else { return };
+        let Some(at) = state.window.at().filter(|at| at.epoch == position.epoch) else {
+            return;
+        };
         // Subscribers get whole batches, and would appear to lag if a part of one were announced.
         let revision = state.cache.round_down(position.revision.min(at.revision));
         if state.released.is_some_and(|released| released < revision) {
@@ -165,12 +167,19 @@ impl Relay {
     pub(crate) fn released_at(&self) -> Option<Position> {
         let state = self.state.lock();
         let at = state.window.at()?;
-        Some(Position { revision: state.released.unwrap_or(at.revision), ..at })
+        Some(Position {
+            revision: state.released.unwrap_or(at.revision),
+            ..at
+        })
     }
 
     pub(crate) fn send_unreleased_to<'a>(&self, regions: impl Iterator<Item = &'a String> + Clone) {
         let mut state = self.state.lock();
-        if state.unreleased_to.as_ref().is_none_or(|current| regions.clone().ne(current)) {
+        if state
+            .unreleased_to
+            .as_ref()
+            .is_none_or(|current| regions.clone().ne(current))
+        {
             state.unreleased_to = Some(regions.cloned().collect());
             drop(state);
             self.wake();
@@ -178,7 +187,11 @@ impl Relay {
     }
 
     pub(crate) fn sends_unreleased_to(&self, region: &String) -> bool {
-        self.state.lock().unreleased_to.as_ref().is_none_or(|regions| regions.contains(region))
+        self.state
+            .lock()
+            .unreleased_to
+            .as_ref()
+            .is_none_or(|regions| regions.contains(region))
     }
 
     /// Empties the window and continues after `position`.
@@ -487,7 +500,9 @@ impl CommitCache {
 
     /// If `revision` splits a cached batch, returns the revision before that batch.
     fn round_down(&self, revision: Revision) -> Revision {
-        let next = self.entries.partition_point(|(commits, _)| commits[commits.len() - 1].revision <= revision);
+        let next = self
+            .entries
+            .partition_point(|(commits, _)| commits[commits.len() - 1].revision <= revision);
         match self.entries.get(next) {
             Some((commits, _)) => revision.min(commits[0].revision.previous()),
             None => revision,

@@ -31,22 +31,49 @@ pub trait SiteService: Send + Sync + 'static {
 }
 
 pub(crate) async fn heartbeat(link: Link, request: Bytes) -> Option<Bytes> {
-    send(&link, SiteRequest { heartbeat: Some(request), lease: None }).await
+    send(
+        &link,
+        SiteRequest {
+            heartbeat: Some(request),
+            lease: None,
+        },
+    )
+    .await
 }
 
 pub(crate) async fn store_lease(link: &Link, change: LeaseChange, at: Position) -> bool {
-    let lease = LeaseUpdate { id: change.id.get(), ttl: change.ttl, at: Some(at.into()) };
-    send(link, SiteRequest { heartbeat: None, lease: Some(lease) }).await.is_some()
+    let lease = LeaseUpdate {
+        id: change.id.get(),
+        ttl: change.ttl,
+        at: Some(at.into()),
+    };
+    send(
+        link,
+        SiteRequest {
+            heartbeat: None,
+            lease: Some(lease),
+        },
+    )
+    .await
+    .is_some()
 }
 
 async fn send(link: &Link, request: SiteRequest) -> Option<Bytes> {
-    let (reply, mut recv): (SiteReply, _) = link.request(StreamKind::Site, &request, TIMEOUT).await.ok()?;
+    let (reply, mut recv): (SiteReply, _) = link
+        .request(StreamKind::Site, &request, TIMEOUT)
+        .await
+        .ok()?;
     recv.consume_end();
     reply.answer
 }
 
 /// Serves one request, if the peer has a hub certificate.
-pub(crate) async fn serve(site: &dyn SiteService, link: &Link, mut send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
+pub(crate) async fn serve(
+    site: &dyn SiteService,
+    link: &Link,
+    mut send: SendStream,
+    mut recv: RecvStream,
+) -> Result<(), StreamError> {
     if !link.peer_is_hub() {
         return Ok(());
     }
@@ -55,8 +82,15 @@ pub(crate) async fn serve(site: &dyn SiteService, link: &Link, mut send: SendStr
     let answer = match (request.heartbeat, request.lease) {
         (Some(heartbeat), _) => site.answer_heartbeat(&link.peer().region, &heartbeat),
         (None, Some(LeaseUpdate { id, ttl, at })) => {
-            let change = LeaseChange { id: LeaseId::new(id), ttl };
-            let stored = timeout(TIMEOUT, site.store_lease(change, at.unwrap_or_default().into())).await;
+            let change = LeaseChange {
+                id: LeaseId::new(id),
+                ttl,
+            };
+            let stored = timeout(
+                TIMEOUT,
+                site.store_lease(change, at.unwrap_or_default().into()),
+            )
+            .await;
             (stored == Ok(true)).then(Bytes::new)
         }
         (None, None) => None,

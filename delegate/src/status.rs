@@ -157,7 +157,12 @@ pub(crate) async fn send_documents(
     mut send: SendStream,
     all: Vec<NodeDocument>,
 ) -> Result<(), StreamError> {
-    for NodeDocument { node, is_hub, document } in all {
+    for NodeDocument {
+        node,
+        is_hub,
+        document,
+    } in all
+    {
         let message = WireDocument {
             node: Some(node),
             is_hub,

@@ -110,7 +110,8 @@ impl LinkTracker {
                 bytes_sent: stats.udp_tx.bytes,
                 bytes_received: stats.udp_rx.bytes,
                 lost_packets: stats.path.lost_packets,
-                mtu: (stats.path.sent_plpmtud_probes >= MTU_PROBES_MIN).then_some(stats.path.current_mtu),
+                mtu: (stats.path.sent_plpmtud_probes >= MTU_PROBES_MIN)
+                    .then_some(stats.path.current_mtu),
             }
         };
         let open = self.0.lock().open.clone();

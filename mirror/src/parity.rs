@@ -83,7 +83,10 @@ async fn session(context: &Context) -> Result<Infallible, Stop> {
     }
     tracker.set_standby_id(state.cluster_id);
     context.leases.admit();
-    let record = state.topology.as_ref().and_then(|record| source.trust.read_key(record));
+    let record = state
+        .topology
+        .as_ref()
+        .and_then(|record| source.trust.read_key(record));
     let epoch = record.map(|record| record.epoch()).unwrap_or_default();
     tracker.set_standby_position(Some(epoch), state.revision, state.revision);
     let tasks = context.tasks.child("session");

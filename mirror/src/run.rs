@@ -74,7 +74,11 @@ impl LeaseWriter {
     pub(crate) async fn store(&self, change: LeaseChange, at: Position) -> bool {
         let storing = async {
             if change.ttl.is_none() {
-                let _ = self.tracker.position().wait_for(|applied| *applied >= at.revision).await;
+                let _ = self
+                    .tracker
+                    .position()
+                    .wait_for(|applied| *applied >= at.revision)
+                    .await;
             }
             self.tracker.stored().epoch == at.epoch && self.leases.store(change).await.is_ok()
         };
@@ -179,7 +183,11 @@ impl Mirror {
     }
 
     pub(crate) fn lease_writer(&self) -> LeaseWriter {
-        LeaseWriter { tracker: self.tracker.clone(), leases: self.leases.clone(), drain: self.drain.clone() }
+        LeaseWriter {
+            tracker: self.tracker.clone(),
+            leases: self.leases.clone(),
+            drain: self.drain.clone(),
+        }
     }
 
     /// Returns the shared status.

@@ -32,7 +32,10 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_home::{cluster::Cluster, durability::LeaseChange};
 use meridian_keyspace::Revision;
-use meridian_revlog::{Position, topology::{Role, Topology}};
+use meridian_revlog::{
+    Position,
+    topology::{Role, Topology},
+};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -141,7 +144,13 @@ impl SiteHandle {
         let policy_hub = hub.clone();
         let apply_policy = move |policy| policy_hub.set_release_policy(policy);
         let cx = Arc::new(Context {
-            arbiter: arbiter::ArbiterClient::new(config.failover, arbiter, &config.region, config.sites.keys(), apply_policy),
+            arbiter: arbiter::ArbiterClient::new(
+                config.failover,
+                arbiter,
+                &config.region,
+                config.sites.keys(),
+                apply_policy,
+            ),
             failover_problem: Mutex::default(),
             tasks: tasks.child("site"),
             lockout: lockout::Lockout::new(config.lockout.then(|| local.cluster.clone())),
@@ -214,7 +223,9 @@ impl SiteHandle {
                 cx.hub.announce_pause(pause);
             } else if cx.config.failover.home_lease.is_some() {
                 report.report_claim("waiting for the arbiter, and for the home's lease to expire");
-                if let Err(Refused { reason, fix }) = automatic::claim(&cx, &mut report, arbiter::Claim::Operator(epoch)).await {
+                if let Err(Refused { reason, fix }) =
+                    automatic::claim(&cx, &mut report, arbiter::Claim::Operator(epoch)).await
+                {
                     return report.fail(reason, fix);
                 }
             }
@@ -227,7 +238,10 @@ impl SiteHandle {
     /// Answers a heartbeat from a hub of `region`. `None` declines it.
     pub fn answer_heartbeat(&self, region: &str, request: &[u8]) -> Option<Bytes> {
         self.cx.config.sites.get(region)?;
-        self.cx.arbiter.answer_heartbeat(request).filter(|_| self.cx.hub.is_elected())
+        self.cx
+            .arbiter
+            .answer_heartbeat(request)
+            .filter(|_| self.cx.hub.is_elected())
     }
 
     /// Opens the list of revisions that exist only in this site's cluster.
@@ -242,13 +256,18 @@ impl SiteHandle {
 
     /// Like [`SiteHandle::position`], with the epoch of the cluster's topology record.
     pub fn stored(&self) -> Position {
-        self.cx.tracker().map(|tracker| tracker.stored()).unwrap_or_default()
+        self.cx
+            .tracker()
+            .map(|tracker| tracker.stored())
+            .unwrap_or_default()
     }
 
     /// Repeats a lease change that the home had made by `at`. Returns whether the cluster has committed it.
     /// The caller sets the timeout.
     pub async fn store_lease(&self, change: LeaseChange, at: Position) -> bool {
-        let Some(leases) = self.cx.mirror.lock().leases.clone() else { return false };
+        let Some(leases) = self.cx.mirror.lock().leases.clone() else {
+            return false;
+        };
         leases.store(change, at).await
     }
 

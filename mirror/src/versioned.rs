@@ -16,7 +16,9 @@ pub(crate) fn encode(contents: &impl Serialize) -> Result<String, Error> {
 pub(crate) fn decode<T: DeserializeOwned>(reader: impl std::io::Read) -> Result<T, Error> {
     let document: Value = serde_json::from_reader(reader)?;
     match document.get("v") {
-        Some(version) if *version != VERSION => Err(Error::custom(format!("unsupported version {version}"))),
+        Some(version) if *version != VERSION => {
+            Err(Error::custom(format!("unsupported version {version}")))
+        }
         _ => serde_json::from_value(document),
     }
 }

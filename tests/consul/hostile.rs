@@ -248,8 +248,12 @@ async fn flapping_checks_are_throttled_and_end_with_their_last_status() -> Resul
                 eventually(TIMEOUT * 2, status, || consul.expect_status("web", status)).await?;
             }
             let metrics = plain_http::get(gateway.gateway.admin, "/metrics").await?;
-            let is_counted = |line: &str| line.contains("check_writes_deferred_total{") && !line.ends_with(" 0");
-            if String::from_utf8_lossy(&metrics.body).lines().any(is_counted) {
+            let is_counted =
+                |line: &str| line.contains("check_writes_deferred_total{") && !line.ends_with(" 0");
+            if String::from_utf8_lossy(&metrics.body)
+                .lines()
+                .any(is_counted)
+            {
                 break;
             }
         }

@@ -418,12 +418,22 @@ async fn durability_header_is_rejected_without_a_standby() -> Result<()> {
     let consul = (gateway.consul.address, Method::PUT, "/v1/kv/k");
     let etcd = (gateway.gateway.client, Method::POST, "/v3/kv/put");
     for (address, method, path) in [consul, etcd] {
-        for (value, error) in [("standby", "no standby site"), ("sync", "home or standby"), ("home", "")] {
-            let mut request = plain_http::request(address, method.clone(), path, r#"{"key": "aw=="}"#.into())?;
-            request.headers_mut().insert("meridian-durability", HeaderValue::from_static(value));
+        for (value, error) in [
+            ("standby", "no standby site"),
+            ("sync", "home or standby"),
+            ("home", ""),
+        ] {
+            let mut request =
+                plain_http::request(address, method.clone(), path, r#"{"key": "aw=="}"#.into())?;
+            request
+                .headers_mut()
+                .insert("meridian-durability", HeaderValue::from_static(value));
             let response = plain_http::call(address, request).await?;
             let body = String::from_utf8_lossy(&response.body);
-            ensure!(response.status.is_success() == error.is_empty() && body.contains(error), "{path}, {value}: {body}");
+            ensure!(
+                response.status.is_success() == error.is_empty() && body.contains(error),
+                "{path}, {value}: {body}"
+            );
         }
     }
     Ok(())

@@ -237,13 +237,28 @@ async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
         let report: Value = serde_json::from_str(&text)?;
         let findings = report["findings"].as_array().context("no findings")?;
         for [check, level, part] in expected {
-            let is_match = |found: &Value| found["check"] == *check && found["level"] == *level && found.to_string().contains(part);
-            ensure!(findings.iter().any(is_match), "no {check} {level} with {part:?}: {text}");
+            let is_match = |found: &Value| {
+                found["check"] == *check
+                    && found["level"] == *level
+                    && found.to_string().contains(part)
+            };
+            ensure!(
+                findings.iter().any(is_match),
+                "no {check} {level} with {part:?}: {text}"
+            );
         }
         ensure!(code == Some(exit), "exit code {code:?}: {text}");
         anyhow::Ok(())
     };
-    let healthy = ["certificates", "clocks", "disk", "mtu", "versions", "health"].map(|check| [check, "ok", "us/hub-0"]);
+    let healthy = [
+        "certificates",
+        "clocks",
+        "disk",
+        "mtu",
+        "versions",
+        "health",
+    ]
+    .map(|check| [check, "ok", "us/hub-0"]);
     eventually(TIMEOUT, "no errors", || async { doctor(&[], 0, &healthy) }).await?;
 
     sites.site_mut("eu").machine.kill();
@@ -259,5 +274,8 @@ async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
         ["configuration", "warning", "move.arbiter"],
         ["certificates", "ok", "us/hub-0"],
     ];
-    eventually(TIMEOUT, "all faults are found", || async { doctor(&env, 1, &faults) }).await
+    eventually(TIMEOUT, "all faults are found", || async {
+        doctor(&env, 1, &faults)
+    })
+    .await
 }

@@ -163,7 +163,9 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
         );
         ensure!(machine.log().contains("topology record ignored"));
         let metrics = plain_http::get(machine.admin, "/metrics").await?.body;
-        let is_counted = |line: &str| line.starts_with("meridian_topology_rejected_total{") && !line.ends_with(" 0");
+        let is_counted = |line: &str| {
+            line.starts_with("meridian_topology_rejected_total{") && !line.ends_with(" 0")
+        };
         ensure!(str::from_utf8(&metrics)?.lines().any(is_counted));
     }
     switch(&sites, "us", "eu").await?;

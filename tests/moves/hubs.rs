@@ -29,17 +29,27 @@ use crate::{
 
 /// Waits until both hubs are ready and agree on the elected one, and makes `site` refer to that one.
 async fn select_elected(site: &mut Site) -> Result<()> {
-    let is_selected = eventually(STAGE_TIMEOUT, "the hubs agree on the elected one", || async {
-        let mut elections = Vec::new();
-        for hub in site.machines() {
-            let status = hub.status().await?;
-            ensure!(status["ready"] == true && status["election"]["hubs"][1].is_string(), "{status}");
-            elections.push(status["election"].clone());
-        }
-        let (own, other) = (&elections[0], &elections[1]);
-        ensure!(own["role"] != other["role"] && own["elected"] == other["elected"], "{elections:?}");
-        anyhow::Ok(own["role"] == "elected")
-    });
+    let is_selected = eventually(
+        STAGE_TIMEOUT,
+        "the hubs agree on the elected one",
+        || async {
+            let mut elections = Vec::new();
+            for hub in site.machines() {
+                let status = hub.status().await?;
+                ensure!(
+                    status["ready"] == true && status["election"]["hubs"][1].is_string(),
+                    "{status}"
+                );
+                elections.push(status["election"].clone());
+            }
+            let (own, other) = (&elections[0], &elections[1]);
+            ensure!(
+                own["role"] != other["role"] && own["elected"] == other["elected"],
+                "{elections:?}"
+            );
+            anyhow::Ok(own["role"] == "elected")
+        },
+    );
     if !is_selected.await.with_context(|| site.machine.log_tail())? {
         site.swap_hubs();
     }
@@ -54,18 +64,29 @@ async fn start_writers(sites: &mut Sites, name: &str) -> Result<Vec<Writer>> {
     home.swap_hubs();
     let urls = remote.into_iter().chain([home.endpoint()]).enumerate();
     home.swap_hubs();
-    let writers: Vec<_> = urls.map(|(n, url)| Writer::start(&format!("{name}-{n}"), &url)).collect();
+    let writers: Vec<_> = urls
+        .map(|(n, url)| Writer::start(&format!("{name}-{n}"), &url))
+        .collect();
     let (start, from) = (Instant::now(), cluster_revision(&home.cluster).await?);
-    sites.wait_for_revision(&["us"], from + 20 * writers.len() as i64).await?;
+    sites
+        .wait_for_revision(&["us"], from + 20 * writers.len() as i64)
+        .await?;
     let written = cluster_revision(&sites.site("us").cluster).await? - from;
-    println!("{name}: {:.0} writes/s before", written as f64 / start.elapsed().as_secs_f64());
+    println!(
+        "{name}: {:.0} writes/s before",
+        written as f64 / start.elapsed().as_secs_f64()
+    );
     Ok(writers)
 }
 
 async fn end_writers(writers: Vec<Writer>, name: &str) -> Result<Vec<WriteReport>> {
     let reports = futures_util::future::try_join_all(writers.into_iter().map(Writer::end)).await?;
     let failed: usize = reports.iter().map(|report| report.refused.len()).sum();
-    let longest = reports.iter().map(|report| report.longest).max().unwrap_or_default();
+    let longest = reports
+        .iter()
+        .map(|report| report.longest)
+        .max()
+        .unwrap_or_default();
     println!("{name}: {failed} writes failed, the longest took {longest:?}");
     Ok(reports)
 }
@@ -80,7 +101,12 @@ async fn restart(hub: &mut NodeProcess) -> Result<()> {
 async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> Result<()> {
     let _permit = permit().await;
     let move_lines = "max_pause = \"15s\"".to_owned();
-    let mut sites = Sites::start(&SitesPlan { two_hubs: &["us", "eu"], move_lines, ..SitesPlan::new(1) }).await?;
+    let mut sites = Sites::start(&SitesPlan {
+        two_hubs: &["us", "eu"],
+        move_lines,
+        ..SitesPlan::new(1)
+    })
+    .await?;
     let from = sites.mark("us").await?;
     let (watchers, mut reports) = (start_watchers(&sites, from), Vec::new());
     let rounds: usize = env_number("MERIDIAN_ROUNDS").unwrap_or(1);
@@ -92,7 +118,10 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
     }
     // An overloaded machine can stall a hub for so long that it counts as crashed.
     if !sites.has_lost_a_hub() {
-        reports.iter().try_for_each(WriteReport::assert_all_acknowledged).with_context(|| sites.log_tails())?;
+        reports
+            .iter()
+            .try_for_each(WriteReport::assert_all_acknowledged)
+            .with_context(|| sites.log_tails())?;
     }
     for name in (0..rounds).map(|round| format!("kill-{round}")) {
         let writers = start_writers(&mut sites, &name).await?;
@@ -109,7 +138,9 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
     select_elected(standby).await?;
     standby.machine.kill();
     standby.swap_hubs();
-    sites.wait_for_revision(&REGIONS, sites.mark("us").await?).await?;
+    sites
+        .wait_for_revision(&REGIONS, sites.mark("us").await?)
+        .await?;
     sites.site_mut("eu").swap_hubs();
     sites.site_mut("eu").machine.launch()?;
 
@@ -120,13 +151,23 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
     sites.site("us").machine.freeze()?;
     let late = tokio::spawn(async move { client.put(request::put("late", "x")).await });
     sites.site_mut("us").swap_hubs();
-    sites.wait_for_revision(&REGIONS, sites.mark("ap").await?).await?;
+    sites
+        .wait_for_revision(&REGIONS, sites.mark("ap").await?)
+        .await?;
     switch_over(&sites, "us", "eu").await?;
     sites.site_mut("us").swap_hubs();
     sites.site("us").machine.thaw()?;
     let is_acknowledged = within(TIMEOUT, "the late write ends", late).await??.is_ok();
-    let found = sites.site("eu").cluster.connect(0)?.range(request::get("late")).await?;
-    ensure!(!is_acknowledged || found.count == 1, "an acknowledged write was lost");
+    let found = sites
+        .site("eu")
+        .cluster
+        .connect(0)?
+        .range(request::get("late"))
+        .await?;
+    ensure!(
+        !is_acknowledged || found.count == 1,
+        "an acknowledged write was lost"
+    );
 
     // Waiting hubs relay commands.
     for region in ["us", "eu"] {
@@ -135,12 +176,17 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
     }
     sites.site("us").run_verify().await?.expect_success()?;
     switch_over(&sites, "eu", "us").await?;
-    eventually(STAGE_TIMEOUT, "both hubs have the same state file", || async {
-        let [one, other] = ["us-state", "us-state-1"].map(|dir| fs::read_to_string(sites.dir().join(dir).join("site.json")));
-        let one = one?;
-        ensure!(one.contains("\"promoted\":3") && one == other?, "{one}");
-        anyhow::Ok(())
-    })
+    eventually(
+        STAGE_TIMEOUT,
+        "both hubs have the same state file",
+        || async {
+            let [one, other] = ["us-state", "us-state-1"]
+                .map(|dir| fs::read_to_string(sites.dir().join(dir).join("site.json")));
+            let one = one?;
+            ensure!(one.contains("\"promoted\":3") && one == other?, "{one}");
+            anyhow::Ok(())
+        },
+    )
     .await?;
     check_history(&sites, "us", from, watchers, &reports).await
 }
@@ -148,11 +194,19 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_leave_an_elected_hub_that_cannot_reach_etcd() -> Result<()> {
     let _permit = permit().await;
-    let mut sites = Sites::start(&SitesPlan { members: 1, two_hubs: &["us"], ..SitesPlan::new(1) }).await?;
+    let mut sites = Sites::start(&SitesPlan {
+        members: 1,
+        two_hubs: &["us"],
+        ..SitesPlan::new(1)
+    })
+    .await?;
     let home = sites.site_mut("us");
     let proxy = Wan::start(home.cluster.address(0)).await?;
     let config = fs::read_to_string(home.machine.file())?;
-    fs::write(home.machine.file(), config.replace(&home.cluster.endpoint(0), &proxy.endpoint()))?;
+    fs::write(
+        home.machine.file(),
+        config.replace(&home.cluster.endpoint(0), &proxy.endpoint()),
+    )?;
     restart(&mut home.machine).await?;
     home.swap_hubs();
     home.machine.kill();
@@ -160,26 +214,42 @@ async fn nodes_leave_an_elected_hub_that_cannot_reach_etcd() -> Result<()> {
     sites.site_mut("us").machine.launch()?;
     select_elected(sites.site_mut("us")).await?;
     drop(proxy);
-    sites.wait_for_revision(&REGIONS, sites.mark("eu").await?).await
+    sites
+        .wait_for_revision(&REGIONS, sites.mark("eu").await?)
+        .await
 }
 
 /// The checks would fail if a hub reported its predecessor's writes as direct writes.
 async fn switch_over(sites: &Sites, from: &str, to: &str) -> Result<()> {
     let home = sites.site(from);
-    eventually(STAGE_TIMEOUT, "the checks pass", || async { home.run_move(&["switchover", "--to", to, "--dry-run"]).await?.expect_success() }).await?;
-    home.run_move(&["switchover", "--to", to]).await?.expect_success()?;
+    eventually(STAGE_TIMEOUT, "the checks pass", || async {
+        home.run_move(&["switchover", "--to", to, "--dry-run"])
+            .await?
+            .expect_success()
+    })
+    .await?;
+    home.run_move(&["switchover", "--to", to])
+        .await?
+        .expect_success()?;
     sites.wait_settled(to).await
 }
 
 async fn election_leases(client: &Client) -> Result<Vec<i64>> {
     let leases = client.lease_leases(LeaseLeasesRequest {}).await?.leases;
-    Ok(leases.iter().map(|lease| lease.id).filter(|id| id.to_be_bytes().starts_with(b"hubs")).collect())
+    Ok(leases
+        .iter()
+        .map(|lease| lease.id)
+        .filter(|id| id.to_be_bytes().starts_with(b"hubs"))
+        .collect())
 }
 
 async fn wait_for_status(hub: &NodeProcess, text: &str) -> Result<()> {
     eventually(STAGE_TIMEOUT, text, || async {
         let status = hub.status().await?;
-        ensure!(status["ready"] == true && status.to_string().contains(text), "{status}");
+        ensure!(
+            status["ready"] == true && status.to_string().contains(text),
+            "{status}"
+        );
         anyhow::Ok(())
     })
     .await
@@ -189,17 +259,40 @@ async fn wait_for_status(hub: &NodeProcess, text: &str) -> Result<()> {
 async fn the_election_survives_hostile_clients_an_unlisted_hub_and_a_full_etcd() -> Result<()> {
     let _permit = permit().await;
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let (direct, gateway) = (sites.site("us").cluster.connect(0)?, sites.nodes[1].connect()?);
-    let id = *election_leases(&direct).await?.first().context("an election lease")?;
+    let (direct, gateway) = (
+        sites.site("us").cluster.connect(0)?,
+        sites.nodes[1].connect()?,
+    );
+    let id = *election_leases(&direct)
+        .await?
+        .first()
+        .context("an election lease")?;
     ensure!(election_leases(&gateway).await?.is_empty());
-    ensure!(!election_leases(&sites.site("eu").cluster.connect(0)?).await?.contains(&id), "it was mirrored");
-    let forged = LeaseGrantRequest { id, ttl: 9_000_000_000 };
+    ensure!(
+        !election_leases(&sites.site("eu").cluster.connect(0)?)
+            .await?
+            .contains(&id),
+        "it was mirrored"
+    );
+    let forged = LeaseGrantRequest {
+        id,
+        ttl: 9_000_000_000,
+    };
     for error in [
         gateway.lease_grant(forged).await.err(),
         gateway.lease_revoke(LeaseRevokeRequest { id }).await.err(),
-        gateway.put(PutRequest { lease: id, ..request::put("attached", "x") }).await.err(),
+        gateway
+            .put(PutRequest {
+                lease: id,
+                ..request::put("attached", "x")
+            })
+            .await
+            .err(),
     ] {
-        ensure!(error.as_ref().map(tonic::Status::code) == Some(Code::PermissionDenied), "{error:?}");
+        ensure!(
+            error.as_ref().map(tonic::Status::code) == Some(Code::PermissionDenied),
+            "{error:?}"
+        );
     }
 
     // While the hub is down, a direct client forges the lease and an unlisted hub gets elected.
@@ -213,19 +306,34 @@ async fn the_election_survives_hostile_clients_an_unlisted_hub_and_a_full_etcd()
     wait_for_status(&unlisted, "does not list").await?;
     drop(unlisted);
 
-    let member_id = direct.status(Default::default()).await?.header.unwrap_or_default().member_id;
-    let alarm = |action: AlarmAction| direct.alarm(AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() });
+    let member_id = direct
+        .status(Default::default())
+        .await?
+        .header
+        .unwrap_or_default()
+        .member_id;
+    let alarm = |action: AlarmAction| {
+        direct.alarm(AlarmRequest {
+            action: action.into(),
+            member_id,
+            alarm: AlarmType::Nospace.into(),
+        })
+    };
     alarm(AlarmAction::Activate).await?;
     restart(&mut sites.site_mut("us").machine).await?;
     wait_for_status(&sites.site("us").machine, "serves unelected").await?;
     alarm(AlarmAction::Deactivate).await?;
-    sites.wait_for_revision(&REGIONS, sites.mark("eu").await?).await?;
+    sites
+        .wait_for_revision(&REGIONS, sites.mark("eu").await?)
+        .await?;
     sites.wait_settled("us").await
 }
 
 /// Starts a hub with the `[move.sites]` of the hub in `us`, but another name and other ports.
 fn start_unlisted_hub(sites: &Sites) -> Result<NodeProcess> {
-    let identity = sites.authority.issue_node(&NodeCertificate::hub("us", "extra"))?;
+    let identity = sites
+        .authority
+        .issue_node(&NodeCertificate::hub("us", "extra"))?;
     let addresses = ports::free::<4>()?;
     let (mut free, mut config) = (addresses.iter(), String::new());
     for line in fs::read_to_string(sites.site("us").machine.file())?.lines() {
@@ -233,7 +341,11 @@ fn start_unlisted_hub(sites: &Sites) -> Result<NodeProcess> {
             Some("listen") => format!("listen = \"{}\"\n", free.next().context("a port")?),
             Some("cert") => format!("cert = {:?}\n", identity.cert),
             Some("key") => format!("key = {:?}\n", identity.key),
-            _ => line.replace("hub-0", "extra").replace("-state", "-extra-state") + "\n",
+            _ => {
+                line.replace("hub-0", "extra")
+                    .replace("-state", "-extra-state")
+                    + "\n"
+            }
         };
     }
     let mut hub = NodeProcess::prepare(("us", "extra"), addresses[3], &config, sites.dir())?;

@@ -72,7 +72,10 @@ impl Writer {
 
 async fn work(name: String, urls: Vec<String>, stop: Arc<AtomicBool>) -> Result<WriteReport> {
     let mut report = WriteReport::default();
-    let mut clients = urls.iter().map(|url| Client::connect(url)).collect::<Result<Vec<_>>>()?;
+    let mut clients = urls
+        .iter()
+        .map(|url| Client::connect(url))
+        .collect::<Result<Vec<_>>>()?;
     let mut pace = tokio::time::interval(WRITE_INTERVAL);
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for n in 0_u64.. {

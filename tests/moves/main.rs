@@ -19,8 +19,8 @@ mod monitoring;
 mod overview;
 mod safety;
 mod switchover;
-mod upgrade;
 mod synchronous;
+mod upgrade;
 mod users;
 
 use std::collections::BTreeMap;
@@ -72,7 +72,10 @@ async fn run_without_faults(
     test: impl AsyncFn(&Sites) -> Result<()>,
 ) -> Result<()> {
     let plan = SitesPlan {
-        move_lines: format!("max_pause = \"15s\"\nlease_hold = \"10m\"\n{}", plan.move_lines),
+        move_lines: format!(
+            "max_pause = \"15s\"\nlease_hold = \"10m\"\n{}",
+            plan.move_lines
+        ),
         ..plan
     };
     for _ in 1..RUNS {

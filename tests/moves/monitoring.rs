@@ -32,13 +32,21 @@ use clients::Frontends;
 /// Returns the value of each series. The quotes around label values are removed.
 async fn scrape(address: SocketAddr) -> Result<BTreeMap<String, f64>> {
     let body = plain_http::get(address, "/metrics").await?.body;
-    let samples = str::from_utf8(&body)?.lines().filter(|line| !line.starts_with('#'));
+    let samples = str::from_utf8(&body)?
+        .lines()
+        .filter(|line| !line.starts_with('#'));
     let samples = samples.filter_map(|line| line.rsplit_once(' '));
-    samples.map(|(series, value)| Ok((series.replace('"', ""), value.parse()?))).collect()
+    samples
+        .map(|(series, value)| Ok((series.replace('"', ""), value.parse()?)))
+        .collect()
 }
 
 /// Waits until a series that contains all words of `pattern` has an expected value.
-async fn expect_series(address: SocketAddr, pattern: &str, is_expected: fn(f64) -> bool) -> Result<()> {
+async fn expect_series(
+    address: SocketAddr,
+    pattern: &str,
+    is_expected: fn(f64) -> bool,
+) -> Result<()> {
     poll(pattern, || async {
         let mut series = scrape(address).await?;
         series.retain(|name, _| pattern.split(' ').all(|word| name.contains(word)));
@@ -48,7 +56,10 @@ async fn expect_series(address: SocketAddr, pattern: &str, is_expected: fn(f64) 
     .await
 }
 
-async fn restart_with(machine: &mut NodeProcess, settings: &[(&'static str, String)]) -> Result<()> {
+async fn restart_with(
+    machine: &mut NodeProcess,
+    settings: &[(&'static str, String)],
+) -> Result<()> {
     machine.kill();
     machine.env.extend_from_slice(settings);
     machine.launch()?;
@@ -68,8 +79,20 @@ impl Region {
         let (home, dir) = (Cluster::single(Release::newest()?).await?, TempDir::new()?);
         let authority = Authority::new(dir.path(), "link-ca")?;
         let hub = Hub::start(&HubPlan::new(home.endpoints()), &authority, dir.path()).await?;
-        let node = |name| Node::launch(&NodePlan::new("eu", name), &[hub.listen], &authority, dir.path());
-        Ok(Self { nodes: [node("gw-0")?, node("gw-1")?], hub, _home: home, _dir: dir })
+        let node = |name| {
+            Node::launch(
+                &NodePlan::new("eu", name),
+                &[hub.listen],
+                &authority,
+                dir.path(),
+            )
+        };
+        Ok(Self {
+            nodes: [node("gw-0")?, node("gw-1")?],
+            hub,
+            _home: home,
+            _dir: dir,
+        })
     }
 }
 
@@ -94,14 +117,20 @@ async fn metrics_show_the_requests_of_each_protocol_and_a_lost_link() -> Result<
         expect_series(port, pattern, |value| value > 0.0).await?;
     }
     let before = scrape(port).await?;
-    region.nodes.iter().for_each(|node| node.gate_wan(Gate::Blackhole));
+    region
+        .nodes
+        .iter()
+        .for_each(|node| node.gate_wan(Gate::Blackhole));
     expect_series(port, "meridian_home_available", |value| value == 0.0).await?;
     expect_series(port, "staleness_seconds", |value| value > 3.0).await?;
     expect_series(port, "KV/Put outcome=canceled", |value| value > 0.0).await?;
     expect_series(port, "meridian_links{ peer_region=us", |value| value == 0.0).await?;
     expect_series(port, "round_trip_seconds peer_region=us", f64::is_nan).await?;
     let after = scrape(port).await?;
-    ensure!(before.keys().all(|series| after.contains_key(series)), "a series disappeared");
+    ensure!(
+        before.keys().all(|series| after.contains_key(series)),
+        "a series disappeared"
+    );
     Ok(())
 }
 
@@ -109,20 +138,31 @@ async fn metrics_show_the_requests_of_each_protocol_and_a_lost_link() -> Result<
 async fn collect(listener: TcpListener, spans: Arc<Mutex<Vec<Value>>>) -> Result<()> {
     let store = |request: http::Request<Incoming>| async {
         let body: Value = serde_json::from_slice(&request.into_body().collect().await?.to_bytes())?;
-        let batch = body["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().context("no spans")?;
+        let batch = body["resourceSpans"][0]["scopeSpans"][0]["spans"]
+            .as_array()
+            .context("no spans")?;
         spans.lock().expect("no panic").extend_from_slice(batch);
         anyhow::Ok(http::Response::new(String::new()))
     };
     loop {
         let stream = TokioIo::new(listener.accept().await?.0);
-        drop(http1::Builder::new().serve_connection(stream, service_fn(store)).await);
+        drop(
+            http1::Builder::new()
+                .serve_connection(stream, service_fn(store))
+                .await,
+        );
     }
 }
 
 /// Returns the names of a span's ancestors and its own, after the id of the first ancestor's parent.
 fn path(span: &Value, all: &[Value]) -> String {
-    let parent = all.iter().find(|other| other["spanId"] == span["parentSpanId"] && other["traceId"] == span["traceId"]);
-    let start = parent.map_or_else(|| span["parentSpanId"].to_string(), |parent| path(parent, all));
+    let parent = all.iter().find(|other| {
+        other["spanId"] == span["parentSpanId"] && other["traceId"] == span["traceId"]
+    });
+    let start = parent.map_or_else(
+        || span["parentSpanId"].to_string(),
+        |parent| path(parent, all),
+    );
     format!("{start} > {}", span["name"]).replace('"', "")
 }
 
@@ -131,8 +171,14 @@ async fn traces_connect_client_gateway_delegate_and_hub() -> Result<()> {
     let _permit = crate::permit().await;
     let (listener, spans) = (TcpListener::bind("127.0.0.1:0").await?, Arc::default());
     let settings = [
-        ("MERIDIAN__TRACING__ENDPOINT", format!("http://{}", listener.local_addr()?)),
-        ("MERIDIAN__TRACING__SAMPLES_PER_MILLION", "1000000".to_owned()),
+        (
+            "MERIDIAN__TRACING__ENDPOINT",
+            format!("http://{}", listener.local_addr()?),
+        ),
+        (
+            "MERIDIAN__TRACING__SAMPLES_PER_MILLION",
+            "1000000".to_owned(),
+        ),
     ];
     let mut collector = JoinSet::new();
     collector.spawn(collect(listener, Arc::clone(&spans)));
@@ -147,14 +193,18 @@ async fn traces_connect_client_gateway_delegate_and_hub() -> Result<()> {
     let client = region.nodes[0].connect()?.with("traceparent", &parent)?;
     poll("all traces are complete", || async {
         client.write("secret", "secret").await?;
-        for (port, method, path) in [(frontends.etcd, http::Method::POST, "/v3/kv/txn"), (frontends.consul, http::Method::PUT, "/v1/kv/secret")] {
+        for (port, method, path) in [
+            (frontends.etcd, http::Method::POST, "/v3/kv/txn"),
+            (frontends.consul, http::Method::PUT, "/v1/kv/secret"),
+        ] {
             let mut request = plain_http::request(port, method, path, "{}".into())?;
             request.headers_mut().insert("traceparent", parent.parse()?);
             plain_http::call(port, request).await?;
         }
         let spans = spans.lock().expect("no panic").clone();
         ensure!(!serde_json::to_string(&spans)?.contains("secret"));
-        let paths = std::collections::BTreeSet::from_iter(spans.iter().map(|span| path(span, &spans)));
+        let paths =
+            std::collections::BTreeSet::from_iter(spans.iter().map(|span| path(span, &spans)));
         for expected in [
             "0000000000000002 > etcdserverpb.KV/Put > call hub > serve call > call etcd",
             "0000000000000002 > etcdserverpb.KV/Put > wait for replica",
@@ -171,6 +221,15 @@ async fn traces_connect_client_gateway_delegate_and_hub() -> Result<()> {
     })
     .await?;
     collector.shutdown().await;
-    expect_series(frontends.etcd, "spans_exported_total outcome=failed", |value| value > 0.0).await?;
-    poll("writes succeed without the collector", || client.write("a", "b")).await.map(drop)
+    expect_series(
+        frontends.etcd,
+        "spans_exported_total outcome=failed",
+        |value| value > 0.0,
+    )
+    .await?;
+    poll("writes succeed without the collector", || {
+        client.write("a", "b")
+    })
+    .await
+    .map(drop)
 }

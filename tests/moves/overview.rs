@@ -16,7 +16,10 @@ async fn expect(node: &NodeProcess, expected: Value) -> Result<()> {
     eventually(STAGE_TIMEOUT, "the overview changes", || async {
         let overview = admin_json(node.admin, "/overview.json").await?;
         for (pointer, value) in expected.as_object().into_iter().flatten() {
-            ensure!(overview.pointer(pointer) == Some(value), "{pointer} is not {value}: {overview}");
+            ensure!(
+                overview.pointer(pointer) == Some(value),
+                "{pointer} is not {value}: {overview}"
+            );
         }
         anyhow::Ok(())
     })
@@ -30,12 +33,23 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
     let gateway = sites.nodes.remove(1);
     let gateway = &gateway.machine;
     let html = String::from_utf8(get(gateway.admin, "/").await?.body.into())?;
-    let files = Vec::from_iter(html.split('"').filter(|part| part.starts_with("page/") || part.starts_with("docs/")));
+    let files = Vec::from_iter(
+        html.split('"')
+            .filter(|part| part.starts_with("page/") || part.starts_with("docs/")),
+    );
     ensure!(files.contains(&"page/page.js"), "{html}");
     for file in files {
-        ensure!(get(gateway.admin, &format!("/{file}")).await?.status == 200, "{file}");
+        ensure!(
+            get(gateway.admin, &format!("/{file}")).await?.status == 200,
+            "{file}"
+        );
     }
-    ensure!(post(sites.site("eu").machine.admin, "/drill", "").await?.status == 401);
+    ensure!(
+        post(sites.site("eu").machine.admin, "/drill", "")
+            .await?
+            .status
+            == 401
+    );
     let healthy = json!({"/home": "us", "/verdict/answer": "manual", "/verdict/level": "ok", "/history/charts/0/series/1/region": "eu"});
     expect(gateway, healthy).await?;
 
@@ -45,8 +59,16 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
 
     sites.site_mut("us").machine.kill();
     let command = "meridian move failover --to ap --accept-loss any --dry-run";
-    expect(gateway, json!({"/verdict/answer": "home-down", "/attention/0/command": command})).await?;
+    expect(
+        gateway,
+        json!({"/verdict/answer": "home-down", "/attention/0/command": command}),
+    )
+    .await?;
 
-    sites.site("ap").run_move(&["failover", "--to", "ap", "--accept-loss", "any"]).await?.expect_success()?;
+    sites
+        .site("ap")
+        .run_move(&["failover", "--to", "ap", "--accept-loss", "any"])
+        .await?
+        .expect_success()?;
     expect(gateway, json!({"/home": "ap", "/verdict/answer": "no", "/moves/0/kind": "failover", "/moves/0/from": "us"})).await
 }

@@ -246,7 +246,8 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_duplicate_hub_exits_and_restarting_the_only_hub_leaves_no_write_in_doubt() -> Result<()> {
+async fn a_duplicate_hub_exits_and_restarting_the_only_hub_leaves_no_write_in_doubt() -> Result<()>
+{
     let _permit = permit().await;
     let plan = SitesPlan {
         conditions: Conditions::half_of(Duration::from_millis(60)),

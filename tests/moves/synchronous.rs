@@ -24,7 +24,11 @@ const DURABILITY: &str = "meridian-durability";
 const HELD: Duration = Duration::from_millis(700);
 
 fn plan(durability: &str, access: Access) -> SitesPlan {
-    SitesPlan { move_lines: format!("durability = {durability:?}"), access, ..SitesPlan::new(1) }
+    SitesPlan {
+        move_lines: format!("durability = {durability:?}"),
+        access,
+        ..SitesPlan::new(1)
+    }
 }
 
 /// With authentication, because the new home must let the mirrors log in before it has released anything.
@@ -40,11 +44,19 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
     let _permit = permit().await;
     let mut sites = Sites::start(&plan("standby", Access::Open)).await?;
     let hubs = sites.sites.iter().map(|site| site.endpoint());
-    let urls: Vec<_> = hubs.chain(sites.nodes.iter().map(|node| node.endpoint())).collect();
+    let urls: Vec<_> = hubs
+        .chain(sites.nodes.iter().map(|node| node.endpoint()))
+        .collect();
     let (key, home) = (format!("{PREFIX}key"), Client::connect(&urls[0])?);
     sites.mark("us").await?;
-    let (lease, stored) = (home.grant(600).await?, home.write(key.clone(), "stored").await?);
-    let watchers: Vec<_> = urls.iter().map(|url| Watcher::start(url, url, PREFIX, stored)).collect();
+    let (lease, stored) = (
+        home.grant(600).await?,
+        home.write(key.clone(), "stored").await?,
+    );
+    let watchers: Vec<_> = urls
+        .iter()
+        .map(|url| Watcher::start(url, url, PREFIX, stored))
+        .collect();
     for watcher in &watchers {
         watcher.wait_for(stored, STAGE_TIMEOUT).await?;
     }
@@ -56,17 +68,31 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
     let (weak, deleted) = (home.with(DURABILITY, "home")?, key.clone());
     let deletion = tokio::spawn(async move { weak.remove(deleted).await });
     sites.wait_for_revision(&["us"], stored + 1).await?;
-    let checks = urls.iter().map(|url| check_hidden(url, &key, lease, stored).map(move |result| result.context(url.clone())));
+    let checks = urls.iter().map(|url| {
+        check_hidden(url, &key, lease, stored).map(move |result| result.context(url.clone()))
+    });
     join_all(checks).await.into_iter().collect::<Result<()>>()?;
-    ensure!(!deletion.is_finished() || deletion.await?.is_err(), "the deletion was acknowledged");
+    ensure!(
+        !deletion.is_finished() || deletion.await?.is_err(),
+        "the deletion was acknowledged"
+    );
 
     // A restarted hub loads its replica from etcd, which has the deletion.
     sites.site_mut("us").machine.kill();
     sites.site_mut("us").machine.launch()?;
-    sites.site("us").wait_for_stage("leading", STAGE_TIMEOUT).await?;
+    sites
+        .site("us")
+        .wait_for_stage("leading", STAGE_TIMEOUT)
+        .await?;
     let read = timeout(HELD, Client::connect(&urls[0])?.range(local_read(&key))).await;
-    ensure!(!matches!(read, Ok(Ok(_))), "the restarted hub responded: {read:?}");
-    ensure!(watchers.iter().all(|watcher| watcher.revision() == stored), "a watch delivered the deletion");
+    ensure!(
+        !matches!(read, Ok(Ok(_))),
+        "the restarted hub responded: {read:?}"
+    );
+    ensure!(
+        watchers.iter().all(|watcher| watcher.revision() == stored),
+        "a watch delivered the deletion"
+    );
 
     // One standby is enough, even if its mirror has to start while nothing is released.
     sites.site_mut("eu").machine.kill();
@@ -80,11 +106,18 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
     sites.site("us").machine.freeze()?;
 
     let failover = ["failover", "--to", "eu", "--accept-loss", "any"];
-    sites.site("eu").run_move(&failover).await?.expect_success()?;
+    sites
+        .site("eu")
+        .run_move(&failover)
+        .await?
+        .expect_success()?;
     sites.site("ap").cluster.resume(0)?;
     sites.mark("ap").await.with_context(|| sites.log_tails())?;
     let eu = sites.site("eu").cluster.connect(0)?;
-    ensure!(has_lease(&eu, granted).await? && !has_lease(&eu, lease).await?, "a grant or revocation was lost");
+    ensure!(
+        has_lease(&eu, granted).await? && !has_lease(&eu, lease).await?,
+        "a grant or revocation was lost"
+    );
     let history = home_events(&eu, PREFIX, stored, last).await?;
     ensure!(history.len() == 3, "{history:?}");
     for watcher in watchers.into_iter().skip(1) {
@@ -98,36 +131,82 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
 async fn check_hidden(url: &str, key: &str, lease: i64, stored: i64) -> Result<()> {
     let client = Client::connect(url)?;
     let get = || request::get(key.to_owned());
-    let update = PutRequest { ignore_value: true, lease, ..request::put(key.to_owned(), "") };
+    let update = PutRequest {
+        ignore_value: true,
+        lease,
+        ..request::put(key.to_owned(), "")
+    };
     let calls = [
-        ("a linearizable read", client.range(get()).map(Result::err).boxed()),
-        ("a read of old history", client.range(RangeRequest { revision: 2, ..local_read(key) }).map(Result::err).boxed()),
-        ("a write that fails with \"key not found\"", client.put(update).map(Result::err).boxed()),
-        ("a lease grant", client.lease_grant(request::lease(600)).map(Result::err).boxed()),
+        (
+            "a linearizable read",
+            client.range(get()).map(Result::err).boxed(),
+        ),
+        (
+            "a read of old history",
+            client
+                .range(RangeRequest {
+                    revision: 2,
+                    ..local_read(key)
+                })
+                .map(Result::err)
+                .boxed(),
+        ),
+        (
+            "a write that fails with \"key not found\"",
+            client.put(update).map(Result::err).boxed(),
+        ),
+        (
+            "a lease grant",
+            client
+                .lease_grant(request::lease(600))
+                .map(Result::err)
+                .boxed(),
+        ),
     ];
-    for (name, result) in join_all(calls.map(|(name, call)| timeout(HELD, call).map(move |result| (name, result)))).await {
+    for (name, result) in
+        join_all(calls.map(|(name, call)| timeout(HELD, call).map(move |result| (name, result))))
+            .await
+    {
         if let Ok(error) = result {
-            ensure!(error.as_ref().is_some_and(|error| error.code() == Code::Unavailable), "{name} ended with {error:?}");
+            ensure!(
+                error
+                    .as_ref()
+                    .is_some_and(|error| error.code() == Code::Unavailable),
+                "{name} ended with {error:?}"
+            );
         }
     }
     let local = client.range(local_read(key)).await?;
-    ensure!(local.count == 1 && local.header.unwrap_or_default().revision == stored, "{local:?}");
+    ensure!(
+        local.count == 1 && local.header.unwrap_or_default().revision == stored,
+        "{local:?}"
+    );
     Ok(())
 }
 
 fn local_read(key: &str) -> RangeRequest {
-    RangeRequest { serializable: true, ..request::get(key.to_owned()) }
+    RangeRequest {
+        serializable: true,
+        ..request::get(key.to_owned())
+    }
 }
 
 async fn has_lease(cluster: &Client, id: i64) -> Result<bool> {
-    Ok(cluster.lease_leases(Default::default()).await?.leases.iter().any(|lease| lease.id == id))
+    Ok(cluster
+        .lease_leases(Default::default())
+        .await?
+        .leases
+        .iter()
+        .any(|lease| lease.id == id))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_write_waits_for_a_standby_on_request() -> Result<()> {
     let _permit = permit().await;
     let sites = Sites::start(&plan("home", Access::Open)).await?;
-    sites.wait_for_revision(&REGIONS, sites.mark("ap").await?).await?;
+    sites
+        .wait_for_revision(&REGIONS, sites.mark("ap").await?)
+        .await?;
     for region in STANDBYS {
         sites.site(region).cluster.pause(0)?;
     }
@@ -136,15 +215,25 @@ async fn single_write_waits_for_a_standby_on_request() -> Result<()> {
     let hub = Client::connect(&sites.site("eu").endpoint())?.with(DURABILITY, "standby")?;
     for client in [&gateway, &hub] {
         let write = timeout(HELD, client.write("durable", "1")).await;
-        ensure!(!matches!(write, Ok(Ok(_))), "acknowledged without a standby");
+        ensure!(
+            !matches!(write, Ok(Ok(_))),
+            "acknowledged without a standby"
+        );
     }
     sites.mark("ap").await.context("other writes do not wait")?;
-    let refused = gateway.compact_at(2).await.err().context("a compaction was confirmed")?;
+    let refused = gateway
+        .compact_at(2)
+        .await
+        .err()
+        .context("a compaction was confirmed")?;
     ensure!(refused.message().contains(DURABILITY), "{refused}");
 
     sites.site("eu").cluster.resume(0)?;
     let eu = sites.site("eu").cluster.connect(0)?;
-    let revision = eventually(STAGE_TIMEOUT, "a durable write", || gateway.write("durable", "2")).await?;
+    let revision = eventually(STAGE_TIMEOUT, "a durable write", || {
+        gateway.write("durable", "2")
+    })
+    .await?;
     ensure!(eu.revision().await? >= revision);
     let lease = eventually(STAGE_TIMEOUT, "a durable grant", || gateway.grant(600)).await?;
     ensure!(has_lease(&eu, lease).await?);

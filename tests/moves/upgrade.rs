@@ -26,9 +26,9 @@ async fn rolling_upgrade_and_rollback_fail_no_write() -> Result<()> {
     let from = sites.mark("us").await?;
     let watchers = start_watchers(sites, from);
     let regions = sites.nodes.iter().zip(&sites.sites);
-    let writers = Vec::from_iter(
-        regions.map(|(node, site)| Writer::balanced(&node.region, vec![node.endpoint(), site.endpoint()])),
-    );
+    let writers = Vec::from_iter(regions.map(|(node, site)| {
+        Writer::balanced(&node.region, vec![node.endpoint(), site.endpoint()])
+    }));
 
     // The same order in both directions puts old gateways behind new hubs, then new ones behind old hubs.
     for program in [&new, &old] {
@@ -53,7 +53,9 @@ async fn rolling_upgrade_and_rollback_fail_no_write() -> Result<()> {
         let report = writer.end().await?;
         let (count, longest) = (report.acknowledged.len(), report.longest);
         println!("{region}: {count} writes, the longest took {longest:?}");
-        report.assert_all_acknowledged().with_context(|| sites.log_tails())?;
+        report
+            .assert_all_acknowledged()
+            .with_context(|| sites.log_tails())?;
         reports.push(report);
     }
     check_history(sites, "us", from, watchers, &reports).await
@@ -70,12 +72,19 @@ async fn replace(node: &mut NodeProcess, program: &Path) -> Result<()> {
     node.ready().await?;
     let after = node.status().await?["version"].take();
     ensure!(before != after, "{} still runs {before}", node.name);
-    println!("{}: {before} to {after} in {:.1?}", node.name, start.elapsed());
+    println!(
+        "{}: {before} to {after} in {:.1?}",
+        node.name,
+        start.elapsed()
+    );
     Ok(())
 }
 
 async fn switch_over(sites: &Sites, from: &str, to: &str) -> Result<()> {
-    let output = sites.site(from).run_move(&["switchover", "--to", to]).await?;
+    let output = sites
+        .site(from)
+        .run_move(&["switchover", "--to", to])
+        .await?;
     output.expect_success().with_context(|| sites.log_tails())?;
     println!("switchover from {from} to {to}");
     wait_for_writes(sites, to).await

@@ -464,13 +464,18 @@ impl Deployment {
                 "{status}"
             );
             if has_diverged(status) {
-                let reason = status["mirror"]["reason"].as_str().unwrap_or("it has a lost tail");
+                let reason = status["mirror"]["reason"]
+                    .as_str()
+                    .unwrap_or("it has a lost tail");
                 println!("{:15}rebuilding {}: {reason}", "", REGIONS[region]);
                 return Ok(Err(region));
             }
             // A mirror detects a divergence only when it writes.
             let is_current = status["position"].as_i64() >= Some(revision);
-            ensure!(status["mirror"]["state"] == "following" && is_current, "{status}");
+            ensure!(
+                status["mirror"]["state"] == "following" && is_current,
+                "{status}"
+            );
         }
         let in_sync = REGIONS
             .iter()

@@ -213,7 +213,11 @@ impl Sites {
     }
 
     pub fn log_tails(&self) -> String {
-        let sites = self.sites.iter().flat_map(Site::machines).map(NodeProcess::log_tail);
+        let sites = self
+            .sites
+            .iter()
+            .flat_map(Site::machines)
+            .map(NodeProcess::log_tail);
         let nodes = self.nodes.iter().map(|node| node.machine.log_tail());
         sites.chain(nodes).collect::<Vec<_>>().join("\n")
     }

@@ -51,12 +51,19 @@ pub(crate) struct Options {
 pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     let (mut findings, invalid) = match options.config.as_deref().map(meridian_conf::load) {
         None => (check_remote(&options.admin).await, Vec::new()),
-        Some(Ok(conf)) => (check_local(&conf, &options.admin, tasks).await, wire::file_problems(&conf)),
+        Some(Ok(conf)) => (
+            check_local(&conf, &options.admin, tasks).await,
+            wire::file_problems(&conf),
+        ),
         Some(Err(LoadError::Invalid(_, problems))) => (Vec::new(), problems),
         Some(Err(error)) => (Vec::new(), vec![error.to_string()]),
     };
     let fix = "Correct the file. See docs/reference/configuration.md.";
-    findings.extend(invalid.iter().map(|problem| Check::Configuration.error(problem, fix)));
+    findings.extend(
+        invalid
+            .iter()
+            .map(|problem| Check::Configuration.error(problem, fix)),
+    );
     if options.config.is_some() && invalid.is_empty() {
         findings.push(Check::Configuration.ok("the configuration is valid"));
     }
@@ -64,7 +71,10 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     findings.dedup();
     let [errors, warnings] = [Level::Error, Level::Warning].map(|level| count(&findings, level));
     report(
-        &format!("{}\nerrors: {errors}, warnings: {warnings}", render(&findings, options.verbose)),
+        &format!(
+            "{}\nerrors: {errors}, warnings: {warnings}",
+            render(&findings, options.verbose)
+        ),
         json!({ "errors": errors, "warnings": warnings, "findings": findings }),
     );
     Ok(if !invalid.is_empty() {
@@ -79,10 +89,17 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
 async fn check_remote(admin: &AdminClient) -> Vec<Finding> {
     let mut peers = Peers::default();
     if let Err(error) = query_node(admin, &mut peers).await {
-        return vec![Check::Health.error(format!("{error:#}"), "Pass --config FILE to check a node that is not running.")];
+        return vec![Check::Health.error(
+            format!("{error:#}"),
+            "Pass --config FILE to check a node that is not running.",
+        )];
     }
     let mut findings = Vec::from_iter(query_peers(admin, &mut peers).await);
-    findings.push(Check::Ports.rated(Level::Skipped, "hubs, etcd and the arbiter were not probed", "Pass --config FILE."));
+    findings.push(Check::Ports.rated(
+        Level::Skipped,
+        "hubs, etcd and the arbiter were not probed",
+        "Pass --config FILE.",
+    ));
     findings.extend(peers.evaluate(None));
     findings
 }
@@ -91,7 +108,10 @@ async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec
     let name = format!("{}/{}", conf.node.region, conf.node.name);
     let (mut findings, mut peers, mut is_stopped) = (Vec::new(), Peers::default(), false);
     let unknown = |error: anyhow::Error| {
-        Check::Health.warning(format!("{error:#}"), "Run this as the node's user, or pass --admin and its credentials.")
+        Check::Health.warning(
+            format!("{error:#}"),
+            "Run this as the node's user, or pass --admin and its credentials.",
+        )
     };
     match admin.or_configured(&conf.admin) {
         Err(error) => findings.push(unknown(error)),
@@ -100,14 +120,25 @@ async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec
             Err(error) if fetch::is_inconclusive(&error) => findings.push(unknown(error)),
             Ok(_) | Err(_) => {
                 (is_stopped, peers) = (true, Peers::default());
-                findings.push(Check::Health.warning("the node is not running", "Start its service, or use `meridian run`."));
+                findings.push(Check::Health.warning(
+                    "the node is not running",
+                    "Start its service, or use `meridian run`.",
+                ));
                 findings.extend(host::free_ports(conf));
             }
         },
     }
-    let (hubs, clusters) = tokio::join!(probes::hubs(conf, is_stopped, &mut peers, tasks), probes::clusters(conf, tasks));
-    let own = findings.into_iter().chain(hubs).chain(clusters).map(|finding| finding.at(&name));
-    own.chain(peers.evaluate(Some((name.clone(), host::inspect(conf))))).collect()
+    let (hubs, clusters) = tokio::join!(
+        probes::hubs(conf, is_stopped, &mut peers, tasks),
+        probes::clusters(conf, tasks)
+    );
+    let own = findings
+        .into_iter()
+        .chain(hubs)
+        .chain(clusters)
+        .map(|finding| finding.at(&name));
+    own.chain(peers.evaluate(Some((name.clone(), host::inspect(conf)))))
+        .collect()
 }
 
 /// Adds the node at `admin` to `peers`, and returns its name.
@@ -126,11 +157,18 @@ async fn query_peers(admin: &AdminClient, peers: &mut Peers) -> Option<Finding> 
         Ok(all) => all,
         Err(error) => {
             let message = format!("cannot list the other nodes: {}", error.root_cause());
-            return Some(Check::Health.rated(Level::Skipped, message, "Run `meridian doctor` on a hub."));
+            return Some(Check::Health.rated(
+                Level::Skipped,
+                message,
+                "Run `meridian doctor` on a hub.",
+            ));
         }
     };
     for node in items(&all["nodes"]) {
-        let status = node.get("status").cloned().ok_or_else(|| text(&node["missing"]).to_owned());
+        let status = node
+            .get("status")
+            .cloned()
+            .ok_or_else(|| text(&node["missing"]).to_owned());
         peers.add(node_name(node), status, started..=unix_ms());
     }
     None
@@ -145,7 +183,10 @@ fn node_name(node: &Value) -> String {
 }
 
 fn count(findings: &[Finding], level: Level) -> usize {
-    findings.iter().filter(|finding| finding.level == level).count()
+    findings
+        .iter()
+        .filter(|finding| finding.level == level)
+        .count()
 }
 
 /// Formats sorted findings.
@@ -153,16 +194,35 @@ fn render(findings: &[Finding], verbose: bool) -> String {
     let mut lines = Vec::new();
     for group in findings.chunk_by(|a, b| a.check == b.check) {
         let (check, passed) = (json!(group[0].check), count(group, Level::Ok));
-        lines.push(format!("{:<14} {passed} of {} passed", text(&check), group.len()));
-        for finding in group.iter().filter(|finding| verbose || finding.level != Level::Ok) {
+        lines.push(format!(
+            "{:<14} {passed} of {} passed",
+            text(&check),
+            group.len()
+        ));
+        for finding in group
+            .iter()
+            .filter(|finding| verbose || finding.level != Level::Ok)
+        {
             let level = text(&json!(finding.level)).to_uppercase();
-            let node = finding.node.as_ref().map(|node| format!("{node}: ")).unwrap_or_default();
+            let node = finding
+                .node
+                .as_ref()
+                .map(|node| format!("{node}: "))
+                .unwrap_or_default();
             lines.push(format!("  {level:<8} {node}{}", finding.message));
-            lines.extend(finding.fix.as_ref().map(|fix| format!("           Fix: {fix}")));
+            lines.extend(
+                finding
+                    .fix
+                    .as_ref()
+                    .map(|fix| format!("           Fix: {fix}")),
+            );
         }
     }
     // Text from other nodes must not control the terminal.
-    lines.iter().map(|line| line.replace(char::is_control, " ") + "\n").collect()
+    lines
+        .iter()
+        .map(|line| line.replace(char::is_control, " ") + "\n")
+        .collect()
 }
 
 #[cfg(test)]
@@ -171,7 +231,10 @@ mod tests {
 
     #[test]
     fn report_lists_problems_without_control_characters() {
-        let findings = [Check::Disk.ok("free"), Check::Disk.error("full\x1b[2J", "Free\nspace.").at("eu/a")];
+        let findings = [
+            Check::Disk.ok("free"),
+            Check::Disk.error("full\x1b[2J", "Free\nspace.").at("eu/a"),
+        ];
         let expected = "disk           1 of 2 passed\n  ERROR    eu/a: full [2J\n           Fix: Free space.\n";
         assert_eq!(render(&findings, false), expected);
     }

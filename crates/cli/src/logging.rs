@@ -31,7 +31,11 @@ where
     let lines = fmt::layer()
         .with_ansi(io::stderr().is_terminal())
         .with_writer(writer);
-    let format = if crate::command::is_json() { LogFormat::Json } else { format };
+    let format = if crate::command::is_json() {
+        LogFormat::Json
+    } else {
+        format
+    };
     let lines: Box<dyn Layer<Registry> + Send + Sync> = match format {
         LogFormat::Text if filter.max_level_hint() > Some(LevelFilter::INFO) => lines.boxed(),
         // Module and task paths are often longer than the message, and only help with debugging.

@@ -2,8 +2,8 @@
 
 mod command;
 mod dev;
-mod generate;
 mod doctor;
+mod generate;
 mod logging;
 mod mirror;
 mod moving;
@@ -32,7 +32,14 @@ struct Arguments {
     #[command(subcommand)]
     command: Command,
     /// Output format
-    #[arg(short, long, global = true, value_name = "FORMAT", default_value = "text", display_order = 900)]
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_name = "FORMAT",
+        default_value = "text",
+        display_order = 900
+    )]
     output: Format,
     /// Same as --output json
     #[arg(long, global = true, conflicts_with = "output", display_order = 901)]
@@ -95,7 +102,11 @@ enum ConfigCommand {
 
 fn main() -> ExitCode {
     meridian_runtime::tls::install_provider();
-    let Arguments { command, output, json } = Arguments::parse();
+    let Arguments {
+        command,
+        output,
+        json,
+    } = Arguments::parse();
     command::set_format(if json { Format::Json } else { output });
     // Snapshots, exports and state files hold cluster data, and so do the files that child processes
     // such as etcdutl create. Certificates and man pages are public.
@@ -108,7 +119,10 @@ fn main() -> ExitCode {
         Command::Doctor(options) => block_on(async |tasks| doctor::run(&options, tasks).await),
         Command::Pki(options) => pki::execute(options),
         Command::Config(ConfigCommand::Check { file }) => with_config(&file, async |conf, _| {
-            report(conf.effective.trim_end(), conf.effective.parse::<toml::Table>()?);
+            report(
+                conf.effective.trim_end(),
+                conf.effective.parse::<toml::Table>()?,
+            );
             Ok(Exit::Success)
         }),
         Command::Status(options) => block_on(async |_| status::run(&options).await),

@@ -242,7 +242,10 @@ async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Ex
             "at least {revisions} revisions would be discarded, and the rest is not known: {error:#}"
         ),
     };
-    report(&text, serde_json::json!({ "revisions_to_discard": revisions, "exact": listed.is_ok() }));
+    report(
+        &text,
+        serde_json::json!({ "revisions_to_discard": revisions, "exact": listed.is_ok() }),
+    );
     if !options.discard && !options.bootstrap.dry_run {
         show_note("Nothing was changed. Add --discard to continue.");
         return Ok(Exit::Failure);

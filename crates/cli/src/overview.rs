@@ -18,7 +18,10 @@ use situation::Situation;
 /// Draws all conclusions from one observation.
 pub(crate) fn assess(observation: &Observation) -> Overview {
     let situation = Situation::new(observation);
-    let histories = observation.nodes.values().map(|node| (&*node.region, &node.report.overview.history));
+    let histories = observation
+        .nodes
+        .values()
+        .map(|node| (&*node.region, &node.report.overview.history));
     Overview {
         generated_unix: observation.now_unix,
         node: observation.observer.clone(),

@@ -218,7 +218,10 @@ fn revoke(Revoke { dir, certificate }: &Revoke) -> Result<(String, Value)> {
         display_path(certificate),
         display_path(&ca.crl())
     );
-    Ok((text, json!({ "revoked": certificate.to_string_lossy(), "crl": ca.crl().to_string_lossy() })))
+    Ok((
+        text,
+        json!({ "revoked": certificate.to_string_lossy(), "crl": ca.crl().to_string_lossy() }),
+    ))
 }
 
 fn files_to_json(subject: &Subject, files: &NodeFiles) -> Value {

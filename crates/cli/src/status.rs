@@ -40,6 +40,8 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
         true => render::table(&status),
         false => render::page(&status),
     };
-    show_formatted(&text.with_context(|| format!("{} is not a Meridian admin port", options.admin))?);
+    show_formatted(
+        &text.with_context(|| format!("{} is not a Meridian admin port", options.admin))?,
+    );
     Ok(Exit::Success)
 }

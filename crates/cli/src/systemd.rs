@@ -60,7 +60,11 @@ fn readiness_message(not_ready: Option<&str>, uptime: Duration) -> String {
     // The reason can contain text from a peer, and a line break would start another command.
     let reason = reason.chars().filter(|c| !c.is_control());
     let reason = String::from_iter(reason.take(STATUS_CHARS_MAX));
-    let started = if uptime < START_TIMEOUT { "" } else { "READY=1\n" };
+    let started = if uptime < START_TIMEOUT {
+        ""
+    } else {
+        "READY=1\n"
+    };
     format!("{started}STATUS=not ready: {reason}")
 }
 
@@ -81,7 +85,11 @@ mod tests {
 
     #[test]
     fn start_ends_when_the_node_is_ready_or_after_the_timeout() {
-        let ends = |reason, uptime| readiness_message(reason, uptime).lines().any(|line| line == "READY=1");
+        let ends = |reason, uptime| {
+            readiness_message(reason, uptime)
+                .lines()
+                .any(|line| line == "READY=1")
+        };
         assert!(ends(None, Duration::ZERO));
         assert!(ends(Some("no hub"), START_TIMEOUT));
         assert!(!ends(Some("rejected by a peer:\nREADY=1"), Duration::ZERO));

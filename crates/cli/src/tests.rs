@@ -62,8 +62,13 @@ fn every_command_accepts_the_output_flags() {
         commands.extend(command.get_subcommands());
         for flag in ["output", "json"] {
             // A command's own argument with this name would replace the global one.
-            let found = command.get_arguments().find(|arg| arg.get_long() == Some(flag));
-            assert!(found.is_some_and(clap::Arg::is_global_set), "{command} lacks the global --{flag}");
+            let found = command
+                .get_arguments()
+                .find(|arg| arg.get_long() == Some(flag));
+            assert!(
+                found.is_some_and(clap::Arg::is_global_set),
+                "{command} lacks the global --{flag}"
+            );
         }
     }
 }

@@ -42,7 +42,10 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
     let mut overview = load(admin).await;
     if options.once || is_json() || !terminal.is_term() {
         let overview = overview?;
-        report(&render(&overview, terminal.size().1.into()).join("\n"), &overview);
+        report(
+            &render(&overview, terminal.size().1.into()).join("\n"),
+            &overview,
+        );
         return Ok(Exit::Success);
     }
     let mut signals = Signals::listen()?;
@@ -61,7 +64,8 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
 }
 
 async fn load(admin: &AdminClient) -> Result<Overview> {
-    parse(&fetch::get(admin, "/overview.json").await?).with_context(|| format!("{admin} sent an invalid overview"))
+    parse(&fetch::get(admin, "/overview.json").await?)
+        .with_context(|| format!("{admin} sent an invalid overview"))
 }
 
 /// The terminal's alternate screen, without a cursor. Dropping it restores both.
@@ -78,14 +82,29 @@ impl Screen {
         let (height, width) = (usize::from(height), usize::from(width));
         let mut lines = match overview {
             Ok(overview) => render(overview, width),
-            Err(error) => wrap(&mark(Level::Critical, &printable(&format!("{error:#}. Retrying."))), width),
+            Err(error) => wrap(
+                &mark(
+                    Level::Critical,
+                    &printable(&format!("{error:#}. Retrying.")),
+                ),
+                width,
+            ),
         };
         if lines.len() > height {
             lines.truncate(height.saturating_sub(1));
-            lines.push(style("… `meridian top --once` prints everything").dim().to_string());
+            lines.push(
+                style("… `meridian top --once` prints everything")
+                    .dim()
+                    .to_string(),
+            );
         }
-        let lines = Vec::from_iter(lines.iter().map(|line| truncate_str(line, width.saturating_sub(1), "…")));
-        self.0.write_str(&format!("\x1b[H{}\x1b[J", lines.join("\x1b[K\n")))
+        let lines = Vec::from_iter(
+            lines
+                .iter()
+                .map(|line| truncate_str(line, width.saturating_sub(1), "…")),
+        );
+        self.0
+            .write_str(&format!("\x1b[H{}\x1b[J", lines.join("\x1b[K\n")))
     }
 }
 
@@ -96,55 +115,146 @@ impl Drop for Screen {
 }
 
 fn render(overview: &Overview, width: usize) -> Vec<String> {
-    let Overview { node, verdict, regions, .. } = overview;
-    let mut lines = vec![style(format!("Would the service survive the loss of a region now? Seen from {node}")).dim().to_string()];
-    lines.push(mark(verdict.level, &style(&verdict.title).bold().to_string()));
+    let Overview {
+        node,
+        verdict,
+        regions,
+        ..
+    } = overview;
+    let mut lines = vec![
+        style(format!(
+            "Would the service survive the loss of a region now? Seen from {node}"
+        ))
+        .dim()
+        .to_string(),
+    ];
+    lines.push(mark(
+        verdict.level,
+        &style(&verdict.title).bold().to_string(),
+    ));
     lines.extend(wrap(&format!("  {}", verdict.detail), width));
-    let facts = overview.facts.iter().map(|fact| [fact.label.clone(), mark(fact.level, &fact.value), fact.detail.clone()]);
+    let facts = overview.facts.iter().map(|fact| {
+        [
+            fact.label.clone(),
+            mark(fact.level, &fact.value),
+            fact.detail.clone(),
+        ]
+    });
     lines.extend(table([""; 3], facts));
     let rows = regions.iter().map(|region| {
         let link = region.link.as_ref().map(|link| match link.level {
             Level::Critical => "down".to_owned(),
             _ => amount(link.rtt_ms, Unit::Milliseconds),
         });
-        [region.name.clone(), region.role.clone(), cell(link), cell(region.if_lost.as_ref()), mark(region.level, &region.state)]
+        [
+            region.name.clone(),
+            region.role.clone(),
+            cell(link),
+            cell(region.if_lost.as_ref()),
+            mark(region.level, &region.state),
+        ]
     });
     lines.extend(table(["REGION", "ROLE", "LINK", "IF LOST", "STATE"], rows));
     let findings = overview.attention.iter().flat_map(|finding| {
-        let nodes = if finding.nodes.is_empty() { String::new() } else { finding.nodes.join(", ") + ": " };
+        let nodes = if finding.nodes.is_empty() {
+            String::new()
+        } else {
+            finding.nodes.join(", ") + ": "
+        };
         let place = finding.run_on.as_ref().map(|node| format!("on {node}: "));
-        let command = finding.command.as_ref().map(|command| format!("{}  ", style(command).cyan()));
-        let help = format!("  {}{}(docs/{})", place.unwrap_or_default(), command.unwrap_or_default(), finding.help.file);
-        [wrap(&mark(finding.level, &(nodes + &finding.text)), width), wrap(&help, width)].concat()
+        let command = finding
+            .command
+            .as_ref()
+            .map(|command| format!("{}  ", style(command).cyan()));
+        let help = format!(
+            "  {}{}(docs/{})",
+            place.unwrap_or_default(),
+            command.unwrap_or_default(),
+            finding.help.file
+        );
+        [
+            wrap(&mark(finding.level, &(nodes + &finding.text)), width),
+            wrap(&help, width),
+        ]
+        .concat()
     });
     lines.extend(table(["NEEDS ATTENTION"], findings.map(|line| [line])));
-    let start = overview.history.times.first().unwrap_or(&overview.generated_unix);
-    let period = format!("LAST {}", duration(overview.generated_unix.saturating_sub(*start) as f64));
-    lines.extend(table(["ALL REGIONS", "NOW", "PEAK", &period], overview.history.charts.iter().map(chart_row)));
+    let start = overview
+        .history
+        .times
+        .first()
+        .unwrap_or(&overview.generated_unix);
+    let period = format!(
+        "LAST {}",
+        duration(overview.generated_unix.saturating_sub(*start) as f64)
+    );
+    lines.extend(table(
+        ["ALL REGIONS", "NOW", "PEAK", &period],
+        overview.history.charts.iter().map(chart_row),
+    ));
     let moves = overview.moves.iter().take(MOVES_SHOWN).map(|one| {
         let time = cell(one.at_unix.map(|time| ago(time, overview.generated_unix)));
-        [mark(one.level, &one.kind), cell(one.from.as_ref()), one.to.clone(), time, one.result.clone()]
+        [
+            mark(one.level, &one.kind),
+            cell(one.from.as_ref()),
+            one.to.clone(),
+            time,
+            one.result.clone(),
+        ]
     });
     lines.extend(table(["MOVE", "FROM", "TO", "TIME", "RESULT"], moves));
     let nodes = regions.iter().flat_map(|region| &region.nodes).map(|node| {
         let staleness = amount(node.staleness_ms.map(|ms| ms as f64), Unit::Milliseconds);
-        [node.name.clone(), mark(node.level, &node.state), cell(node.revision), staleness, cell(node.version.as_ref()), node.role.clone()]
+        [
+            node.name.clone(),
+            mark(node.level, &node.state),
+            cell(node.revision),
+            staleness,
+            cell(node.version.as_ref()),
+            node.role.clone(),
+        ]
     });
-    lines.extend(table(["NODE", "STATE", "REVISION", "STALENESS", "VERSION", "ROLE"], nodes));
+    lines.extend(table(
+        ["NODE", "STATE", "REVISION", "STALENESS", "VERSION", "ROLE"],
+        nodes,
+    ));
     lines
 }
 
 /// Shows the sum of all regions for requests, and the highest value otherwise.
 fn chart_row(chart: &Chart) -> [String; 4] {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-    let combine = |a: f64, b: f64| if chart.unit == Unit::PerSecond { a + b } else { a.max(b) };
-    let total = |index: usize| chart.series.iter().filter_map(|one| *one.values.get(index)?).reduce(combine);
-    let values = Vec::from_iter((0..chart.series.first().map_or(0, |one| one.values.len())).map(total));
+    let combine = |a: f64, b: f64| {
+        if chart.unit == Unit::PerSecond {
+            a + b
+        } else {
+            a.max(b)
+        }
+    };
+    let total = |index: usize| {
+        chart
+            .series
+            .iter()
+            .filter_map(|one| *one.values.get(index)?)
+            .reduce(combine)
+    };
+    let values =
+        Vec::from_iter((0..chart.series.first().map_or(0, |one| one.values.len())).map(total));
     let highest = |values: &[Option<f64>]| values.iter().flatten().copied().reduce(f64::max);
     let peak = highest(&values);
-    let bar = |part: &[Option<f64>]| BARS.get((highest(part)? / peak? * 7.0).round() as usize).copied();
-    let bars = values.chunks(values.len().div_ceil(SPARKLINE_WIDTH).max(1)).map(|part| bar(part).unwrap_or(' '));
-    [chart.title.clone(), amount(values.last().copied().flatten(), chart.unit), amount(peak, chart.unit), bars.collect()]
+    let bar = |part: &[Option<f64>]| {
+        BARS.get((highest(part)? / peak? * 7.0).round() as usize)
+            .copied()
+    };
+    let bars = values
+        .chunks(values.len().div_ceil(SPARKLINE_WIDTH).max(1))
+        .map(|part| bar(part).unwrap_or(' '));
+    [
+        chart.title.clone(),
+        amount(values.last().copied().flatten(), chart.unit),
+        amount(peak, chart.unit),
+        bars.collect(),
+    ]
 }
 
 fn amount(value: Option<f64>, unit: Unit) -> String {
@@ -175,7 +285,9 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
         match lines.last_mut() {
-            Some(line) if measure_text_width(line) + measure_text_width(word) + 1 < width => line.extend([" ", word]),
+            Some(line) if measure_text_width(line) + measure_text_width(word) + 1 < width => {
+                line.extend([" ", word])
+            }
             Some(_) => lines.push(format!("  {word}")),
             None => lines.push(word.to_owned()),
         }
@@ -184,7 +296,10 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
 }
 
 /// Returns an empty line, the header and the rows, or nothing if there are no rows.
-fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Vec<String> {
+fn table<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> Vec<String> {
     let mut rows = Vec::from_iter(rows);
     if rows.is_empty() {
         return Vec::new();
@@ -192,9 +307,17 @@ fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; 
     if header != [""; N] {
         rows.insert(0, header.map(|name| style(name).dim().to_string()));
     }
-    let widths: [usize; N] = std::array::from_fn(|column| rows.iter().map(|row| measure_text_width(&row[column])).max().unwrap_or(0));
+    let widths: [usize; N] = std::array::from_fn(|column| {
+        rows.iter()
+            .map(|row| measure_text_width(&row[column]))
+            .max()
+            .unwrap_or(0)
+    });
     let lines = rows.iter().map(|row| {
-        let cells = row.iter().zip(widths).map(|(cell, width)| pad_str(cell, width + 2, Alignment::Left, None));
+        let cells = row
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| pad_str(cell, width + 2, Alignment::Left, None));
         String::from_iter(cells).trim_end().to_owned()
     });
     std::iter::once(String::new()).chain(lines).collect()

@@ -136,9 +136,17 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let home = home.or_else(|| config::certificate_problem(conf));
     let home = home.into_iter().chain(login).chain(of_consul);
     let home = home.chain(config::consul_login_problem(conf));
-    let tracing = conf.tracing.as_ref().and_then(|tracing| traces::load_tls(tracing).err());
+    let tracing = conf
+        .tracing
+        .as_ref()
+        .and_then(|tracing| traces::load_tls(tracing).err());
     let tracing = tracing.map(|error| format!("tracing.tls: {error}"));
-    let files = server.into_iter().chain(home).chain(link).chain(standby).chain(tracing);
+    let files = server
+        .into_iter()
+        .chain(home)
+        .chain(link)
+        .chain(standby)
+        .chain(tracing);
     let arbiter = roles.moving().and_then(|moving| moving.arbiter.as_ref());
     let files = files.chain(arbiter.and_then(|arbiter| {
         let tls = client_problem(arbiter).map(|error| format!("move.arbiter.tls: {error}"));
@@ -275,14 +283,13 @@ pub(crate) async fn start_node(
         )?;
         anyhow::Ok(MirrorView::start(plan, &mirror_tasks))
     });
-    let moving = site
-        .map(|site| {
-            MoveView::new(
-                site,
-                conf.roles.moving().map(drill_record).unwrap_or_default(),
-                &mirror_tasks,
-            )
-        });
+    let moving = site.map(|site| {
+        MoveView::new(
+            site,
+            conf.roles.moving().map(drill_record).unwrap_or_default(),
+            &mirror_tasks,
+        )
+    });
     let plan = GatewayPlan {
         engine: EngineConfig {
             credentials: config::read_login(

@@ -78,7 +78,10 @@ pub(crate) async fn run(command: Command) -> Result<Exit> {
         Command::Import(import) => import.run().await?,
         Command::Digest { file } => {
             let digest = digest_identity(&read_login(&file)?).id;
-            report(&format!("super_digest = {digest:?}"), json!({ "super_digest": digest }));
+            report(
+                &format!("super_digest = {digest:?}"),
+                json!({ "super_digest": digest }),
+            );
         }
     }
     Ok(Exit::Success)

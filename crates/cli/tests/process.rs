@@ -133,8 +133,14 @@ fn systemd_is_notified_of_the_state_and_of_the_stop() {
         Some(text(&buffer[..length]))
     });
     let mut command = meridian();
-    command.args(["run", "--config"]).arg(config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0"));
-    let mut child = command.env("NOTIFY_SOCKET", &path).stderr(Stdio::null()).spawn().unwrap();
+    command
+        .args(["run", "--config"])
+        .arg(config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0"));
+    let mut child = command
+        .env("NOTIFY_SOCKET", &path)
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
     let first = messages.next();
     signal(&child, "TERM");
     let stopping = messages.any(|message| message.starts_with("STOPPING=1"));
@@ -449,9 +455,18 @@ fn offline_commands_print_one_json_document() {
         ("zookeeper digest login --output json", 0, "/super_digest"),
         ("doctor --config login --output json", 2, "/findings/0/fix"),
     ] {
-        let output = meridian().current_dir(&dir).args(command.split(' ')).output().unwrap();
+        let output = meridian()
+            .current_dir(&dir)
+            .args(command.split(' '))
+            .output()
+            .unwrap();
         check(&output, code, &[]);
         let document: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-        assert!(document.pointer(field).is_some_and(|value| value.is_string()), "{command}: {document}");
+        assert!(
+            document
+                .pointer(field)
+                .is_some_and(|value| value.is_string()),
+            "{command}: {document}"
+        );
     }
 }

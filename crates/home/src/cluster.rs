@@ -13,14 +13,15 @@ mod write;
 
 use std::sync::Arc;
 
+use crate::release::Durability;
 use bytes::Bytes;
 use meridian_etcd_api::Method;
-use meridian_revlog::Durability;
 use prost::Message;
 use tonic::metadata::MetadataMap;
 
 use crate::{
-    Call, CallError, Home, ReadIndex, ResponseHeader, Tenure, call::decode, transport::peer_port::PeerPort,
+    Call, CallError, Home, ReadIndex, ResponseHeader, Tenure, call::decode,
+    transport::peer_port::PeerPort,
 };
 
 pub use auth::*;
@@ -71,13 +72,19 @@ impl Cluster {
 
     /// Creates a client whose calls are checked against `tenure`. Raft proposals are not checked.
     pub fn guarded_by(&self, tenure: &Tenure) -> Self {
-        Self { home: tenure.guard(self.home.clone()), ..self.clone() }
+        Self {
+            home: tenure.guard(self.home.clone()),
+            ..self.clone()
+        }
     }
 
     /// Returns a client whose unary calls request this durability. It shares the login.
     #[must_use]
     pub fn with_durability(&self, durability: Durability) -> Self {
-        Self { durability, ..self.clone() }
+        Self {
+            durability,
+            ..self.clone()
+        }
     }
 
     /// The underlying home.
@@ -136,7 +143,11 @@ impl Cluster {
             metadata: self.login_metadata().await?,
             ..Call::new(method, message)
         };
-        Ok(self.home.unary(call.with_durability(self.durability)).await?.message)
+        Ok(self
+            .home
+            .unary(call.with_durability(self.durability))
+            .await?
+            .message)
     }
 
     /// Returns metadata with the login's token, and logs in if necessary.
@@ -144,7 +155,11 @@ impl Cluster {
         let mut metadata = MetadataMap::new();
         if let Some(login) = &self.login {
             login
-                .add_to(&mut metadata, || self.home.generation(), async |call| self.home.unary(call).await)
+                .add_to(
+                    &mut metadata,
+                    || self.home.generation(),
+                    async |call| self.home.unary(call).await,
+                )
                 .await?;
         }
         Ok(metadata)

@@ -22,7 +22,7 @@ use crate::{
     call_class::CallClass,
 };
 
-pub use meridian_revlog::Durability;
+pub use crate::release::Durability;
 
 /// The request metadata that selects a write's [`Durability`]. Gateways forward it only for `standby`, and
 /// the hub that fulfils it removes it.
@@ -47,7 +47,8 @@ impl Call {
     #[must_use]
     pub fn with_durability(mut self, durability: Durability) -> Self {
         if durability == Durability::Standby {
-            self.metadata.insert(DURABILITY, MetadataValue::from_static("standby"));
+            self.metadata
+                .insert(DURABILITY, MetadataValue::from_static("standby"));
         }
         self
     }
@@ -61,21 +62,27 @@ impl Call {
     #[must_use]
     pub fn ungated(mut self) -> Self {
         self.metadata.remove(DURABILITY);
-        self.metadata.insert(UNGATED, MetadataValue::from_static("true"));
+        self.metadata
+            .insert(UNGATED, MetadataValue::from_static("true"));
         self
     }
 
     /// Whether [`Call::ungated`] applies to this call.
     pub fn is_ungated(&self) -> bool {
         self.metadata.contains_key(UNGATED)
-            && (self.method == Method::AuthAuthenticate || matches!(CallClass::of(self), CallClass::Reads | CallClass::Leases))
+            && (self.method == Method::AuthAuthenticate
+                || matches!(CallClass::of(self), CallClass::Reads | CallClass::Leases))
     }
 
     /// Fails if no hub has taken on the requested durability before the call reaches the cluster.
     pub(crate) fn check_durability(&self) -> Result<(), CallError> {
         if self.needs_standby() {
             let text = "meridian: meridian-durability is standby, but the home has no standby site. Configure [move] and connect this gateway to its hubs, or omit the option";
-            return Err(CallError::new(Code::FailedPrecondition, text, Outcome::Rejected));
+            return Err(CallError::new(
+                Code::FailedPrecondition,
+                text,
+                Outcome::Rejected,
+            ));
         }
         Ok(())
     }
@@ -83,14 +90,19 @@ impl Call {
 
 /// Whether a standby can confirm the effect of a write with this method.
 pub fn is_mirrored(method: Method) -> bool {
-    method != Method::KvCompact && !matches!(method.service(), Service::Auth | Service::Cluster | Service::Maintenance)
+    method != Method::KvCompact
+        && !matches!(
+            method.service(),
+            Service::Auth | Service::Cluster | Service::Maintenance
+        )
 }
 
 /// Returns the highest revision that a response depends on. `None` if its header can understate that: etcd fills
 /// in some headers before it acts.
 pub fn revealed_revision(method: Method, response: &[u8]) -> Option<Revision> {
     match (method.service(), method) {
-        (Service::Lease | Service::Lock | Service::Election, _) | (_, Method::KvRangeStream | Method::MaintenanceSnapshot) => None,
+        (Service::Lease | Service::Lock | Service::Election, _)
+        | (_, Method::KvRangeStream | Method::MaintenanceSnapshot) => None,
         _ => Some(header_revision(response).unwrap_or_default()),
     }
 }
@@ -108,11 +120,16 @@ impl LeaseChange {
     /// Returns the change that a successful call has made, if any.
     pub fn of(method: Method, request: &[u8], response: &[u8]) -> Option<Self> {
         let (id, ttl) = match method {
-            Method::LeaseGrant => LeaseGrantResponse::decode(response).ok().map(|granted| (granted.id, Some(granted.ttl)))?,
+            Method::LeaseGrant => LeaseGrantResponse::decode(response)
+                .ok()
+                .map(|granted| (granted.id, Some(granted.ttl)))?,
             Method::LeaseRevoke => (LeaseRevokeRequest::decode(request).ok()?.id, None),
             _ => return None,
         };
-        Some(Self { id: LeaseId::new(id), ttl })
+        Some(Self {
+            id: LeaseId::new(id),
+            ttl,
+        })
     }
 }
 
@@ -135,13 +152,24 @@ impl Home for MirrorHome {
 
     /// Sends an anonymous read, because a read index carries no metadata.
     async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
-        let request = RangeRequest { key: Bytes::from_static(&[0]), count_only: true, ..RangeRequest::default() };
-        let call = Call { deadline: Some(Instant::now() + READ_INDEX_TIMEOUT), ..Call::encode(Method::KvRange, &request) };
+        let request = RangeRequest {
+            key: Bytes::from_static(&[0]),
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let call = Call {
+            deadline: Some(Instant::now() + READ_INDEX_TIMEOUT),
+            ..Call::encode(Method::KvRange, &request)
+        };
         let response: RangeResponse = decode(self.unary(call).await?.message)?;
         Ok(ResponseHeader::from_etcd(response.header))
     }
 
-    async fn watch_range(&self, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
         self.0.watch_range(range, from).await
     }
 

@@ -13,6 +13,7 @@ pub mod embedded;
 mod follower;
 pub mod keepalive;
 mod paging;
+pub mod release;
 pub mod remote;
 pub mod scoped;
 mod tenure;

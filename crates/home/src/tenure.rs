@@ -40,7 +40,10 @@ pub struct Tenure(Arc<Mutex<Option<watch::Sender<Instant>>>>);
 impl Tenure {
     /// Starts or extends the tenure.
     pub fn extend(&self, valid_until: Instant) {
-        self.0.lock().get_or_insert_with(|| watch::Sender::new(valid_until)).send_replace(valid_until);
+        self.0
+            .lock()
+            .get_or_insert_with(|| watch::Sender::new(valid_until))
+            .send_replace(valid_until);
     }
 
     /// Ends the tenure, and fails the calls that wait for a confirmation.
@@ -52,13 +55,21 @@ impl Tenure {
 
     /// Wraps the site's cluster.
     pub fn guard<H: ?Sized>(&self, home: Arc<H>) -> Arc<GuardedHome<H>> {
-        Arc::new(GuardedHome { home, tenure: self.clone(), serves_clients: false })
+        Arc::new(GuardedHome {
+            home,
+            tenure: self.clone(),
+            serves_clients: false,
+        })
     }
 
     /// Like [`Tenure::guard`], and denies calls that change the election's leases. etcd has no permissions
     /// for them, and the hub cannot rely on the gateways' own check.
     pub fn guard_for_clients<H: ?Sized>(&self, home: Arc<H>) -> Arc<GuardedHome<H>> {
-        Arc::new(GuardedHome { home, tenure: self.clone(), serves_clients: true })
+        Arc::new(GuardedHome {
+            home,
+            tenure: self.clone(),
+            serves_clients: true,
+        })
     }
 
     fn validity(&self) -> Validity {
@@ -71,7 +82,9 @@ struct Validity(Option<watch::Receiver<Instant>>);
 
 impl Validity {
     fn has_lapsed(&self) -> bool {
-        self.0.as_ref().is_some_and(|until| *until.borrow() <= Instant::now())
+        self.0
+            .as_ref()
+            .is_some_and(|until| *until.borrow() <= Instant::now())
     }
 
     /// Waits for proof that no other hub was elected up to now.
@@ -102,7 +115,12 @@ fn changes_election(call: &Call) -> Result<bool, DecodeError> {
         Method::KvTxn => return Ok(attaches_to_election(&pb::TxnRequest::decode(message)?)),
         Method::LockLock => lock::LockRequest::decode(message)?.lease,
         Method::ElectionCampaign => election::CampaignRequest::decode(message)?.lease,
-        Method::ElectionProclaim => election::ProclaimRequest::decode(message)?.leader.unwrap_or_default().lease,
+        Method::ElectionProclaim => {
+            election::ProclaimRequest::decode(message)?
+                .leader
+                .unwrap_or_default()
+                .lease
+        }
         _ => return Ok(false),
     };
     Ok(LeaseId::new(lease).is_hub_election())
@@ -110,11 +128,14 @@ fn changes_election(call: &Call) -> Result<bool, DecodeError> {
 
 /// The decoder's nesting limit bounds this recursion.
 fn attaches_to_election(txn: &pb::TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Request::RequestPut(put)) => LeaseId::new(put.lease).is_hub_election(),
-        Some(Request::RequestTxn(nested)) => attaches_to_election(nested),
-        _ => false,
-    })
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .any(|op| match &op.request {
+            Some(Request::RequestPut(put)) => LeaseId::new(put.lease).is_hub_election(),
+            Some(Request::RequestTxn(nested)) => attaches_to_election(nested),
+            _ => false,
+        })
 }
 
 #[async_trait]
@@ -128,12 +149,16 @@ impl<H: Home + ?Sized> Home for GuardedHome<H> {
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        let malformed = |error: DecodeError| CallError::rejected(Status::invalid_argument(error.to_string()));
+        let malformed =
+            |error: DecodeError| CallError::rejected(Status::invalid_argument(error.to_string()));
         if self.serves_clients && changes_election(&call).map_err(malformed)? {
             return Err(EtcdError::PERMISSION_DENIED.into());
         }
         // Operators need these most when etcd has no quorum.
-        if matches!(call.method.service(), Service::Cluster | Service::Maintenance) {
+        if matches!(
+            call.method.service(),
+            Service::Cluster | Service::Maintenance
+        ) {
             return self.home.unary(call).await;
         }
         let mut validity = self.tenure.validity();
@@ -144,7 +169,11 @@ impl<H: Home + ?Sized> Home for GuardedHome<H> {
             return Err(CallError::no_connection());
         }
         let reply = self.home.unary(call).await?;
-        validity.confirm().await.then_some(reply).ok_or_else(CallError::connection_lost)
+        validity
+            .confirm()
+            .await
+            .then_some(reply)
+            .ok_or_else(CallError::connection_lost)
     }
 
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
@@ -154,10 +183,18 @@ impl<H: Home + ?Sized> Home for GuardedHome<H> {
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         let mut validity = self.tenure.validity();
         let header = self.home.read_index(kind).await?;
-        validity.confirm().await.then_some(header).ok_or_else(CallError::connection_lost)
+        validity
+            .confirm()
+            .await
+            .then_some(header)
+            .ok_or_else(CallError::connection_lost)
     }
 
-    async fn watch_range(&self, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
         self.home.watch_range(range, from).await
     }
 
@@ -183,7 +220,12 @@ impl<H: Log + ?Sized> Log for GuardedHome<H> {
             let error = || LogError::Unavailable("this hub's election is not confirmed".to_owned());
             async move { validity.confirm().await.then_some(batch).ok_or_else(error) }
         };
-        Ok(self.home.follow(from, epoch).await?.and_then(confirm).boxed())
+        Ok(self
+            .home
+            .follow(from, epoch)
+            .await?
+            .and_then(confirm)
+            .boxed())
     }
 
     async fn has_lost(&self, write: &Fingerprint) -> Result<bool, LogError> {
@@ -207,7 +249,10 @@ mod tests {
     impl Home for SlowHome {
         async fn unary(&self, call: Call) -> Result<Reply, CallError> {
             self.0.acquire().await.unwrap().forget();
-            Ok(Reply { metadata: call.metadata, message: call.message })
+            Ok(Reply {
+                metadata: call.metadata,
+                message: call.message,
+            })
         }
 
         async fn stream(&self, _: StreamCall) -> Result<Replies, CallError> {
@@ -226,15 +271,32 @@ mod tests {
     #[tokio::test]
     async fn clients_cannot_change_the_leases_of_the_election() {
         let guarded = Tenure::default().guard_for_clients(Arc::new(SlowHome(Semaphore::new(100))));
-        let txn = |request| pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };
+        let txn = |request| pb::TxnRequest {
+            failure: vec![pb::RequestOp {
+                request: Some(request),
+            }],
+            ..Default::default()
+        };
         for (id, is_allowed) in [(7, true), (LeaseId::for_hub_election(7).get(), false)] {
-            let put = pb::PutRequest { lease: id, ..Default::default() };
+            let put = pb::PutRequest {
+                lease: id,
+                ..Default::default()
+            };
             for call in [
                 Call::encode(Method::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 5 }),
                 Call::encode(Method::LeaseRevoke, &pb::LeaseRevokeRequest { id }),
-                Call::encode(Method::LockLock, &lock::LockRequest { lease: id, ..Default::default() }),
+                Call::encode(
+                    Method::LockLock,
+                    &lock::LockRequest {
+                        lease: id,
+                        ..Default::default()
+                    },
+                ),
                 Call::encode(Method::KvPut, &put),
-                Call::encode(Method::KvTxn, &txn(Request::RequestTxn(txn(Request::RequestPut(put))))),
+                Call::encode(
+                    Method::KvTxn,
+                    &txn(Request::RequestTxn(txn(Request::RequestPut(put)))),
+                ),
             ] {
                 let method = call.method;
                 assert_eq!(guarded.unary(call).await.is_ok(), is_allowed, "{method:?}");
@@ -245,10 +307,14 @@ mod tests {
     #[tokio::test]
     async fn calls_wait_for_a_confirmation_and_fail_if_the_hub_was_replaced() {
         for is_replaced in [false, true] {
-            let (tenure, far) = (Tenure::default(), Instant::now() + Duration::from_secs(3600));
+            let (tenure, far) = (
+                Tenure::default(),
+                Instant::now() + Duration::from_secs(3600),
+            );
             let guarded = tenure.guard(Arc::new(SlowHome(Semaphore::new(0))));
             let put = || guarded.unary(Call::new(Method::KvPut, Bytes::new()));
-            let (mut sent, mut unsent, mut read) = (put(), put(), guarded.read_index(ReadIndex::Node));
+            let (mut sent, mut unsent, mut read) =
+                (put(), put(), guarded.read_index(ReadIndex::Node));
             tenure.extend(far);
             assert!((&mut sent).now_or_never().is_none());
             tenure.extend(Instant::now());
@@ -260,9 +326,13 @@ mod tests {
                 tenure.end();
             }
             tenure.extend(far);
-            let outcomes = [sent.await.err(), unsent.await.err(), read.await.err()].map(|error| Some(error?.outcome));
+            let outcomes = [sent.await.err(), unsent.await.err(), read.await.err()]
+                .map(|error| Some(error?.outcome));
             let failed = [Outcome::Unknown, Outcome::NotSent, Outcome::Unknown];
-            assert_eq!(outcomes, failed.map(|outcome| is_replaced.then_some(outcome)));
+            assert_eq!(
+                outcomes,
+                failed.map(|outcome| is_replaced.then_some(outcome))
+            );
         }
     }
 }

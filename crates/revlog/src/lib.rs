@@ -12,7 +12,6 @@ mod frame;
 mod log;
 mod payload;
 mod reader;
-mod release;
 #[cfg(test)]
 mod sample;
 pub mod topology;
@@ -27,5 +26,4 @@ pub use epoch::{EPOCHS_MAX, Epoch, EpochStart, Epochs, Position};
 pub use frame::{CHUNK_BYTES_MAX, DecodeError, FRAME_BYTES_MAX};
 pub use log::{Commits, Continuity, Gap, Log, LogError, LogSnapshot, SnapshotPages, Verdict};
 pub use reader::{ChunkReader, FrameReader};
-pub use release::{Durability, HomeLease, ReleasePolicy, RequiredStandbys};
 pub use window::{Cursor, CursorEvicted, PushError, Pushed, SeekError, Window};

@@ -49,8 +49,7 @@ const STATUS_ALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent `/status-all.json` requests. Each one contacts every node.
 const STATUS_ALL_MAX: usize = 2;
 
-const ROUTES: &str =
-    "routes: / /healthz /readyz /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
+const ROUTES: &str = "routes: / /healthz /readyz /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
 
 /// The routes that anyone may read, besides the status page's files.
 const PUBLIC: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/session.json"];
@@ -175,7 +174,9 @@ pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<A
         routes,
         access,
         local_token: socket.as_ref().map(|socket| socket.token.clone()),
-        token_file: socket.as_ref().map(|socket| local::token_path(&socket.path).display().to_string()),
+        token_file: socket
+            .as_ref()
+            .map(|socket| local::token_path(&socket.path).display().to_string()),
         drills: Arc::new(Semaphore::new(1)),
         status_all: Semaphore::new(STATUS_ALL_MAX),
         verifications: Arc::new(Semaphore::new(1)),
@@ -275,9 +276,9 @@ async fn serve_connection<S>(
             let (mut request, _body) = request.into_parts();
             page::accept_own_origin(&mut request.headers);
             Ok::<_, Infallible>(match state.access.browsers.check(&request) {
-                Verdict::Allow(cors) => {
-                    cors.apply(page::protect(respond(&request, client, state, streaming.clone()).await))
-                }
+                Verdict::Allow(cors) => cors.apply(page::protect(
+                    respond(&request, client, state, streaming.clone()).await,
+                )),
                 Verdict::Respond(response) => response.map(|body| Full::new(body).boxed_unsync()),
             })
         });
@@ -317,7 +318,11 @@ async fn respond(
     streaming: Streaming,
 ) -> AdminResponse {
     let name = client.common_name.as_ref();
-    let is_operator = || state.access.is_operator(&request.headers, name, state.local_token.as_ref());
+    let is_operator = || {
+        state
+            .access
+            .is_operator(&request.headers, name, state.local_token.as_ref())
+    };
     if let Some(file) = page::file(request, state.routes.page.files) {
         return file.map(BodyExt::boxed_unsync);
     }
@@ -331,14 +336,23 @@ async fn respond(
     if request.method == Method::POST {
         tracing::info!(action = %request.uri, operator = name, local = client.is_local, "operator action requested");
     }
-    let Routes { mirror, moving, page, .. } = &state.routes;
+    let Routes {
+        mirror,
+        moving,
+        page,
+        ..
+    } = &state.routes;
     let (action, permits, busy) = match (request.uri.path(), mirror, moving, &page.drill) {
         ("/session.json", ..) if request.method == Method::GET => {
             let token_file = state.token_file.as_ref().filter(|_| client.is_local);
             let session = serde_json::json!({"operator": is_operator(), "name": name, "token_file": token_file});
             return reply(StatusCode::OK, JSON, session.to_string());
         }
-        ("/drill", .., Some(drill)) => (drill, &state.drills, "a drill is in progress; retry when it has ended"),
+        ("/drill", .., Some(drill)) => (
+            drill,
+            &state.drills,
+            "a drill is in progress; retry when it has ended",
+        ),
         ("/mirror/verify", Some(mirror), ..) => (
             &mirror.verify,
             &state.verifications,

@@ -66,7 +66,10 @@ impl Metrics {
 
     /// Returns a function that calls `collect` and renders all metrics. While that function exists,
     /// [`Self::render`] calls `collect` too.
-    pub fn with_collector(self, collect: impl Fn() + Send + Sync + 'static) -> impl Fn() -> String + Send + Sync {
+    pub fn with_collector(
+        self,
+        collect: impl Fn() + Send + Sync + 'static,
+    ) -> impl Fn() -> String + Send + Sync {
         let collect: Arc<Collector> = Arc::new(collect);
         *self.collector.lock() = Some(Arc::downgrade(&collect));
         move || {
@@ -84,7 +87,9 @@ impl Metrics {
 
     fn text(&self) -> String {
         // The recorder uses Rust's spelling of infinity.
-        self.handle.render().replace("} inf\n", "} +Inf\n") + &requests::render(&self.labels) + &process::render(self.started)
+        self.handle.render().replace("} inf\n", "} +Inf\n")
+            + &requests::render(&self.labels)
+            + &process::render(self.started)
     }
 }
 
@@ -101,7 +106,9 @@ mod tests {
         }
         METRICS[0].register();
         metrics::counter!(READS, "served_by" => "local").increment(3);
-        let _admin = recorder.clone().with_collector(|| metrics::histogram!("read_seconds").record(0.002));
+        let _admin = recorder
+            .clone()
+            .with_collector(|| metrics::histogram!("read_seconds").record(0.002));
         let text = recorder.render();
         for expected in [
             "# HELP reads_total Reads served.",

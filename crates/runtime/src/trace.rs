@@ -41,7 +41,13 @@ struct Tracer {
 /// if this process records already.
 pub fn enable(node: String, samples_per_million: u32) -> Option<mpsc::Receiver<Box<SpanData>>> {
     let (finished, queue) = mpsc::channel(QUEUED_SPANS_MAX);
-    TRACER.set(Tracer { node, samples_per_million, finished }).ok()?;
+    TRACER
+        .set(Tracer {
+            node,
+            samples_per_million,
+            finished,
+        })
+        .ok()?;
     Some(queue)
 }
 
@@ -91,7 +97,9 @@ impl Span {
     #[inline]
     pub fn root(name: &'static str, kind: SpanKind) -> Self {
         Self(TRACER.get().and_then(|tracer| {
-            tracer.samples(fastrand::u32(..)).then(|| tracer.start(name, kind, fastrand::u128(1..), None))?
+            tracer
+                .samples(fastrand::u32(..))
+                .then(|| tracer.start(name, kind, fastrand::u128(1..), None))?
         }))
     }
 
@@ -126,7 +134,11 @@ impl Span {
     ///
     /// The message carries no context. All nodes derive the same ids and sampling decision from its `key`.
     #[inline]
-    pub fn relayed(name: &'static str, source: Option<&dyn Display>, key: impl FnOnce() -> String) -> Self {
+    pub fn relayed(
+        name: &'static str,
+        source: Option<&dyn Display>,
+        key: impl FnOnce() -> String,
+    ) -> Self {
         Self(TRACER.get().and_then(|tracer| {
             let trace = Some(hash(&key())).filter(|trace| tracer.samples(*trace as u32))?;
             let id = |node: &dyn Display| hash(&format!("{trace} {node}")) as u64;
@@ -204,7 +216,13 @@ impl Tracer {
         random % 1_000_000 < self.samples_per_million
     }
 
-    fn start(&self, name: &'static str, kind: SpanKind, trace: u128, parent: Option<u64>) -> Option<Box<SpanData>> {
+    fn start(
+        &self,
+        name: &'static str,
+        kind: SpanKind,
+        trace: u128,
+        parent: Option<u64>,
+    ) -> Option<Box<SpanData>> {
         if self.finished.capacity() == 0 {
             metrics::counter!(DROPPED).increment(1);
             return None;
@@ -212,7 +230,10 @@ impl Tracer {
         Some(Box::new(SpanData {
             name,
             kind,
-            context: SpanContext { trace, span: fastrand::u64(1..) },
+            context: SpanContext {
+                trace,
+                span: fastrand::u64(1..),
+            },
             parent,
             start: SystemTime::now(),
             duration: Duration::ZERO,
@@ -240,12 +261,15 @@ fn parse(headers: &HeaderMap) -> Option<(SpanContext, bool)> {
     let mut fields = headers.get(TRACEPARENT)?.to_str().ok()?.split('-');
     let mut hex = |digits: usize| {
         let is_hex = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-        let field = fields.next().filter(|field| field.len() == digits && field.bytes().all(is_hex))?;
+        let field = fields
+            .next()
+            .filter(|field| field.len() == digits && field.bytes().all(is_hex))?;
         u128::from_str_radix(field, 16).ok()
     };
     let (version, trace, span, flags) = (hex(2)?, hex(32)?, hex(16)? as u64, hex(2)?);
     // Later versions may append fields.
-    let is_valid = trace != 0 && span != 0 && version != 0xff && (version > 0 || fields.next().is_none());
+    let is_valid =
+        trace != 0 && span != 0 && version != 0xff && (version > 0 || fields.next().is_none());
     is_valid.then_some((SpanContext { trace, span }, flags & 1 == 1))
 }
 
@@ -262,14 +286,27 @@ mod tests {
 
     #[test]
     fn only_a_valid_traceparent_is_accepted() {
-        let parent = SpanContext { trace: 0xab, span: 0xcd };
+        let parent = SpanContext {
+            trace: 0xab,
+            span: 0xcd,
+        };
         assert_eq!(parse(&headers("00-IDS-01")), Some((parent, true)));
         assert_eq!(parse(&headers("01-IDS-02-more")), Some((parent, false)));
-        for text in ["", "00-IDS", "ff-IDS-01", "00-IDS-01-more", "00-IDS-+1", "00-0IDS-01"] {
+        for text in [
+            "",
+            "00-IDS",
+            "ff-IDS-01",
+            "00-IDS-01-more",
+            "00-IDS-+1",
+            "00-0IDS-01",
+        ] {
             assert_eq!(parse(&headers(text)), None, "{text}");
         }
         for (from, to) in [("ab", "00"), ("cd", "00"), ("ab", "AB")] {
-            assert_eq!(parse(&headers(&format!("00-{}-01", IDS.replace(from, to)))), None);
+            assert_eq!(
+                parse(&headers(&format!("00-{}-01", IDS.replace(from, to)))),
+                None
+            );
         }
     }
 

@@ -13,8 +13,13 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let find = |name| process::on_path(name).with_context(|| format!("{name} is not in PATH. Install Node.js 20 or later, npm, Chromium, etcd and etcdctl"));
-    let (mut npm, mut node) = (workspace.program(find("npm")?), workspace.program(find("node")?));
+    let find = |name| {
+        process::on_path(name).with_context(|| format!("{name} is not in PATH. Install Node.js 20 or later, npm, Chromium, etcd and etcdctl"))
+    };
+    let (mut npm, mut node) = (
+        workspace.program(find("npm")?),
+        workspace.program(find("node")?),
+    );
     find("etcd")?;
     if std::env::var_os("CHROMIUM").is_none() {
         node.env("CHROMIUM", find("chromium")?);
@@ -22,7 +27,16 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if options.screenshots {
         node.env("SCREENSHOTS", "docs/images");
     }
-    process::run(npm.args(["ci", "--ignore-scripts", "--no-audit", "--prefix", "tests/browser"]))?;
+    process::run(npm.args([
+        "ci",
+        "--ignore-scripts",
+        "--no-audit",
+        "--prefix",
+        "tests/browser",
+    ]))?;
     process::run(&mut workspace.cargo(["build", "--locked", "--package", "meridian-cli"]))?;
-    process::run(node.env("MERIDIAN", workspace.binary("debug", "meridian")).args(["--test-reporter=spec", "tests/browser/page.test.mjs"]))
+    process::run(
+        node.env("MERIDIAN", workspace.binary("debug", "meridian"))
+            .args(["--test-reporter=spec", "tests/browser/page.test.mjs"]),
+    )
 }

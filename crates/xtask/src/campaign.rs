@@ -104,9 +104,13 @@ impl Campaign {
             |tests, settings: String| process::run(&mut command(workspace, tests, &settings)?);
         match self {
             Self::Soak(options) => options.repeat(workspace, SOAK, 1, &[""]),
-            Self::Faults { options: Options { minutes, seed }, durability } => {
-                once(FAULTS, format!("SEED={seed} MINUTES={minutes} DURABILITY={durability}"))
-            }
+            Self::Faults {
+                options: Options { minutes, seed },
+                durability,
+            } => once(
+                FAULTS,
+                format!("SEED={seed} MINUTES={minutes} DURABILITY={durability}"),
+            ),
             Self::RelayFaults(options) => {
                 let networks = [
                     "RTT_MS=80 LOSS=0",
@@ -129,7 +133,9 @@ impl Campaign {
             }
             Self::Recipes(options) => options.repeat(workspace, RECIPES, 2, &[""]),
             Self::Sim { seeds, seed } => once(SIM, format!("SEEDS={seeds} SEED={seed}")),
-            Self::FailoverSim { seeds, seed } => once(FAILOVER_SIM, format!("SEEDS={seeds} SEED={seed}")),
+            Self::FailoverSim { seeds, seed } => {
+                once(FAILOVER_SIM, format!("SEEDS={seeds} SEED={seed}"))
+            }
             Self::Failures { names, jobs } => once(
                 FAILURES,
                 format!("SCENARIOS={} JOBS={jobs}", names.join(",")),

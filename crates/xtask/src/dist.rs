@@ -55,7 +55,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     image::build(&release, &binaries)?;
 
     let chart = release.scratch("chart")?;
-    copy(&release.source("deploy/helm/meridian"), &chart.join("meridian"))?;
+    copy(
+        &release.source("deploy/helm/meridian"),
+        &chart.join("meridian"),
+    )?;
     let archive = release.out.join(format!("meridian-{VERSION}.tgz"));
     process::run(release.tar(&archive, &chart, 0).args(["-cz", "meridian"]))?;
 
@@ -63,7 +66,11 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     files.sort_by_key(fs::DirEntry::file_name);
     let mut sums = String::new();
     for file in files {
-        sums += &format!("{}  {}\n", sha256(&file.path())?, file.file_name().display());
+        sums += &format!(
+            "{}  {}\n",
+            sha256(&file.path())?,
+            file.file_name().display()
+        );
     }
     fs::write(release.out.join("SHA256SUMS"), &sums)?;
     println!("{sums}dist: the files are in {}", release.out.display());

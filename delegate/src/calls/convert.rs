@@ -55,7 +55,11 @@ impl CallHead {
             let remaining = deadline.saturating_duration_since(Instant::now());
             u64::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
         });
-        let suffix = if metadata.contains_key(DURABILITY) { DURABLE_SUFFIX } else { "" };
+        let suffix = if metadata.contains_key(DURABILITY) {
+            DURABLE_SUFFIX
+        } else {
+            ""
+        };
         Self {
             method: [method.path(), suffix].concat(),
             metadata: entries(metadata),

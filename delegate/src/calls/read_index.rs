@@ -62,7 +62,10 @@ impl ReadIndexBatcher {
             probe,
             interval,
             tasks: tasks.clone(),
-            state: Mutex::new(State { in_flight_max, ..State::default() }),
+            state: Mutex::new(State {
+                in_flight_max,
+                ..State::default()
+            }),
         })
     }
 

@@ -46,9 +46,11 @@ pub(crate) async fn serve_call(
                 if !peer_is_hub {
                     call.metadata.remove(UNGATED);
                 }
-                let mut span = Span::continued("serve call", call.metadata.as_ref()).with("rpc.method", call.method.name());
+                let mut span = Span::continued("serve call", call.metadata.as_ref())
+                    .with("rpc.method", call.method.name());
                 let reply = span.scope(pin!(home.unary(call))).await;
-                let reply = reply.inspect_err(|error| span.fail(format_args!("{:?}", error.code)))?;
+                let reply =
+                    reply.inspect_err(|error| span.fail(format_args!("{:?}", error.code)))?;
                 let metadata = convert::entries(&reply.metadata);
                 Ok((
                     ResponseBody::Success(Success { metadata }),

@@ -112,7 +112,9 @@ impl State {
 
     fn serves(&self) -> bool {
         match self.mode {
-            Mode::Leading | Mode::Paused | Mode::HandedOver => !self.is_superseded() && !self.is_unelected,
+            Mode::Leading | Mode::Paused | Mode::HandedOver => {
+                !self.is_superseded() && !self.is_unelected
+            }
             Mode::Standby | Mode::Unknown => false,
         }
     }
@@ -309,7 +311,11 @@ impl Admission {
     }
 
     /// Counts a call as waiting until `ready` completes, or until it needs another route.
-    pub(super) async fn wait_while_serving(&self, bytes: usize, ready: impl Future<Output = ()>) -> Result<(), CallError> {
+    pub(super) async fn wait_while_serving(
+        &self,
+        bytes: usize,
+        ready: impl Future<Output = ()>,
+    ) -> Result<(), CallError> {
         let _waiting = WaitGuard::begin(self, bytes)?;
         tokio::select! {
             () = ready => {}

@@ -1,16 +1,13 @@
 //! Holds back the responses of the hub's own cluster until [`Release`] allows them.
 
-use std::{
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_home::{
-    Call, CallClass, CallError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex, Replies, Reply,
-    ResponseHeader, StreamCall, WatchError,
+    Call, CallClass, CallError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex,
+    Replies, Reply, ResponseHeader, StreamCall, WatchError,
     cluster::{AuthPolicy, PolicyRequest},
     durability::{DURABILITY, LeaseChange, revealed_revision},
     keepalive,
@@ -40,14 +37,20 @@ pub(super) struct GatedHome {
 
 impl GatedHome {
     pub(super) fn new(cluster: Arc<dyn Home>, release: Arc<Release>) -> Arc<Self> {
-        Arc::new(Self { cluster, release, held_bytes: Arc::new(Semaphore::new(HELD_BYTES_MAX)) })
+        Arc::new(Self {
+            cluster,
+            release,
+            held_bytes: Arc::new(Semaphore::new(HELD_BYTES_MAX)),
+        })
     }
 
     /// Returns what `call` must wait for before it is sent, if its response could not be released now.
     pub(super) fn blocker(&self, call: &Call, class: CallClass) -> Option<Condition> {
         let condition = match class {
             _ if call.needs_standby() && self.release.has_standbys() => Condition::STANDBY,
-            CallClass::Writes | CallClass::Waits if call.method != Method::AuthAuthenticate => Condition::Writable,
+            CallClass::Writes | CallClass::Waits if call.method != Method::AuthAuthenticate => {
+                Condition::Writable
+            }
             _ => Condition::LEASE,
         };
         (!self.release.allows(condition) && !call.is_ungated()).then_some(condition)
@@ -63,14 +66,25 @@ impl GatedHome {
             Outcome::NotSent | Outcome::Rejected => "the request was not executed",
             Outcome::Unknown => "the outcome of the request is unknown",
         };
-        CallError::new(Code::Unavailable, format!("meridian: {problem}; {effect}. Check `meridian status`"), outcome)
+        CallError::new(
+            Code::Unavailable,
+            format!("meridian: {problem}; {effect}. Check `meridian status`"),
+            outcome,
+        )
     }
 
-    async fn hold(&self, condition: Condition, bytes: usize, limit: Duration) -> Result<(), CallError> {
+    async fn hold(
+        &self,
+        condition: Condition,
+        bytes: usize,
+        limit: Duration,
+    ) -> Result<(), CallError> {
         if self.release.allows(condition) {
             return Ok(());
         }
-        let held = self.held_bytes.try_acquire_many(bytes.min(HELD_BYTES_MAX / 2) as u32);
+        let held = self
+            .held_bytes
+            .try_acquire_many(bytes.min(HELD_BYTES_MAX / 2) as u32);
         match held.is_ok() && timeout(limit, self.release.wait(condition)).await.is_ok() {
             true => Ok(()),
             false => Err(self.not_released(Outcome::Unknown)),
@@ -88,11 +102,18 @@ impl GatedHome {
         }
     }
 
-    async fn hold_message(&self, method: Method, mut message: Bytes, is_first: bool) -> Result<Bytes, CallError> {
+    async fn hold_message(
+        &self,
+        method: Method,
+        mut message: Bytes,
+        is_first: bool,
+    ) -> Result<Bytes, CallError> {
         let revealed = match method {
             _ if !self.release.is_synchronous() => Some(Revision::ZERO),
             // A download has one revision.
-            Method::KvRangeStream | Method::MaintenanceSnapshot if !is_first => Some(Revision::ZERO),
+            Method::KvRangeStream | Method::MaintenanceSnapshot if !is_first => {
+                Some(Revision::ZERO)
+            }
             // A failover renews all leases, so only the end of one has to wait.
             Method::LeaseKeepAlive => {
                 let mut renewal = keepalive::renewal(&message)?;
@@ -103,7 +124,12 @@ impl GatedHome {
             _ => revealed_revision(method, &message),
         };
         let revision = self.or_current(revealed).await?;
-        self.hold(Condition::Released(revision), message.len(), RELEASE_TIMEOUT).await?;
+        self.hold(
+            Condition::Released(revision),
+            message.len(),
+            RELEASE_TIMEOUT,
+        )
+        .await?;
         Ok(message)
     }
 }
@@ -126,19 +152,32 @@ impl Home for GatedHome {
         let (method, request) = (call.method, call.message.clone());
         let result = self.cluster.unary(call).await;
         let (revealed, lease) = match &result {
-            Err(error) if error.outcome != Outcome::Rejected || error.is_transient() => return result,
+            Err(error) if error.outcome != Outcome::Rejected || error.is_transient() => {
+                return result;
+            }
             _ if !needs_standby && !self.release.is_synchronous() => (Some(Revision::ZERO), None),
-            Ok(reply) => (revealed_revision(method, &reply.message), LeaseChange::of(method, &request, &reply.message)),
+            Ok(reply) => (
+                revealed_revision(method, &reply.message),
+                LeaseChange::of(method, &request, &reply.message),
+            ),
             Err(error) if error.is_auth_required() => (Some(Revision::ZERO), None),
             // "Key not found", for example, can reveal a deletion.
             Err(_) => (None, None),
         };
         let revision = self.or_current(revealed).await?;
         if let Some(change) = lease {
-            let stored = timeout(RELEASE_TIMEOUT, Box::pin(self.release.store_lease(change, revision, needs_standby))).await;
+            let stored = timeout(
+                RELEASE_TIMEOUT,
+                Box::pin(self.release.store_lease(change, revision, needs_standby)),
+            )
+            .await;
             stored.map_err(|_| self.not_released(Outcome::Unknown))?;
         }
-        let condition = if needs_standby { Condition::Durable(revision) } else { Condition::Released(revision) };
+        let condition = if needs_standby {
+            Condition::Durable(revision)
+        } else {
+            Condition::Released(revision)
+        };
         let bytes = request.len() + result.as_ref().map_or(0, |reply| reply.message.len());
         self.hold(condition, bytes, RELEASE_TIMEOUT).await?;
         result
@@ -147,27 +186,48 @@ impl Home for GatedHome {
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
         let method = call.method;
         let Replies { metadata, messages } = self.cluster.stream(call).await?;
-        let messages = stream::try_unfold((self.clone(), messages, true), move |(this, mut messages, is_first)| async move {
-            let Some(message) = messages.try_next().await? else { return Ok(None) };
-            let message = this.hold_message(method, message, is_first).await?;
-            Ok(Some((message, (this, messages, false))))
-        });
-        Ok(Replies { metadata, messages: messages.boxed() })
+        let messages = stream::try_unfold(
+            (self.clone(), messages, true),
+            move |(this, mut messages, is_first)| async move {
+                let Some(message) = messages.try_next().await? else {
+                    return Ok(None);
+                };
+                let message = this.hold_message(method, message, is_first).await?;
+                Ok(Some((message, (this, messages, false))))
+            },
+        );
+        Ok(Replies {
+            metadata,
+            messages: messages.boxed(),
+        })
     }
 
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         let header = self.cluster.read_index(kind).await?;
-        self.hold(Condition::Released(header.revision), 0, READ_INDEX_TIMEOUT).await?;
+        self.hold(Condition::Released(header.revision), 0, READ_INDEX_TIMEOUT)
+            .await?;
         Ok(header)
     }
 
-    async fn watch_range(&self, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
         let changes = self.cluster.watch_range(range, from).await?;
-        let changes = stream::try_unfold((self.clone(), changes), |(this, mut changes)| async move {
-            let Some(progress) = changes.try_next().await? else { return Ok(None) };
-            this.hold(Condition::Released(progress.complete_to), 0, RELEASE_TIMEOUT).await?;
-            Ok(Some((progress, (this, changes))))
-        });
+        let changes =
+            stream::try_unfold((self.clone(), changes), |(this, mut changes)| async move {
+                let Some(progress) = changes.try_next().await? else {
+                    return Ok(None);
+                };
+                this.hold(
+                    Condition::Released(progress.complete_to),
+                    0,
+                    RELEASE_TIMEOUT,
+                )
+                .await?;
+                Ok(Some((progress, (this, changes))))
+            });
         Ok(changes.boxed())
     }
 

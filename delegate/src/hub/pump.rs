@@ -171,7 +171,8 @@ impl<H: Home + Log> Pump<H> {
             counters.encoded_events.increment(batch.events().into());
             counters.raw_bytes.increment(bytes);
             counters.encoded_bytes.increment(batch.frame().len() as u64);
-            let _span = (*self.gate.borrow() == Gate::Open).then(|| metrics::batch_span(&batch, None));
+            let _span =
+                (*self.gate.borrow() == Gate::Open).then(|| metrics::batch_span(&batch, None));
             match self.relay.push(batch, Some(next.into())) {
                 Ok(_) => commits = rest,
                 // The epoch has just changed. Encode the commits again.

@@ -92,8 +92,12 @@ impl Registry {
             follows: hello.follows,
         });
         // A site's mirror should not depend on a hub that is not elected.
-        let mut others = self.members.iter().filter(|(other, _)| other.region == node.region && **other != node);
-        let has_elected = others.any(|(_, member)| member.mirror.is_some_and(|report| report.is_site));
+        let mut others = self
+            .members
+            .iter()
+            .filter(|(other, _)| other.region == node.region && **other != node);
+        let has_elected =
+            others.any(|(_, member)| member.mirror.is_some_and(|report| report.is_site));
         if link.peer_is_hub() && !has_elected {
             self.handle(Event::Preferred { node });
         }

@@ -11,8 +11,9 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_home::durability::LeaseChange;
+use meridian_home::release::{Durability, ReleasePolicy, RequiredStandbys};
 use meridian_keyspace::Revision;
-use meridian_revlog::{Durability, Epoch, Position, ReleasePolicy, RequiredStandbys};
+use meridian_revlog::{Epoch, Position};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
 
@@ -89,13 +90,19 @@ impl State {
     /// The standbys that a call waits for. One that has requested a standby never does without.
     fn required(&self, needs_standby: bool) -> &RequiredStandbys {
         match &self.policy.standbys {
-            RequiredStandbys::All(regions) if needs_standby && regions.is_empty() => &RequiredStandbys::Any,
+            RequiredStandbys::All(regions) if needs_standby && regions.is_empty() => {
+                &RequiredStandbys::Any
+            }
             standbys => standbys,
         }
     }
 
     fn allows(&self, condition: Condition) -> bool {
-        let Marks { stored, durable, log } = self.marks;
+        let Marks {
+            stored,
+            durable,
+            log,
+        } = self.marks;
         let is_met = match condition {
             Condition::Released(revision) => !self.is_synchronous || revision <= stored.max(log),
             Condition::Durable(revision) => revision <= durable,
@@ -108,7 +115,10 @@ impl State {
 impl Release {
     /// Releases everything until it is configured.
     pub(super) fn new(relay: Arc<Relay>) -> Arc<Self> {
-        Arc::new(Self { relay, state: Mutex::default() })
+        Arc::new(Self {
+            relay,
+            state: Mutex::default(),
+        })
     }
 
     pub(super) fn configure(&self, standbys: BTreeSet<String>, durability: Durability) {
@@ -156,8 +166,15 @@ impl Release {
     pub(super) fn report(&self, link: &Link, position: Position) {
         let region = &link.peer().region;
         self.update(|state| {
-            if link.peer_is_hub() && state.standbys.contains(region) && state.epoch == Some(position.epoch) {
-                let report = Report { revision: position.revision, link: link.clone(), received: Instant::now() };
+            if link.peer_is_hub()
+                && state.standbys.contains(region)
+                && state.epoch == Some(position.epoch)
+            {
+                let report = Report {
+                    revision: position.revision,
+                    link: link.clone(),
+                    received: Instant::now(),
+                };
                 state.reports.insert(region.clone(), report);
             }
         });
@@ -171,7 +188,11 @@ impl Release {
                 _ = ticks.tick() => {}
                 _ = log.changed(), if self.is_synchronous() => {}
             }
-            self.update(|state| state.reports.retain(|_, report| report.received.elapsed() < POSITION_TIMEOUT));
+            self.update(|state| {
+                state
+                    .reports
+                    .retain(|_, report| report.received.elapsed() < POSITION_TIMEOUT)
+            });
         }
     }
 
@@ -179,21 +200,42 @@ impl Release {
         let state = &mut *self.state.lock();
         change(state);
         let (before, head, now) = (state.marks, self.relay.revision(), Instant::now());
-        let positions = state.reports.iter().map(|(region, report)| (region.as_str(), report.revision));
+        let positions = state
+            .reports
+            .iter()
+            .map(|(region, report)| (region.as_str(), report.revision));
         // A standby that is ahead of the home has another history, as after a restore of the home.
         let positions = positions.filter(|(_, revision)| *revision <= head);
-        let [stored, durable] = [false, true].map(|needs_standby| state.required(needs_standby).stored(positions.clone()));
-        let advances = state.is_synchronous && state.epoch.is_some() && state.policy.lease.is_valid(now);
-        let log = head.min(if advances { stored.max(before.log) } else { before.log });
-        state.marks = Marks { stored, durable, log };
+        let [stored, durable] = [false, true]
+            .map(|needs_standby| state.required(needs_standby).stored(positions.clone()));
+        let advances =
+            state.is_synchronous && state.epoch.is_some() && state.policy.lease.is_valid(now);
+        let log = head.min(if advances {
+            stored.max(before.log)
+        } else {
+            before.log
+        });
+        state.marks = Marks {
+            stored,
+            durable,
+            log,
+        };
         if state.is_synchronous {
             let is_waiting = log < head && log == before.log;
             state.stalled_since = is_waiting.then(|| state.stalled_since.unwrap_or(now));
-            let is_stalled = state.stalled_since.is_some_and(|since| now - since > STALL_TIMEOUT);
+            let is_stalled = state
+                .stalled_since
+                .is_some_and(|since| now - since > STALL_TIMEOUT);
             // The others stay behind, so that they do not diverge when a required standby takes over.
-            let is_needed = |region: &&String| state.is_moving || is_stalled || state.required(true).includes(region);
-            self.relay.send_unreleased_to(state.standbys.iter().filter(is_needed));
-            self.relay.release(Position { epoch: state.epoch.unwrap_or_default(), revision: log });
+            let is_needed = |region: &&String| {
+                state.is_moving || is_stalled || state.required(true).includes(region)
+            };
+            self.relay
+                .send_unreleased_to(state.standbys.iter().filter(is_needed));
+            self.relay.release(Position {
+                epoch: state.epoch.unwrap_or_default(),
+                revision: log,
+            });
         }
         if state.marks != before {
             while let Some(first) = state.waiters.first_entry()
@@ -234,7 +276,12 @@ impl Release {
     }
 
     /// Sends a lease change to all standbys, and waits for the required ones. The caller sets the timeout.
-    pub(super) async fn store_lease(&self, change: LeaseChange, revision: Revision, needs_standby: bool) {
+    pub(super) async fn store_lease(
+        &self,
+        change: LeaseChange,
+        revision: Revision,
+        needs_standby: bool,
+    ) {
         let standbys = self.state.lock().standbys.clone();
         let (mut requests, mut stored) = (FuturesUnordered::new(), Vec::new());
         for region in standbys {
@@ -254,11 +301,20 @@ impl Release {
         self.state.lock().required(needs_standby).stored(positions) >= FIRST
     }
 
-    async fn store_lease_at(&self, region: String, change: LeaseChange, revision: Revision) -> String {
+    async fn store_lease_at(
+        &self,
+        region: String,
+        change: LeaseChange,
+        revision: Revision,
+    ) -> String {
         loop {
             let target = {
                 let state = self.state.lock();
-                state.reports.get(&region).map(|report| report.link.clone()).zip(state.epoch)
+                state
+                    .reports
+                    .get(&region)
+                    .map(|report| report.link.clone())
+                    .zip(state.epoch)
             };
             if let Some((link, epoch)) = target
                 && site::store_lease(&link, change, Position { epoch, revision }).await

@@ -99,15 +99,24 @@ impl Home for RoutedHome {
         let mut is_checked = call.method == Method::AuthAuthenticate;
         let mut blocked_until = None;
         loop {
-            let route = self.admission.admit(class, call.message.len(), call.deadline).await?;
+            let route = self
+                .admission
+                .admit(class, call.message.len(), call.deadline)
+                .await?;
             if let Route::Local(_) = route
                 && let Some(condition) = self.gated.blocker(&call, class)
             {
                 // The call waits unsent, so that it can still go to another home.
                 drop(route);
                 let limit = *blocked_until.get_or_insert_with(|| Instant::now() + RELEASE_TIMEOUT);
-                let waiting = self.admission.wait_while_serving(call.message.len(), self.gated.release.wait(condition));
-                let ready = timeout_at(limit.min(call.deadline.unwrap_or(limit)).into(), Box::pin(waiting)).await;
+                let waiting = self
+                    .admission
+                    .wait_while_serving(call.message.len(), self.gated.release.wait(condition));
+                let ready = timeout_at(
+                    limit.min(call.deadline.unwrap_or(limit)).into(),
+                    Box::pin(waiting),
+                )
+                .await;
                 ready.map_err(|_| self.gated.not_released(Outcome::NotSent))??;
                 continue;
             }

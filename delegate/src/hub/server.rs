@@ -18,8 +18,8 @@ use tokio::{
 use super::{
     admission::Admission,
     registry::{GatewayDirectory, Registry},
-    sibling::SiblingServer,
     release::{Condition, Release},
+    sibling::SiblingServer,
     spool::Spool,
 };
 use crate::{
@@ -107,7 +107,9 @@ impl HubServer {
                 result
             }
             StreamKind::Instance => send.finish_with(&self.local.instance).await,
-            StreamKind::Sibling => Box::pin(self.siblings.serve(&self.local, &link, send, recv)).await,
+            StreamKind::Sibling => {
+                Box::pin(self.siblings.serve(&self.local, &link, send, recv)).await
+            }
             StreamKind::StatusAll => send_documents(send, self.status_all().await).await,
             StreamKind::Spool => {
                 tracing::info!(node = %link.peer(), "database download requested");
@@ -253,11 +255,18 @@ impl HubServer {
         if let Some(position) = beat.site_position() {
             self.release.report(link, position);
             // After a failover, a site may not have noticed yet that it has revisions of another history.
-            if self.local.relay().divergence(position, self.admission.epoch()).is_some() {
+            if self
+                .local
+                .relay()
+                .divergence(position, self.admission.epoch())
+                .is_some()
+            {
                 beat.mirrored = Some(0);
             }
         }
-        self.registry.lock().heartbeat(link.peer().clone(), id, &beat);
+        self.registry
+            .lock()
+            .heartbeat(link.peer().clone(), id, &beat);
     }
 
     fn handle_message(&self, node: &NodeName, id: LinkId, body: ControlBody) {

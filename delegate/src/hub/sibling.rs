@@ -47,7 +47,10 @@ impl Sibling {
     }
 
     /// Sends a request. The caller sets the timeout.
-    pub async fn request(&self, request: String) -> Result<BoxStream<'static, Result<String, StreamError>>, StreamError> {
+    pub async fn request(
+        &self,
+        request: String,
+    ) -> Result<BoxStream<'static, Result<String, StreamError>>, StreamError> {
         let (mut send, recv) = self.link.open(StreamKind::Sibling).await?;
         send.finish_with(&request).await?;
         let lines = stream::try_unfold(recv, |mut recv| async move {
@@ -60,7 +63,9 @@ impl Sibling {
 
 /// Siblings relay operator commands, so they need the same rights as this hub.
 fn is_sibling(local: &LocalNode, link: &Link) -> bool {
-    link.peer_is_hub() && link.peer().region == local.me.region && !link.peer_identity().scope.is_restricted()
+    link.peer_is_hub()
+        && link.peer().region == local.me.region
+        && !link.peer_identity().scope.is_restricted()
 }
 
 pub(super) struct SiblingServer {
@@ -70,12 +75,21 @@ pub(super) struct SiblingServer {
 
 impl Default for SiblingServer {
     fn default() -> Self {
-        Self { handler: OnceLock::new(), slots: Semaphore::new(REQUESTS_MAX) }
+        Self {
+            handler: OnceLock::new(),
+            slots: Semaphore::new(REQUESTS_MAX),
+        }
     }
 }
 
 impl SiblingServer {
-    pub(super) async fn serve(&self, local: &LocalNode, link: &Link, mut send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
+    pub(super) async fn serve(
+        &self,
+        local: &LocalNode,
+        link: &Link,
+        mut send: SendStream,
+        mut recv: RecvStream,
+    ) -> Result<(), StreamError> {
         let handler = self.handler.get().filter(|_| is_sibling(local, link));
         // Dropping the stream rejects it.
         let (Some(handler), Ok(_slot)) = (handler, self.slots.try_acquire()) else {

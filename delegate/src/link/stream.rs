@@ -72,7 +72,11 @@ impl StreamKind {
     /// Higher priorities send first. Snapshots share the log's priority, or a busy log would starve them.
     fn priority(self) -> i32 {
         match self {
-            Self::Control | Self::Site | Self::ReadIndex | Self::OwnReadIndex | Self::RegionReadIndex => 3,
+            Self::Control
+            | Self::Site
+            | Self::ReadIndex
+            | Self::OwnReadIndex
+            | Self::RegionReadIndex => 3,
             Self::Log | Self::FollowRange | Self::Snapshot => 1,
             Self::Spool => 0,
             _ => 2,

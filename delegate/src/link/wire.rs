@@ -42,7 +42,10 @@ impl From<Position> for LogPosition {
 
 impl From<LogPosition> for Position {
     fn from(position: LogPosition) -> Self {
-        Self { epoch: Epoch::new(position.epoch), revision: Revision::new(position.revision) }
+        Self {
+            epoch: Epoch::new(position.epoch),
+            revision: Revision::new(position.revision),
+        }
     }
 }
 
@@ -131,7 +134,10 @@ pub struct Heartbeat {
 impl Heartbeat {
     /// The position of the sender's site, if it names an epoch.
     pub(crate) fn site_position(&self) -> Option<Position> {
-        let position = LogPosition { epoch: self.mirrored_epoch, revision: self.mirrored? };
+        let position = LogPosition {
+            epoch: self.mirrored_epoch,
+            revision: self.mirrored?,
+        };
         (self.is_site_mirror && position.epoch > 0).then(|| position.into())
     }
 

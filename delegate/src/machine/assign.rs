@@ -284,7 +284,9 @@ impl Region {
             return self.best(now, |_, _| true);
         }
         let is_eligible = |name: &NodeName| name != delegate && !self.is_penalised(now, name);
-        if !current.is_preferred && let Some(hub) = self.best(now, |name, node| node.is_preferred && is_eligible(name)) {
+        if !current.is_preferred
+            && let Some(hub) = self.best(now, |name, node| node.is_preferred && is_eligible(name))
+        {
             return Some(hub);
         }
         let is_ahead = |name: &NodeName, node: &Node| {
@@ -319,7 +321,13 @@ impl Region {
         self.nodes
             .iter()
             .filter(|(name, node)| node.relay.is_some() && node.is_alive(now) && filter(name, node))
-            .min_by_key(|(name, node)| (self.is_penalised(now, name), !node.is_preferred, Reverse(node.position)))
+            .min_by_key(|(name, node)| {
+                (
+                    self.is_penalised(now, name),
+                    !node.is_preferred,
+                    Reverse(node.position),
+                )
+            })
             .map(|(name, _)| name.clone())
     }
 

@@ -134,7 +134,11 @@ impl HubChooser {
                 *backoff = delay;
                 self.down(now, hub, delay);
             }
-            Event::NotHome(hub) if self.leaders > 1 && self.order[..self.leaders].contains(&hub) => self.down(now, hub, ELECTION_REDIAL_DELAY),
+            Event::NotHome(hub)
+                if self.leaders > 1 && self.order[..self.leaders].contains(&hub) =>
+            {
+                self.down(now, hub, ELECTION_REDIAL_DELAY)
+            }
             Event::NotHome(hub) => self.down(now, hub, STANDBY_REDIAL_DELAY),
             Event::Moved(hub) => self.moved(now, hub),
             Event::Recovered(recovered) => {

@@ -245,7 +245,10 @@ impl Driver {
             HubEvent::Assigned(assignment) => self.step_source(source::Event::Assigned(assignment)),
             HubEvent::Heartbeat { head, lacks_lease } => {
                 // A hub that is cut off from the other sites cannot announce a failover, so look for one.
-                match (std::mem::replace(&mut session.lacks_lease, lacks_lease), lacks_lease) {
+                match (
+                    std::mem::replace(&mut session.lacks_lease, lacks_lease),
+                    lacks_lease,
+                ) {
                     (false, true) => self.step_hubs(hubs::Event::Moved(index)),
                     (true, false) => self.step_hubs(hubs::Event::Recovered(index)),
                     _ => {}
@@ -412,8 +415,16 @@ impl Driver {
                 metrics::count(metrics::MOVES);
             }
             // The new record makes that hub return its waiting calls as not sent.
-            if let Some(session) = self.sessions.remove(&former).filter(|session| session.lacks_lease) {
-                task::spawn(&self.node.local.tasks, "linger", sleep(LINGER_DELAY).map(|()| drop(session)));
+            if let Some(session) = self
+                .sessions
+                .remove(&former)
+                .filter(|session| session.lacks_lease)
+            {
+                task::spawn(
+                    &self.node.local.tasks,
+                    "linger",
+                    sleep(LINGER_DELAY).map(|()| drop(session)),
+                );
             }
             self.end_session(former);
         }

@@ -19,7 +19,9 @@ use super::{
 use crate::{
     link::{
         Link, RecvStream, StreamError, StreamKind,
-        wire::{GatedChunk, GroupProgress, LogReply, RejectReason, Rejection, Subscribe, Subscribed},
+        wire::{
+            GatedChunk, GroupProgress, LogReply, RejectReason, Rejection, Subscribe, Subscribed,
+        },
     },
     local::LocalNode,
     metrics,
@@ -108,7 +110,10 @@ async fn subscribe(
 }
 
 /// Returns the next bytes of the batches. A gated stream also states how far they are released.
-async fn next_chunk(recv: &mut RecvStream, is_gated: bool) -> Result<Option<(Bytes, Option<Position>)>, StreamError> {
+async fn next_chunk(
+    recv: &mut RecvStream,
+    is_gated: bool,
+) -> Result<Option<(Bytes, Option<Position>)>, StreamError> {
     if !is_gated {
         return Ok(recv.chunk().await?.map(|data| (data, None)));
     }
@@ -128,7 +133,9 @@ async fn fill_relay(
 ) -> Result<Infallible, Box<dyn std::error::Error>> {
     let mut frames = FrameReader::default();
     loop {
-        let (chunk, mut released) = next_chunk(&mut recv, is_gated).await?.ok_or("the source ended the stream")?;
+        let (chunk, mut released) = next_chunk(&mut recv, is_gated)
+            .await?
+            .ok_or("the source ended the stream")?;
         local
             .received
             .fetch_add(chunk.len() as u64, Ordering::Relaxed);
@@ -139,7 +146,10 @@ async fn fill_relay(
             metrics::LOG.batches_received.increment(1);
             metrics::LOG.bytes_received.increment(bytes);
             if !is_gated {
-                released = Some(Position { epoch: batch.epoch(), revision: last });
+                released = Some(Position {
+                    epoch: batch.epoch(),
+                    revision: last,
+                });
             }
             local.relay().push(batch, None)?;
         }
@@ -190,18 +200,21 @@ impl NodeOrigin {
         let (reply, recv) = opened.map_err(unavailable)?;
         let is_gated = reply?.is_gated;
         let state = (recv, FrameReader::default(), Decoder::new());
-        let commits = stream::try_unfold(state, move |(mut recv, mut frames, mut decoder)| async move {
-            loop {
-                if let Some(batch) = frames.next().map_err(unavailable)? {
-                    let commits = decoder.decode(&batch).map_err(unavailable)?;
-                    return Ok(Some((commits, (recv, frames, decoder))));
+        let commits = stream::try_unfold(
+            state,
+            move |(mut recv, mut frames, mut decoder)| async move {
+                loop {
+                    if let Some(batch) = frames.next().map_err(unavailable)? {
+                        let commits = decoder.decode(&batch).map_err(unavailable)?;
+                        return Ok(Some((commits, (recv, frames, decoder))));
+                    }
+                    match next_chunk(&mut recv, is_gated).await.map_err(unavailable)? {
+                        Some((chunk, _)) => frames.push(chunk),
+                        None => return Ok(None),
+                    }
                 }
-                match next_chunk(&mut recv, is_gated).await.map_err(unavailable)? {
-                    Some((chunk, _)) => frames.push(chunk),
-                    None => return Ok(None),
-                }
-            }
-        });
+            },
+        );
         Ok(commits.boxed())
     }
 }

@@ -121,6 +121,9 @@ impl<'s> History<'s> {
 
 pub(super) fn replica_history(server: &LogServer, from: Revision) -> Option<Vec<Commit>> {
     // The replica gets a revision only after a standby has read it.
-    server.relay.at().filter(|_| !server.relay.withholds(from))?;
+    server
+        .relay
+        .at()
+        .filter(|_| !server.relay.withholds(from))?;
     crate::replica::history(&*server.replica.replica()?, from)
 }

@@ -308,12 +308,21 @@ impl<'s> Subscriber<'s> {
     }
 
     /// Sends each batch as soon as this subscriber may have it.
-    async fn send_batches(&mut self, send: &mut SendStream, mut batches: &[Batch]) -> Result<(), SubscriptionError> {
+    async fn send_batches(
+        &mut self,
+        send: &mut SendStream,
+        mut batches: &[Batch],
+    ) -> Result<(), SubscriptionError> {
         let relay = &self.server.relay;
         let mut changes = relay.changes();
         loop {
-            let gets_all = self.is_gated && self.site.is_some_and(|region| relay.sends_unreleased_to(region));
-            let (ready, rest) = batches.split_at(batches.partition_point(|batch| gets_all || !relay.withholds(batch.last())));
+            let gets_all = self.is_gated
+                && self
+                    .site
+                    .is_some_and(|region| relay.sends_unreleased_to(region));
+            let (ready, rest) = batches.split_at(
+                batches.partition_point(|batch| gets_all || !relay.withholds(batch.last())),
+            );
             let released = relay.released_at();
             if relay.generation() != self.generation || self.is_gated != self.needs_gate() {
                 return Err(SubscriptionError::Reset);
@@ -321,8 +330,11 @@ impl<'s> Subscriber<'s> {
             let mut chunks: Vec<_> = ready.iter().map(|batch| batch.frame().clone()).collect();
             if !self.is_gated {
                 send.chunks(&mut chunks).await?;
-            } else if std::mem::replace(&mut self.announced, released) != released || !ready.is_empty() {
-                send.frames(gated_chunks(chunks.concat().into(), released)).await?;
+            } else if std::mem::replace(&mut self.announced, released) != released
+                || !ready.is_empty()
+            {
+                send.frames(gated_chunks(chunks.concat().into(), released))
+                    .await?;
             }
             batches = rest;
             if batches.is_empty() {
@@ -370,7 +382,10 @@ fn gated_chunks(mut rest: Bytes, released: Option<Position>) -> FrameBuffer {
     let mut frames = FrameBuffer::new();
     loop {
         let data = rest.split_to(rest.len().min(GATED_CHUNK_BYTES));
-        frames = frames.message(&GatedChunk { data, released: released.map(Into::into) });
+        frames = frames.message(&GatedChunk {
+            data,
+            released: released.map(Into::into),
+        });
         if rest.is_empty() {
             return frames;
         }

@@ -55,8 +55,12 @@ impl Fixture {
                 tasks.spawn("stream", async move {
                     match kind {
                         StreamKind::Log => {
-                            let peer = crate::link::NodeIdentity { name: Default::default(), is_hub: false, scope: Default::default() };
-drop(serve_log(&server, send, recv, "lan", &peer).await)
+                            let peer = crate::link::NodeIdentity {
+                                name: Default::default(),
+                                is_hub: false,
+                                scope: Default::default(),
+                            };
+                            drop(serve_log(&server, send, recv, "lan", &peer).await)
                         }
                         StreamKind::Snapshot => {
                             drop(serve_snapshot(&server, send, recv, &Default::default()).await)

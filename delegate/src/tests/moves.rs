@@ -9,10 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use meridian_home::release::{Durability, HomeLease, ReleasePolicy, RequiredStandbys};
 use meridian_home::{Call, CallError, EPOCH, Home, Method, Outcome, ReadIndex, Reply};
 use meridian_keyspace::Revision;
 use meridian_revlog::{
-    Durability, Epoch, HomeLease, ReleasePolicy, RequiredStandbys,
+    Epoch,
     topology::{EpochEntry, Phase, Role, Topology},
 };
 use meridian_runtime::TaskGroup;
@@ -614,14 +615,24 @@ async fn hub_stops_serving_when_it_sees_a_newer_epoch() {
 #[async_trait::async_trait]
 impl crate::SiteService for AtomicI64 {
     fn position(&self) -> Option<meridian_revlog::Position> {
-        Some(wire::LogPosition { epoch: 1, revision: self.load(Ordering::SeqCst) }.into())
+        Some(
+            wire::LogPosition {
+                epoch: 1,
+                revision: self.load(Ordering::SeqCst),
+            }
+            .into(),
+        )
     }
 
     fn answer_heartbeat(&self, region: &str, request: &[u8]) -> Option<bytes::Bytes> {
         Some([request, region.as_bytes()].concat().into())
     }
 
-    async fn store_lease(&self, _: meridian_home::durability::LeaseChange, _: meridian_revlog::Position) -> bool {
+    async fn store_lease(
+        &self,
+        _: meridian_home::durability::LeaseChange,
+        _: meridian_revlog::Position,
+    ) -> bool {
         false
     }
 }
@@ -644,7 +655,10 @@ async fn hub_tracks_the_position_of_site_mirrors() {
     })
     .await;
     assert_eq!(*mirrored.borrow(), Some(Revision::new(5)));
-    assert_eq!(us.hub.heartbeat("ap", "from ".into()).await, Some("from us".into()));
+    assert_eq!(
+        us.hub.heartbeat("ap", "from ".into()).await,
+        Some("from us".into())
+    );
     assert_eq!(us.hub.heartbeat("eu", "from ".into()).await, None);
     for at in 6..20 {
         position.store(at, Ordering::SeqCst);
@@ -744,11 +758,18 @@ async fn node_leaves_a_hub_without_a_lease_for_the_new_home() {
     us.hub.set_role(&Role::Leading(first.clone()));
     ap.hub.set_role(&Role::Standby(first.clone()));
     let remote = sites.remote("eu", &[us.address(), ap.address()]).await;
-    us.hub.set_release_policy(ReleasePolicy { lease: HomeLease::None, ..ReleasePolicy::default() });
+    us.hub.set_release_policy(ReleasePolicy {
+        lease: HomeLease::None,
+        ..ReleasePolicy::default()
+    });
     let base = ap.cluster.put(b"taken");
     ap.allow_writes();
-    ap.hub.set_role(&Role::Leading(record(&[], &ap, Some(&first), base)));
-    assert_eq!(put(&*remote.node.home(), "key", TIMEOUT).await.unwrap(), base + 1);
+    ap.hub
+        .set_role(&Role::Leading(record(&[], &ap, Some(&first), base)));
+    assert_eq!(
+        put(&*remote.node.home(), "key", TIMEOUT).await.unwrap(),
+        base + 1
+    );
     assert_eq!(us.cluster.head(), FIRST);
     sites.stop().await;
 }
@@ -757,10 +778,16 @@ async fn node_leaves_a_hub_without_a_lease_for_the_new_home() {
 async fn only_a_required_site_in_the_current_epoch_releases_revisions() {
     let sites = Sites::new();
     let us = sites.site("us", true, &[]);
-    us.hub.set_standbys(["ap", "eu"].map(str::to_owned).into(), Durability::Standby);
+    us.hub
+        .set_standbys(["ap", "eu"].map(str::to_owned).into(), Durability::Standby);
     let first = record(&[&us], &us, None, FIRST);
     us.hub.set_role(&Role::Leading(first.clone()));
-    let require = |standbys| us.hub.set_release_policy(ReleasePolicy { standbys, ..ReleasePolicy::default() });
+    let require = |standbys| {
+        us.hub.set_release_policy(ReleasePolicy {
+            standbys,
+            ..ReleasePolicy::default()
+        })
+    };
     let join = |region, kind, revision| {
         let node = sites.start_node(&node(region, "n"), kind, &[us.address()], &sites.tasks);
         let position = Arc::new(AtomicI64::new(revision));
@@ -769,12 +796,29 @@ async fn only_a_required_site_in_the_current_epoch_releases_revisions() {
     };
     let reported = |nodes, revision| {
         let regions = us.hub.status().regions.unwrap_or_default();
-        regions.iter().filter(|region| region.nodes[0].mirrored == Some(revision)).count() == nodes
+        regions
+            .iter()
+            .filter(|region| region.nodes[0].mirrored == Some(revision))
+            .count()
+            == nodes
     };
-    let is_held = async || tokio::time::timeout(Duration::from_millis(100), us.hub.home().read_index(ReadIndex::Node)).await.is_err();
+    let is_held = async || {
+        tokio::time::timeout(
+            Duration::from_millis(100),
+            us.hub.home().read_index(ReadIndex::Node),
+        )
+        .await
+        .is_err()
+    };
 
-    let _others = [join("ap", CertKind::Member, FIRST), join("sa", CertKind::Hub, FIRST)];
-    eventually("a gateway and an unknown site report", || reported(2, FIRST)).await;
+    let _others = [
+        join("ap", CertKind::Member, FIRST),
+        join("sa", CertKind::Hub, FIRST),
+    ];
+    eventually("a gateway and an unknown site report", || {
+        reported(2, FIRST)
+    })
+    .await;
     assert!(is_held().await);
     require(RequiredStandbys::All(["ap".to_owned()].into()));
     let (_eu, position) = join("eu", CertKind::Hub, FIRST);
@@ -784,7 +828,8 @@ async fn only_a_required_site_in_the_current_epoch_releases_revisions() {
     us.hub.home().read_index(ReadIndex::Node).await.unwrap();
 
     let base = us.cluster.put(b"second epoch");
-    us.hub.set_role(&Role::Leading(record(&[&us], &us, Some(&first), base)));
+    us.hub
+        .set_role(&Role::Leading(record(&[&us], &us, Some(&first), base)));
     position.store(base, Ordering::SeqCst);
     eventually("the position of the first epoch is void", || reported(1, 0)).await;
     assert!(is_held().await);

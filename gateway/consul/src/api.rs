@@ -181,13 +181,19 @@ impl Route {
     }
 
     fn handler(&self, method: &Method) -> Option<(&'static str, &'static str, Handler)> {
-        let method = if method == Method::HEAD { "GET" } else { method.as_str() };
-        self.handlers.iter().copied().find(|(allowed, ..)| *allowed == method)
+        let method = if method == Method::HEAD {
+            "GET"
+        } else {
+            method.as_str()
+        };
+        self.handlers
+            .iter()
+            .copied()
+            .find(|(allowed, ..)| *allowed == method)
     }
 
     async fn call(&self, request: &Request) -> Result<Response> {
-        let Some((method, _, handler)) = self.handler(&request.method)
-        else {
+        let Some((method, _, handler)) = self.handler(&request.method) else {
             let response = match request.method {
                 Method::OPTIONS => Response::default(),
                 _ => api_error!(METHOD_NOT_ALLOWED, "method {} not allowed", request.method).into(),
@@ -214,8 +220,12 @@ impl Route {
         let Some(value) = request.headers.get(durability::DURABILITY) else {
             return handler(request).await;
         };
-        let durability = durability::parse(value.as_bytes())
-            .ok_or_else(|| api_error!(BAD_REQUEST, "meridian: header Meridian-Durability must be home or standby"))?;
+        let durability = durability::parse(value.as_bytes()).ok_or_else(|| {
+            api_error!(
+                BAD_REQUEST,
+                "meridian: header Meridian-Durability must be home or standby"
+            )
+        })?;
         DURABILITY.scope(durability, handler(request)).await
     }
 }

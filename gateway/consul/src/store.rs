@@ -8,8 +8,8 @@ use std::{
 };
 
 use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View};
-use meridian_keyspace::{LeaseId, Revision, fnv1a};
 use meridian_home::durability::Durability;
+use meridian_keyspace::{LeaseId, Revision, fnv1a};
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
@@ -122,7 +122,10 @@ impl Store {
         let deadline = tokio::time::Instant::now() + WRITE_TIMEOUT;
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         let mut level = Level::Serializable;
-        let cluster = self.engine.cluster().with_durability(DURABILITY.try_with(|asked| *asked).unwrap_or_default());
+        let cluster = self
+            .engine
+            .cluster()
+            .with_durability(DURABILITY.try_with(|asked| *asked).unwrap_or_default());
         for attempt in 0..WRITE_ATTEMPTS_MAX {
             if attempt > 0 {
                 metrics::count(metrics::WRITE_RETRIES);

@@ -208,7 +208,8 @@ impl<'a> PendingRead<'a> {
     }
 
     async fn at_least(&self, required: Revision, wait: Duration) -> Result<Admission, AdmitError> {
-        let _span = Span::child("wait for replica", SpanKind::Internal).with("meridian.revision", required);
+        let _span =
+            Span::child("wait for replica", SpanKind::Internal).with("meridian.revision", required);
         let until = self.deadline.min(Instant::now() + wait);
         if !self.engine.replica.wait_for(required, until).await {
             let at = self.engine.revision();

@@ -21,7 +21,11 @@ use meridian_revlog::{
     Epoch, Position,
     topology::{Topology, Trust},
 };
-use meridian_runtime::{TaskGroup, limits::Account, trace::{Span, SpanKind}};
+use meridian_runtime::{
+    TaskGroup,
+    limits::Account,
+    trace::{Span, SpanKind},
+};
 use tokio::sync::watch;
 
 use crate::{
@@ -360,7 +364,8 @@ impl Engine {
         let overdue = Revision::new(self.writes.overdue.load(Relaxed));
         if self.replica.is_loaded() && overdue.min(self.acknowledged()) <= self.revision() {
             let now = Instant::now();
-            let _span = Span::child("wait for replica", SpanKind::Internal).with("meridian.revision", revision);
+            let _span = Span::child("wait for replica", SpanKind::Internal)
+                .with("meridian.revision", revision);
             let wait = deadline.map_or(APPLY_TIMEOUT, |at| APPLY_TIMEOUT.min((at - now) / 2));
             if !self.replica.wait_for(revision, now + wait).await {
                 self.writes.overdue.store(revision.get(), Relaxed);

@@ -132,7 +132,8 @@ pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamRes
 
 /// Renewing the lease of a dead hub would keep its site from electing another. Returns the canonical message.
 fn check_renewal(message: Bytes) -> Result<Bytes, Failure> {
-    let request = LeaseKeepAliveRequest::decode(message).map_err(Failure::malformed_stream_request)?;
+    let request =
+        LeaseKeepAliveRequest::decode(message).map_err(Failure::malformed_stream_request)?;
     match LeaseId::new(request.id).is_hub_election() {
         true => Err(meridian_etcd_api::EtcdError::PERMISSION_DENIED.into()),
         false => Ok(request.encode_to_vec().into()),

@@ -176,7 +176,12 @@ fn request_metadata(headers: &HeaderMap) -> HeaderMap {
     let entries = headers.iter().filter_map(|(name, value)| {
         let metadata = match name.as_str().strip_prefix(METADATA_PREFIX) {
             Some(rest) => HeaderName::from_bytes(rest.as_bytes()).ok()?,
-            None if *name == header::AUTHORIZATION || name == "traceparent" || name == meridian_home::durability::DURABILITY => name.clone(),
+            None if *name == header::AUTHORIZATION
+                || name == "traceparent"
+                || name == meridian_home::durability::DURABILITY =>
+            {
+                name.clone()
+            }
             None => return None,
         };
         Some((metadata, value.clone()))

@@ -60,7 +60,8 @@ impl CallOptions {
                     options.max_staleness = Some(age);
                 }
                 DURABILITY => {
-                    let requested = durability::parse(value.as_bytes()).ok_or_else(|| invalid("home or standby"))?;
+                    let requested = durability::parse(value.as_bytes())
+                        .ok_or_else(|| invalid("home or standby"))?;
                     // Of several values, the strongest applies.
                     if requested == Durability::Standby {
                         options.durability = requested;

@@ -70,8 +70,15 @@ impl CallRecord {
 
     fn fail(&mut self, code: Code) {
         let outcome = match code {
-            Code::DeadlineExceeded if self.method.latency() == Latency::Blocking => Outcome::ClientError,
-            Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted | Code::Internal | Code::DataLoss | Code::Unknown => Outcome::ServerError,
+            Code::DeadlineExceeded if self.method.latency() == Latency::Blocking => {
+                Outcome::ClientError
+            }
+            Code::Unavailable
+            | Code::DeadlineExceeded
+            | Code::ResourceExhausted
+            | Code::Internal
+            | Code::DataLoss
+            | Code::Unknown => Outcome::ServerError,
             _ => Outcome::ClientError,
         };
         let code = format!("{code:?}");
@@ -115,7 +122,10 @@ impl FrontendMetrics {
         match result {
             Ok(source) => {
                 call.timer.finish("Ok", Outcome::Ok);
-                call.span.set("meridian.served_by", if source.is_local() { "local" } else { "home" });
+                call.span.set(
+                    "meridian.served_by",
+                    if source.is_local() { "local" } else { "home" },
+                );
             }
             Err(failure) => call.fail(failure.code),
         }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{
-        LeaseGrantRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-        PutRequest, TxnRequest, request_op::Request,
+        LeaseGrantRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+        LeaseTimeToLiveResponse, PutRequest, TxnRequest, request_op::Request,
     },
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
@@ -124,15 +124,22 @@ pub(crate) async fn check_names(call: &Call<'_>, mut message: Bytes) -> Result<B
     // Locks and elections use the keys under `NAME/`.
     let name = |name: Bytes| contains(&name) || PREFIX.strip_suffix(b"/") == Some(&name[..]);
     let leader = |leader: Option<LeaderKey>| {
-        leader.is_some_and(|leader| contains(&leader.key) || name(leader.name) || is_election(leader.lease))
+        leader.is_some_and(|leader| {
+            contains(&leader.key) || name(leader.name) || is_election(leader.lease)
+        })
     };
     let bytes = &mut message;
     let reserved = match call.method {
-        Method::KvPut => decode(bytes).map(|put: PutRequest| contains(&put.key) || is_election(put.lease))?,
+        Method::KvPut => {
+            decode(bytes).map(|put: PutRequest| contains(&put.key) || is_election(put.lease))?
+        }
         Method::LeaseGrant => is_reserved_lease(decode::<LeaseGrantRequest>(bytes)?.id),
-        Method::LockLock => decode(bytes).map(|lock: LockRequest| name(lock.name) || is_election(lock.lease))?,
+        Method::LockLock => {
+            decode(bytes).map(|lock: LockRequest| name(lock.name) || is_election(lock.lease))?
+        }
         Method::LockUnlock => contains(&decode::<UnlockRequest>(bytes)?.key),
-        Method::ElectionCampaign => decode(bytes).map(|campaign: CampaignRequest| name(campaign.name) || is_election(campaign.lease))?,
+        Method::ElectionCampaign => decode(bytes)
+            .map(|campaign: CampaignRequest| name(campaign.name) || is_election(campaign.lease))?,
         Method::ElectionLeader | Method::ElectionObserve => {
             name(decode::<LeaderRequest>(bytes)?.name)
         }

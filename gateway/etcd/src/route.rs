@@ -5,7 +5,10 @@ use std::pin::pin;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_etcd_api::{EtcdError, Method, Service};
-use meridian_home::{durability::{self, Durability}, scoped};
+use meridian_home::{
+    durability::{self, Durability},
+    scoped,
+};
 use meridian_runtime::limits::Resource;
 use tonic::Code;
 
@@ -15,7 +18,9 @@ use crate::{
     call::{Call, StreamResult, UnaryResult},
     cluster, compaction,
     failure::Failure,
-    forward, limits, metrics::CallRecord, range, reserved, split, watch,
+    forward, limits,
+    metrics::CallRecord,
+    range, reserved, split, watch,
 };
 
 pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
@@ -97,7 +102,10 @@ fn check_options(call: &Call<'_>) -> Result<(), Failure> {
     if call.options.require_leader && !call.engine().has_leader() {
         return Err(EtcdError::NO_LEADER.into());
     }
-    if call.options.durability == Durability::Standby && call.method.is_write() && !durability::is_mirrored(call.method) {
+    if call.options.durability == Durability::Standby
+        && call.method.is_write()
+        && !durability::is_mirrored(call.method)
+    {
         let text = "meridian: metadata meridian-durability: a standby confirms only writes to keys and leases. Omit it for this call";
         return Err(Failure::new(Code::InvalidArgument, text));
     }

@@ -27,7 +27,14 @@ pub(crate) fn record_reply(timer: &mut RequestTimer, reply: &Reply) {
     let Err(error) = reply else {
         return timer.finish("Ok", Outcome::Ok);
     };
-    let is_ours = matches!(error, Error::ConnectionLoss | Error::NotReadOnly | Error::Throttled);
-    let outcome = if is_ours { Outcome::ServerError } else { Outcome::ClientError };
+    let is_ours = matches!(
+        error,
+        Error::ConnectionLoss | Error::NotReadOnly | Error::Throttled
+    );
+    let outcome = if is_ours {
+        Outcome::ServerError
+    } else {
+        Outcome::ClientError
+    };
     timer.finish(&format!("{error:?}"), outcome);
 }

@@ -7,7 +7,10 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use meridian_runtime::{limits::{Account, Charge, Resource}, telemetry::requests::RequestTimer};
+use meridian_runtime::{
+    limits::{Account, Charge, Resource},
+    telemetry::requests::RequestTimer,
+};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 

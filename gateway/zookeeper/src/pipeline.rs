@@ -285,10 +285,12 @@ impl<'a> Pipeline<'a> {
     /// Submits the first request and the writes that directly follow it.
     fn submit_writes(&mut self) -> Result<(), Blocked> {
         self.writing_since = self.waiting_since();
-        let (mut commands, mut timers, mut creates_ephemeral) = (Vec::new(), VecDeque::new(), false);
+        let (mut commands, mut timers, mut creates_ephemeral) =
+            (Vec::new(), VecDeque::new(), false);
         while let Some(frame) = self.queue.front()
             && let Ok(request) = frame.request()
-            && (timers.is_empty() || (request.is_write() && commands.len() + frame.size() <= BATCH_BYTES))
+            && (timers.is_empty()
+                || (request.is_write() && commands.len() + frame.size() <= BATCH_BYTES))
         {
             let is_last = request == Request::CloseSession;
             creates_ephemeral |= request.creates_ephemeral();
@@ -304,7 +306,8 @@ impl<'a> Pipeline<'a> {
             }
         }
         let mut shared = self.peer.shared.lock();
-        (shared.in_flight, shared.timers, shared.creates_ephemeral) = (timers.len(), timers, creates_ephemeral);
+        (shared.in_flight, shared.timers, shared.creates_ephemeral) =
+            (timers.len(), timers, creates_ephemeral);
         drop(shared);
         self.frontend.submit(self.peer, commands);
         Err(Blocked::Writes)

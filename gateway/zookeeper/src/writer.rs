@@ -14,8 +14,8 @@ use meridian_home::{
 };
 use meridian_keyspace::{LeaseId, Record, Revision};
 use meridian_revlog::topology::KEY as TOPOLOGY_KEY;
-use meridian_runtime::{Backoff, limits::Charge};
 use meridian_runtime::trace::{Span, SpanKind};
+use meridian_runtime::{Backoff, limits::Charge};
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::{
@@ -242,7 +242,9 @@ impl Writer {
         );
         let guards = Vec::from_iter(epoch_guard.into_iter().chain(guard));
         let mut span = Span::root("append ZooKeeper writes", SpanKind::Internal);
-        let result = span.scope(std::pin::pin!(self.commit(&guards, writes))).await;
+        let result = span
+            .scope(std::pin::pin!(self.commit(&guards, writes)))
+            .await;
         result.inspect_err(|_| span.fail("not committed"))?;
         histogram!(APPEND_SECONDS).record(started.elapsed());
         Ok(())

@@ -178,7 +178,10 @@ impl LeaseKeeper {
 
     /// Repeats a grant or revocation of the home now, instead of after the next comparison. For a revocation,
     /// the standby must have applied the deletion of the lease's keys. Safe to retry.
-    pub(crate) async fn store(&self, LeaseChange { id, ttl }: LeaseChange) -> Result<(), CallError> {
+    pub(crate) async fn store(
+        &self,
+        LeaseChange { id, ttl }: LeaseChange,
+    ) -> Result<(), CallError> {
         if self.access() != Access::Admitted {
             return Err(unavailable("the standby has not been checked yet"));
         }
@@ -372,7 +375,13 @@ impl LeaseKeeper {
         self.grant_with_ttl(id, ttl, hold, is_guess).await
     }
 
-    async fn grant_with_ttl(&self, id: LeaseId, ttl: i64, hold: Hold, is_guess: bool) -> Result<(), CallError> {
+    async fn grant_with_ttl(
+        &self,
+        id: LeaseId,
+        ttl: i64,
+        hold: Hold,
+        is_guess: bool,
+    ) -> Result<(), CallError> {
         let granted = self.standby.lease_grant(id, standby_ttl(ttl, hold)).await;
         let (due, is_unverified) = match granted {
             Ok(granted) => (next_renewal(granted, hold), is_guess),

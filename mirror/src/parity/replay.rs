@@ -17,7 +17,10 @@ use meridian_home::{
     cluster::{Cluster, Proposer, ProposerError, Step},
 };
 use meridian_keyspace::{Commit, LeaseId, Revision};
-use meridian_revlog::{Epoch, topology::{Phase, Topology, Trust}};
+use meridian_revlog::{
+    Epoch,
+    topology::{Phase, Topology, Trust},
+};
 use meridian_runtime::{Backoff, TaskGroup};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -170,7 +173,11 @@ impl Queue {
                 return;
             }
             let planned = PlannedRevision::new(commit, &self.guard);
-            self.epochs.extend(topology.as_ref().map(|record| (commit.revision, record.epoch())));
+            self.epochs.extend(
+                topology
+                    .as_ref()
+                    .map(|record| (commit.revision, record.epoch())),
+            );
             self.topology = topology.map(|topology| (topology, commit.revision));
             self.guard.clone_from(&planned.after);
             self.bytes += planned.bytes;
@@ -454,8 +461,14 @@ impl<'a> Replay<'a> {
             (self.revision, self.guard) = (planned.revision, planned.after);
         }
         let confirmed = queue.epochs.partition_point(|(at, _)| *at <= self.revision);
-        let epoch = queue.epochs.drain(..confirmed).next_back().map(|(_, epoch)| epoch);
-        self.context.tracker.set_standby_position(epoch, self.revision, self.revision);
+        let epoch = queue
+            .epochs
+            .drain(..confirmed)
+            .next_back()
+            .map(|(_, epoch)| epoch);
+        self.context
+            .tracker
+            .set_standby_position(epoch, self.revision, self.revision);
     }
 
     /// Reads the standby's state, and continues from there if it is the predicted one.

@@ -112,7 +112,9 @@ pub(super) async fn check_standby(
     // A cluster that ends with a hand-over is what the new home started from. In synchronous mode, clients would
     // wait for a comparison of the keys.
     let ends_with_handover = state.new_topology().is_some()
-        && topology.as_ref().is_some_and(|topology| matches!(topology.phase, Phase::HandedOver { .. }));
+        && topology
+            .as_ref()
+            .is_some_and(|topology| matches!(topology.phase, Phase::HandedOver { .. }));
     if ends_with_handover && has_same_commit(source, cluster, state.revision).await? {
         return Ok(state);
     }

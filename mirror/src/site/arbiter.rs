@@ -7,11 +7,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{FutureExt, future::select_ok};
 use meridian_home::cluster::{Cluster, ExpectedKey, Step, WriteOp};
+use meridian_home::release::{Durability, ReleasePolicy, RequiredStandbys};
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_revlog::{
-    Durability, ReleasePolicy, RequiredStandbys,
-    topology::{EPOCH_MAX, Topology},
-};
+use meridian_revlog::topology::{EPOCH_MAX, Topology};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -81,12 +79,23 @@ impl ArbiterClient {
         apply_policy: impl Fn(ReleasePolicy) + Send + Sync + 'static,
     ) -> Self {
         let others = sites.filter(|site| *site != region).cloned().collect();
-        let machine = Machine::new(config, region.to_owned(), others, fastrand::u64(..), Instant::now());
+        let machine = Machine::new(
+            config,
+            region.to_owned(),
+            others,
+            fastrand::u64(..),
+            Instant::now(),
+        );
         apply_policy(machine.policy());
         Self {
             config,
             members,
-            state: Mutex::new(State { machine, cluster_id: None, error: None, last_heartbeat: None }),
+            state: Mutex::new(State {
+                machine,
+                cluster_id: None,
+                error: None,
+                last_heartbeat: None,
+            }),
             apply_policy: Box::new(apply_policy),
             wake: watch::Sender::new(()),
         }
@@ -103,7 +112,10 @@ impl ArbiterClient {
         let result = change(machine, Instant::now());
         let policy = machine.policy();
         if policy != before {
-            if self.config.durability == Durability::Standby && needs_no_standby(&policy) && !needs_no_standby(&before) {
+            if self.config.durability == Durability::Standby
+                && needs_no_standby(&policy)
+                && !needs_no_standby(&before)
+            {
                 tracing::warn!("synchronous mode suspended: no standby is in sync");
             }
             (self.apply_policy)(policy);
@@ -146,7 +158,11 @@ impl ArbiterClient {
             member = result.as_ref().ok().map(|(member, _)| *member);
             self.log_changes(result.as_ref().map(|(_, response)| response));
             let response = result.map_or(Response::Failed, |(_, response)| response);
-            let pause = if matches!(response, Response::Failed) { RETRY_DELAY } else { INTERVAL };
+            let pause = if matches!(response, Response::Failed) {
+                RETRY_DELAY
+            } else {
+                INTERVAL
+            };
             let next = self.update(|machine, now| {
                 machine.responded(now, sent, response);
                 machine.request(now)
@@ -158,39 +174,69 @@ impl ArbiterClient {
     }
 
     /// Uses the member that responded last. The read that follows a failure goes to all members.
-    async fn send(&self, key: &str, request: &Request, member: Option<usize>) -> Result<(usize, Response), String> {
+    async fn send(
+        &self,
+        key: &str,
+        request: &Request,
+        member: Option<usize>,
+    ) -> Result<(usize, Response), String> {
         let indexes = member.map_or(0..self.members.len(), |index| index..index + 1);
         let calls = indexes.map(|index| {
-            async move { call(&self.members[index], key, request).await.map(|response| (index, response)) }.boxed()
+            async move {
+                call(&self.members[index], key, request)
+                    .await
+                    .map(|response| (index, response))
+            }
+            .boxed()
         });
         Ok(select_ok(calls).await?.0)
     }
 
     fn log_changes(&self, result: Result<&Response, &String>) {
         let mut state = self.state.lock();
-        match (std::mem::replace(&mut state.error, result.err().cloned()), result) {
+        match (
+            std::mem::replace(&mut state.error, result.err().cloned()),
+            result,
+        ) {
             (None, Err(error)) => tracing::warn!(error, "arbiter unavailable"),
             (Some(_), Ok(_)) => tracing::info!("arbiter available"),
             _ => {}
         }
         if let Ok(Response::Read(Some(new), _) | Response::Written(new, _)) = result
-            && state.machine.record().is_none_or(|old| (old.epoch, &old.in_sync) != (new.epoch, &new.in_sync))
+            && state
+                .machine
+                .record()
+                .is_none_or(|old| (old.epoch, &old.in_sync) != (new.epoch, &new.in_sync))
         {
             let in_sync = new.in_sync.as_deref().unwrap_or("none");
-            tracing::info!(home = new.home, epoch = new.epoch, in_sync, "arbiter record changed");
+            tracing::info!(
+                home = new.home,
+                epoch = new.epoch,
+                in_sync,
+                "arbiter record changed"
+            );
         }
     }
 
     /// Collects the promises of `region` while this site is the home. Never returns.
-    pub(super) async fn run_heartbeats<F: Future<Output = Option<Bytes>>>(&self, region: &str, send: impl Fn(Bytes) -> F) {
+    pub(super) async fn run_heartbeats<F: Future<Output = Option<Bytes>>>(
+        &self,
+        region: &str,
+        send: impl Fn(Bytes) -> F,
+    ) {
         let mut wake = self.wake.subscribe();
         loop {
             let (sent, mut pause) = (Instant::now(), INTERVAL);
             let heartbeat = self.state.lock().machine.heartbeat(sent);
             if let Some(heartbeat) = heartbeat {
-                let answer = timeout(self.lease() / 4, send(encode(&heartbeat))).await.ok().flatten();
+                let answer = timeout(self.lease() / 4, send(encode(&heartbeat)))
+                    .await
+                    .ok()
+                    .flatten();
                 match answer.and_then(|answer| serde_json::from_slice(&answer).ok()) {
-                    Some(length) => self.update(|machine, _| machine.promised(region, heartbeat.epoch, sent, length)),
+                    Some(length) => self.update(|machine, _| {
+                        machine.promised(region, heartbeat.epoch, sent, length)
+                    }),
                     None => pause = RETRY_DELAY,
                 }
             }
@@ -209,9 +255,17 @@ impl ArbiterClient {
     ///
     /// A probe is a write whose condition is false. It creates no revision but, unlike a read, it needs
     /// a working disk.
-    pub(super) async fn run_probes(&self, members: &[Cluster], position: impl Fn(&str) -> Revision) {
+    pub(super) async fn run_probes(
+        &self,
+        members: &[Cluster],
+        position: impl Fn(&str) -> Revision,
+    ) {
         let key = Bytes::from_static(KEY_PREFIX.as_bytes());
-        let probe = guarded(key.clone(), Revision::new(i64::MAX), WriteOp::Delete { key });
+        let probe = guarded(
+            key.clone(),
+            Revision::new(i64::MAX),
+            WriteOp::Delete { key },
+        );
         let (probe, mut member) = (&probe, None::<usize>);
         loop {
             sleep(INTERVAL).await;
@@ -219,8 +273,18 @@ impl ArbiterClient {
                 continue;
             }
             // After a failure, trying one member at a time could take longer than the lease.
-            let indexes = member.take().map_or(0..members.len(), |index| index..index + 1);
-            let calls = indexes.map(|index| async move { members[index].step(&[probe]).await.map(|result| (index, result)) }.boxed());
+            let indexes = member
+                .take()
+                .map_or(0..members.len(), |index| index..index + 1);
+            let calls = indexes.map(|index| {
+                async move {
+                    members[index]
+                        .step(&[probe])
+                        .await
+                        .map(|result| (index, result))
+                }
+                .boxed()
+            });
             if let Ok(Ok(((index, result), _))) = timeout(PROBE_TIMEOUT, select_ok(calls)).await {
                 member = Some(index);
                 self.update(|machine, now| machine.probed(now, result.header.revision, &position));
@@ -247,13 +311,21 @@ impl ArbiterClient {
 
     /// Whether a home has sent a heartbeat within one lease.
     pub(super) fn receives_heartbeats(&self) -> bool {
-        self.state.lock().last_heartbeat.is_some_and(|at| at.elapsed() < self.lease())
+        self.state
+            .lock()
+            .last_heartbeat
+            .is_some_and(|at| at.elapsed() < self.lease())
     }
 
     /// Returns the revision that a successor must have, and whether it must have authentication enabled.
     pub(super) fn successor_requirements(&self) -> (Revision, bool) {
         let state = self.state.lock();
-        state.machine.record().map_or((Revision::ZERO, false), |record| (Revision::new(record.revision), record.auth))
+        state
+            .machine
+            .record()
+            .map_or((Revision::ZERO, false), |record| {
+                (Revision::new(record.revision), record.auth)
+            })
     }
 
     /// Claims the record and waits for the home's lease to expire. Returns the new epoch, or `None` if
@@ -264,7 +336,9 @@ impl ArbiterClient {
         let granted = async {
             loop {
                 let epoch = self.state.lock().machine.granted_epoch(Instant::now());
-                if epoch.is_some() || (matches!(claim, Claim::Automatic(_)) && !self.should_take_over()) {
+                if epoch.is_some()
+                    || (matches!(claim, Claim::Automatic(_)) && !self.should_take_over())
+                {
                     return epoch;
                 }
                 sleep(RETRY_DELAY).await;
@@ -283,13 +357,16 @@ impl ArbiterClient {
     pub(super) fn status(&self) -> FailoverStatus {
         let State { machine, error, .. } = &*self.state.lock();
         let automatic = self.config.home_lease.is_some();
-        let rest = machine.lease_end().map_or(Duration::ZERO, |end| end - Instant::now());
+        let rest = machine
+            .lease_end()
+            .map_or(Duration::ZERO, |end| end - Instant::now());
         FailoverStatus {
             automatic,
             durability: self.config.durability,
             arbiter_reachable: automatic && error.is_none(),
             in_sync: machine.record().and_then(|record| record.in_sync.clone()),
-            lease_seconds: (automatic && machine.home_epoch().is_some()).then_some(rest.as_secs_f64()),
+            lease_seconds: (automatic && machine.home_epoch().is_some())
+                .then_some(rest.as_secs_f64()),
             waits_for_standby: !self.config.continue_without_standby,
             without_standby: needs_no_standby(&machine.policy()),
         }
@@ -301,16 +378,21 @@ impl ArbiterClient {
             format!("the arbiter is unavailable ({error}), so writes stop if a site fails. Check the cluster in move.arbiter")
         });
         let home = match status.lease_seconds {
-            Some(0.0) => Some("the home has no lease, so writes and linearizable reads wait. Check its etcd, and its connections to the arbiter and the other sites"),
-            _ if status.without_standby && status.durability == Durability::Standby => {
-                Some("no standby is in sync, so writes are stored only at the home. Run `meridian status` on each standby's hub")
-            }
-            Some(_) if status.in_sync.is_none() => {
-                Some("no standby is in sync, so a failover needs an operator. Run `meridian status` on each standby's hub")
-            }
+            Some(0.0) => Some(
+                "the home has no lease, so writes and linearizable reads wait. Check its etcd, and its connections to the arbiter and the other sites",
+            ),
+            _ if status.without_standby && status.durability == Durability::Standby => Some(
+                "no standby is in sync, so writes are stored only at the home. Run `meridian status` on each standby's hub",
+            ),
+            Some(_) if status.in_sync.is_none() => Some(
+                "no standby is in sync, so a failover needs an operator. Run `meridian status` on each standby's hub",
+            ),
             Some(_) | None => None,
         };
-        unavailable.into_iter().chain(home.map(str::to_owned)).collect()
+        unavailable
+            .into_iter()
+            .chain(home.map(str::to_owned))
+            .collect()
     }
 }
 
@@ -319,25 +401,46 @@ fn needs_no_standby(policy: &ReleasePolicy) -> bool {
 }
 
 fn encode(message: &impl Serialize) -> Bytes {
-    serde_json::to_vec(message).expect("the messages contain no maps").into()
+    serde_json::to_vec(message)
+        .expect("the messages contain no maps")
+        .into()
 }
 
 fn guarded(key: Bytes, mod_revision: Revision, op: WriteOp) -> Step {
-    Step { expect: vec![ExpectedKey { key, mod_revision, version: None, value: None }], ops: vec![op] }
+    Step {
+        expect: vec![ExpectedKey {
+            key,
+            mod_revision,
+            version: None,
+            value: None,
+        }],
+        ops: vec![op],
+    }
 }
 
 async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response, String> {
     let Request::Write(record, expect) = request else {
-        let (_, stored) = member.get(key.as_bytes()).await.map_err(|error| error.to_string())?;
+        let (_, stored) = member
+            .get(key.as_bytes())
+            .await
+            .map_err(|error| error.to_string())?;
         let Some(stored) = stored else {
             return Ok(Response::Read(None, Revision::ZERO));
         };
-        let record = parse(stored.fields().value).ok_or_else(|| format!("its key {key} is invalid and must be deleted"))?;
+        let record = parse(stored.fields().value)
+            .ok_or_else(|| format!("its key {key} is invalid and must be deleted"))?;
         return Ok(Response::Read(Some(record), stored.mod_revision()));
     };
     let key = Bytes::from(key.to_owned());
-    let put = WriteOp::Put { key: key.clone(), value: encode(record), lease: LeaseId::NONE };
-    let result = member.step(&[&guarded(key, *expect, put)]).await.map_err(|error| error.to_string())?;
+    let put = WriteOp::Put {
+        key: key.clone(),
+        value: encode(record),
+        lease: LeaseId::NONE,
+    };
+    let result = member
+        .step(&[&guarded(key, *expect, put)])
+        .await
+        .map_err(|error| error.to_string())?;
     Ok(match result.committed_step {
         Some(_) => Response::Written(record.clone(), result.header.revision),
         None => Response::Failed,
@@ -346,5 +449,6 @@ async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response
 
 fn parse(value: &[u8]) -> Option<Record> {
     let record: Record = serde_json::from_slice(value).ok()?;
-    (value.len() <= RECORD_BYTES_MAX && record.epoch < EPOCH_MAX && record.lease_ms <= LEASE_MS_MAX).then_some(record)
+    (value.len() <= RECORD_BYTES_MAX && record.epoch < EPOCH_MAX && record.lease_ms <= LEASE_MS_MAX)
+        .then_some(record)
 }

@@ -22,7 +22,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(cx: Arc<Context>) {
     let (cx, config) = (&*cx, cx.config.failover);
-    let position = |region: &str| cx.hub.standby_position(region).borrow().unwrap_or(Revision::ZERO);
+    let position = |region: &str| {
+        cx.hub
+            .standby_position(region)
+            .borrow()
+            .unwrap_or(Revision::ZERO)
+    };
     let probes = cx.arbiter.run_probes(&cx.local.members, position);
     if config.home_lease.is_none() {
         return match config.continue_without_standby {
@@ -31,8 +36,16 @@ pub(super) async fn run(cx: Arc<Context>) {
         };
     }
     let mut heartbeats = Vec::new();
-    for region in cx.config.sites.keys().filter(|region| **region != cx.config.region) {
-        heartbeats.push(cx.arbiter.run_heartbeats(region, move |request| cx.hub.heartbeat(region, request)));
+    for region in cx
+        .config
+        .sites
+        .keys()
+        .filter(|region| **region != cx.config.region)
+    {
+        heartbeats.push(
+            cx.arbiter
+                .run_heartbeats(region, move |request| cx.hub.heartbeat(region, request)),
+        );
     }
     tokio::join!(
         probes,
@@ -93,7 +106,9 @@ async fn step_down_when_superseded(cx: &Context) {
     loop {
         sleep(RETRY_DELAY).await;
         match cx.arbiter.superseded_by() {
-            Some(epoch) if last_current.elapsed() > cx.arbiter.lease() * 2 => cx.send(Event::Superseded(epoch)).await,
+            Some(epoch) if last_current.elapsed() > cx.arbiter.lease() * 2 => {
+                cx.send(Event::Superseded(epoch)).await
+            }
             Some(_) => {}
             None => last_current = Instant::now(),
         }

@@ -323,9 +323,14 @@ pub(super) async fn automatic_failover(cx: &Context) -> Result<Revision, Refused
     standby_record(cx, &snapshot).await?;
     check_is_copy(cx).await?;
     cx.fitness.lock().check_writable(region)?;
-    let has_contact = possible_loss(cx).no_contact_for.is_some_and(|age| age < cx.arbiter.lease() / 2);
+    let has_contact = possible_loss(cx)
+        .no_contact_for
+        .is_some_and(|age| age < cx.arbiter.lease() / 2);
     if has_contact && !cx.arbiter.receives_heartbeats() {
-        return refuse("the home responds, but does not use the arbiter", "Configure [move.arbiter] at all sites or at none");
+        return refuse(
+            "the home responds, but does not use the arbiter",
+            "Configure [move.arbiter] at all sites or at none",
+        );
     }
     let (required, needs_auth) = cx.arbiter.successor_requirements();
     if needs_auth && monitor::auth_enabled(&cx.local.cluster).await != Some(true) {
@@ -336,7 +341,9 @@ pub(super) async fn automatic_failover(cx: &Context) -> Result<Revision, Refused
     }
     let revision = record::revision(&cx.local.cluster).await?;
     if revision < required {
-        return not_a_copy(&format!("it went back from revision {required} to {revision}"));
+        return not_a_copy(&format!(
+            "it went back from revision {required} to {revision}"
+        ));
     }
     Ok(revision)
 }

@@ -10,9 +10,10 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use meridian_home::release::ReleasePolicy;
 use meridian_home::{CallError, DirectWrite};
 use meridian_keyspace::Revision;
-use meridian_revlog::{ReleasePolicy, topology::{Role, Topology, Trust}};
+use meridian_revlog::topology::{Role, Topology, Trust};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use serde::Serialize;

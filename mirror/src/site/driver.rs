@@ -237,7 +237,12 @@ impl Driver {
         let (to, id) = (checked.status.to.clone(), checked.status.id.clone());
         let (required, event) = match checked.status.kind {
             MoveKind::Switchover => (Stage::Leading, Event::Switchover { to, id }),
-            MoveKind::Failover => (Stage::Following, checked.claimed_epoch.map_or(Event::Failover, Event::Claimed)),
+            MoveKind::Failover => (
+                Stage::Following,
+                checked
+                    .claimed_epoch
+                    .map_or(Event::Failover, Event::Claimed),
+            ),
         };
         if self.active_move().is_some() || self.machine.stage() != required {
             return checked.fail(

@@ -107,7 +107,9 @@ impl Election {
         }
         self.hedge_delay = (reading.sent.elapsed() * 3).clamp(HEDGE_DELAY, HEDGE_DELAY * 4);
         let times = (reading.sent - self.started, self.started.elapsed());
-        let command = self.machine.observe(times, reading.lease, candidacy, new_ticket());
+        let command = self
+            .machine
+            .observe(times, reading.lease, candidacy, new_ticket());
         self.next_read = self.started + self.machine.next_read();
         let Some(command) = command else {
             return Ok(());
@@ -116,7 +118,9 @@ impl Election {
         match with_timeout(self.perform(command, reading.id)).await {
             Ok(()) => self.next_read = Instant::now(),
             Err(error) if is_lease_present(&error) => {}
-            Err(error) if error.is(EtcdError::NO_SPACE) => self.machine.reject_as_full(self.started.elapsed(), candidacy),
+            Err(error) if error.is(EtcdError::NO_SPACE) => self
+                .machine
+                .reject_as_full(self.started.elapsed(), candidacy),
             Err(error) => return Err(error),
         }
         Ok(())
@@ -125,7 +129,8 @@ impl Election {
     /// Lets a successor start at once. This hub must have stopped serving.
     pub async fn resign(&mut self) {
         if let Some(ticket) = self.machine.resign() {
-            let grant = self.members[self.member].lease_grant(LeaseId::for_hub_election(ticket), TOKEN_TTL_S);
+            let grant = self.members[self.member]
+                .lease_grant(LeaseId::for_hub_election(ticket), TOKEN_TTL_S);
             // Without the token, the successor proceeds as after a crash.
             let _ = timeout(RELEASE_TIMEOUT, grant).await;
         }
@@ -139,12 +144,23 @@ impl Election {
         let member = &self.members[self.member];
         loop {
             command = match command {
-                Command::TakeToken(ticket) => match member.lease_revoke(LeaseId::for_hub_election(ticket)).await? {
+                Command::TakeToken(ticket) => match member
+                    .lease_revoke(LeaseId::for_hub_election(ticket))
+                    .await?
+                {
                     true => self.machine.inherit(new_ticket()),
                     false => return Ok(()),
                 },
-                Command::Replace(ticket) => member.lease_revoke(id).await.map(|_| Command::Grant(ticket))?,
-                Command::Grant(ticket) => return member.lease_grant(id, TTL_BASE_S + i64::from(ticket)).await.map(drop),
+                Command::Replace(ticket) => member
+                    .lease_revoke(id)
+                    .await
+                    .map(|_| Command::Grant(ticket))?,
+                Command::Grant(ticket) => {
+                    return member
+                        .lease_grant(id, TTL_BASE_S + i64::from(ticket))
+                        .await
+                        .map(drop);
+                }
             };
         }
     }
@@ -180,7 +196,10 @@ impl Election {
         let mut lease = None;
         if let Some(state) = cluster.lease_time_to_live(id, false).await? {
             if state.header.raft_term != index.raft_term {
-                return Err(CallError::etcd(EtcdError::LEADER_CHANGED, Outcome::Rejected));
+                return Err(CallError::etcd(
+                    EtcdError::LEADER_CHANGED,
+                    Outcome::Rejected,
+                ));
             }
             let ticket = state.granted_ttl.wrapping_sub(TTL_BASE_S) as u32 % TICKETS;
             let token = cluster.lease_time_to_live(LeaseId::for_hub_election(ticket), false);
@@ -191,7 +210,13 @@ impl Election {
                 is_released: !self.machine.has_ticket() && token.await?.is_some(),
             });
         }
-        Ok(Reading { member, sent, revision: index.revision, id, lease })
+        Ok(Reading {
+            member,
+            sent,
+            revision: index.revision,
+            id,
+            lease,
+        })
     }
 }
 
@@ -203,7 +228,10 @@ fn new_ticket() -> Ticket {
 
 /// Differs between clusters, so that a lease that was copied from another site has no effect.
 fn lease_id(region: &str, cluster_id: u64) -> LeaseId {
-    let hash = digest::digest(&digest::SHA256, format!("{region}/{cluster_id:x}").as_bytes());
+    let hash = digest::digest(
+        &digest::SHA256,
+        format!("{region}/{cluster_id:x}").as_bytes(),
+    );
     let first = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
     LeaseId::for_hub_election(TICKETS | u32::from_be_bytes(*first))
 }

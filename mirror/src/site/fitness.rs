@@ -91,10 +91,17 @@ impl Fitness {
         if up * 2 <= all {
             return Some(format!("{up} of {all} members of {region}'s etcd respond"));
         }
-        if self.responding().all(|member| member.errors.iter().any(|error| error.contains("no leader"))) {
+        if self.responding().all(|member| {
+            member
+                .errors
+                .iter()
+                .any(|error| error.contains("no leader"))
+        }) {
             return Some(format!("{region}'s etcd has no leader"));
         }
-        self.check_writable(region).err().map(|refused| refused.reason)
+        self.check_writable(region)
+            .err()
+            .map(|refused| refused.reason)
     }
 
     /// Checks that the site can store what a move writes.

@@ -229,8 +229,12 @@ impl Machine {
     /// Returns the record that makes this site the home, even if it does not serve yet.
     pub(super) fn own_epoch_record(&self) -> Option<&Topology> {
         let record = self.record().or(self.deleted.as_ref())?;
-        let is_standby = matches!(self.stage(), Stage::Following | Stage::Leaving | Stage::Taking);
-        (!is_standby && record.epoch >= self.epoch && record.leads(&self.config.region)).then_some(record)
+        let is_standby = matches!(
+            self.stage(),
+            Stage::Following | Stage::Leaving | Stage::Taking
+        );
+        (!is_standby && record.epoch >= self.epoch && record.leads(&self.config.region))
+            .then_some(record)
     }
 
     /// Returns the cluster id that all of the installation's records have.
@@ -302,7 +306,9 @@ impl Machine {
                 self.enter(State::Reading, [Command::Read])
             }
             (State::Following, Event::Failover) => self.start_takeover(Takeover::Failover),
-            (State::Following, Event::Claimed(epoch)) => self.start_takeover(Takeover::Claimed(epoch)),
+            (State::Following, Event::Claimed(epoch)) => {
+                self.start_takeover(Takeover::Claimed(epoch))
+            }
             (State::Leading, Event::Superseded(epoch)) if epoch > self.epoch => {
                 self.epoch = epoch;
                 self.follow()
@@ -642,9 +648,13 @@ impl Machine {
         let base = self.revision.next();
         let next = match cause {
             // Another site has claimed a later epoch since, or this one is already used.
-            Takeover::Claimed(epoch) if epoch < above || epoch == record.epoch => return self.follow(),
+            Takeover::Claimed(epoch) if epoch < above || epoch == record.epoch => {
+                return self.follow();
+            }
             Takeover::Claimed(epoch) => record.successor_at(epoch, region, base, true),
-            Takeover::ByRecord | Takeover::Failover => record.successor_above(above, region, base, !is_lossless),
+            Takeover::ByRecord | Takeover::Failover => {
+                record.successor_above(above, region, base, !is_lossless)
+            }
         };
         // A failover does not wait for the other sites.
         self.peers_queried = true;

@@ -29,7 +29,10 @@ pub struct StateDir {
 impl StateDir {
     /// Refers to the directory in `config`.
     pub fn new(config: &SiteConfig) -> Self {
-        Self { path: config.state_dir.clone(), trust: config.trust.clone() }
+        Self {
+            path: config.state_dir.clone(),
+            trust: config.trust.clone(),
+        }
     }
 
     /// Reads the stored topology record. Creates the directory if it is missing.
@@ -52,7 +55,9 @@ impl StateDir {
     pub async fn export(&self) -> Result<StateCopy, StateError> {
         Ok(StateCopy {
             site: self.open().await?.get(),
-            verification: fs::read_to_string(self.path.join(verification::FILE)).await.ok(),
+            verification: fs::read_to_string(self.path.join(verification::FILE))
+                .await
+                .ok(),
         })
     }
 
@@ -71,13 +76,16 @@ impl StateDir {
             return Ok(());
         };
         let path = self.path.join(verification::FILE);
-        fs::write(&path, text).await.map_err(|error| StateError::Io(path, error))
+        fs::write(&path, text)
+            .await
+            .map_err(|error| StateError::Io(path, error))
     }
 
     async fn open(&self) -> Result<StateFile, StateError> {
         let path = self.path.clone();
         let opened = tokio::task::spawn_blocking(move || StateFile::open(&path)).await;
-        let file = opened.map_err(|error| StateError::Io(self.path.join(state::FILE), error.into()))??;
+        let file =
+            opened.map_err(|error| StateError::Io(self.path.join(state::FILE), error.into()))??;
         file.verify(&self.trust);
         Ok(file)
     }
@@ -93,15 +101,27 @@ mod tests {
     #[tokio::test]
     async fn import_copies_the_state_but_never_lowers_the_epoch() {
         let root = TempDir::new().unwrap();
-        let [elected, waiting] = ["a", "b"].map(|name| StateDir { path: root.path().join(name), trust: Trust::insecure() });
+        let [elected, waiting] = ["a", "b"].map(|name| StateDir {
+            path: root.path().join(name),
+            trust: Trust::insecure(),
+        });
         let first = Topology::first("us", Revision::new(1), 7, Default::default());
         elected.save_record(first.clone()).await.unwrap();
         let old = elected.export().await.unwrap();
-        elected.save_record(first.successor("eu", Revision::new(9), false)).await.unwrap();
+        elected
+            .save_record(first.successor("eu", Revision::new(9), false))
+            .await
+            .unwrap();
         let file = elected.open().await.unwrap();
-        let change = |state: &mut Contents| (state.promoted, state.unheld, state.mismatch) = (1, [(5, 9_000)].into(), Some("differs".into()));
+        let change = |state: &mut Contents| {
+            (state.promoted, state.unheld, state.mismatch) =
+                (1, [(5, 9_000)].into(), Some("differs".into()))
+        };
         file.update(change).await.unwrap();
-        waiting.import(elected.export().await.unwrap()).await.unwrap();
+        waiting
+            .import(elected.export().await.unwrap())
+            .await
+            .unwrap();
         assert_eq!(waiting.open().await.unwrap().get(), file.get());
         waiting.import(old).await.unwrap();
         let state = waiting.open().await.unwrap().get();

@@ -214,7 +214,10 @@ impl StatusTracker {
     /// Like [`Self::position`], with the epoch of the standby's topology record.
     pub(crate) fn stored(&self) -> Position {
         let inner = self.0.lock();
-        Position { epoch: inner.epoch, revision: *inner.position.borrow() }
+        Position {
+            epoch: inner.epoch,
+            revision: *inner.position.borrow(),
+        }
     }
 
     /// Returns the time since the standby last had all of the home's writes, if it ever had.
@@ -288,7 +291,12 @@ impl StatusTracker {
     }
 
     /// Like [`Self::set_standby_revision`]. `epoch` is that of a topology record among the applied revisions.
-    pub(crate) fn set_standby_position(&self, epoch: Option<Epoch>, mirrored: Revision, own: Revision) {
+    pub(crate) fn set_standby_position(
+        &self,
+        epoch: Option<Epoch>,
+        mirrored: Revision,
+        own: Revision,
+    ) {
         let mut inner = self.0.lock();
         inner.epoch = epoch.unwrap_or(inner.epoch);
         inner.status.mirrored_revision = mirrored.get();

@@ -148,7 +148,10 @@ impl Fault {
                 let client = sites.connect(region, Part::Gateway)?;
                 for _ in 0..BALLAST_WRITES {
                     let write = client.write("ballast", vec![b'x'; BALLAST_BYTES]);
-                    if !matches!(tokio::time::timeout(Duration::from_secs(2), write).await, Ok(Ok(_))) {
+                    if !matches!(
+                        tokio::time::timeout(Duration::from_secs(2), write).await,
+                        Ok(Ok(_))
+                    ) {
                         break;
                     }
                 }

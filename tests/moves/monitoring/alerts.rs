@@ -12,11 +12,15 @@ use meridian_tests::{
 };
 use tokio::net::TcpStream;
 
-use super::{clients::Frontends, restart_with, prometheus::Prometheus};
+use super::{clients::Frontends, prometheus::Prometheus, restart_with};
 
 async fn monitor(sites: &Sites) -> Result<Prometheus> {
     let hubs = sites.sites.iter().map(|site| site.machine.admin);
-    Prometheus::start(hubs.chain(sites.nodes.iter().map(|node| node.machine.admin)).collect()).await
+    Prometheus::start(
+        hubs.chain(sites.nodes.iter().map(|node| node.machine.admin))
+            .collect(),
+    )
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,31 +31,47 @@ async fn faults_of_gateways_fire_their_alerts() -> Result<()> {
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
     let identity = sites.authority.issue_named("gateway", 365)?;
     let tls = [
-        ("MERIDIAN__GATEWAY__ETCD__TLS__CERT", identity.cert.display().to_string()),
-        ("MERIDIAN__GATEWAY__ETCD__TLS__KEY", identity.key.display().to_string()),
+        (
+            "MERIDIAN__GATEWAY__ETCD__TLS__CERT",
+            identity.cert.display().to_string(),
+        ),
+        (
+            "MERIDIAN__GATEWAY__ETCD__TLS__KEY",
+            identity.key.display().to_string(),
+        ),
     ];
     restart_with(&mut sites.nodes[0].machine, &tls).await?;
-    let limit = ("MERIDIAN__GATEWAY__LIMITS__CONNECTIONS__PER_CLIENT", CONNECTIONS_MAX.to_string());
+    let limit = (
+        "MERIDIAN__GATEWAY__LIMITS__CONNECTIONS__PER_CLIENT",
+        CONNECTIONS_MAX.to_string(),
+    );
     sites.nodes[2].machine.env.push(limit);
     let frontends = Frontends::enable(&mut sites.nodes[2]).await?;
     let _clients = frontends.start_clients();
     let prometheus = monitor(&sites).await?;
 
     sites.nodes[1].machine.kill();
-    prometheus.expect(&[&format!("NodeDown {}", sites.nodes[1].machine.admin)]).await?;
+    prometheus
+        .expect(&[&format!("NodeDown {}", sites.nodes[1].machine.admin)])
+        .await?;
     sites.nodes[1].machine.launch()?;
 
     sites.authority.issue_named("gateway", 13)?;
     prometheus.expect(&["CertificateExpiring us gw-0"]).await?;
     sites.authority.issue_named("gateway", 365)?;
 
-    let connections = try_join_all((0..CONNECTIONS_MAX + 8).map(|_| TcpStream::connect(frontends.etcd))).await?;
-    prometheus.expect(&["ClientLimitReached ap connections"]).await?;
+    let connections =
+        try_join_all((0..CONNECTIONS_MAX + 8).map(|_| TcpStream::connect(frontends.etcd))).await?;
+    prometheus
+        .expect(&["ClientLimitReached ap connections"])
+        .await?;
     drop(connections);
     prometheus.expect_no_alerts().await?;
 
     sites.nodes[2].set_wan(Conditions::half_of(Duration::from_millis(1100)));
-    prometheus.expect(&["ClientLatencyHigh ap etcd", "ClientLatencyHigh ap consul"]).await?;
+    prometheus
+        .expect(&["ClientLatencyHigh ap etcd", "ClientLatencyHigh ap consul"])
+        .await?;
     sites.nodes[2].set_wan(Conditions::default());
     prometheus.expect_no_alerts().await?;
 
@@ -74,10 +94,13 @@ async fn faults_of_gateways_fire_their_alerts() -> Result<()> {
     prometheus.expect_no_alerts().await?;
 
     let etcd = sites.site("us").cluster.connect(0)?;
-    etcd.write("meridian/v1/zookeeper/data/intruder", "x").await?;
+    etcd.write("meridian/v1/zookeeper/data/intruder", "x")
+        .await?;
     prometheus.expect(&["ZooKeeperUnexpectedWrite"]).await?;
     etcd.write(topology::KEY, "forged").await?;
-    prometheus.expect(&["TopologyRecordRejected malformed"]).await
+    prometheus
+        .expect(&["TopologyRecordRejected malformed"])
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -96,7 +119,13 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
     sites.site_mut("eu").machine.kill();
     sites.site_mut("ap").cluster.stop(0).await?;
     sites.mark("us").await?;
-    prometheus.expect(&["EtcdMemberUnhealthy ap", "StandbyBehind ap", "NoUsableStandby"]).await?;
+    prometheus
+        .expect(&[
+            "EtcdMemberUnhealthy ap",
+            "StandbyBehind ap",
+            "NoUsableStandby",
+        ])
+        .await?;
 
     // A bit flips on the disk of the stopped member.
     let file = sites.site("ap").cluster.data_dir(0).join("member/snap/db");
@@ -111,13 +140,24 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
     ensure!(!sites.site("ap").run_verify().await?.success);
     prometheus.expect(&["StandbyDiffers ap"]).await?;
 
-    sites.site("ap").cluster.connect(0)?.write("intruder", "x").await?;
+    sites
+        .site("ap")
+        .cluster
+        .connect(0)?
+        .write("intruder", "x")
+        .await?;
     sites.mark("us").await?;
     prometheus.expect(&["MirrorStopped ap"]).await?;
 
-    sites.sites.iter().for_each(|site| site.gate(Gate::Blackhole));
+    sites
+        .sites
+        .iter()
+        .for_each(|site| site.gate(Gate::Blackhole));
     let failover = ["failover", "--to", "eu", "--accept-loss", "any"];
-    poll("the failover succeeds", || async { sites.site("eu").run_move(&failover).await?.expect_success() }).await?;
+    poll("the failover succeeds", || async {
+        sites.site("eu").run_move(&failover).await?.expect_success()
+    })
+    .await?;
     prometheus.expect(&["MultipleHomes"]).await?;
     prometheus.check_conventions().await
 }
@@ -132,18 +172,35 @@ async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_da
     gateway.command.envs(settings);
     gateway.restart().await?;
     let _clients = frontends.start_clients();
-    let nodes = deployment.hubs().chain([Part::Gateway]).flat_map(|part| [0, 1, 2].map(|region| deployment.admin(region, part)));
+    let nodes = deployment
+        .hubs()
+        .chain([Part::Gateway])
+        .flat_map(|part| [0, 1, 2].map(|region| deployment.admin(region, part)));
     let prometheus = Prometheus::start(nodes.collect()).await?;
     let home = deployment.settle().await?.home;
 
     for standby in (0..REGIONS.len()).filter(|region| *region != home) {
         deployment.server(standby, Part::Etcd).kill();
-        prometheus.expect(&[&format!("NoElectedHub {}", REGIONS[standby])]).await?;
+        prometheus
+            .expect(&[&format!("NoElectedHub {}", REGIONS[standby])])
+            .await?;
     }
-    prometheus.expect(&["NoStandbyInSync", "SynchronousModeSuspended", "NoUsableStandby"]).await?;
+    prometheus
+        .expect(&[
+            "NoStandbyInSync",
+            "SynchronousModeSuspended",
+            "NoUsableStandby",
+        ])
+        .await?;
 
     deployment.server(0, Part::Arbiter).kill();
-    prometheus.expect(&["ArbiterUnreachable", "HomeLeaseExpired", "ClientErrors etcd"]).await?;
+    prometheus
+        .expect(&[
+            "ArbiterUnreachable",
+            "HomeLeaseExpired",
+            "ClientErrors etcd",
+        ])
+        .await?;
     prometheus.check_conventions().await?;
 
     deployment.repair()?;

@@ -37,9 +37,20 @@ impl Frontends {
         let settings = [
             ("MERIDIAN__GATEWAY__CONSUL__HTTP", consul.to_string()),
             ("MERIDIAN__GATEWAY__CONSUL__DNS", dns.to_string()),
-            ("MERIDIAN__GATEWAY__ZOOKEEPER__LISTEN", zookeeper.to_string()),
+            (
+                "MERIDIAN__GATEWAY__ZOOKEEPER__LISTEN",
+                zookeeper.to_string(),
+            ),
         ];
-        Ok((Self { etcd, consul, dns, zookeeper }, settings))
+        Ok((
+            Self {
+                etcd,
+                consul,
+                dns,
+                zookeeper,
+            },
+            settings,
+        ))
     }
 
     /// Restarts `node` with all frontends.
@@ -66,15 +77,39 @@ impl Frontends {
     }
 
     async fn use_consul(self) -> Result<()> {
-        UdpSocket::bind("127.0.0.1:0").await?.send_to(DNS_QUERY, self.dns).await?;
-        let consul = Consul { address: self.consul };
-        consul.put("/v1/kv/load", &fastrand::u32(..).to_string()).await.map(drop)
+        UdpSocket::bind("127.0.0.1:0")
+            .await?
+            .send_to(DNS_QUERY, self.dns)
+            .await?;
+        let consul = Consul {
+            address: self.consul,
+        };
+        consul
+            .put("/v1/kv/load", &fastrand::u32(..).to_string())
+            .await
+            .map(drop)
     }
 
     async fn use_zookeeper(self) -> Result<()> {
-        let mut client = ZooKeeper::connect(TcpStream::connect(self.zookeeper).await?, ConnectRequest::default(), false).await?;
-        client.call(Request::SetData { path: "/".to_owned(), data: None, version: ANY_VERSION }).await?;
-        client.call(Request::GetData { path: "/missing".to_owned(), watch: false }).await?;
+        let mut client = ZooKeeper::connect(
+            TcpStream::connect(self.zookeeper).await?,
+            ConnectRequest::default(),
+            false,
+        )
+        .await?;
+        client
+            .call(Request::SetData {
+                path: "/".to_owned(),
+                data: None,
+                version: ANY_VERSION,
+            })
+            .await?;
+        client
+            .call(Request::GetData {
+                path: "/missing".to_owned(),
+                watch: false,
+            })
+            .await?;
         client.call(Request::CloseSession).await?;
         Ok(())
     }

@@ -36,9 +36,15 @@ impl Prometheus {
     /// Starts scraping `targets`, and waits until no alert is active.
     pub(super) async fn start(targets: Vec<SocketAddr>) -> Result<Self> {
         stdout_of(Command::new("promtool").args(["check", "rules", RULES]))?;
-        let (mut dir, [address]) = (TempDir::with_prefix("meridian-prometheus-")?, ports::free()?);
+        let (mut dir, [address]) = (
+            TempDir::with_prefix("meridian-prometheus-")?,
+            ports::free()?,
+        );
         dir.disable_cleanup(env::var_os("MERIDIAN_KEEP_LOGS").is_some());
-        fs::write(dir.path().join("rules.yml"), String::from_iter(fs::read_to_string(RULES)?.lines().map(shorten)))?;
+        fs::write(
+            dir.path().join("rules.yml"),
+            String::from_iter(fs::read_to_string(RULES)?.lines().map(shorten)),
+        )?;
         let config = json!({
             "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
             "rule_files": ["rules.yml"],
@@ -46,12 +52,25 @@ impl Prometheus {
         });
         fs::write(dir.path().join("prometheus.yml"), config.to_string())?;
         let mut command = Command::new("prometheus");
-        command.current_dir(&dir).arg(format!("--web.listen-address={address}"));
+        command
+            .current_dir(&dir)
+            .arg(format!("--web.listen-address={address}"));
         command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
-        let _process = Process::spawn("prometheus", &mut command, &dir.path().join("prometheus.log"))?;
-        let this = Self { address, targets, _process, dir };
+        let _process = Process::spawn(
+            "prometheus",
+            &mut command,
+            &dir.path().join("prometheus.log"),
+        )?;
+        let this = Self {
+            address,
+            targets,
+            _process,
+            dir,
+        };
         wait("all nodes are scraped repeatedly", async || {
-            let scraped = this.query("count_over_time(meridian_build_info[1m]) > 2").await?;
+            let scraped = this
+                .query("count_over_time(meridian_build_info[1m]) > 2")
+                .await?;
             ensure!(scraped.len() == this.targets.len(), "{scraped:?}");
             Ok(())
         })
@@ -62,8 +81,12 @@ impl Prometheus {
 
     async fn query(&self, query: &str) -> Result<Vec<Value>> {
         let query = String::from_iter(query.bytes().map(|byte| format!("%{byte:02x}")));
-        let response = plain_http::admin_json(self.address, &format!("/api/v1/query?query={query}")).await?;
-        response["data"]["result"].as_array().cloned().context("no result")
+        let response =
+            plain_http::admin_json(self.address, &format!("/api/v1/query?query={query}")).await?;
+        response["data"]["result"]
+            .as_array()
+            .cloned()
+            .context("no result")
     }
 
     /// Waits until each alert fires. An entry is a name without `Meridian`, followed by values of its labels.
@@ -76,13 +99,25 @@ impl Prometheus {
                 let active = response["data"]["alerts"].as_array().context("no alerts")?;
                 let found = active.iter().find(|alert| {
                     let labels = alert["labels"].to_string();
-                    alert["state"] == "firing" && expected.split(' ').all(|value| labels.contains(&format!(":{value:?}")))
+                    alert["state"] == "firing"
+                        && expected
+                            .split(' ')
+                            .all(|value| labels.contains(&format!(":{value:?}")))
                 });
-                Ok(found.with_context(|| response.to_string())?["annotations"]["summary"].to_string())
+                Ok(
+                    found.with_context(|| response.to_string())?["annotations"]["summary"]
+                        .to_string(),
+                )
             })
             .await?;
-            println!("{expected} fired within {} s: {summary}", started.elapsed().as_secs());
-            ensure!(!summary.contains("<error") && !summary.contains("  "), "the summary is incomplete");
+            println!(
+                "{expected} fired within {} s: {summary}",
+                started.elapsed().as_secs()
+            );
+            ensure!(
+                !summary.contains("<error") && !summary.contains("  "),
+                "the summary is incomplete"
+            );
         }
         self.check_series().await
     }
@@ -99,12 +134,23 @@ impl Prometheus {
 
     /// Checks that each node that was not restarted still has every series that it ever had.
     async fn check_series(&self) -> Result<()> {
-        let series = |samples: Vec<Value>| BTreeSet::from_iter(samples.iter().map(|sample| sample["metric"].to_string()));
+        let series = |samples: Vec<Value>| {
+            BTreeSet::from_iter(samples.iter().map(|sample| sample["metric"].to_string()))
+        };
         let running = "and on (instance) changes(process_start_time_seconds[1h]) == 0 and on (instance) up == 1";
         wait("no series is missing", async || {
-            let ever = series(self.query(&format!("last_over_time({{__name__=~'meridian_.*'}}[1h]) {running}")).await?);
+            let ever = series(
+                self.query(&format!(
+                    "last_over_time({{__name__=~'meridian_.*'}}[1h]) {running}"
+                ))
+                .await?,
+            );
             let now = series(self.query("{__name__=~'meridian_.*'}").await?);
-            ensure!(!ever.is_empty() && ever.is_subset(&now), "{:?}", &ever - &now);
+            ensure!(
+                !ever.is_empty() && ever.is_subset(&now),
+                "{:?}",
+                &ever - &now
+            );
             Ok(())
         })
         .await
@@ -115,7 +161,11 @@ impl Prometheus {
         let file = self.dir.path().join("metrics.txt");
         for target in &self.targets {
             fs::write(&file, plain_http::get(*target, "/metrics").await?.body)?;
-            stdout_of(Command::new("promtool").args(["check", "metrics"]).stdin(File::open(&file)?))?;
+            stdout_of(
+                Command::new("promtool")
+                    .args(["check", "metrics"])
+                    .stdin(File::open(&file)?),
+            )?;
         }
         Ok(())
     }
@@ -124,17 +174,30 @@ impl Prometheus {
     pub(super) async fn check_dashboard(&self) -> Result<()> {
         let dashboard: Value = serde_json::from_slice(&fs::read(DASHBOARD)?)?;
         let panels = dashboard["panels"].as_array().context("no panels")?;
-        let targets = Vec::from_iter(panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten());
+        let targets = Vec::from_iter(
+            panels
+                .iter()
+                .filter_map(|panel| panel["targets"].as_array())
+                .flatten(),
+        );
         ensure!(!targets.is_empty(), "the dashboard has no queries");
         for target in &targets {
-            let mut query = target["expr"].as_str().context("no query")?.replace("$__rate_interval", "16s");
+            let mut query = target["expr"]
+                .as_str()
+                .context("no query")?
+                .replace("$__rate_interval", "16s");
             for variable in ["$installation", "$region", "$protocol"] {
                 query = query.replace(variable, ".*");
             }
-            let series = self.query(&format!("max_over_time(({query})[20m:2s]) >= 0")).await?;
+            let series = self
+                .query(&format!("max_over_time(({query})[20m:2s]) >= 0"))
+                .await?;
             ensure!(!series.is_empty(), "no data for {query}");
         }
-        println!("all {} queries of the dashboard returned data", targets.len());
+        println!(
+            "all {} queries of the dashboard returned data",
+            targets.len()
+        );
         Ok(())
     }
 }

@@ -67,7 +67,12 @@ pub struct PreparedSite {
 
 impl PreparedSite {
     pub fn new(region: &str, cluster: Cluster, conditions: Conditions, seed: u64) -> Result<Self> {
-        Self { region: region.to_owned(), cluster, hubs: Vec::new() }.with_another_hub(conditions, seed)
+        Self {
+            region: region.to_owned(),
+            cluster,
+            hubs: Vec::new(),
+        }
+        .with_another_hub(conditions, seed)
     }
 
     /// A site can have two hubs. They reach each other through their emulators too.
@@ -98,38 +103,45 @@ impl Site {
     ) -> Result<Vec<Self>> {
         let hubs: BTreeMap<String, Vec<String>> = prepared_sites
             .iter()
-            .map(|prepared| (prepared.region.clone(), prepared.hubs().iter().map(ToString::to_string).collect()))
+            .map(|prepared| {
+                (
+                    prepared.region.clone(),
+                    prepared.hubs().iter().map(ToString::to_string).collect(),
+                )
+            })
             .collect();
         let site = |prepared: PreparedSite| {
             let region = prepared.region.clone();
-            let mut launched = prepared.hubs.into_iter().zip([("hub-0", "state"), ("hub-1", "state-1")]).map(|((wan, ports), (name, state))| {
-            let identity = authority.issue_node(&NodeCertificate::hub(&region, name))?;
-            let sites = hubs
-                .iter()
-                .map(|(name, hub)| format!("{name} = {hub:?}\n"));
-            let [listen, node, client, admin] = ports;
-            let state: PathBuf = dir.join(format!("{region}-{state}"));
-            let config = format!(
-                "[node]\nname = \"{name}\"\nregion = \"{region}\"\n\n\
+            let mut launched = prepared
+                .hubs
+                .into_iter()
+                .zip([("hub-0", "state"), ("hub-1", "state-1")])
+                .map(|((wan, ports), (name, state))| {
+                    let identity = authority.issue_node(&NodeCertificate::hub(&region, name))?;
+                    let sites = hubs.iter().map(|(name, hub)| format!("{name} = {hub:?}\n"));
+                    let [listen, node, client, admin] = ports;
+                    let state: PathBuf = dir.join(format!("{region}-{state}"));
+                    let config = format!(
+                        "[node]\nname = \"{name}\"\nregion = \"{region}\"\n\n\
                  [home]\nendpoints = {:?}\n{}\n\n[hub]\nlisten = \"{listen}\"\n\n\
                  [link]\nca = {:?}\ncert = {:?}\nkey = {:?}\n\n\
                  [gateway.etcd]\nlisten = \"{client}\"\n\n\
                  [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{node}\"\n\
                  peer_wait = \"1s\"\n{}\n\n[move.sites]\n{}\n\
                  [admin]\nlisten = \"{admin}\"\n\n[log]\nformat = \"text\"\nlevel = \"info\"\n",
-                prepared.cluster.endpoints(),
-                plan.home,
-                authority.file(),
-                identity.cert,
-                identity.key,
-                plan.first,
-                plan.move_lines,
-                sites.collect::<String>(),
-            );
-            let mut machine = NodeProcess::prepare((&region, name), admin, &config, dir)?;
-            machine.launch()?;
-            anyhow::Ok((machine, listen, wan, client))
-            });
+                        prepared.cluster.endpoints(),
+                        plan.home,
+                        authority.file(),
+                        identity.cert,
+                        identity.key,
+                        plan.first,
+                        plan.move_lines,
+                        sites.collect::<String>(),
+                    );
+                    let mut machine = NodeProcess::prepare((&region, name), admin, &config, dir)?;
+                    machine.launch()?;
+                    anyhow::Ok((machine, listen, wan, client))
+                });
             let (machine, listen, wan, client) = launched.next().context("a hub")??;
             let other = launched.next().transpose()?;
             drop(launched);

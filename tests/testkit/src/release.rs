@@ -94,7 +94,13 @@ pub fn porcupine() -> std::process::Command {
     go.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../porcupine"));
     // With the flags of etcd's build, Go reuses the compiled standard library.
     go.env("PATH", path).env("CGO_ENABLED", "0");
-    go.args(["run", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false", "."]);
+    go.args([
+        "run",
+        "-trimpath",
+        "-buildvcs=false",
+        "-gcflags=all=-dwarf=false",
+        ".",
+    ]);
     go
 }
 

@@ -216,7 +216,11 @@ async fn kill_home(
 
     demo.sites[home].start_cluster().await?;
     demo.start_hub(home).await?;
-    let returned = |status: &Value| is_following(status) || !status["parted"].is_null() || status["mirror"]["state"] == "diverged";
+    let returned = |status: &Value| {
+        is_following(status)
+            || !status["parted"].is_null()
+            || status["mirror"]["state"] == "diverged"
+    };
     if !is_following(&demo.sites[home].wait_until("it returns", returned).await?) {
         step(format!(
             "rebuilding {name}: it has revisions that were never acknowledged"

@@ -215,7 +215,9 @@ impl Region {
             ready_staleness: READY_STALENESS,
         };
         let gateway = Gateway::start(plan, upstream, &root.child(name))?;
-        let routes = gateway.view().routes(metrics.clone(), page::start(gateway.view(), None, root));
+        let routes = gateway
+            .view()
+            .routes(metrics.clone(), page::start(gateway.view(), None, root));
         let admin = admin::serve(Listener::Tcp(admin), Access::default(), routes)
             .context("cannot start an admin port")?;
         Ok(Self {

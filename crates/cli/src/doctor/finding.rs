@@ -43,7 +43,13 @@ pub(super) struct Finding {
 
 impl Check {
     pub(super) fn ok(self, message: impl Into<String>) -> Finding {
-        Finding { check: self, level: Level::Ok, node: None, message: message.into(), fix: None }
+        Finding {
+            check: self,
+            level: Level::Ok,
+            node: None,
+            message: message.into(),
+            fix: None,
+        }
     }
 
     pub(super) fn warning(self, message: impl Into<String>, fix: &str) -> Finding {
@@ -56,7 +62,11 @@ impl Check {
 
     /// Returns a finding that includes `fix` unless the check passed.
     pub(super) fn rated(self, level: Level, message: impl Into<String>, fix: &str) -> Finding {
-        Finding { level, fix: (level != Level::Ok).then(|| fix.to_owned()), ..self.ok(message) }
+        Finding {
+            level,
+            fix: (level != Level::Ok).then(|| fix.to_owned()),
+            ..self.ok(message)
+        }
     }
 }
 
@@ -72,6 +82,9 @@ impl Level {
 
 impl Finding {
     pub(super) fn at(self, node: &str) -> Self {
-        Self { node: Some(node.to_owned()), ..self }
+        Self {
+            node: Some(node.to_owned()),
+            ..self
+        }
     }
 }

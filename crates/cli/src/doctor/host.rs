@@ -46,7 +46,9 @@ impl HostMonitor {
         let refresh = async move {
             loop {
                 let conf = conf.clone();
-                let Ok(report) = tokio::task::spawn_blocking(move || inspect(&conf)).await else { return };
+                let Ok(report) = tokio::task::spawn_blocking(move || inspect(&conf)).await else {
+                    return;
+                };
                 *latest.lock() = report;
                 tokio::time::sleep(REFRESH_INTERVAL).await;
             }
@@ -57,7 +59,10 @@ impl HostMonitor {
     }
 
     pub(crate) fn report(&self) -> HostReport {
-        HostReport { time_ms: unix_ms(), ..self.0.lock().clone() }
+        HostReport {
+            time_ms: unix_ms(),
+            ..self.0.lock().clone()
+        }
     }
 }
 
@@ -67,7 +72,10 @@ pub(super) fn unix_ms() -> i64 {
 
 /// Checks the files and directories that `conf` names. Blocks the thread.
 pub(super) fn inspect(conf: &Conf) -> HostReport {
-    let mut report = HostReport { time_ms: unix_ms(), ..HostReport::default() };
+    let mut report = HostReport {
+        time_ms: unix_ms(),
+        ..HostReport::default()
+    };
     for (key, value) in settings(conf) {
         let path = Path::new(&value);
         let result = match key.rsplit('.').next().unwrap_or_default() {
@@ -88,19 +96,32 @@ pub(super) fn inspect(conf: &Conf) -> HostReport {
     if conf.roles.hub().is_some() {
         // A hub stores a copy of the database there while a standby bootstraps.
         let found = disk("TMPDIR", &env::temp_dir());
-        report.findings.extend(found.map(|found| Finding { level: found.level.min(Level::Warning), ..found }));
+        report.findings.extend(found.map(|found| Finding {
+            level: found.level.min(Level::Warning),
+            ..found
+        }));
     }
     if let Some(site) = conf.roles.moving() {
         let regions = Vec::from_iter(site.sites.keys().map(String::as_str)).join(", ");
-        let arbiter = if site.arbiter.is_some() { "set" } else { "not set" };
-        report.shared_settings.extend([("move.sites".into(), regions), ("move.arbiter".into(), arbiter.into())]);
+        let arbiter = if site.arbiter.is_some() {
+            "set"
+        } else {
+            "not set"
+        };
+        report.shared_settings.extend([
+            ("move.sites".into(), regions),
+            ("move.arbiter".into(), arbiter.into()),
+        ]);
     }
     report
 }
 
 /// Returns all settings whose value is a string, by dotted key.
 fn settings(conf: &Conf) -> BTreeMap<String, String> {
-    let mut tables = vec![(String::new(), conf.effective.parse::<toml::Table>().unwrap_or_default())];
+    let mut tables = vec![(
+        String::new(),
+        conf.effective.parse::<toml::Table>().unwrap_or_default(),
+    )];
     let mut settings = BTreeMap::new();
     while let Some((prefix, table)) = tables.pop() {
         for (key, value) in table {
@@ -119,23 +140,39 @@ fn certificate(key: &str, path: &Path) -> Result<Finding> {
     for der in pem::certificates(path)? {
         let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
         let [from, until] = [parsed.validity().not_before, parsed.validity().not_after];
-        findings.push(validity(key, from.timestamp(), until.timestamp(), unix_ms() / 1000));
+        findings.push(validity(
+            key,
+            from.timestamp(),
+            until.timestamp(),
+            unix_ms() / 1000,
+        ));
     }
     // A chain needs all of its certificates. A CA bundle may contain retired ones.
     findings.sort_by_key(|finding| finding.level);
-    Ok(findings.swap_remove(if key.ends_with("cert") { findings.len() - 1 } else { 0 }))
+    Ok(findings.swap_remove(if key.ends_with("cert") {
+        findings.len() - 1
+    } else {
+        0
+    }))
 }
 
 /// Rates a certificate. All times are Unix seconds.
 fn validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
     let fix = match key {
-        "link.cert" => "Renew it, for example with `meridian pki issue --force`. The node reloads it.",
+        "link.cert" => {
+            "Renew it, for example with `meridian pki issue --force`. The node reloads it."
+        }
         _ => "Replace the file. See docs/operations.md#manage-certificates.",
     };
     let left = until - now;
-    let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(until.max(0).unsigned_abs()));
+    let date = humantime::format_rfc3339_seconds(
+        UNIX_EPOCH + Duration::from_secs(until.max(0).unsigned_abs()),
+    );
     if now < from {
-        Check::Certificates.error(format!("{key} is not valid yet"), "Check the clocks of this machine and of the CA.")
+        Check::Certificates.error(
+            format!("{key} is not valid yet"),
+            "Check the clocks of this machine and of the CA.",
+        )
     } else if left < 0 {
         Check::Certificates.error(format!("{key} expired at {date}"), fix)
     } else {
@@ -155,20 +192,38 @@ fn disk(key: &str, path: &Path) -> Result<Finding> {
     // The node creates missing directories.
     let existing = path.ancestors().find(|path| path.exists()).unwrap_or(path);
     if let Err(error) = access(existing, Access::WRITE_OK) {
-        return Ok(Check::Disk.error(format!("{key} is not writable: {error}"), "Give the node's user write access."));
+        return Ok(Check::Disk.error(
+            format!("{key} is not writable: {error}"),
+            "Give the node's user write access.",
+        ));
     }
     let stats = statvfs(existing)?;
-    let (free, total) = (stats.f_bavail.saturating_mul(stats.f_frsize), stats.f_blocks.saturating_mul(stats.f_frsize));
-    let level = Level::error_if(free < DISK_BYTES_MIN).max(Level::warning_if(free < DISK_BYTES_LOW.min(total / 10)));
-    let message = format!("{key} has {} of {} free", HumanBytes(free), HumanBytes(total));
-    Ok(Check::Disk.rated(level, message, "Free space on that file system, or enlarge it."))
+    let (free, total) = (
+        stats.f_bavail.saturating_mul(stats.f_frsize),
+        stats.f_blocks.saturating_mul(stats.f_frsize),
+    );
+    let level = Level::error_if(free < DISK_BYTES_MIN)
+        .max(Level::warning_if(free < DISK_BYTES_LOW.min(total / 10)));
+    let message = format!(
+        "{key} has {} of {} free",
+        HumanBytes(free),
+        HumanBytes(total)
+    );
+    Ok(Check::Disk.rated(
+        level,
+        message,
+        "Free space on that file system, or enlarge it.",
+    ))
 }
 
 /// Checks that a stopped node could bind its ports.
 pub(super) fn free_ports(conf: &Conf) -> Vec<Finding> {
     let check = |(key, value): (String, String)| {
         let address: SocketAddr = value.parse().ok()?;
-        let (tcp, udp) = (|| TcpListener::bind(address).map(drop), || UdpSocket::bind(address).map(drop));
+        let (tcp, udp) = (
+            || TcpListener::bind(address).map(drop),
+            || UdpSocket::bind(address).map(drop),
+        );
         let bound = match key.as_str() {
             "hub.listen" | "link.listen" | "move.listen" => udp(),
             "gateway.consul.dns" => tcp().and(udp()),

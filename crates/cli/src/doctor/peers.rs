@@ -20,7 +20,8 @@ const CLOCK_SKEW_MAX_MS: i64 = 1000;
 /// QUIC's minimum is 1,200 bytes. With less than this, one more tunnel breaks the link.
 const UDP_PAYLOAD_LOW: u64 = 1230;
 
-pub(super) const MTU_FIX: &str = "Raise the MTU of the interfaces and tunnels on this path. Links need at least 1280.";
+pub(super) const MTU_FIX: &str =
+    "Raise the MTU of the interfaces and tunnels on this path. Links need at least 1280.";
 const RUNBOOK: &str = "See docs/runbook.md.";
 
 struct Response {
@@ -35,7 +36,12 @@ pub(super) struct Peers(BTreeMap<String, Response>);
 
 impl Peers {
     /// Keeps a node's first successful response.
-    pub(super) fn add(&mut self, node: String, status: Result<Value, String>, during: RangeInclusive<i64>) {
+    pub(super) fn add(
+        &mut self,
+        node: String,
+        status: Result<Value, String>,
+        during: RangeInclusive<i64>,
+    ) {
         if self.0.get(&node).is_none_or(|known| known.status.is_err()) {
             self.0.insert(node, Response { status, during });
         }
@@ -44,26 +50,43 @@ impl Peers {
     /// `local` is a node's name and the checks that this command ran for it. They replace the node's own.
     pub(super) fn evaluate(&self, local: Option<(String, HostReport)>) -> Vec<Finding> {
         let (mut findings, mut hosts) = (Vec::new(), Vec::new());
-        let mut versions = Groups::from([(env!("CARGO_PKG_VERSION").to_owned(), ["this command".to_owned()].into())]);
+        let mut versions = Groups::from([(
+            env!("CARGO_PKG_VERSION").to_owned(),
+            ["this command".to_owned()].into(),
+        )]);
         for (node, Response { status, during }) in &self.0 {
             let mut add = |finding: Finding| findings.push(finding.at(node));
             let status = match status {
                 Ok(status) => status,
                 Err(error) => {
-                    add(Check::Health.error(format!("no status: {error}"), "Run `meridian doctor --config FILE` on that node."));
+                    add(Check::Health.error(
+                        format!("no status: {error}"),
+                        "Run `meridian doctor --config FILE` on that node.",
+                    ));
                     continue;
                 }
             };
-            versions.entry(text(&status["version"]).to_owned()).or_default().insert(node.clone());
-            health(status).into_iter().chain(mtu(status)).for_each(&mut add);
+            versions
+                .entry(text(&status["version"]).to_owned())
+                .or_default()
+                .insert(node.clone());
+            health(status)
+                .into_iter()
+                .chain(mtu(status))
+                .for_each(&mut add);
             let Ok(mut host) = HostReport::deserialize(&status["host"]) else {
-                add(Check::Versions.rated(Level::Skipped, "does not report its clock, certificates and disk", "Upgrade it."));
+                add(Check::Versions.rated(
+                    Level::Skipped,
+                    "does not report its clock, certificates and disk",
+                    "Upgrade it.",
+                ));
                 continue;
             };
             add(clock(host.time_ms, during));
             if local.as_ref().is_some_and(|(name, _)| name == node) {
                 // The node's user may lack permissions that this command has.
-                host.findings.retain(|finding| finding.level == Level::Error);
+                host.findings
+                    .retain(|finding| finding.level == Level::Error);
             }
             hosts.push((node.clone(), host));
         }
@@ -71,12 +94,26 @@ impl Peers {
         for (node, host) in hosts.into_iter().chain(local) {
             findings.extend(host.findings.into_iter().map(|finding| finding.at(&node)));
             for (key, value) in host.shared_settings {
-                settings.entry(key).or_default().entry(value).or_default().insert(node.clone());
+                settings
+                    .entry(key)
+                    .or_default()
+                    .entry(value)
+                    .or_default()
+                    .insert(node.clone());
             }
         }
-        findings.push(agreement(Check::Versions, "Meridian", &versions, "Finish the upgrade. See docs/upgrade.md."));
+        findings.push(agreement(
+            Check::Versions,
+            "Meridian",
+            &versions,
+            "Finish the upgrade. See docs/upgrade.md.",
+        ));
         let fix = "Use the same value at every site, and restart the hubs that you changed.";
-        findings.extend(settings.iter().map(|(key, values)| agreement(Check::Configuration, key, values, fix)));
+        findings.extend(
+            settings
+                .iter()
+                .map(|(key, values)| agreement(Check::Configuration, key, values, fix)),
+        );
         findings
     }
 }
@@ -86,46 +123,74 @@ type Groups = BTreeMap<String, BTreeSet<String>>;
 
 fn agreement(check: Check, name: &str, groups: &Groups, fix: &str) -> Finding {
     let describe = |(value, nodes): (&String, &BTreeSet<String>)| {
-        format!("{value} ({})", Vec::from_iter(nodes.iter().map(String::as_str)).join(", "))
+        format!(
+            "{value} ({})",
+            Vec::from_iter(nodes.iter().map(String::as_str)).join(", ")
+        )
     };
     let values = Vec::from_iter(groups.iter().map(describe)).join(" but ");
-    check.rated(Level::warning_if(groups.len() > 1), format!("{name} is {values}"), fix)
+    check.rated(
+        Level::warning_if(groups.len() > 1),
+        format!("{name} is {values}"),
+        fix,
+    )
 }
 
 fn health(status: &Value) -> Vec<Finding> {
     let mut findings = vec![match status["ready"] == true {
         true => Check::Health.ok("ready"),
-        false => Check::Health.error(format!("not ready: {}", text(&status["not_ready"])), RUNBOOK),
+        false => Check::Health.error(
+            format!("not ready: {}", text(&status["not_ready"])),
+            RUNBOOK,
+        ),
     }];
-    findings.extend(items(&status["problems"]).map(|problem| Check::Health.error(text(problem), RUNBOOK)));
+    findings.extend(
+        items(&status["problems"]).map(|problem| Check::Health.error(text(problem), RUNBOOK)),
+    );
     for member in items(&status["home"]["endpoints"]) {
-        findings.extend(member["warning"].as_str().map(|bugs| etcd_bugs(text(&member["url"]), bugs)));
+        findings.extend(
+            member["warning"]
+                .as_str()
+                .map(|bugs| etcd_bugs(text(&member["url"]), bugs)),
+        );
     }
     findings
 }
 
 pub(super) fn etcd_bugs(url: &str, bugs: &str) -> Finding {
-    Check::Versions.warning(format!("{url}: {bugs}"), "Upgrade etcd, one member at a time.")
+    Check::Versions.warning(
+        format!("{url}: {bugs}"),
+        "Upgrade etcd, one member at a time.",
+    )
 }
 
 fn mtu(status: &Value) -> impl Iterator<Item = Finding> {
     items(&status["link"]["peers"]).filter_map(|link| {
         let bytes = link["mtu"].as_u64()?;
-        let message = format!("the link to {} carries UDP payloads of {bytes} bytes", text(&link["peer"]));
+        let message = format!(
+            "the link to {} carries UDP payloads of {bytes} bytes",
+            text(&link["peer"])
+        );
         Some(Check::Mtu.rated(Level::warning_if(bytes < UDP_PAYLOAD_LOW), message, MTU_FIX))
     })
 }
 
 /// The node read its clock at some point of the request, so only a time outside `during` proves a skew.
 fn clock(time_ms: i64, during: &RangeInclusive<i64>) -> Finding {
-    let (ahead, behind) = (time_ms.saturating_sub(*during.end()), during.start().saturating_sub(time_ms));
+    let (ahead, behind) = (
+        time_ms.saturating_sub(*during.end()),
+        during.start().saturating_sub(time_ms),
+    );
     let (skew, direction) = (ahead, "ahead of").max((behind, "behind"));
     if skew <= CLOCK_SKEW_MAX_MS {
         let bound = ahead.unsigned_abs().max(behind.unsigned_abs());
         return Check::Clocks.ok(format!("the clock is within {bound} ms of this machine's"));
     }
     Check::Clocks.warning(
-        format!("the clock is {} {direction} this machine's", HumanDuration(Duration::from_millis(skew.unsigned_abs()))),
+        format!(
+            "the clock is {} {direction} this machine's",
+            HumanDuration(Duration::from_millis(skew.unsigned_abs()))
+        ),
         "Enable NTP on both machines. Certificate checks depend on the clock.",
     )
 }
@@ -154,8 +219,16 @@ mod tests {
             ("/host/time_ms", json!(14_500), None),
             ("/host/time_ms", json!(16_000), Some(Check::Clocks)),
             ("/host/time_ms", json!(i64::MIN), Some(Check::Clocks)),
-            ("/host/shared_settings/move.first", json!("eu"), Some(Check::Configuration)),
-            ("/host/findings", json!([Check::Disk.error("full", "")]), Some(Check::Disk)),
+            (
+                "/host/shared_settings/move.first",
+                json!("eu"),
+                Some(Check::Configuration),
+            ),
+            (
+                "/host/findings",
+                json!([Check::Disk.error("full", "")]),
+                Some(Check::Disk),
+            ),
             ("/host", Value::Null, Some(Check::Versions)),
             ("/version", json!("0.0.1"), Some(Check::Versions)),
             ("/link/peers/0/mtu", json!(1200), Some(Check::Mtu)),
@@ -165,8 +238,15 @@ mod tests {
             *faulty.pointer_mut(path).unwrap() = value;
             peers.add("us/a".into(), Ok(healthy.clone()), 10_000..=14_000);
             peers.add("eu/b".into(), Ok(faulty), 10_000..=14_000);
-            let faults = peers.evaluate(None).into_iter().filter(|finding| finding.level != Level::Ok);
-            assert_eq!(Vec::from_iter(faults.map(|finding| finding.check)), expected.as_slice(), "{path}");
+            let faults = peers
+                .evaluate(None)
+                .into_iter()
+                .filter(|finding| finding.level != Level::Ok);
+            assert_eq!(
+                Vec::from_iter(faults.map(|finding| finding.check)),
+                expected.as_slice(),
+                "{path}"
+            );
         }
     }
 }

@@ -25,23 +25,51 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_MIN: u32 = 1280;
 
 /// Probes every hub, and adds the nodes that it reports to `peers`.
-pub(super) async fn hubs(conf: &Conf, is_stopped: bool, peers: &mut Peers, tasks: &TaskGroup) -> Vec<Finding> {
+pub(super) async fn hubs(
+    conf: &Conf,
+    is_stopped: bool,
+    peers: &mut Peers,
+    tasks: &TaskGroup,
+) -> Vec<Finding> {
     let mut hubs = Vec::new();
     if let Some(uplink) = conf.roles.uplink() {
-        hubs.extend(uplink.hubs.iter().map(|hub| ("link.hubs".to_owned(), hub.to_string())));
+        hubs.extend(
+            uplink
+                .hubs
+                .iter()
+                .map(|hub| ("link.hubs".to_owned(), hub.to_string())),
+        );
     }
     for (region, addresses) in conf.roles.moving().iter().flat_map(|site| &site.sites) {
-        hubs.extend(addresses.iter().map(|hub| (format!("move.sites.{region}"), hub.to_string())));
+        hubs.extend(
+            addresses
+                .iter()
+                .map(|hub| (format!("move.sites.{region}"), hub.to_string())),
+        );
     }
-    let client = match conf.roles.link().map(|link| wire::peer_client(conf, link, tasks)) {
+    let client = match conf
+        .roles
+        .link()
+        .map(|link| wire::peer_client(conf, link, tasks))
+    {
         Some(Ok(client)) => client,
-        Some(Err(error)) => return vec![Check::Ports.rated(Level::Skipped, format!("cannot probe the hubs: {error}"), "Correct [link].")],
+        Some(Err(error)) => {
+            return vec![Check::Ports.rated(
+                Level::Skipped,
+                format!("cannot probe the hubs: {error}"),
+                "Correct [link].",
+            )];
+        }
         None => return Vec::new(),
     };
     let probes = hubs.iter().map(async |(_, address)| {
         let started = unix_ms();
         let result = client.probe(address).await;
-        (result, started..=unix_ms(), within(route_mtu(address)).await)
+        (
+            result,
+            started..=unix_ms(),
+            within(route_mtu(address)).await,
+        )
     });
     let mut findings = Vec::new();
     // One address of its own site belongs to the stopped node.
@@ -55,19 +83,33 @@ pub(super) async fn hubs(conf: &Conf, is_stopped: bool, peers: &mut Peers, tasks
             Ok(response) => response,
             Err(_) if own_site.take_if(|own| own == key).is_some() => continue,
             Err(error) => {
-                findings.push(hub_error(format!("cannot connect to hub {address} ({key}): {error}")));
+                findings.push(hub_error(format!(
+                    "cannot connect to hub {address} ({key}): {error}"
+                )));
                 continue;
             }
         };
-        let is_misplaced = key.strip_prefix("move.sites.").is_some_and(|region| region != hub.region);
+        let is_misplaced = key
+            .strip_prefix("move.sites.")
+            .is_some_and(|region| region != hub.region);
         let message = format!("hub {hub} responds at {address} ({key})");
-        findings.push(Check::Ports.rated(Level::error_if(is_misplaced), message, "List each hub under its own region."));
+        findings.push(Check::Ports.rated(
+            Level::error_if(is_misplaced),
+            message,
+            "List each hub under its own region.",
+        ));
         if nodes.is_empty() {
             let fix = "Run this on a node whose certificate is not restricted to key prefixes.";
-            findings.push(Check::Health.rated(Level::Skipped, format!("hub {hub} did not list its nodes"), fix));
+            findings.push(Check::Health.rated(
+                Level::Skipped,
+                format!("hub {hub} did not list its nodes"),
+                fix,
+            ));
         }
         for node in nodes {
-            let status = node.document.and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string()));
+            let status = node
+                .document
+                .and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string()));
             peers.add(node.node.to_string(), status, during.clone());
         }
     }
@@ -87,10 +129,18 @@ fn hub_error(message: String) -> Finding {
 /// Returns the kernel's path MTU. It sends nothing, so it also works if the MTU is too small for a link.
 async fn route_mtu(address: &str) -> Result<u32> {
     let remote = lookup_host(address).await?.next().context("no address")?;
-    let any: IpAddr = if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if remote.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(remote)?;
-    Ok(if remote.is_ipv4() { sockopt::ip_mtu(&socket)? } else { sockopt::ipv6_mtu(&socket)? })
+    Ok(if remote.is_ipv4() {
+        sockopt::ip_mtu(&socket)?
+    } else {
+        sockopt::ipv6_mtu(&socket)?
+    })
 }
 
 /// Probes the home, the standby and the arbiter.
@@ -98,8 +148,16 @@ pub(super) async fn clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Finding> {
     let roles = &conf.roles;
     let clusters = [
         (Check::Etcd, "home", roles.home()),
-        (Check::Etcd, "mirror.standby", roles.mirror().map(|mirror| &mirror.standby)),
-        (Check::Arbiter, "move.arbiter", roles.moving().and_then(|site| site.arbiter.as_ref())),
+        (
+            Check::Etcd,
+            "mirror.standby",
+            roles.mirror().map(|mirror| &mirror.standby),
+        ),
+        (
+            Check::Arbiter,
+            "move.arbiter",
+            roles.moving().and_then(|site| site.arbiter.as_ref()),
+        ),
     ];
     let probes = clusters.map(async |(check, key, settings)| {
         let mut findings = Vec::new();
@@ -111,7 +169,10 @@ pub(super) async fn clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Finding> {
         findings.extend(found);
         match id {
             Ok(id) if ids.contains(&id) => {
-                findings.push(check.error(format!("[{key}] is the same cluster as [home]"), "Use a separate etcd cluster."));
+                findings.push(check.error(
+                    format!("[{key}] is the same cluster as [home]"),
+                    "Use a separate etcd cluster.",
+                ));
             }
             Ok(id) => ids.push(id),
             Err(error) => findings.push(check.error(
@@ -124,17 +185,27 @@ pub(super) async fn clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Finding> {
 }
 
 /// Returns the cluster's id, if it serves linearizable reads.
-async fn cluster(check: Check, key: &str, settings: &Cluster, findings: &mut Vec<Finding>, tasks: &TaskGroup) -> Result<u64> {
+async fn cluster(
+    check: Check,
+    key: &str,
+    settings: &Cluster,
+    findings: &mut Vec<Finding>,
+    tasks: &TaskGroup,
+) -> Result<u64> {
     let clients = wire::standby(settings, tasks)?;
-    let peer_ports = settings.peers.iter().flat_map(|peers| &peers.endpoints).map(async |url| {
-        match within(TcpStream::connect(url.address().to_string())).await {
-            Ok(_) => Check::Ports.ok(format!("{url} ({key}.peers) accepts connections")),
-            Err(error) => Check::Ports.warning(
-                format!("cannot connect to {url} ({key}.peers): {error}"),
-                "Allow TCP to etcd's peer port. Mirroring is slower without it.",
-            ),
-        }
-    });
+    let peer_ports = settings
+        .peers
+        .iter()
+        .flat_map(|peers| &peers.endpoints)
+        .map(
+            async |url| match within(TcpStream::connect(url.address().to_string())).await {
+                Ok(_) => Check::Ports.ok(format!("{url} ({key}.peers) accepts connections")),
+                Err(error) => Check::Ports.warning(
+                    format!("cannot connect to {url} ({key}.peers): {error}"),
+                    "Allow TCP to etcd's peer port. Mirroring is slower without it.",
+                ),
+            },
+        );
     let (statuses, read, members, peer_ports) = tokio::join!(
         join_all(clients.members.iter().map(|member| within(member.status()))),
         within(clients.cluster.read_index()),
@@ -145,8 +216,13 @@ async fn cluster(check: Check, key: &str, settings: &Cluster, findings: &mut Vec
     let mut id = None;
     for (url, status) in settings.endpoints.iter().zip(statuses) {
         match status {
-            Ok(status) if *id.get_or_insert(status.header.cluster_id) != status.header.cluster_id => {
-                findings.push(check.error(format!("{url} ({key}.endpoints) belongs to another cluster"), "List the members of one cluster."));
+            Ok(status)
+                if *id.get_or_insert(status.header.cluster_id) != status.header.cluster_id =>
+            {
+                findings.push(check.error(
+                    format!("{url} ({key}.endpoints) belongs to another cluster"),
+                    "List the members of one cluster.",
+                ));
             }
             Ok(status) => findings.extend(member(check, &url.to_string(), &status)),
             Err(error) => findings.push(check.error(
@@ -169,12 +245,19 @@ async fn cluster(check: Check, key: &str, settings: &Cluster, findings: &mut Vec
 
 fn member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> {
     let fix = "Check the member's log and `etcdctl alarm list`.";
-    let mut findings = Vec::from_iter(status.errors.iter().map(|error| check.error(format!("{url} reports: {error}"), fix)));
+    let mut findings = Vec::from_iter(
+        status
+            .errors
+            .iter()
+            .map(|error| check.error(format!("{url} reports: {error}"), fix)),
+    );
     findings.push(check.ok(format!("{url} responds")));
-    findings.push(match status.version.parse().ok().and_then(version::warning) {
-        Some(bugs) => etcd_bugs(url, &bugs),
-        None => Check::Versions.ok(format!("{url} runs etcd {}", status.version)),
-    });
+    findings.push(
+        match status.version.parse().ok().and_then(version::warning) {
+            Some(bugs) => etcd_bugs(url, &bugs),
+            None => Check::Versions.ok(format!("{url} runs etcd {}", status.version)),
+        },
+    );
     if let Some(quota) = status.db_quota {
         let [used, total] = [status.db_size, quota].map(|bytes| HumanBytes(bytes.unsigned_abs()));
         findings.push(Check::Disk.rated(
@@ -188,5 +271,7 @@ fn member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> {
 
 async fn within<T, E: Into<anyhow::Error>>(call: impl Future<Output = Result<T, E>>) -> Result<T> {
     let result = tokio::time::timeout(TIMEOUT, call).await;
-    result.with_context(|| format!("no response within {TIMEOUT:?}"))?.map_err(Into::into)
+    result
+        .with_context(|| format!("no response within {TIMEOUT:?}"))?
+        .map_err(Into::into)
 }

@@ -158,7 +158,10 @@ pub(crate) async fn run(
         "commands": done.commands,
         "warning": warning,
     });
-    report(&describe_result(&done, &options.config, target.endpoints_key), result);
+    report(
+        &describe_result(&done, &options.config, target.endpoints_key),
+        result,
+    );
     if let Some(warning) = warning {
         show_note(&format!("warning: {warning}"));
     }

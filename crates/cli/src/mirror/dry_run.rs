@@ -49,7 +49,10 @@ pub(crate) async fn show_start(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
             Ok(Exit::Success)
         }
         Err(error) if error.needs_operator() => {
-            command::report(&format!("the mirror would not start: {error}"), json!({ "refused": error.to_string() }));
+            command::report(
+                &format!("the mirror would not start: {error}"),
+                json!({ "refused": error.to_string() }),
+            );
             Ok(Exit::Failure)
         }
         Err(error) => Err(error.into()),

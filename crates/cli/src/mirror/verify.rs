@@ -145,9 +145,10 @@ impl Printer {
             // A newer node can send lines that this release does not know.
             Err(_) => return Ok(()),
             Ok(Line::Progress(progress)) => return self.draw(progress),
-            Ok(Line::Failed { reason }) if self.continuous => {
-                (format!("verification failed: {reason}"), serde_json::json!({ "error": reason }))
-            }
+            Ok(Line::Failed { reason }) if self.continuous => (
+                format!("verification failed: {reason}"),
+                serde_json::json!({ "error": reason }),
+            ),
             Ok(Line::Failed { reason }) => {
                 self.all_equal = Err(reason);
                 return Ok(());

@@ -66,7 +66,10 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
     }
     let result = serde_json::json!({ "record": plan.record, "warnings": plan.warnings, "applied": options.yes });
     if !options.yes {
-        report("Nothing was changed. Stop the hub and add --yes to apply the plan.", result);
+        report(
+            "Nothing was changed. Stop the hub and add --yes to apply the plan.",
+            result,
+        );
         return Ok(Exit::Success);
     }
     // A running hub would overwrite the state file. Holding its port also keeps it from starting.

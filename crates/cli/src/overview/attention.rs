@@ -24,30 +24,54 @@ const ARBITER: Section = ("availability.md", "Fail over by hand");
 const ADD_SITE: Section = ("moving.md", "Add a site");
 const TEST_SITE: Section = ("moving.md", "Monitor and test a site");
 const FAILURES: Section = ("failures.md", "Failures");
-const STANDBY: Section = ("failures.md", "The standby site and the link between the sites");
+const STANDBY: Section = (
+    "failures.md",
+    "The standby site and the link between the sites",
+);
 const UPGRADE: Section = ("operations.md", "Upgrade");
 const DOCTOR: Section = ("operations.md", "Find what to fix");
 
 #[cfg(test)]
-pub(super) const SECTIONS: [Section; 10] = [ARBITER, RESTORE, PROMOTE, REBUILD, ADD_SITE, TEST_SITE, FAILURES, STANDBY, UPGRADE, DOCTOR];
+pub(super) const SECTIONS: [Section; 10] = [
+    ARBITER, RESTORE, PROMOTE, REBUILD, ADD_SITE, TEST_SITE, FAILURES, STANDBY, UPGRADE, DOCTOR,
+];
 
 impl Finding {
     fn new(level: Level, text: impl Into<String>, (file, section): Section) -> Self {
-        let help = Help { file: file.to_owned(), section: section.to_owned() };
-        Self { level, text: text.into(), nodes: Vec::new(), command: None, run_on: None, help }
+        let help = Help {
+            file: file.to_owned(),
+            section: section.to_owned(),
+        };
+        Self {
+            level,
+            text: text.into(),
+            nodes: Vec::new(),
+            command: None,
+            run_on: None,
+            help,
+        }
     }
 
     fn about(self, node: &str) -> Self {
-        Self { nodes: vec![node.to_owned()], ..self }
+        Self {
+            nodes: vec![node.to_owned()],
+            ..self
+        }
     }
 
     /// Suggests a command to run on the finding's nodes.
     fn command(self, arguments: &str) -> Self {
-        Self { command: Some(format!("meridian {arguments}")), ..self }
+        Self {
+            command: Some(format!("meridian {arguments}")),
+            ..self
+        }
     }
 
     fn run_on(self, node: &str) -> Self {
-        Self { run_on: Some(node.to_owned()), ..self }
+        Self {
+            run_on: Some(node.to_owned()),
+            ..self
+        }
     }
 }
 
@@ -61,11 +85,19 @@ pub(super) fn findings(situation: &Situation<'_>) -> Vec<Finding> {
     let mut nodes = Vec::from_iter(observation.nodes.values());
     nodes.sort_by_key(|node| !node.is_hub());
     for node in nodes {
-        all.extend(of_node(situation, node).into_iter().map(|finding| finding.about(&node.name)));
+        all.extend(
+            of_node(situation, node)
+                .into_iter()
+                .map(|finding| finding.about(&node.name)),
+        );
     }
     let versions = BTreeSet::from_iter(observation.responding().map(|node| &node.report.version));
     if versions.len() > 1 {
-        all.push(Finding::new(Level::Notice, "The nodes run different versions. Finish the upgrade.", UPGRADE));
+        all.push(Finding::new(
+            Level::Notice,
+            "The nodes run different versions. Finish the upgrade.",
+            UPGRADE,
+        ));
     }
     all.sort_by_key(|finding| Reverse(finding.level));
     let mut merged: Vec<Finding> = Vec::new();
@@ -82,20 +114,39 @@ pub(super) fn findings(situation: &Situation<'_>) -> Vec<Finding> {
 fn of_home(situation: &Situation<'_>) -> Option<Finding> {
     let critical = |text: &str, section| Finding::new(Level::Critical, text, section);
     Some(match (situation.state, situation.takeover()) {
-        (_, Some(next)) if next.lacks_arbiter => critical("Restore the arbiter, or the connection to it.", ARBITER).command("doctor").run_on(&next.standby.node),
-        (HomeState::Down, Some(next)) if next.is_automatic => critical("If no failover follows within seconds, check the standby.", RESTORE)
-            .command("status")
-            .run_on(&next.standby.node),
-        (HomeState::Down, Some(next)) if next.standby.is_site => {
-            let to = meridian_conf::check_name(next.region).map_or("REGION", |()| next.region);
-            critical("Rule out a partition and try to restore the home. Otherwise check a failover.", RESTORE)
-                .command(&format!("move failover --to {to} --accept-loss any --dry-run"))
+        (_, Some(next)) if next.lacks_arbiter => {
+            critical("Restore the arbiter, or the connection to it.", ARBITER)
+                .command("doctor")
                 .run_on(&next.standby.node)
         }
-        (HomeState::Down, Some(_)) => critical("Restore the home, or promote the standby.", PROMOTE),
-        (HomeState::Down | HomeState::Unreachable, _) => critical("Check the home's hubs, its etcd and the network.", RESTORE).command("doctor"),
+        (HomeState::Down, Some(next)) if next.is_automatic => critical(
+            "If no failover follows within seconds, check the standby.",
+            RESTORE,
+        )
+        .command("status")
+        .run_on(&next.standby.node),
+        (HomeState::Down, Some(next)) if next.standby.is_site => {
+            let to = meridian_conf::check_name(next.region).map_or("REGION", |()| next.region);
+            critical(
+                "Rule out a partition and try to restore the home. Otherwise check a failover.",
+                RESTORE,
+            )
+            .command(&format!(
+                "move failover --to {to} --accept-loss any --dry-run"
+            ))
+            .run_on(&next.standby.node)
+        }
+        (HomeState::Down, Some(_)) => {
+            critical("Restore the home, or promote the standby.", PROMOTE)
+        }
+        (HomeState::Down | HomeState::Unreachable, _) => {
+            critical("Check the home's hubs, its etcd and the network.", RESTORE).command("doctor")
+        }
         (HomeState::Up, None) if situation.sites.is_empty() && situation.standbys.is_empty() => {
-            critical("No standby is connected. Start its mirror, or add a site in another region.", ADD_SITE)
+            critical(
+                "No standby is connected. Start its mirror, or add a site in another region.",
+                ADD_SITE,
+            )
         }
         _ => return None,
     })
@@ -110,23 +161,54 @@ fn of_standby(situation: &Situation<'_>, region: &str, standby: &Standby, all: &
             State::Diverged if standby.is_site => (REBUILD, "move lost-tail"),
             _ => (STANDBY, "status"),
         };
-        all.push(Finding::new(Level::Critical, format!("{region} cannot take over: {obstacle}."), section).command(command).run_on(node));
+        all.push(
+            Finding::new(
+                Level::Critical,
+                format!("{region} cannot take over: {obstacle}."),
+                section,
+            )
+            .command(command)
+            .run_on(node),
+        );
     } else if situation.state == HomeState::Up {
         if is_behind(standby) {
-            let text = format!("{region} is not keeping up: it is {} behind.", revisions(standby.lag_revisions));
-            all.push(Finding::new(Level::Warning, text, STANDBY).command("mirror status").run_on(node));
+            let text = format!(
+                "{region} is not keeping up: it is {} behind.",
+                revisions(standby.lag_revisions)
+            );
+            all.push(
+                Finding::new(Level::Warning, text, STANDBY)
+                    .command("mirror status")
+                    .run_on(node),
+            );
         }
         let mut remind = |what: &str, last: Option<u64>, days: u64, command: &str| {
             if last.is_none_or(|last| observation.now_unix.saturating_sub(last) > days * 86_400) {
-                all.push(Finding::new(Level::Notice, format!("no {what} in the last {days} days"), TEST_SITE).command(command).about(node));
+                all.push(
+                    Finding::new(
+                        Level::Notice,
+                        format!("no {what} in the last {days} days"),
+                        TEST_SITE,
+                    )
+                    .command(command)
+                    .about(node),
+                );
             }
         };
         if standby.can_drill {
             let last = report.overview.drill.as_ref().map(|last| last.at_unix);
             remind("drill", last, DRILL_DAYS_MAX, "move drill --config FILE");
         }
-        let last = mirror.last_verify.as_ref().filter(|last| last.verdict == VerifyVerdict::Equal);
-        remind("verification", last.map(|last| last.at_unix), VERIFICATION_DAYS_MAX, "mirror verify");
+        let last = mirror
+            .last_verify
+            .as_ref()
+            .filter(|last| last.verdict == VerifyVerdict::Equal);
+        remind(
+            "verification",
+            last.map(|last| last.at_unix),
+            VERIFICATION_DAYS_MAX,
+            "mirror verify",
+        );
     }
 }
 
@@ -135,23 +217,46 @@ fn of_node(situation: &Situation<'_>, node: &ObservedNode) -> Vec<Finding> {
     if !node.responds {
         // Gateways can be queried only through the home's hub.
         let is_missing = node.is_hub() || situation.home_hub.is_some();
-        return Vec::from_iter(is_missing.then(|| Finding::new(Level::Warning, "no response", FAILURES).command("doctor")));
+        return Vec::from_iter(
+            is_missing
+                .then(|| Finding::new(Level::Warning, "no response", FAILURES).command("doctor")),
+        );
     }
     // The verdict covers an outage of the home. Only its own hub has more to report about it.
     let is_remote = situation.state == HomeState::Down && Some(&*node.region) != situation.home;
-    let is_consequence = |text: &str| is_remote && (text.starts_with("the home is unavailable") || text.to_lowercase().starts_with("mirror waiting"));
+    let is_consequence = |text: &str| {
+        is_remote
+            && (text.starts_with("the home is unavailable")
+                || text.to_lowercase().starts_with("mirror waiting"))
+    };
     let problems = report.problems.iter().filter(|text| !is_consequence(text));
-    let problems = problems.chain(report.not_ready.iter().filter(|_| is_up && report.problems.is_empty()));
+    let problems = problems.chain(
+        report
+            .not_ready
+            .iter()
+            .filter(|_| is_up && report.problems.is_empty()),
+    );
     let mut all = Vec::from_iter(problems.map(|text| {
         let finding = Finding::new(Level::Warning, text, FAILURES);
-        if text.contains("`meridian ") { finding } else { finding.command("status") }
+        if text.contains("`meridian ") {
+            finding
+        } else {
+            finding.command("status")
+        }
     }));
     all.extend(report.host.findings.iter().map(|one| {
-        let level = if one.level == "error" { Level::Critical } else { Level::Warning };
+        let level = if one.level == "error" {
+            Level::Critical
+        } else {
+            Level::Warning
+        };
         Finding::new(level, &one.message, DOCTOR).command("doctor")
     }));
     if node.is_hub() && report.link.hub_role == "leading" && Some(&*node.region) != situation.home {
-        let text = format!("acts as the home, although {} is. If this lasts, one of them accepts writes that will be lost", situation.home_name());
+        let text = format!(
+            "acts as the home, although {} is. If this lasts, one of them accepts writes that will be lost",
+            situation.home_name()
+        );
         all.push(Finding::new(Level::Critical, text, RESTORE).command("status"));
     }
     all

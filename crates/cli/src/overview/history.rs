@@ -15,8 +15,16 @@ const STEPS: [u64; 3] = [SAMPLE_SECONDS, 10, PERIOD_SECONDS / POINTS_MAX];
 
 /// The columns of a [`Row`]. Nodes exchange rows, so the order must not change.
 const COLUMNS: [(&str, &str, Unit); 5] = [
-    ("Standby lag", "age of the oldest write not yet applied", Unit::Milliseconds),
-    ("Replica staleness", "upper bound for local reads", Unit::Milliseconds),
+    (
+        "Standby lag",
+        "age of the oldest write not yet applied",
+        Unit::Milliseconds,
+    ),
+    (
+        "Replica staleness",
+        "upper bound for local reads",
+        Unit::Milliseconds,
+    ),
     ("Writes", "etcd API", Unit::PerSecond),
     ("Reads", "etcd API", Unit::PerSecond),
     ("WAN traffic", "in and out", Unit::BytesPerSecond),
@@ -42,18 +50,23 @@ pub(crate) struct History(VecDeque<Row>);
 impl History {
     /// Adds a sample that was taken `seconds` after the previous one.
     pub(crate) fn push(&mut self, now_unix: u64, old: Sample, new: Sample, seconds: f64) {
-        let rate = |old: Option<u64>, new: Option<u64>| Some(new?.checked_sub(old?)? as f64 / seconds);
+        let rate =
+            |old: Option<u64>, new: Option<u64>| Some(new?.checked_sub(old?)? as f64 / seconds);
         if self.0.len() as u64 >= PERIOD_SECONDS / SAMPLE_SECONDS {
             self.0.pop_front();
         }
         let (writes, reads) = (rate(old.writes, new.writes), rate(old.reads, new.reads));
         let wan = rate(old.wan_bytes, new.wan_bytes);
-        self.0.push_back((now_unix, [new.lag_ms, new.staleness_ms, writes, reads, wan]));
+        self.0
+            .push_back((now_unix, [new.lag_ms, new.staleness_ms, writes, reads, wan]));
     }
 
     /// Reduces the rows to as many as a chart shows.
     pub(crate) fn summary(&self, now_unix: u64) -> Self {
-        Self(self.by_interval(step(self.age(now_unix)), now_unix).collect())
+        Self(
+            self.by_interval(step(self.age(now_unix)), now_unix)
+                .collect(),
+        )
     }
 
     pub(super) fn last_wan_rate(&self) -> Option<f64> {
@@ -61,7 +74,9 @@ impl History {
     }
 
     fn age(&self, now_unix: u64) -> u64 {
-        self.0.front().map_or(0, |(time, _)| now_unix.saturating_sub(*time).min(PERIOD_SECONDS))
+        self.0.front().map_or(0, |(time, _)| {
+            now_unix.saturating_sub(*time).min(PERIOD_SECONDS)
+        })
     }
 
     /// Keeps the maximum of a lag, so that no peak disappears, and the mean of a rate.
@@ -69,12 +84,19 @@ impl History {
         let period = now_unix.saturating_sub(PERIOD_SECONDS)..=now_unix;
         let mut intervals = BTreeMap::<_, Vec<_>>::new();
         for (time, values) in self.0.iter().filter(|(time, _)| period.contains(time)) {
-            intervals.entry(time - time % step).or_default().push(*values);
+            intervals
+                .entry(time - time % step)
+                .or_default()
+                .push(*values);
         }
         intervals.into_iter().map(|(time, rows)| {
             let merge = |column: usize| {
                 let (values, unit) = (rows.iter().filter_map(|row| row[column]), COLUMNS[column].2);
-                let count = if unit == Unit::Milliseconds { 1 } else { values.clone().count() };
+                let count = if unit == Unit::Milliseconds {
+                    1
+                } else {
+                    values.clone().count()
+                };
                 let total = values.reduce(|a, b| combine(unit, a, b))?;
                 Some((total / count as f64 * 10.0).round() / 10.0)
             };
@@ -84,16 +106,27 @@ impl History {
 }
 
 fn step(age: u64) -> u64 {
-    STEPS.into_iter().find(|step| age <= step * POINTS_MAX).expect("the last step covers the period")
+    STEPS
+        .into_iter()
+        .find(|step| age <= step * POINTS_MAX)
+        .expect("the last step covers the period")
 }
 
 fn combine(unit: Unit, a: f64, b: f64) -> f64 {
-    if unit == Unit::Milliseconds { a.max(b) } else { a + b }
+    if unit == Unit::Milliseconds {
+        a.max(b)
+    } else {
+        a + b
+    }
 }
 
 /// Combines the histories of nodes into one series per region and column.
 pub(super) fn charts(nodes: Vec<(&str, &History)>, now_unix: u64) -> Charts {
-    let age = nodes.iter().map(|(_, history)| history.age(now_unix)).max().unwrap_or(0);
+    let age = nodes
+        .iter()
+        .map(|(_, history)| history.age(now_unix))
+        .max()
+        .unwrap_or(0);
     let step = step(age);
     // The newest interval is left out until all nodes have a sample in it.
     let period = (now_unix - age) / step * step..now_unix.saturating_sub(SAMPLE_SECONDS);
@@ -101,19 +134,32 @@ pub(super) fn charts(nodes: Vec<(&str, &History)>, now_unix: u64) -> Charts {
     let mut columns = COLUMNS.map(|_| BTreeMap::<&str, Vec<Option<f64>>>::new());
     for (region, history) in nodes {
         for (time, values) in history.by_interval(step, now_unix) {
-            let Ok(index) = times.binary_search(&time) else { continue };
+            let Ok(index) = times.binary_search(&time) else {
+                continue;
+            };
             for ((regions, (.., unit)), value) in columns.iter_mut().zip(COLUMNS).zip(values) {
                 let Some(value) = value else { continue };
-                let total = &mut regions.entry(region).or_insert_with(|| vec![None; times.len()])[index];
+                let total = &mut regions
+                    .entry(region)
+                    .or_insert_with(|| vec![None; times.len()])[index];
                 *total = Some(combine(unit, total.unwrap_or(0.0), value.max(0.0)));
             }
         }
     }
-    let charts = COLUMNS.into_iter().zip(columns).map(|((title, detail, unit), regions)| Chart {
-        title: title.to_owned(),
-        detail: detail.to_owned(),
-        unit,
-        series: Vec::from_iter(regions.into_iter().map(|(region, values)| Series { region: region.to_owned(), values })),
-    });
-    Charts { times, charts: charts.collect() }
+    let charts = COLUMNS
+        .into_iter()
+        .zip(columns)
+        .map(|((title, detail, unit), regions)| Chart {
+            title: title.to_owned(),
+            detail: detail.to_owned(),
+            unit,
+            series: Vec::from_iter(regions.into_iter().map(|(region, values)| Series {
+                region: region.to_owned(),
+                values,
+            })),
+        });
+    Charts {
+        times,
+        charts: charts.collect(),
+    }
 }

@@ -11,51 +11,108 @@ use super::{
 };
 
 pub(super) fn regions(situation: &Situation<'_>) -> Vec<Region> {
-    let observed = situation.observation.nodes.values().map(|node| &*node.region);
-    let names = BTreeSet::from_iter(observed.chain(situation.home).chain(situation.sites.iter().copied()));
+    let observed = situation
+        .observation
+        .nodes
+        .values()
+        .map(|node| &*node.region);
+    let names = BTreeSet::from_iter(
+        observed
+            .chain(situation.home)
+            .chain(situation.sites.iter().copied()),
+    );
     let mut regions = Vec::from_iter(names.into_iter().map(|name| region(situation, name)));
     regions.sort_by_key(|region| (region.role != "home", region.role != "standby"));
     regions
 }
 
 fn region(situation: &Situation<'_>, name: &str) -> Region {
-    let all = situation.observation.nodes.values().filter(|node| node.region == name);
+    let all = situation
+        .observation
+        .nodes
+        .values()
+        .filter(|node| node.region == name);
     let responding = Vec::from_iter(all.clone().filter(|node| node.responds));
     let mut nodes = Vec::from_iter(all.map(|one| node(situation, one)));
     nodes.sort_by_key(|node| !node.is_hub);
-    let (standby, is_home, is_up) = (situation.standbys.get(name), situation.home == Some(name), situation.state == HomeState::Up);
+    let (standby, is_home, is_up) = (
+        situation.standbys.get(name),
+        situation.home == Some(name),
+        situation.state == HomeState::Up,
+    );
     let is_site = situation.sites.contains(&name);
     let (level, state) = match (standby, situation.state) {
-        (_, HomeState::Up) if is_home && situation.moving_to.is_some() => (Level::Notice, "Writes are paused".to_owned()),
-        (_, HomeState::Up) if is_home && situation.needs_standby && situation.takeover().is_none() => (Level::Critical, "Writes wait for a standby".to_owned()),
-        (_, HomeState::Up) if is_home => match situation.home_hub.and_then(|hub| hub.report.fitness.as_ref()?.takeover_problem(name)) {
+        (_, HomeState::Up) if is_home && situation.moving_to.is_some() => {
+            (Level::Notice, "Writes are paused".to_owned())
+        }
+        (_, HomeState::Up)
+            if is_home && situation.needs_standby && situation.takeover().is_none() =>
+        {
+            (Level::Critical, "Writes wait for a standby".to_owned())
+        }
+        (_, HomeState::Up) if is_home => match situation
+            .home_hub
+            .and_then(|hub| hub.report.fitness.as_ref()?.takeover_problem(name))
+        {
             Some(problem) => (Level::Critical, problem),
             None => (Level::Ok, "Accepts writes".to_owned()),
         },
         (_, HomeState::Down) if is_home => (Level::Critical, "Unavailable".to_owned()),
         (Some(standby), _) => match &standby.obstacle {
             Some(obstacle) => (Level::Critical, format!("Cannot take over: {obstacle}")),
-            None if !is_up => (Level::Ok, format!("Can take over at revision {}", standby.revision)),
+            None if !is_up => (
+                Level::Ok,
+                format!("Can take over at revision {}", standby.revision),
+            ),
             None => (
-                if is_behind(standby) { Level::Warning } else { Level::Ok },
+                if is_behind(standby) {
+                    Level::Warning
+                } else {
+                    Level::Ok
+                },
                 format!("Can take over; {} behind", revisions(standby.lag_revisions)),
             ),
         },
-        (None, HomeState::Up | HomeState::Down) if is_site => (Level::Critical, "Cannot take over: no elected hub responds".to_owned()),
-        _ if is_home || is_site || responding.is_empty() => (Level::Unknown, "No status".to_owned()),
-        _ if responding.iter().any(|node| node.report.not_ready.is_none()) => (Level::Ok, "Serves clients".to_owned()),
+        (None, HomeState::Up | HomeState::Down) if is_site => (
+            Level::Critical,
+            "Cannot take over: no elected hub responds".to_owned(),
+        ),
+        _ if is_home || is_site || responding.is_empty() => {
+            (Level::Unknown, "No status".to_owned())
+        }
+        _ if responding
+            .iter()
+            .any(|node| node.report.not_ready.is_none()) =>
+        {
+            (Level::Ok, "Serves clients".to_owned())
+        }
         _ => (Level::Warning, "No gateway is ready".to_owned()),
     };
     let if_lost = match situation.takeover() {
-        _ if !is_home => situation.dependence_on(name).map_or("writes continue", |_| "writes stop").to_owned(),
-        Some(next) if next.lacks_arbiter || (situation.needs_standby && situation.candidates().count() < 2) => "writes stop".to_owned(),
+        _ if !is_home => situation
+            .dependence_on(name)
+            .map_or("writes continue", |_| "writes stop")
+            .to_owned(),
+        Some(next)
+            if next.lacks_arbiter
+                || (situation.needs_standby && situation.candidates().count() < 2) =>
+        {
+            "writes stop".to_owned()
+        }
         Some(next) if next.is_automatic => format!("{} takes over", next.region),
         Some(_) => "manual failover".to_owned(),
         None => "writes stop".to_owned(),
     };
     Region {
         name: name.to_owned(),
-        role: if is_home { "home" } else if is_site || standby.is_some() { "standby" } else { "gateways" }.to_owned(),
+        role: if is_home {
+            "home"
+        } else if is_site || standby.is_some() {
+            "standby"
+        } else {
+            "gateways"
+        }
+        .to_owned(),
         level,
         state,
         if_lost: (is_up && !responding.is_empty()).then_some(if_lost),
@@ -68,15 +125,25 @@ fn region(situation: &Situation<'_>, name: &str) -> Region {
 
 fn link(situation: &Situation<'_>, nodes: &[&ObservedNode]) -> Link {
     let links = nodes.iter().map(|node| &node.report.link);
-    let to_hub = links.filter_map(|link| link.peers.iter().find(|peer| Some(&peer.peer) == link.hub.as_ref()));
+    let to_hub = links.filter_map(|link| {
+        link.peers
+            .iter()
+            .find(|peer| Some(&peer.peer) == link.hub.as_ref())
+    });
     let rtt_ms = to_hub.map(|peer| peer.rtt_ms).reduce(f64::min);
-    let rates = nodes.iter().filter_map(|node| node.report.overview.history.last_wan_rate());
+    let rates = nodes
+        .iter()
+        .filter_map(|node| node.report.overview.history.last_wan_rate());
     let level = match rtt_ms {
         Some(_) => Level::Ok,
         None if nodes.is_empty() && situation.home_hub.is_none() => Level::Unknown,
         None => Level::Critical,
     };
-    Link { level, rtt_ms, bytes_per_second: rtt_ms.and(rates.reduce(|a, b| a + b)) }
+    Link {
+        level,
+        rtt_ms,
+        bytes_per_second: rtt_ms.and(rates.reduce(|a, b| a + b)),
+    }
 }
 
 fn node(situation: &Situation<'_>, node: &ObservedNode) -> Node {
@@ -94,26 +161,42 @@ fn node(situation: &Situation<'_>, node: &ObservedNode) -> Node {
         None => "hub",
     };
     let is_gateway = last.role == "gateway";
-    let roles = [(node.is_hub(), hub), (is_gateway, "gateway"), (last.mirror.is_some(), "mirror"), (node.responds && last.link.role == "delegate", "delegate")];
+    let roles = [
+        (node.is_hub(), hub),
+        (is_gateway, "gateway"),
+        (last.mirror.is_some(), "mirror"),
+        (node.responds && last.link.role == "delegate", "delegate"),
+    ];
     Node {
         name: node.name.clone(),
         responds: node.responds,
         is_hub: node.is_hub(),
         is_gateway,
-        role: Vec::from_iter(roles.into_iter().filter_map(|(has, role)| has.then_some(role))).join(", "),
+        role: Vec::from_iter(
+            roles
+                .into_iter()
+                .filter_map(|(has, role)| has.then_some(role)),
+        )
+        .join(", "),
         level,
         state: state.to_owned(),
         version: last.version.clone(),
         revision: current.map(|report| report.revision),
         staleness_ms: current.and_then(|report| report.staleness_ms),
-        connections: current.filter(|_| is_gateway).map(|report| report.connections),
+        connections: current
+            .filter(|_| is_gateway)
+            .map(|report| report.connections),
         page: page_url(node),
     }
 }
 
 /// The host comes from the signed topology record, so a report cannot send operators to another machine.
 fn page_url(node: &ObservedNode) -> Option<String> {
-    let (host, _) = node.address.as_ref().filter(|_| node.is_hub())?.rsplit_once(':')?;
+    let (host, _) = node
+        .address
+        .as_ref()
+        .filter(|_| node.is_hub())?
+        .rsplit_once(':')?;
     let extra = &node.report.overview;
     let (admin, scheme) = (extra.admin?, if extra.admin_tls { "https" } else { "http" });
     let is_reachable = !admin.ip().is_loopback() || host.parse::<IpAddr>() == Ok(admin.ip());
@@ -122,31 +205,81 @@ fn page_url(node: &ObservedNode) -> Option<String> {
 
 /// Lists the epochs of the topology record, with the details and failed moves that the hubs have stored.
 pub(super) fn moves(observation: &Observation) -> Vec<Move> {
-    let journals = observation.nodes.values().filter(|node| node.is_hub()).map(|hub| &hub.report.overview.journal);
-    let performed = journals.clone().flat_map(|journal| journal.moves.iter().take(MOVES_MAX));
-    let kind = |is_failover| if is_failover { "failover" } else { "switchover" }.to_owned();
+    let journals = observation
+        .nodes
+        .values()
+        .filter(|node| node.is_hub())
+        .map(|hub| &hub.report.overview.journal);
+    let performed = journals
+        .clone()
+        .flat_map(|journal| journal.moves.iter().take(MOVES_MAX));
+    let kind = |is_failover| {
+        if is_failover {
+            "failover"
+        } else {
+            "switchover"
+        }
+        .to_owned()
+    };
     let mut moves = Vec::new();
-    for pair in observation.topology.iter().flat_map(|record| record.succession.windows(2)).rev() {
+    for pair in observation
+        .topology
+        .iter()
+        .flat_map(|record| record.succession.windows(2))
+        .rev()
+    {
         let (old, new) = (&pair[0], &pair[1]);
-        let mut at_unix = journals.clone().filter_map(|journal| journal.epochs.get(&new.epoch).copied()).min();
+        let mut at_unix = journals
+            .clone()
+            .filter_map(|journal| journal.epochs.get(&new.epoch).copied())
+            .min();
         let mut result = format!("continued at revision {}", new.base);
         for status in performed.clone() {
-            if let Some(Progress::Done { epoch, pause_ms, .. }) = status.ended
+            if let Some(Progress::Done {
+                epoch, pause_ms, ..
+            }) = status.ended
                 && epoch == Some(new.epoch)
             {
                 at_unix = Some(status.begun_unix);
-                result.extend(pause_ms.map(|ms| format!("; writes waited {}", duration(ms as f64 / 1e3))));
+                result.extend(
+                    pause_ms.map(|ms| format!("; writes waited {}", duration(ms as f64 / 1e3))),
+                );
                 break;
             }
         }
         let level = if new.lossy { Level::Notice } else { Level::Ok };
-        moves.push(Move { level, kind: kind(new.lossy), from: Some(old.home.clone()), to: new.home.clone(), epoch: Some(new.epoch), at_unix, result });
+        moves.push(Move {
+            level,
+            kind: kind(new.lossy),
+            from: Some(old.home.clone()),
+            to: new.home.clone(),
+            epoch: Some(new.epoch),
+            at_unix,
+            result,
+        });
     }
     for status in performed {
         if let Some(Progress::Failed { why, .. }) = &status.ended {
-            let (kind, at_unix) = (kind(status.kind == MoveKind::Failover), Some(status.begun_unix));
-            let index = moves.iter().take_while(|later| later.at_unix >= at_unix).count();
-            moves.insert(index, Move { level: Level::Warning, kind, from: None, to: status.to.clone(), epoch: None, at_unix, result: why.clone() });
+            let (kind, at_unix) = (
+                kind(status.kind == MoveKind::Failover),
+                Some(status.begun_unix),
+            );
+            let index = moves
+                .iter()
+                .take_while(|later| later.at_unix >= at_unix)
+                .count();
+            moves.insert(
+                index,
+                Move {
+                    level: Level::Warning,
+                    kind,
+                    from: None,
+                    to: status.to.clone(),
+                    epoch: None,
+                    at_unix,
+                    result: why.clone(),
+                },
+            );
         }
     }
     moves.truncate(MOVES_MAX);

@@ -137,17 +137,32 @@ impl Observation {
         });
         // Hubs first, so that a gateway with the same name cannot replace one.
         documents.sort_by_key(|one| !one.is_hub);
-        for NodeDocument { node, is_hub, document } in documents {
+        for NodeDocument {
+            node,
+            is_hub,
+            document,
+        } in documents
+        {
             let name = printable(&node.to_string());
-            if self.nodes.get(&name).map_or(self.nodes.len() >= NODES_MAX, |node| node.responds) {
+            if self
+                .nodes
+                .get(&name)
+                .map_or(self.nodes.len() >= NODES_MAX, |node| node.responds)
+            {
                 continue;
             }
             let entry = self.nodes.entry(name.clone()).or_default();
-            (entry.name, entry.region, entry.listed_unix) = (name, printable(&node.region), now_unix);
-            let document = document.ok().filter(|text| text.len() <= DOCUMENT_BYTES_MAX);
+            (entry.name, entry.region, entry.listed_unix) =
+                (name, printable(&node.region), now_unix);
+            let document = document
+                .ok()
+                .filter(|text| text.len() <= DOCUMENT_BYTES_MAX);
             if let Some(mut report) = document.and_then(|text| parse::<Report>(&text).ok()) {
                 report.problems.truncate(PROBLEMS_MAX);
-                report.host.findings.retain(|one| matches!(&*one.level, "warning" | "error"));
+                report
+                    .host
+                    .findings
+                    .retain(|one| matches!(&*one.level, "warning" | "error"));
                 report.host.findings.truncate(PROBLEMS_MAX);
                 (entry.report, entry.responds, entry.has_hub_right) = (report, true, is_hub);
             }
@@ -160,18 +175,29 @@ impl Observation {
 
     /// The nodes whose statements about the home and the sites count: hubs and the observer itself.
     pub(super) fn trusted(&self) -> impl Iterator<Item = &ObservedNode> + Clone {
-        self.responding().filter(|node| node.has_hub_right || node.name == self.observer)
+        self.responding()
+            .filter(|node| node.has_hub_right || node.name == self.observer)
     }
 }
 
 impl ObservedNode {
     pub(super) fn is_hub(&self) -> bool {
-        let Report { link, fitness, election, .. } = &self.report;
+        let Report {
+            link,
+            fitness,
+            election,
+            ..
+        } = &self.report;
         self.has_hub_right && (link.role == "hub" || fitness.is_some() || election.is_some())
     }
 
     pub(super) fn is_elected_hub(&self) -> bool {
-        self.is_hub() && self.report.election.as_ref().is_none_or(|election| election.role == "elected")
+        self.is_hub()
+            && self
+                .report
+                .election
+                .as_ref()
+                .is_none_or(|election| election.role == "elected")
     }
 }
 
@@ -192,6 +218,12 @@ pub(crate) fn parse<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
 
 /// Shortens text, and replaces the characters that control a terminal or the direction of writing.
 pub(crate) fn printable(text: &str) -> String {
-    let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    text.chars().take(TEXT_CHARS_MAX).map(|c| if is_unsafe(c) { ' ' } else { c }).collect()
+    let is_unsafe = |c: char| {
+        c.is_control()
+            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    };
+    text.chars()
+        .take(TEXT_CHARS_MAX)
+        .map(|c| if is_unsafe(c) { ' ' } else { c })
+        .collect()
 }

@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use meridian_home::release::Durability;
 use meridian_mirror::{
     site::FailoverStatus,
     status::{State, VerifyVerdict},
 };
-use meridian_revlog::{Durability, topology::Phase};
+use meridian_revlog::topology::Phase;
 
 use super::{
     model::{Standby, ago},
@@ -60,43 +61,83 @@ pub(super) struct Takeover<'a> {
 impl<'a> Situation<'a> {
     pub(super) fn new(observation: &'a Observation) -> Self {
         let (record, trusted) = (observation.topology.as_ref(), observation.trusted());
-        let is_serving = |node: &&ObservedNode| node.is_elected_hub() && node.report.link.role == "hub";
+        let is_serving =
+            |node: &&ObservedNode| node.is_elected_hub() && node.report.link.role == "hub";
         let home = match record {
             Some(record) => Some(&*record.home),
-            None => observation.nodes.values().find(is_serving).map(|hub| &*hub.region),
+            None => observation
+                .nodes
+                .values()
+                .find(is_serving)
+                .map(|hub| &*hub.region),
         };
-        let home_hub = trusted.clone().filter(is_serving).find(|hub| Some(&*hub.region) == home);
+        let home_hub = trusted
+            .clone()
+            .filter(is_serving)
+            .find(|hub| Some(&*hub.region) == home);
         let epoch = record.map_or(0, |record| record.epoch);
         let current = trusted.clone().filter(|node| node.report.epoch == epoch);
-        let revision = current.clone().map(|node| node.report.revision).max().unwrap_or(0);
+        let revision = current
+            .clone()
+            .map(|node| node.report.revision)
+            .max()
+            .unwrap_or(0);
         // A hub that reaches the arbiter has its newest record.
-        let settings = trusted.clone().filter_map(|node| Some((node, node.report.overview.failover.as_ref()?)));
-        let settings = settings.max_by_key(|(node, status)| (Some(&*node.region) == home, status.arbiter_reachable));
-        let failover = settings.map(|(_, status)| status.clone()).unwrap_or_default();
+        let settings = trusted
+            .clone()
+            .filter_map(|node| Some((node, node.report.overview.failover.as_ref()?)));
+        let settings = settings
+            .max_by_key(|(node, status)| (Some(&*node.region) == home, status.arbiter_reachable));
+        let failover = settings
+            .map(|(_, status)| status.clone())
+            .unwrap_or_default();
         let sites = record.into_iter().flat_map(|record| record.sites.keys());
         let sites = Vec::from_iter(sites.map(String::as_str).filter(|site| Some(*site) != home));
         let mut standbys = BTreeMap::new();
-        for node in observation.responding().filter(|node| Some(&*node.region) != home) {
+        for node in observation
+            .responding()
+            .filter(|node| Some(&*node.region) != home)
+        {
             let is_site = sites.contains(&&*node.region);
             if (!is_site || node.is_elected_hub())
-                && let Some(standby) = standby(node, is_site, &failover, revision, observation.now_unix)
+                && let Some(standby) =
+                    standby(node, is_site, &failover, revision, observation.now_unix)
             {
                 standbys.entry(&*node.region).or_insert(standby);
             }
         }
         let state = match home_hub {
-            Some(hub) if hub.report.home_has_leader && failover.lease_seconds != Some(0.0) => HomeState::Up,
+            Some(hub) if hub.report.home_has_leader && failover.lease_seconds != Some(0.0) => {
+                HomeState::Up
+            }
             Some(_) => HomeState::Down,
-            None if current.clone().any(|node| node.report.home_has_leader) => HomeState::Unconfirmed,
-            None if standbys.is_empty() && !trusted.clone().any(ObservedNode::is_hub) => HomeState::Unreachable,
+            None if current.clone().any(|node| node.report.home_has_leader) => {
+                HomeState::Unconfirmed
+            }
+            None if standbys.is_empty() && !trusted.clone().any(ObservedNode::is_hub) => {
+                HomeState::Unreachable
+            }
             None => HomeState::Down,
         };
         let moving_to = record.and_then(|record| match &record.phase {
             Phase::Open => None,
             Phase::Fenced { to, .. } | Phase::HandedOver { to, .. } => Some(&**to),
         });
-        let needs_standby = failover.waits_for_standby && failover.durability == Durability::Standby;
-        Self { observation, home, home_hub, state, epoch, revision, moving_to, failover, needs_standby, sites, standbys }
+        let needs_standby =
+            failover.waits_for_standby && failover.durability == Durability::Standby;
+        Self {
+            observation,
+            home,
+            home_hub,
+            state,
+            epoch,
+            revision,
+            moving_to,
+            failover,
+            needs_standby,
+            sites,
+            standbys,
+        }
     }
 
     pub(super) fn home_name(&self) -> &str {
@@ -105,22 +146,41 @@ impl<'a> Situation<'a> {
 
     /// The standbys that can take over. A `[mirror]` counts only if there are no sites.
     pub(super) fn candidates(&self) -> impl Iterator<Item = (&str, &Standby)> {
-        let all = self.standbys.iter().map(|(region, standby)| (*region, standby));
-        all.filter(|(_, standby)| standby.obstacle.is_none() && (standby.is_site || self.sites.is_empty()))
+        let all = self
+            .standbys
+            .iter()
+            .map(|(region, standby)| (*region, standby));
+        all.filter(|(_, standby)| {
+            standby.obstacle.is_none() && (standby.is_site || self.sites.is_empty())
+        })
     }
 
     pub(super) fn takeover(&self) -> Option<Takeover<'_>> {
         let (region, standby) = self.candidates().max_by_key(|(_, standby)| {
             // While writes continue, standbys that keep up are equal. Otherwise the choice would flicker.
             let keeps_up = self.state == HomeState::Up && !is_behind(standby);
-            (standby.in_sync, if keeps_up { i64::MAX } else { standby.revision })
+            (
+                standby.in_sync,
+                if keeps_up { i64::MAX } else { standby.revision },
+            )
         })?;
         let hub = &self.observation.nodes[&standby.node];
-        let reaches_arbiter = hub.report.overview.failover.as_ref().is_some_and(|own| own.arbiter_reachable);
-        let has_auth = |hub: &ObservedNode| hub.report.fitness.as_ref().is_some_and(|etcd| etcd.auth == Some(true));
+        let reaches_arbiter = hub
+            .report
+            .overview
+            .failover
+            .as_ref()
+            .is_some_and(|own| own.arbiter_reachable);
+        let has_auth = |hub: &ObservedNode| {
+            hub.report
+                .fitness
+                .as_ref()
+                .is_some_and(|etcd| etcd.auth == Some(true))
+        };
         let keeps_auth = has_auth(hub) || !self.home_hub.is_some_and(has_auth);
         // A home that does not respond may have continued without a standby.
-        let is_enforced = self.needs_standby || (self.state == HomeState::Up && !self.failover.without_standby);
+        let is_enforced =
+            self.needs_standby || (self.state == HomeState::Up && !self.failover.without_standby);
         let has_all_writes = match self.failover.automatic {
             true => standby.in_sync && (reaches_arbiter || self.home_hub.is_some()),
             // Any one site may be the only one with the newest write.
@@ -149,35 +209,67 @@ impl<'a> Situation<'a> {
 }
 
 pub(super) fn is_behind(standby: &Standby) -> bool {
-    standby.loss_seconds.is_none_or(|seconds| seconds > LOSS_WARNING_SECONDS)
+    standby
+        .loss_seconds
+        .is_none_or(|seconds| seconds > LOSS_WARNING_SECONDS)
 }
 
-fn standby(node: &ObservedNode, is_site: bool, failover: &FailoverStatus, home_revision: i64, now_unix: u64) -> Option<Standby> {
+fn standby(
+    node: &ObservedNode,
+    is_site: bool,
+    failover: &FailoverStatus,
+    home_revision: i64,
+    now_unix: u64,
+) -> Option<Standby> {
     let (mirror, extra) = (node.report.mirror.as_ref()?, &node.report.overview);
     let verified = mirror.last_verify.as_ref();
     let is_following = mirror.state == State::Following;
     let obstacle = match mirror.state {
         State::Diverged => Some("it has diverged from the home"),
         State::NeedsBootstrap => Some("it must be rebuilt from a snapshot"),
-        _ if verified.is_some_and(|last| last.verdict == VerifyVerdict::Different) => Some("its last verification found differences"),
-        _ if mirror.state == State::Copying || mirror.mirrored_revision <= 0 => Some("its copy is not confirmed yet"),
-        State::Waiting | State::Blocked if !is_site && node.report.home_has_leader => Some("its mirror cannot write to it"),
+        _ if verified.is_some_and(|last| last.verdict == VerifyVerdict::Different) => {
+            Some("its last verification found differences")
+        }
+        _ if mirror.state == State::Copying || mirror.mirrored_revision <= 0 => {
+            Some("its copy is not confirmed yet")
+        }
+        State::Waiting | State::Blocked if !is_site && node.report.home_has_leader => {
+            Some("its mirror cannot write to it")
+        }
         _ => None,
     };
-    let etcd_problem = node.report.fitness.as_ref().and_then(|etcd| etcd.takeover_problem(&node.region));
+    let etcd_problem = node
+        .report
+        .fitness
+        .as_ref()
+        .and_then(|etcd| etcd.takeover_problem(&node.region));
     // Reports are not simultaneous, so a mirror's own figure is more exact while it has contact.
-    let head = if is_following { mirror.home_revision } else { mirror.home_revision.max(home_revision) };
+    let head = if is_following {
+        mirror.home_revision
+    } else {
+        mirror.home_revision.max(home_revision)
+    };
     Some(Standby {
         node: node.name.clone(),
         is_site,
         obstacle: obstacle.map(str::to_owned).or(etcd_problem),
         in_sync: is_site && failover.in_sync.as_ref() == Some(&node.region),
         revision: mirror.mirrored_revision,
-        lag_revisions: head.saturating_sub(mirror.mirrored_revision).max(0).unsigned_abs(),
+        lag_revisions: head
+            .saturating_sub(mirror.mirrored_revision)
+            .max(0)
+            .unsigned_abs(),
         // Release 0.1 reports only how far the standby is behind the node's replica.
-        loss_seconds: extra.incomplete_seconds.or_else(|| Some(mirror.lag_seconds? + node.report.staleness_ms? as f64 / 1e3)),
+        loss_seconds: extra
+            .incomplete_seconds
+            .or_else(|| Some(mirror.lag_seconds? + node.report.staleness_ms? as f64 / 1e3)),
         can_drill: extra.can_drill,
-        last_drill: extra.can_drill.then(|| extra.drill.as_ref().map_or("never".to_owned(), |last| ago(last.at_unix, now_unix))),
+        last_drill: extra.can_drill.then(|| {
+            extra
+                .drill
+                .as_ref()
+                .map_or("never".to_owned(), |last| ago(last.at_unix, now_unix))
+        }),
         last_verification: match verified {
             Some(last) if last.verdict == VerifyVerdict::Equal => ago(last.at_unix, now_unix),
             Some(last) => format!("failed {}", ago(last.at_unix, now_unix)),

@@ -1,12 +1,13 @@
 //! The conclusions that the overview draws from status documents.
 
 use meridian_delegate::{NodeDocument, NodeName};
+use meridian_home::release::Durability;
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     site::FailoverStatus,
     status::{MirrorStatus, State},
 };
-use meridian_revlog::{Durability, topology::Topology};
+use meridian_revlog::topology::Topology;
 use serde_json::{Value, json};
 
 use super::{
@@ -25,7 +26,12 @@ const AP: usize = 2;
 type Hubs = [Value; 3];
 
 fn healthy(failover: &FailoverStatus) -> Hubs {
-    let mirror = MirrorStatus { state: State::Following, home_revision: 50, mirrored_revision: 48, ..MirrorStatus::default() };
+    let mirror = MirrorStatus {
+        state: State::Following,
+        home_revision: 50,
+        mirrored_revision: 48,
+        ..MirrorStatus::default()
+    };
     REGIONS.map(|region| {
         json!({
             "epoch": 1, "revision": 50, "home_has_leader": true,
@@ -38,19 +44,37 @@ fn healthy(failover: &FailoverStatus) -> Hubs {
 }
 
 fn lose_home(hubs: &mut Hubs) {
-    hubs.iter_mut().for_each(|hub| hub["home_has_leader"] = json!(false));
+    hubs.iter_mut()
+        .for_each(|hub| hub["home_has_leader"] = json!(false));
     hubs[US] = Value::Null;
 }
 
 fn document(region: &str, name: &str, is_hub: bool, status: &Value) -> NodeDocument {
-    NodeDocument { node: NodeName { region: region.into(), name: name.into() }, is_hub, document: Ok(status.to_string()) }
+    NodeDocument {
+        node: NodeName {
+            region: region.into(),
+            name: name.into(),
+        },
+        is_hub,
+        document: Ok(status.to_string()),
+    }
 }
 
 /// The observer has seen all hubs healthy before, which must not influence its verdict.
 fn observe(hubs: &Hubs, mut others: Vec<NodeDocument>) -> Overview {
     let sites = REGIONS.map(|region| (region.to_owned(), Vec::new())).into();
-    let mut observation = Observation { topology: Some(Topology::first("us", Revision::new(1), 1, sites)), ..Observation::default() };
-    let documents = |hubs: &Hubs| Vec::from_iter(REGIONS.iter().zip(hubs).map(|(region, status)| document(region, "hub", true, status)));
+    let mut observation = Observation {
+        topology: Some(Topology::first("us", Revision::new(1), 1, sites)),
+        ..Observation::default()
+    };
+    let documents = |hubs: &Hubs| {
+        Vec::from_iter(
+            REGIONS
+                .iter()
+                .zip(hubs)
+                .map(|(region, status)| document(region, "hub", true, status)),
+        )
+    };
     observation.update(NOW, documents(&healthy(&with_arbiter())));
     others.extend(documents(hubs));
     observation.update(NOW, others);
@@ -58,21 +82,38 @@ fn observe(hubs: &Hubs, mut others: Vec<NodeDocument>) -> Overview {
 }
 
 fn with_arbiter() -> FailoverStatus {
-    FailoverStatus { automatic: true, arbiter_reachable: true, in_sync: Some("ap".into()), ..synchronous(false) }
+    FailoverStatus {
+        automatic: true,
+        arbiter_reachable: true,
+        in_sync: Some("ap".into()),
+        ..synchronous(false)
+    }
 }
 
 fn synchronous(waits_for_standby: bool) -> FailoverStatus {
-    FailoverStatus { durability: Durability::Standby, waits_for_standby, ..FailoverStatus::default() }
+    FailoverStatus {
+        durability: Durability::Standby,
+        waits_for_standby,
+        ..FailoverStatus::default()
+    }
 }
 
 /// `expected` has the answer, the level, the successor, and whether nothing would be lost.
 #[track_caller]
-fn check(failover: &FailoverStatus, fault: impl Fn(&mut Hubs), expected: (Answer, Level, &str, bool)) {
+fn check(
+    failover: &FailoverStatus,
+    fault: impl Fn(&mut Hubs),
+    expected: (Answer, Level, &str, bool),
+) {
     let mut hubs = healthy(failover);
     fault(&mut hubs);
     let verdict = observe(&hubs, Vec::new()).verdict;
     let successor = verdict.successor.as_deref().unwrap_or_default();
-    assert_eq!((verdict.answer, verdict.level, successor, verdict.lossless), expected, "{verdict:?}");
+    assert_eq!(
+        (verdict.answer, verdict.level, successor, verdict.lossless),
+        expected,
+        "{verdict:?}"
+    );
 }
 
 #[test]
@@ -85,45 +126,102 @@ fn only_a_usable_standby_counts() {
         ("/mirror/mirrored_revision", json!(0)),
         ("/fitness/members/0", json!({"Err": "timed out"})),
         ("/fitness/members/0/Ok/errors", json!(["alarm:NOSPACE"])),
-        ("/fitness/members/0/Ok/errors", json!(["etcdserver: no leader"])),
+        (
+            "/fitness/members/0/Ok/errors",
+            json!(["etcdserver: no leader"]),
+        ),
     ] {
         let damage = |hub: &mut Value| *hub.pointer_mut(pointer).unwrap() = value.clone();
-        check(plain, |hubs| damage(&mut hubs[EU]), (Answer::Manual, Level::Ok, "ap", false));
-        check(plain, |hubs| hubs[EU..].iter_mut().for_each(damage), (Answer::No, Level::Critical, "", false));
+        check(
+            plain,
+            |hubs| damage(&mut hubs[EU]),
+            (Answer::Manual, Level::Ok, "ap", false),
+        );
+        check(
+            plain,
+            |hubs| hubs[EU..].iter_mut().for_each(damage),
+            (Answer::No, Level::Critical, "", false),
+        );
     }
-    let lag = |hubs: &mut Hubs| hubs.iter_mut().for_each(|hub| hub["overview"]["incomplete_seconds"] = json!(60));
+    let lag = |hubs: &mut Hubs| {
+        hubs.iter_mut()
+            .for_each(|hub| hub["overview"]["incomplete_seconds"] = json!(60))
+    };
     check(plain, lag, (Answer::Manual, Level::Warning, "eu", false));
 }
 
 #[test]
 fn automatic_failover_needs_the_arbiter_and_the_standby_that_it_names() {
     let arbiter = &with_arbiter();
-    let cut = |index: usize| move |hubs: &mut Hubs| hubs[index]["overview"]["failover"]["arbiter_reachable"] = json!(false);
+    let cut = |index: usize| {
+        move |hubs: &mut Hubs| {
+            hubs[index]["overview"]["failover"]["arbiter_reachable"] = json!(false)
+        }
+    };
     check(arbiter, |_| {}, (Answer::Automatic, Level::Ok, "ap", true));
-    check(arbiter, |hubs| hubs[AP] = Value::Null, (Answer::Manual, Level::Warning, "eu", false));
+    check(
+        arbiter,
+        |hubs| hubs[AP] = Value::Null,
+        (Answer::Manual, Level::Warning, "eu", false),
+    );
     check(arbiter, cut(AP), (Answer::No, Level::Critical, "ap", true));
     check(arbiter, cut(US), (Answer::No, Level::Warning, "ap", true));
-    check(arbiter, lose_home, (Answer::HomeDown, Level::Critical, "ap", true));
-    let asynchronous = FailoverStatus { durability: Durability::Home, ..with_arbiter() };
-    check(&asynchronous, |_| {}, (Answer::Automatic, Level::Ok, "ap", false));
+    check(
+        arbiter,
+        lose_home,
+        (Answer::HomeDown, Level::Critical, "ap", true),
+    );
+    let asynchronous = FailoverStatus {
+        durability: Durability::Home,
+        ..with_arbiter()
+    };
+    check(
+        &asynchronous,
+        |_| {},
+        (Answer::Automatic, Level::Ok, "ap", false),
+    );
 }
 
 #[test]
 fn without_an_arbiter_no_loss_is_promised_unless_it_is_certain() {
-    check(&synchronous(true), |_| {}, (Answer::Manual, Level::Ok, "eu", true));
-    check(&synchronous(true), |hubs| hubs[AP] = Value::Null, (Answer::No, Level::Warning, "eu", false));
+    check(
+        &synchronous(true),
+        |_| {},
+        (Answer::Manual, Level::Ok, "eu", true),
+    );
+    check(
+        &synchronous(true),
+        |hubs| hubs[AP] = Value::Null,
+        (Answer::No, Level::Warning, "eu", false),
+    );
     let outage = |hubs: &mut Hubs| {
         hubs[AP]["mirror"]["mirrored_revision"] = json!(49);
         lose_home(hubs);
     };
-    check(&synchronous(true), outage, (Answer::HomeDown, Level::Critical, "ap", true));
-    check(&synchronous(false), outage, (Answer::HomeDown, Level::Critical, "ap", false));
+    check(
+        &synchronous(true),
+        outage,
+        (Answer::HomeDown, Level::Critical, "ap", true),
+    );
+    check(
+        &synchronous(false),
+        outage,
+        (Answer::HomeDown, Level::Critical, "ap", false),
+    );
 }
 
 #[test]
 fn a_partitioned_node_does_not_report_that_the_home_is_down() {
-    check(&with_arbiter(), |hubs| hubs[US] = Value::Null, (Answer::Unknown, Level::Unknown, "", false));
-    check(&with_arbiter(), |hubs| hubs.fill(Value::Null), (Answer::Unknown, Level::Critical, "", false));
+    check(
+        &with_arbiter(),
+        |hubs| hubs[US] = Value::Null,
+        (Answer::Unknown, Level::Unknown, "", false),
+    );
+    check(
+        &with_arbiter(),
+        |hubs| hubs.fill(Value::Null),
+        (Answer::Unknown, Level::Critical, "", false),
+    );
 }
 
 #[test]
@@ -134,15 +232,28 @@ fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
     forged["overview"]["history"] = json!([[u64::MAX, vec![1e308; 5]], [0, vec![-1; 5]]]);
     let others = ["us", "ap", "new\u{1b}"].map(|region| document(region, "hub", false, &forged));
     let overview = observe(&[home, Value::Null, Value::Null], others.into());
-    assert_eq!((overview.verdict.answer, overview.home_hub.as_deref()), (Answer::No, Some("us/hub")));
+    assert_eq!(
+        (overview.verdict.answer, overview.home_hub.as_deref()),
+        (Answer::No, Some("us/hub"))
+    );
     let json = serde_json::to_string(&overview).unwrap();
-    assert!(json.contains("rm -rf") && !json.contains("\\u001b") && !json.contains('\u{202e}') && json.len() < 10_000, "{json}");
+    assert!(
+        json.contains("rm -rf")
+            && !json.contains("\\u001b")
+            && !json.contains('\u{202e}')
+            && json.len() < 10_000,
+        "{json}"
+    );
 }
 
 #[test]
 fn charts_cover_an_hour_keep_peaks_and_add_up_rates() {
     let mut history = History::default();
-    let sample = |time: u64| Sample { lag_ms: Some(if time == NOW - 1000 { 900.0 } else { 1.0 }), writes: Some(time * 5), ..Sample::default() };
+    let sample = |time: u64| Sample {
+        lag_ms: Some(if time == NOW - 1000 { 900.0 } else { 1.0 }),
+        writes: Some(time * 5),
+        ..Sample::default()
+    };
     for time in (NOW - 7200..=NOW).step_by(2) {
         history.push(time, sample(time - 2), sample(time), 2.0);
     }
@@ -156,7 +267,13 @@ fn charts_cover_an_hour_keep_peaks_and_add_up_rates() {
 #[test]
 fn help_links_lead_to_sections_that_the_admin_port_serves() {
     for (file, section) in attention::SECTIONS {
-        let (_, text) = crate::wire::page::FILES.iter().find(|(path, _)| *path == format!("/docs/{file}")).expect(file);
-        assert!(text.contains(&format!("# {section}\n")), "{file} has no section {section:?}");
+        let (_, text) = crate::wire::page::FILES
+            .iter()
+            .find(|(path, _)| *path == format!("/docs/{file}"))
+            .expect(file);
+        assert!(
+            text.contains(&format!("# {section}\n")),
+            "{file} has no section {section:?}"
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! The headline: would the service survive the loss of a region now, and what would be lost?
 
-use meridian_revlog::Durability;
+use meridian_home::release::Durability;
 
 use super::{
     model::{Answer, Fact, Level, Verdict, duration, revisions},
@@ -9,7 +9,9 @@ use super::{
 
 pub(super) fn verdict(situation: &Situation<'_>) -> Verdict {
     let (home, takeover) = (situation.home_name(), situation.takeover());
-    let unknown = |level, title: &str, detail: &str| (Answer::Unknown, level, title.to_owned(), detail.to_owned());
+    let unknown = |level, title: &str, detail: &str| {
+        (Answer::Unknown, level, title.to_owned(), detail.to_owned())
+    };
     let (answer, level, title, detail) = match (situation.state, situation.moving_to, &takeover) {
         (HomeState::Unreachable, ..) => unknown(
             Level::Critical,
@@ -18,15 +20,38 @@ pub(super) fn verdict(situation: &Situation<'_>) -> Verdict {
         ),
         (HomeState::Down, ..) => {
             let detail = match &takeover {
-                Some(next) if next.is_automatic => format!("{} takes over when the home's lease has expired. {}", next.region, loss(next)),
-                Some(next) if next.lacks_arbiter => format!("{} cannot take over until it reaches the arbiter. {}", next.region, loss(next)),
-                Some(next) => format!("An operator must restore {home} or fail over to {}. {}", next.region, loss(next)),
-                None if situation.needs_standby && situation.home_hub.is_some() => "Writes wait for a standby, and none is available.".to_owned(),
+                Some(next) if next.is_automatic => format!(
+                    "{} takes over when the home's lease has expired. {}",
+                    next.region,
+                    loss(next)
+                ),
+                Some(next) if next.lacks_arbiter => format!(
+                    "{} cannot take over until it reaches the arbiter. {}",
+                    next.region,
+                    loss(next)
+                ),
+                Some(next) => format!(
+                    "An operator must restore {home} or fail over to {}. {}",
+                    next.region,
+                    loss(next)
+                ),
+                None if situation.needs_standby && situation.home_hub.is_some() => {
+                    "Writes wait for a standby, and none is available.".to_owned()
+                }
                 None => "No standby is ready to take over.".to_owned(),
             };
-            (Answer::HomeDown, Level::Critical, "The home is unavailable".to_owned(), detail)
+            (
+                Answer::HomeDown,
+                Level::Critical,
+                "The home is unavailable".to_owned(),
+                detail,
+            )
         }
-        (_, Some(to), _) => unknown(Level::Notice, &format!("A switchover to {to} is in progress"), "Writes wait until it ends."),
+        (_, Some(to), _) => unknown(
+            Level::Notice,
+            &format!("A switchover to {to} is in progress"),
+            "Writes wait until it ends.",
+        ),
         (HomeState::Unconfirmed, ..) if situation.home.is_some() || takeover.is_none() => unknown(
             Level::Unknown,
             "Unknown: no status from the home's hub",
@@ -42,39 +67,83 @@ pub(super) fn verdict(situation: &Situation<'_>) -> Verdict {
             Answer::No,
             Level::Critical,
             "No: no standby can take over".to_owned(),
-            format!("If region {home} is lost, writes stop in all regions until it is restored. Gateways continue to serve stale reads."),
+            format!(
+                "If region {home} is lost, writes stop in all regions until it is restored. Gateways continue to serve stale reads."
+            ),
         ),
         (.., Some(next)) if next.lacks_arbiter => (
             Answer::No,
             Level::Critical,
             "No: a failover needs the arbiter".to_owned(),
-            format!("If region {home} is lost, writes stop until {} reaches the arbiter. {}", next.region, loss(next)),
+            format!(
+                "If region {home} is lost, writes stop until {} reaches the arbiter. {}",
+                next.region,
+                loss(next)
+            ),
         ),
         (.., Some(next)) => survival(situation, next),
     };
     let takeover = takeover.filter(|_| answer != Answer::Unknown);
     let successor = takeover.as_ref().map(|next| next.region.to_owned());
-    Verdict { answer, successor, lossless: takeover.is_some_and(|next| next.is_lossless), level, title, detail }
+    Verdict {
+        answer,
+        successor,
+        lossless: takeover.is_some_and(|next| next.is_lossless),
+        level,
+        title,
+        detail,
+    }
 }
 
 fn survival(situation: &Situation<'_>, next: &Takeover<'_>) -> (Answer, Level, String, String) {
     let (home, region) = (situation.home_name(), next.region);
     let (mut answer, title, action) = if next.is_automatic {
-        (Answer::Automatic, "Yes, automatically", format!("{region} takes over by itself"))
+        (
+            Answer::Automatic,
+            "Yes, automatically",
+            format!("{region} takes over by itself"),
+        )
     } else if next.standby.is_site {
-        let target = if situation.candidates().count() > 1 && !next.standby.in_sync { "the standby with the highest revision" } else { region };
-        (Answer::Manual, "Yes, after a manual failover", format!("writes stop until an operator fails over to {target}"))
+        let target = if situation.candidates().count() > 1 && !next.standby.in_sync {
+            "the standby with the highest revision"
+        } else {
+            region
+        };
+        (
+            Answer::Manual,
+            "Yes, after a manual failover",
+            format!("writes stop until an operator fails over to {target}"),
+        )
     } else {
-        let action = format!("writes stop until an operator promotes the standby in {region} and points the nodes at it");
+        let action = format!(
+            "writes stop until an operator promotes the standby in {region} and points the nodes at it"
+        );
         (Answer::Manual, "Yes, after a manual promotion", action)
     };
-    let mut title = format!("{title}{}", if next.is_lossless { " and without losing a write" } else { ", but recent writes could be lost" });
+    let mut title = format!(
+        "{title}{}",
+        if next.is_lossless {
+            " and without losing a write"
+        } else {
+            ", but recent writes could be lost"
+        }
+    );
     let mut detail = format!("If region {home} is lost, {action}. {}", loss(next));
     let mut level = loss_level(situation, next).max(failover_level(situation, next));
-    let dependence = situation.sites.iter().find_map(|site| Some((site, situation.dependence_on(site)?)));
+    let dependence = situation
+        .sites
+        .iter()
+        .find_map(|site| Some((site, situation.dependence_on(site)?)));
     if let Some((site, reason)) = dependence {
-        (answer, level, title) = (Answer::No, Level::Warning, format!("No: writes depend on {site}"));
-        detail = format!("If region {site} is lost, writes stop because {reason}. If {home} is lost, {region} can take over. {}", loss(next));
+        (answer, level, title) = (
+            Answer::No,
+            Level::Warning,
+            format!("No: writes depend on {site}"),
+        );
+        detail = format!(
+            "If region {site} is lost, writes stop because {reason}. If {home} is lost, {region} can take over. {}",
+            loss(next)
+        );
     }
     (answer, level, title, detail)
 }
@@ -83,53 +152,140 @@ fn loss(next: &Takeover<'_>) -> String {
     match next.standby.loss_seconds {
         _ if next.is_lossless => "No acknowledged write would be lost.".to_owned(),
         Some(seconds) => format!("Writes from the last {} could be lost.", duration(seconds)),
-        None => format!("Writes after revision {} could be lost.", next.standby.revision),
+        None => format!(
+            "Writes after revision {} could be lost.",
+            next.standby.revision
+        ),
     }
 }
 
 /// Like [`failover_level`], it warns if the installation falls short of its configuration.
 fn loss_level(situation: &Situation<'_>, next: &Takeover<'_>) -> Level {
-    let is_unexpected = situation.failover.durability == Durability::Standby || is_behind(next.standby);
-    if is_unexpected && !next.is_lossless { Level::Warning } else { Level::Ok }
+    let is_unexpected =
+        situation.failover.durability == Durability::Standby || is_behind(next.standby);
+    if is_unexpected && !next.is_lossless {
+        Level::Warning
+    } else {
+        Level::Ok
+    }
 }
 
 fn failover_level(situation: &Situation<'_>, next: &Takeover<'_>) -> Level {
-    if situation.failover.automatic && !next.is_automatic { Level::Warning } else { Level::Ok }
+    if situation.failover.automatic && !next.is_automatic {
+        Level::Warning
+    } else {
+        Level::Ok
+    }
 }
 
 pub(super) fn facts(situation: &Situation<'_>) -> Vec<Fact> {
-    let Situation { state, epoch, revision, failover, .. } = situation;
-    let fact = |level, label: &str, value: &str, detail: &str| Fact { level, label: label.to_owned(), value: value.to_owned(), detail: detail.to_owned() };
+    let Situation {
+        state,
+        epoch,
+        revision,
+        failover,
+        ..
+    } = situation;
+    let fact = |level, label: &str, value: &str, detail: &str| Fact {
+        level,
+        label: label.to_owned(),
+        value: value.to_owned(),
+        detail: detail.to_owned(),
+    };
     let is_down = matches!(state, HomeState::Down | HomeState::Unreachable);
-    let (level, home) = (if is_down { Level::Critical } else { Level::Ok }, situation.home.unwrap_or("Unknown"));
-    let mut facts = vec![fact(level, "Home", home, &format!("epoch {epoch}, revision {revision}"))];
+    let (level, home) = (
+        if is_down { Level::Critical } else { Level::Ok },
+        situation.home.unwrap_or("Unknown"),
+    );
+    let mut facts = vec![fact(
+        level,
+        "Home",
+        home,
+        &format!("epoch {epoch}, revision {revision}"),
+    )];
     match situation.takeover() {
         Some(next) => {
-            let how = if next.is_automatic { "automatically" } else if next.lacks_arbiter { "once it reaches the arbiter" } else { "on an operator's command" };
-            let mut regions = Vec::from_iter(situation.candidates().filter(|(_, other)| !is_behind(other)).map(|(region, _)| region));
+            let how = if next.is_automatic {
+                "automatically"
+            } else if next.lacks_arbiter {
+                "once it reaches the arbiter"
+            } else {
+                "on an operator's command"
+            };
+            let mut regions = Vec::from_iter(
+                situation
+                    .candidates()
+                    .filter(|(_, other)| !is_behind(other))
+                    .map(|(region, _)| region),
+            );
             if is_down || next.standby.in_sync || regions.is_empty() {
                 regions = vec![next.region];
             }
-            facts.push(fact(failover_level(situation, &next), "Would take over", &regions.join(" or "), how));
-            let bound = next.standby.loss_seconds.map_or("Unknown".to_owned(), |seconds| format!("Up to {}", duration(seconds)));
+            facts.push(fact(
+                failover_level(situation, &next),
+                "Would take over",
+                &regions.join(" or "),
+                how,
+            ));
+            let bound = next
+                .standby
+                .loss_seconds
+                .map_or("Unknown".to_owned(), |seconds| {
+                    format!("Up to {}", duration(seconds))
+                });
             let (value, detail) = match (next.is_lossless, is_down) {
                 (true, _) => ("Nothing", "replication is synchronous".to_owned()),
-                (false, true) => (&*bound, format!("any write after revision {}", next.standby.revision)),
-                (false, false) => (&*bound, format!("of writes; {} is {} behind", next.region, revisions(next.standby.lag_revisions))),
+                (false, true) => (
+                    &*bound,
+                    format!("any write after revision {}", next.standby.revision),
+                ),
+                (false, false) => (
+                    &*bound,
+                    format!(
+                        "of writes; {} is {} behind",
+                        next.region,
+                        revisions(next.standby.lag_revisions)
+                    ),
+                ),
             };
-            facts.push(fact(loss_level(situation, &next), "Would be lost", value, &detail));
+            facts.push(fact(
+                loss_level(situation, &next),
+                "Would be lost",
+                value,
+                &detail,
+            ));
         }
-        None if matches!(state, HomeState::Unconfirmed | HomeState::Unreachable) => return Vec::new(),
+        None if matches!(state, HomeState::Unconfirmed | HomeState::Unreachable) => {
+            return Vec::new();
+        }
         None => {
-            facts.push(fact(Level::Critical, "Would take over", "No region", "no standby is ready"));
-            facts.push(fact(Level::Critical, "Would be lost", "All writes", "since the last backup"));
+            facts.push(fact(
+                Level::Critical,
+                "Would take over",
+                "No region",
+                "no standby is ready",
+            ));
+            facts.push(fact(
+                Level::Critical,
+                "Would be lost",
+                "All writes",
+                "since the last backup",
+            ));
         }
     }
-    let in_sync = format!("{} is in sync", failover.in_sync.as_deref().unwrap_or("no standby"));
+    let in_sync = format!(
+        "{} is in sync",
+        failover.in_sync.as_deref().unwrap_or("no standby")
+    );
     facts.push(match (failover.automatic, failover.arbiter_reachable) {
         (false, _) => fact(Level::Ok, "Arbiter", "None", "failover is manual"),
         (true, true) => fact(Level::Ok, "Arbiter", "Available", &in_sync),
-        (true, false) => fact(Level::Warning, "Arbiter", "Unavailable", "every failover needs it"),
+        (true, false) => fact(
+            Level::Warning,
+            "Arbiter",
+            "Unavailable",
+            "every failover needs it",
+        ),
     });
     facts
 }

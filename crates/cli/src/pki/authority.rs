@@ -74,7 +74,8 @@ pub(super) fn host(text: &str) -> Result<SanType> {
         return Ok(SanType::IpAddress(address));
     }
     let name = text.trim_end_matches('.').to_ascii_lowercase();
-    DnsName::try_from(name.as_str()).context("expected a DNS name or an IP address, without a port")?;
+    DnsName::try_from(name.as_str())
+        .context("expected a DNS name or an IP address, without a port")?;
     if name.ends_with(".meridian.internal") {
         bail!("names under meridian.internal are reserved");
     }

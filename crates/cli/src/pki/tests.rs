@@ -270,13 +270,20 @@ fn hosts_are_valid_server_names_and_cannot_grant_the_hub_right() {
     let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
     let names = ["10.1.0.21", "::1", "etcd.example.org"];
     let hosts = names.map(|name| authority::host(name).unwrap()).into();
-    let files = ca.issue(&Subject { hosts, ..gateway() }, Existing::Keep).unwrap();
+    let files = ca
+        .issue(&Subject { hosts, ..gateway() }, Existing::Keep)
+        .unwrap();
     let der = cert(&files.cert);
     let parsed = rustls::server::ParsedCertificate::try_from(&der).unwrap();
     for name in names {
         rustls::client::verify_server_name(&parsed, &name.try_into().unwrap()).unwrap();
     }
-    for name in ["HUB.meridian.internal.", "*.meridian.internal", "a:2379", ""] {
+    for name in [
+        "HUB.meridian.internal.",
+        "*.meridian.internal",
+        "a:2379",
+        "",
+    ] {
         assert!(authority::host(name).is_err(), "{name}");
     }
 }

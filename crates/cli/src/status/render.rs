@@ -76,10 +76,17 @@ pub(super) fn page(status: &Value) -> Option<String> {
     let failover = &status["site"]["failover"];
     if let Some(automatic) = failover["automatic"].as_bool() {
         let kind = match automatic {
-            true => fill_or(failover, "automatic, {in_sync} is in sync", "automatic, no standby is in sync"),
+            true => fill_or(
+                failover,
+                "automatic, {in_sync} is in sync",
+                "automatic, no standby is in sync",
+            ),
             false => "manual".to_owned(),
         };
-        page.row("failover", Some(kind + &fill_or(failover, "; durability: {durability}", "")));
+        page.row(
+            "failover",
+            Some(kind + &fill_or(failover, "; durability: {durability}", "")),
+        );
     }
     let rejected = "WARNING: {count} records ignored, the last {last}";
     page.row(
@@ -94,9 +101,13 @@ pub(super) fn page(status: &Value) -> Option<String> {
     page.row("zookeeper", fill(&status["zookeeper"], clients));
     page.row("", fill(&status["zookeeper"], tree));
     if let Some(role) = fill(&status["election"], "{role}") {
-        let hubs = Vec::from_iter(items(&status["election"]["hubs"]).filter_map(Value::as_str)).join(", ");
+        let hubs =
+            Vec::from_iter(items(&status["election"]["hubs"]).filter_map(Value::as_str)).join(", ");
         let elected = fill_or(&status["election"], "{elected}", "UNKNOWN");
-        page.row("election", format!("{role} (hubs: {hubs}; elected: {elected})"));
+        page.row(
+            "election",
+            format!("{role} (hubs: {hubs}; elected: {elected})"),
+        );
     }
     if status["link"].is_object() {
         page.link(&status["link"]);

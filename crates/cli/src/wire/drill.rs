@@ -22,32 +22,59 @@ const LINES_MAX: usize = 16;
 /// Connects to the standby, and returns the options that it would be promoted with.
 pub(crate) async fn prepare(conf: &Conf, tasks: &TaskGroup) -> Result<(Standby, PromoteOptions)> {
     if let Some(mirror) = conf.roles.mirror() {
-        let promote = PromoteOptions { logical: standby::logical_scope(mirror)?, ..PromoteOptions::default() };
-        return Ok((standby::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?, promote));
+        let promote = PromoteOptions {
+            logical: standby::logical_scope(mirror)?,
+            ..PromoteOptions::default()
+        };
+        return Ok((
+            standby::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?,
+            promote,
+        ));
     }
-    let (Some(local), Some(site)) = (standby::site_cluster(conf, tasks)?, conf.roles.moving()) else {
+    let (Some(local), Some(site)) = (standby::site_cluster(conf, tasks)?, conf.roles.moving())
+    else {
         bail!("--config has no [mirror] and no [move]. Use that of a mirror or of a site's hub");
     };
-    let promote = drill::site_options(&local.cluster, &trust(conf)?, &conf.node.region, &site.state_dir).await?;
+    let promote = drill::site_options(
+        &local.cluster,
+        &trust(conf)?,
+        &conf.node.region,
+        &site.state_dir,
+    )
+    .await?;
     Ok((local, promote))
 }
 
 /// Returns the file for the result, or why there is none.
 pub(crate) fn result_file(conf: &Conf) -> Result<PathBuf, &'static str> {
     match (conf.roles.mirror(), conf.roles.moving()) {
-        (Some(mirror), _) => mirror.drill_record.clone().ok_or("mirror.drill_record is not set"),
-        (None, site) => site.filter(|site| site.state_dir.is_dir()).map(drill_record).ok_or("move.state_dir does not exist"),
+        (Some(mirror), _) => mirror
+            .drill_record
+            .clone()
+            .ok_or("mirror.drill_record is not set"),
+        (None, site) => site
+            .filter(|site| site.state_dir.is_dir())
+            .map(drill_record)
+            .ok_or("move.state_dir does not exist"),
     }
 }
 
 /// Returns the action behind `POST /drill`. It takes no options, so a request cannot choose programs or paths.
 pub(super) fn action(conf: &Conf, tasks: &TaskGroup) -> Action {
-    let (conf, tasks, runtime) = (Arc::new(conf.clone()), tasks.clone(), tokio::runtime::Handle::current());
+    let (conf, tasks, runtime) = (
+        Arc::new(conf.clone()),
+        tasks.clone(),
+        tokio::runtime::Handle::current(),
+    );
     // A drill continues if its client disconnects, so the admin port's own limit is not enough.
     let permits = Arc::new(Semaphore::new(1));
     Box::new(move |_| {
-        let permit = permits.clone().try_acquire_owned().map_err(|_| "a drill is in progress; retry when it has ended")?;
-        let ((output, lines), conf, clients) = (mpsc::channel(LINES_MAX), conf.clone(), tasks.child("drill"));
+        let permit = permits
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| "a drill is in progress; retry when it has ended")?;
+        let ((output, lines), conf, clients) =
+            (mpsc::channel(LINES_MAX), conf.clone(), tasks.child("drill"));
         let _entered = runtime.enter();
         tasks.spawn("drill", async move {
             let started = Instant::now();
@@ -72,13 +99,25 @@ pub(super) fn action(conf: &Conf, tasks: &TaskGroup) -> Action {
     })
 }
 
-async fn run(conf: &Conf, tasks: &TaskGroup, progress: &(dyn Fn(Progress<'_>) + Sync)) -> Result<Record> {
+async fn run(
+    conf: &Conf,
+    tasks: &TaskGroup,
+    progress: &(dyn Fn(Progress<'_>) + Sync),
+) -> Result<Record> {
     let (standby, promote) = prepare(conf, tasks).await?;
-    let directory = tempfile::TempDir::with_prefix("meridian-drill-").context("cannot create a temporary directory")?;
-    let config = DrillConfig { scratch: directory.path().join("copy"), etcd: "etcd".into(), tool: None, promote };
+    let directory = tempfile::TempDir::with_prefix("meridian-drill-")
+        .context("cannot create a temporary directory")?;
+    let config = DrillConfig {
+        scratch: directory.path().join("copy"),
+        etcd: "etcd".into(),
+        tool: None,
+        promote,
+    };
     let record = drill::run(&config, &standby.cluster, progress).await?;
     let file = result_file(conf).map_err(anyhow::Error::msg)?;
-    record.save(&file).with_context(|| format!("cannot write {}", file.display()))?;
+    record
+        .save(&file)
+        .with_context(|| format!("cannot write {}", file.display()))?;
     Ok(record)
 }
 

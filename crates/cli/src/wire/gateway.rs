@@ -18,7 +18,10 @@ use meridian_gateway_consul::{
 };
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendStatus};
 use meridian_gateway_zookeeper::FrontendHandle as ZooKeeperHandle;
-use meridian_mirror::{site::SiteStatus, status::{MirrorStatus, unix_now}};
+use meridian_mirror::{
+    site::SiteStatus,
+    status::{MirrorStatus, unix_now},
+};
 use meridian_runtime::{
     TaskGroup,
     admin::{PageRoutes, Readiness, Routes},
@@ -38,8 +41,11 @@ use super::{
     upstream::LinkRtt,
     zookeeper::ZooKeeperPlan,
 };
-use crate::{overview::report::Supplement, status::all::{AllNodes, NodeResponse}};
 use crate::doctor::host::HostMonitor;
+use crate::{
+    overview::report::Supplement,
+    status::all::{AllNodes, NodeResponse},
+};
 
 /// Enough retries for the replica to load.
 const DEMO_ATTEMPTS: u32 = 60;
@@ -310,16 +316,31 @@ impl GatewayView {
         if let Some(mirror) = &self.mirror {
             let incomplete_seconds = mirror.incomplete_for().map(|time| time.as_secs_f64());
             metrics::publish_standby(status.mirror.as_ref(), incomplete_seconds);
-            mirror.drill_record.as_deref().inspect(|path| metrics::publish_drill(path));
+            mirror
+                .drill_record
+                .as_deref()
+                .inspect(|path| metrics::publish_drill(path));
         }
         if let Some(moving) = &self.moving {
             let site = moving.site().map(|site| site.status());
             metrics::publish_site(site.as_ref(), moving.election().hubs.len());
-            metrics::publish_standby(status.mirror.as_ref(), site.and_then(|site| site.incomplete_seconds));
+            metrics::publish_standby(
+                status.mirror.as_ref(),
+                site.and_then(|site| site.incomplete_seconds),
+            );
             metrics::publish_drill(&moving.drill_record);
         }
-        let standby = self.upstream.links.as_ref().and_then(|links| links.standby_members());
-        if status.link.as_ref().is_none_or(|link| link.role == LinkRole::Hub) || self.moving.is_some() {
+        let standby = self
+            .upstream
+            .links
+            .as_ref()
+            .and_then(|links| links.standby_members());
+        if status
+            .link
+            .as_ref()
+            .is_none_or(|link| link.role == LinkRole::Hub)
+            || self.moving.is_some()
+        {
             metrics::publish_members(standby.as_ref().unwrap_or(&status.engine.home));
         }
     }
@@ -351,7 +372,11 @@ impl GatewayView {
         supplement.failover = self.site_status().map(|site| site.failover);
         supplement.incomplete_seconds = self.incomplete_seconds();
         let overview = serde_json::value::to_raw_value(&supplement).ok();
-        NodeStatus { overview, ..self.status() }.to_json()
+        NodeStatus {
+            overview,
+            ..self.status()
+        }
+        .to_json()
     }
 
     pub(super) fn site_status(&self) -> Option<SiteStatus> {
@@ -423,7 +448,11 @@ impl GatewayView {
             overview: None,
             link: self.link(),
             mirror: self.mirror_status(),
-            fitness: self.moving.as_ref().and_then(MoveView::site).map(|site| site.fitness()),
+            fitness: self
+                .moving
+                .as_ref()
+                .and_then(MoveView::site)
+                .map(|site| site.fitness()),
             election: self.moving.as_ref().map(MoveView::election),
         }
     }

@@ -86,7 +86,12 @@ impl HomeClient {
 
 /// Returns a client for probing hubs with the node's certificate.
 pub(crate) fn peer_client(conf: &Conf, link: &Link, tasks: &TaskGroup) -> Result<Arc<PeerClient>> {
-    Ok(PeerClient::open(&link_config(link), &node_name(conf), Vec::new(), tasks)?)
+    Ok(PeerClient::open(
+        &link_config(link),
+        &node_name(conf),
+        Vec::new(),
+        tasks,
+    )?)
 }
 
 /// Downloads through a hub, which keeps the file so that a download can resume.

@@ -20,8 +20,14 @@ pub(super) use site::{publish_drill, publish_site, publish_standby};
 /// All metrics, by section of the reference.
 const SECTIONS: &[(&str, &[&[Metric]])] = &[
     ("Node", &[node::METRICS, tls::METRICS]),
-    ("Client requests and limits", &[requests::METRICS, limits::METRICS]),
-    ("Sites, failover and mirrors", &[site::METRICS, meridian_mirror::METRICS]),
+    (
+        "Client requests and limits",
+        &[requests::METRICS, limits::METRICS],
+    ),
+    (
+        "Sites, failover and mirrors",
+        &[site::METRICS, meridian_mirror::METRICS],
+    ),
     ("Replica", &[meridian_engine::METRICS]),
     ("etcd frontend", &[meridian_gateway_etcd::METRICS]),
     ("Consul frontend", &[meridian_gateway_consul::METRICS]),
@@ -33,13 +39,17 @@ const SECTIONS: &[(&str, &[&[Metric]])] = &[
 ];
 
 fn all() -> impl Iterator<Item = &'static Metric> {
-    SECTIONS.iter().flat_map(|(_, lists)| lists.iter().copied().flatten())
+    SECTIONS
+        .iter()
+        .flat_map(|(_, lists)| lists.iter().copied().flatten())
 }
 
 /// Registers all metrics with the recorder.
 pub(crate) fn describe_metrics() {
     // The `process_` metrics are rendered without the recorder.
-    all().filter(|metric| !metric.name.starts_with("process_")).for_each(Metric::register);
+    all()
+        .filter(|metric| !metric.name.starts_with("process_"))
+        .for_each(Metric::register);
 }
 
 fn set(values: &[(&'static str, f64)]) {

@@ -118,7 +118,7 @@ impl MirrorView {
         Some(format!("mirror {name} {state}{reason}"))
     }
 
-/// Returns the time since the standby last had all of the home's writes, if it ever had.
+    /// Returns the time since the standby last had all of the home's writes, if it ever had.
     pub(super) fn incomplete_for(&self) -> Option<std::time::Duration> {
         self.mirror.tracker().incomplete_for()
     }

@@ -20,7 +20,10 @@ use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
 use super::{
-    site::{Site, siblings::{AdminService, Documents, ElectionStatus}},
+    site::{
+        Site,
+        siblings::{AdminService, Documents, ElectionStatus},
+    },
     upstream::Links,
     verification::{Verification, VerifyRequest},
 };
@@ -138,7 +141,10 @@ impl MoveView {
 
     fn run_here(&self, request: &str) -> Result<Lines, String> {
         let site = self.site().ok_or_else(|| {
-            let problem = self.site.election_problem().unwrap_or(NO_ELECTED_HUB.to_owned());
+            let problem = self
+                .site
+                .election_problem()
+                .unwrap_or(NO_ELECTED_HUB.to_owned());
             format!("this site's role is not determined yet: {problem}")
         })?;
         match (request.strip_prefix(MOVE), request.strip_prefix(VERIFY)) {
@@ -150,7 +156,12 @@ impl MoveView {
 
     /// Runs a command on the elected hub. If the link fails, the client reports that the last line is missing.
     fn dispatch(&self, request: String) -> Result<Lines, String> {
-        let Some((elected, _)) = self.site.siblings.elected().filter(|_| self.site().is_none()) else {
+        let Some((elected, _)) = self
+            .site
+            .siblings
+            .elected()
+            .filter(|_| self.site().is_none())
+        else {
             return self.run_here(&request);
         };
         let ((output, lines), stop) = (mpsc::channel(1), self.tasks.token());
@@ -174,7 +185,12 @@ impl MoveView {
 impl AdminService for MoveView {
     fn documents(&self) -> Option<Documents> {
         let site = self.site()?;
-        let at_home = || idle(&self.site.region, "this site is the home, so nothing is mirrored into its cluster");
+        let at_home = || {
+            idle(
+                &self.site.region,
+                "this site is the home, so nothing is mirrored into its cluster",
+            )
+        };
         Some(Documents {
             site: object(json!(site.status())),
             mirror: mirror_document(&site.standby_status().unwrap_or_else(at_home)),
@@ -187,7 +203,12 @@ impl AdminService for MoveView {
             let what_to_do = "Nothing was changed".to_owned();
             let _ = output.try_send(match request.starts_with(VERIFY) {
                 true => lines::Line::Failed { reason }.text(),
-                false => protocol::Line::Progress(Progress::Failed { why: reason, what_to_do, elapsed_ms: 0 }).to_json(),
+                false => protocol::Line::Progress(Progress::Failed {
+                    why: reason,
+                    what_to_do,
+                    elapsed_ms: 0,
+                })
+                .to_json(),
             });
             lines
         })

@@ -10,7 +10,11 @@ use std::{
 use futures_util::future::join_all;
 use meridian_conf::{AdminAddress, Conf};
 use meridian_delegate::{NodeDocument, NodeName};
-use meridian_mirror::{drill::Record, site::MoveStatus, status::{State, unix_now}};
+use meridian_mirror::{
+    drill::Record,
+    site::MoveStatus,
+    status::{State, unix_now},
+};
 use meridian_runtime::{TaskGroup, admin::PageRoutes};
 use tokio::sync::Mutex;
 
@@ -29,20 +33,46 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ("/page/page.css", include_str!("../../page/page.css")),
     ("/page/page.js", include_str!("../../page/page.js")),
     ("/page/icon.svg", include_str!("../../page/icon.svg")),
-    ("/page/vendor/uPlot.iife.min.js", include_str!("../../page/vendor/uPlot.iife.min.js")),
-    ("/page/vendor/uPlot.min.css", include_str!("../../page/vendor/uPlot.min.css")),
-    ("/page/vendor/LICENSE", include_str!("../../page/vendor/LICENSE")),
-    ("/docs/runbook.md", include_str!("../../../../docs/runbook.md")),
-    ("/docs/availability.md", include_str!("../../../../docs/availability.md")),
-    ("/docs/failures.md", include_str!("../../../../docs/failures.md")),
-    ("/docs/moving.md", include_str!("../../../../docs/moving.md")),
-    ("/docs/operations.md", include_str!("../../../../docs/operations.md")),
+    (
+        "/page/vendor/uPlot.iife.min.js",
+        include_str!("../../page/vendor/uPlot.iife.min.js"),
+    ),
+    (
+        "/page/vendor/uPlot.min.css",
+        include_str!("../../page/vendor/uPlot.min.css"),
+    ),
+    (
+        "/page/vendor/LICENSE",
+        include_str!("../../page/vendor/LICENSE"),
+    ),
+    (
+        "/docs/runbook.md",
+        include_str!("../../../../docs/runbook.md"),
+    ),
+    (
+        "/docs/availability.md",
+        include_str!("../../../../docs/availability.md"),
+    ),
+    (
+        "/docs/failures.md",
+        include_str!("../../../../docs/failures.md"),
+    ),
+    (
+        "/docs/moving.md",
+        include_str!("../../../../docs/moving.md"),
+    ),
+    (
+        "/docs/operations.md",
+        include_str!("../../../../docs/operations.md"),
+    ),
 ];
 
 /// Starts to record the node's history, and returns the page's routes. Without `conf` it offers no drill.
 pub(crate) fn start(view: &GatewayView, conf: Option<&Conf>, tasks: &TaskGroup) -> PageRoutes {
     let site = conf.and_then(|conf| conf.roles.moving());
-    let drill_file = site.map(drill_record).or_else(|| drill::result_file(conf?).ok());
+    let drill_file = site
+        .map(drill_record)
+        .or_else(|| drill::result_file(conf?).ok());
     let journal_file = site.map(|site| site.state_dir.join("moves.json"));
     if let Some(conf) = conf {
         let mut supplement = view.supplement.lock();
@@ -51,12 +81,21 @@ pub(crate) fn start(view: &GatewayView, conf: Option<&Conf>, tasks: &TaskGroup) 
         }
         supplement.can_drill = drill_file.is_some();
     }
-    let drill = conf.filter(|_| drill_file.is_some()).map(|conf| drill::action(conf, tasks));
-    let recording = tasks.token().run_until_cancelled_owned(record(view.clone(), drill_file, journal_file));
+    let drill = conf
+        .filter(|_| drill_file.is_some())
+        .map(|conf| drill::action(conf, tasks));
+    let recording =
+        tasks
+            .token()
+            .run_until_cancelled_owned(record(view.clone(), drill_file, journal_file));
     tasks.spawn("history", async move {
         recording.await;
     });
-    let collector = Arc::new(Mutex::new(Collector { view: view.clone(), observation: Observation::default(), last: None }));
+    let collector = Arc::new(Mutex::new(Collector {
+        view: view.clone(),
+        observation: Observation::default(),
+        last: None,
+    }));
     let runtime = tokio::runtime::Handle::current();
     PageRoutes {
         files: FILES,
@@ -67,7 +106,10 @@ pub(crate) fn start(view: &GatewayView, conf: Option<&Conf>, tasks: &TaskGroup) 
                 let mut collector = collector.lock_owned().await;
                 // The links belong to the main runtime, not to the admin thread's. The task outlives a cancelled
                 // request, which could otherwise bypass the cache.
-                runtime.spawn(async move { collector.overview().await }).await.map_err(|error| error.to_string())
+                runtime
+                    .spawn(async move { collector.overview().await })
+                    .await
+                    .map_err(|error| error.to_string())
             })
         }),
     }
@@ -81,11 +123,16 @@ struct Collector {
 
 impl Collector {
     async fn overview(&mut self) -> String {
-        if let Some((_, json)) = self.last.as_ref().filter(|(time, _)| time.elapsed() < CACHE_TIME) {
+        if let Some((_, json)) = self
+            .last
+            .as_ref()
+            .filter(|(time, _)| time.elapsed() < CACHE_TIME)
+        {
             return json.clone();
         }
         self.observe().await;
-        let json = serde_json::to_string(&overview::assess(&self.observation)).expect("all map keys are strings");
+        let json = serde_json::to_string(&overview::assess(&self.observation))
+            .expect("all map keys are strings");
         self.last.insert((Instant::now(), json)).1.clone()
     }
 
@@ -94,39 +141,80 @@ impl Collector {
         let (view, observation) = (&self.view, &mut self.observation);
         let links = view.upstream.links.as_ref();
         let topology = || links.and_then(|links| links.newest_topology().borrow().clone());
-        let addresses = Vec::from_iter(topology().into_iter().flat_map(|record| record.sites.into_values().flatten()));
-        let direct = addresses.into_iter().map(|address| async move { Some((links?.node()?.hub_status(&address).await?, address)) });
-        let (direct, relayed) = tokio::join!(join_all(direct), async { links?.status_all().await.ok() });
-        let (hubs, addresses): (Vec<NodeDocument>, Vec<String>) = direct.into_iter().flatten().unzip();
+        let addresses = Vec::from_iter(
+            topology()
+                .into_iter()
+                .flat_map(|record| record.sites.into_values().flatten()),
+        );
+        let direct = addresses.into_iter().map(|address| async move {
+            Some((links?.node()?.hub_status(&address).await?, address))
+        });
+        let (direct, relayed) =
+            tokio::join!(join_all(direct), async { links?.status_all().await.ok() });
+        let (hubs, addresses): (Vec<NodeDocument>, Vec<String>) =
+            direct.into_iter().flatten().unzip();
         let names = Vec::from_iter(hubs.iter().map(|hub| hub.node.to_string()));
         let engine = view.engine().status();
         let own = NodeDocument {
-            node: NodeName { region: engine.region, name: engine.node },
+            node: NodeName {
+                region: engine.region,
+                name: engine.node,
+            },
             is_hub: links.is_some_and(|links| links.hub().is_some()),
             document: Ok(view.peer_status()),
         };
         (observation.observer, observation.topology) = (own.node.to_string(), topology());
-        observation.update(unix_now(), [own].into_iter().chain(hubs).chain(relayed.into_iter().flatten()).collect());
+        observation.update(
+            unix_now(),
+            [own]
+                .into_iter()
+                .chain(hubs)
+                .chain(relayed.into_iter().flatten())
+                .collect(),
+        );
         for (name, address) in names.into_iter().zip(addresses) {
-            observation.nodes.entry(name).and_modify(|hub| hub.address = Some(address));
+            observation
+                .nodes
+                .entry(name)
+                .and_modify(|hub| hub.address = Some(address));
         }
     }
 }
 
 async fn record(view: GatewayView, drill_file: Option<PathBuf>, journal_file: Option<PathBuf>) {
-    let stored = journal_file.as_ref().and_then(|file| serde_json::from_slice(&fs::read(file).ok()?).ok());
+    let stored = journal_file
+        .as_ref()
+        .and_then(|file| serde_json::from_slice(&fs::read(file).ok()?).ok());
     let mut journal: Journal = stored.unwrap_or_default();
-    let (mut previous, mut previous_time, mut last_epoch) = (Sample::default(), Instant::now(), None);
+    let (mut previous, mut previous_time, mut last_epoch) =
+        (Sample::default(), Instant::now(), None);
     loop {
         let (sample, engine) = (sample(&view), view.engine().status());
-        let seconds = std::mem::replace(&mut previous_time, Instant::now()).elapsed().as_secs_f64();
-        view.supplement.lock().history.push(unix_now(), std::mem::replace(&mut previous, sample), sample, seconds);
+        let seconds = std::mem::replace(&mut previous_time, Instant::now())
+            .elapsed()
+            .as_secs_f64();
+        view.supplement.lock().history.push(
+            unix_now(),
+            std::mem::replace(&mut previous, sample),
+            sample,
+            seconds,
+        );
         if let Some(drill_file) = drill_file.clone() {
             // A hub that had no contact with the home cannot tell when an epoch began.
-            let began = last_epoch.is_some_and(|last| 0 < last && last < engine.epoch).then_some(engine.epoch);
+            let began = last_epoch
+                .is_some_and(|last| 0 < last && last < engine.epoch)
+                .then_some(engine.epoch);
             last_epoch = engine.home_has_leader.then_some(engine.epoch);
-            let is_changed = update_journal(&mut journal, began, view.site_status().and_then(|site| site.moving));
-            let (file, journal, supplement) = (journal_file.clone().filter(|_| is_changed), journal.clone(), view.supplement.clone());
+            let is_changed = update_journal(
+                &mut journal,
+                began,
+                view.site_status().and_then(|site| site.moving),
+            );
+            let (file, journal, supplement) = (
+                journal_file.clone().filter(|_| is_changed),
+                journal.clone(),
+                view.supplement.clone(),
+            );
             let storing = tokio::task::spawn_blocking(move || {
                 if let Some(Err(error)) = file.map(|file| save(&file, &journal)) {
                     tracing::warn!(%error, "cannot store the history of moves");
@@ -138,7 +226,10 @@ async fn record(view: GatewayView, drill_file: Option<PathBuf>, journal_file: Op
             let _ = storing.await;
         }
         // Sampling at the start of an interval gives each interval one sample, even with delays.
-        let (now, interval) = (UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64, SAMPLE_SECONDS * 1000);
+        let (now, interval) = (
+            UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+            SAMPLE_SECONDS * 1000,
+        );
         tokio::time::sleep(Duration::from_millis(interval - now % interval)).await;
     }
 }
@@ -150,22 +241,38 @@ fn sample(view: &GatewayView) -> Sample {
         _ => view.incomplete_seconds(),
     });
     // A site has separate counters as a hub and as a node.
-    let links = view.upstream.links.iter().flat_map(|links| [links.hub().map(|hub| hub.status()), links.node().map(|node| node.status())]);
+    let links = view.upstream.links.iter().flat_map(|links| {
+        [
+            links.hub().map(|hub| hub.status()),
+            links.node().map(|node| node.status()),
+        ]
+    });
     Sample {
         lag_ms: lag.map(|seconds| seconds * 1e3),
         staleness_ms: view.engine().staleness().map(|age| age.as_millis() as f64),
         writes: etcd.as_ref().map(|etcd| etcd.writes),
         reads: etcd.as_ref().map(|etcd| etcd.reads_local + etcd.reads_home),
-        wan_bytes: links.flatten().map(|link| link.wan_in_bytes + link.wan_out_bytes).reduce(|a, b| a + b),
+        wan_bytes: links
+            .flatten()
+            .map(|link| link.wan_in_bytes + link.wan_out_bytes)
+            .reduce(|a, b| a + b),
     }
 }
 
 /// Returns whether anything was added.
-fn update_journal(journal: &mut Journal, new_epoch: Option<u64>, last_move: Option<MoveStatus>) -> bool {
+fn update_journal(
+    journal: &mut Journal,
+    new_epoch: Option<u64>,
+    last_move: Option<MoveStatus>,
+) -> bool {
     let Journal { moves, epochs } = journal;
-    let ended = last_move.filter(|last| last.ended.is_some() && moves.iter().all(|known| known.id != last.id));
+    let ended = last_move
+        .filter(|last| last.ended.is_some() && moves.iter().all(|known| known.id != last.id));
     let is_changed = new_epoch.is_some() || ended.is_some();
-    moves.extend(ended.map(|status| MoveStatus { steps: Vec::new(), ..status }));
+    moves.extend(ended.map(|status| MoveStatus {
+        steps: Vec::new(),
+        ..status
+    }));
     moves.drain(..moves.len().saturating_sub(MOVES_MAX));
     epochs.extend(new_epoch.map(|epoch| (epoch, unix_now())));
     if epochs.len() > MOVES_MAX {

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_conf::{Conf, Move, StandbyLoss};
 use meridian_delegate::{Hub, HubConfig, LinkStatus, Node, NodeConfig, SiteService, WritePause};
+use meridian_home::release::{Durability, ReleasePolicy};
 use meridian_home::{
     DirectWrite, Home, HomeStatus, Tenure,
     cluster::{Cluster, Credentials},
@@ -30,15 +31,24 @@ use meridian_home::{
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     Source,
-    site::{FailoverConfig, Fitness, SiteConfig, SiteHandle, SiteHub, StateDir, WritePause as SitePause},
+    site::{
+        FailoverConfig, Fitness, SiteConfig, SiteHandle, SiteHub, StateDir, WritePause as SitePause,
+    },
 };
-use meridian_revlog::{Durability, Position, ReleasePolicy, topology::{Role, Topology, Trust}};
+use meridian_revlog::{
+    Position,
+    topology::{Role, Topology, Trust},
+};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
-use self::{log::{HomeLocation, SiteLog}, siblings::Siblings, supervisor::Supervisor};
+use self::{
+    log::{HomeLocation, SiteLog},
+    siblings::Siblings,
+    supervisor::Supervisor,
+};
 use super::{
     COMPONENT_STOP_TIMEOUT, hub_role, standby,
     upstream::{Links, Side, Upstream},
@@ -98,12 +108,18 @@ impl Site {
         hub.set_standbys(standbys.cloned().collect(), durability(moving));
         let record = record.and_then(|stored| hub.trust().read_key(&stored));
         let config = site_config(conf, moving, hub.trust().clone());
-        let saved = StateDir::new(&config).record().await.context("cannot start [move]")?;
+        let saved = StateDir::new(&config)
+            .record()
+            .await
+            .context("cannot start [move]")?;
         let state_dir = lock_state_dir(moving)?;
         // The local etcd may be down for long. A former home that asks meanwhile must not lead again.
         saved.iter().for_each(|record| hub.observe_topology(record));
-        let recorded = record.or(saved).and_then(|mut record| record.sites.remove(&region));
-        let siblings = Siblings::start(hub.clone(), &config, recorded.unwrap_or_default(), tasks).await?;
+        let recorded = record
+            .or(saved)
+            .and_then(|mut record| record.sites.remove(&region));
+        let siblings =
+            Siblings::start(hub.clone(), &config, recorded.unwrap_or_default(), tasks).await?;
         let node = Node::start_with(node_config, hub.trust().clone(), tasks)
             .context("cannot open [move]")?;
         node.set_hub_elected(false);
@@ -134,12 +150,17 @@ impl Site {
         let home = conf.roles.home().context("a site requires [home]")?;
         let own = standby::standby(home, tasks).context("cannot use [home]")?;
         let arbiter = match &moving.arbiter {
-            Some(arbiter) => standby::standby(arbiter, tasks).context("cannot use [move.arbiter]")?.members,
+            Some(arbiter) => {
+                standby::standby(arbiter, tasks)
+                    .context("cannot use [move.arbiter]")?
+                    .members
+            }
             None => Vec::new(),
         };
         site.node.set_site_mirror(site.clone());
         let supervisor = Supervisor::new(site.clone(), config, &own, arbiter);
-        site.election_tasks.spawn_permanent("supervisor", supervisor.run());
+        site.election_tasks
+            .spawn_permanent("supervisor", supervisor.run());
         Ok(site)
     }
 
@@ -154,8 +175,16 @@ impl Site {
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
-        let of_driver = self.driver().map(|driver| driver.problems()).unwrap_or_default();
-        [Vec::from_iter(self.election_problem()), self.siblings.problems(), of_driver].concat()
+        let of_driver = self
+            .driver()
+            .map(|driver| driver.problems())
+            .unwrap_or_default();
+        [
+            Vec::from_iter(self.election_problem()),
+            self.siblings.problems(),
+            of_driver,
+        ]
+        .concat()
     }
 
     fn set_elected(&self, is_elected: bool) {
@@ -166,7 +195,8 @@ impl Site {
     }
 
     fn set_location(&self, location: HomeLocation) {
-        self.location.send_if_modified(|now| std::mem::replace(now, location) != location);
+        self.location
+            .send_if_modified(|now| std::mem::replace(now, location) != location);
     }
 
     pub(super) fn upstream(self: &Arc<Self>) -> Upstream {
@@ -254,7 +284,10 @@ impl Links for Site {
             // The election and the standbys' links continue meanwhile, because responses wait for both.
             let pause = self.hub.pause_writes();
             pause.drained(Instant::now() + limit).await;
-            self.election_tasks.clone().stop(COMPONENT_STOP_TIMEOUT).await;
+            self.election_tasks
+                .clone()
+                .stop(COMPONENT_STOP_TIMEOUT)
+                .await;
         })
     }
 }
@@ -264,7 +297,10 @@ fn lock_state_dir(moving: &Move) -> Result<File> {
     let dir = File::open(&moving.state_dir).with_context(|| format!("cannot open {name}"))?;
     // Some file systems do not support locks.
     let is_in_use = matches!(dir.try_lock(), Err(TryLockError::WouldBlock));
-    ensure!(!is_in_use, "another hub uses {name}. Give each hub its own directory");
+    ensure!(
+        !is_in_use,
+        "another hub uses {name}. Give each hub its own directory"
+    );
     Ok(dir)
 }
 
@@ -283,7 +319,11 @@ pub(crate) fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfi
         failover: FailoverConfig {
             home_lease: moving.arbiter.is_some().then_some(moving.home_lease),
             durability: durability(moving),
-            continue_without_standby: moving.on_standby_loss.map_or(moving.arbiter.is_some(), |choice| choice == StandbyLoss::Continue),
+            continue_without_standby: moving
+                .on_standby_loss
+                .map_or(moving.arbiter.is_some(), |choice| {
+                    choice == StandbyLoss::Continue
+                }),
             standby_timeout: moving.standby_timeout,
         },
         trust,
@@ -327,7 +367,9 @@ struct SiteReport {
 #[async_trait]
 impl SiteHub for Site {
     fn is_elected(&self) -> bool {
-        self.elected_until.lock().is_some_and(|until| Instant::now() < until)
+        self.elected_until
+            .lock()
+            .is_some_and(|until| Instant::now() < until)
     }
 
     fn set_role(&self, role: &Role) {
@@ -398,7 +440,10 @@ impl SiteHub for Site {
     fn source(&self) -> Source {
         Source {
             log: self.node.unreleased_log(),
-            home: Cluster::new(Arc::new(MirrorHome(self.node.home())), self.home_login.clone()),
+            home: Cluster::new(
+                Arc::new(MirrorHome(self.node.home())),
+                self.home_login.clone(),
+            ),
             trust: self.hub.trust().clone(),
         }
     }
@@ -427,7 +472,9 @@ impl SiteService for Site {
     }
 
     async fn store_lease(&self, change: LeaseChange, at: Position) -> bool {
-        let Some(driver) = self.driver() else { return false };
+        let Some(driver) = self.driver() else {
+            return false;
+        };
         driver.store_lease(change, at).await
     }
 }

@@ -48,9 +48,15 @@ struct Exporter {
 
 /// Starts recording and exporting spans, if `[tracing]` is configured.
 pub(super) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
-    let Some(tracing) = &conf.tracing else { return Ok(()) };
+    let Some(tracing) = &conf.tracing else {
+        return Ok(());
+    };
     let node = node_name(conf).to_string();
-    let service = if conf.roles.hub().is_some() { "meridian-hub" } else { "meridian-gateway" };
+    let service = if conf.roles.hub().is_some() {
+        "meridian-hub"
+    } else {
+        "meridian-gateway"
+    };
     let exporter = Exporter {
         endpoint: tracing.endpoint.clone(),
         tls: load_tls(tracing).context("cannot use [tracing.tls]")?,
@@ -71,7 +77,9 @@ pub(super) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
 pub(super) fn load_tls(tracing: &Tracing) -> Result<Option<ReloadableClient>, TlsError> {
     let RemoteTls { ca, identity } = tracing.tls.as_ref().map(remote_tls).unwrap_or_default();
     let uses_tls = tracing.endpoint.scheme() == Scheme::Https;
-    uses_tls.then(|| tls::client_config(ca.as_deref(), identity)).transpose()
+    uses_tls
+        .then(|| tls::client_config(ca.as_deref(), identity))
+        .transpose()
 }
 
 impl Exporter {
@@ -88,7 +96,10 @@ impl Exporter {
                 r#"{{"resourceSpans":[{{"resource":{},"scopeSpans":[{{"scope":{{"name":"meridian"}},"spans":[{spans}]}}]}}]}}"#,
                 self.resource
             );
-            let result = timeout(EXPORT_TIMEOUT, self.post(body)).await.context("no response").flatten();
+            let result = timeout(EXPORT_TIMEOUT, self.post(body))
+                .await
+                .context("no response")
+                .flatten();
             match (&result, was_failing) {
                 (Err(error), false) => {
                     tracing::warn!(endpoint = %self.endpoint, "cannot export traces: {error:#}. Check that tracing.endpoint is a collector's OTLP/HTTP port");
@@ -110,7 +121,11 @@ impl Exporter {
             None => Either::Left(tcp),
             Some(mut config) => {
                 Arc::make_mut(&mut config).alpn_protocols = vec!["http/1.1".into()];
-                Either::Right(TlsConnector::from(config).connect(host.to_owned().try_into()?, tcp).await?)
+                Either::Right(
+                    TlsConnector::from(config)
+                        .connect(host.to_owned().try_into()?, tcp)
+                        .await?,
+                )
             }
         };
         let request = Request::post("/v1/traces")
@@ -129,7 +144,10 @@ impl Exporter {
 
 fn encode(span: &SpanData) -> Value {
     const STATUS_ERROR: u8 = 2;
-    let start = span.start.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let start = span
+        .start
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     json!({
         "traceId": format!("{:032x}", span.context.trace),
         "spanId": format!("{:016x}", span.context.span),

@@ -96,7 +96,9 @@ impl NodeClient {
         };
         if let Some(login) = &self.login {
             let log_in = async |call| calls::unary(&self.pool, call, self.call_timeout).await;
-            login.add_to(&mut metadata, || self.pool.generation(), log_in).await?;
+            login
+                .add_to(&mut metadata, || self.pool.generation(), log_in)
+                .await?;
         }
         Ok(metadata)
     }

@@ -67,7 +67,11 @@ impl Pool {
 
     /// Must be called before a connection is registered.
     pub(super) fn start_generation_if_disconnected(&self) {
-        if self.endpoints.iter().all(|endpoint| endpoint.connection().is_none()) {
+        if self
+            .endpoints
+            .iter()
+            .all(|endpoint| endpoint.connection().is_none())
+        {
             self.generation.fetch_add(1, Ordering::SeqCst);
         }
     }

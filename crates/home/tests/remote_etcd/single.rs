@@ -435,7 +435,11 @@ async fn login_is_repeated_after_the_cluster_was_replaced() {
     let config = EtcdConfig::new(Release::newest().unwrap(), 1).flag("--bcrypt-cost=4");
     let mut etcd = Etcd::start(&config).await.unwrap();
     let enable_auth = |etcd: &Etcd| {
-        for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        for command in [
+            "user add root:secret",
+            "user grant-role root root",
+            "auth enable",
+        ] {
             etcd.etcdctl(&Vec::from_iter(command.split(' '))).unwrap();
         }
     };
@@ -445,7 +449,10 @@ async fn login_is_repeated_after_the_cluster_was_replaced() {
         home.put("k", "v").await.unwrap();
     }
     enable_auth(&etcd);
-    let credentials = Credentials { user: "root".to_owned(), password: "secret".to_owned() };
+    let credentials = Credentials {
+        user: "root".to_owned(),
+        password: "secret".to_owned(),
+    };
     let cluster = Cluster::new(home.home.clone(), Some(credentials));
     cluster.get(b"k").await.unwrap();
     etcd.kill(0);
@@ -453,7 +460,9 @@ async fn login_is_repeated_after_the_cluster_was_replaced() {
     etcd.restart(0).unwrap();
     etcd.wait_healthy(0).await.unwrap();
     enable_auth(&etcd);
-    let read = eventually(TIMEOUT, "a read ends", || timeout(Duration::from_secs(2), cluster.get(b"k")));
+    let read = eventually(TIMEOUT, "a read ends", || {
+        timeout(Duration::from_secs(2), cluster.get(b"k"))
+    });
     assert!(read.await.unwrap().unwrap().1.is_none());
     home.stop().await;
 }

@@ -9,9 +9,14 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-pub(super) fn file(request: &Parts, files: &[(&str, &'static str)]) -> Option<Response<Full<Bytes>>> {
+pub(super) fn file(
+    request: &Parts,
+    files: &[(&str, &'static str)],
+) -> Option<Response<Full<Bytes>>> {
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
-    let (path, text) = files.iter().find(|(path, _)| is_read && *path == request.uri.path())?;
+    let (path, text) = files
+        .iter()
+        .find(|(path, _)| is_read && *path == request.uri.path())?;
     let content_type = match path.rsplit('.').next() {
         Some("/") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
@@ -19,13 +24,19 @@ pub(super) fn file(request: &Parts, files: &[(&str, &'static str)]) -> Option<Re
         Some("svg") => "image/svg+xml",
         _ => "text/plain; charset=utf-8",
     };
-    Response::builder().header(header::CONTENT_TYPE, content_type).body(Full::from(*text)).ok()
+    Response::builder()
+        .header(header::CONTENT_TYPE, content_type)
+        .body(Full::from(*text))
+        .ok()
 }
 
 /// Exempts the status page's requests from the origin check. No page can forge `Sec-Fetch-Site`, and browsers
 /// send it only over HTTPS and to loopback addresses. The host check still applies.
 pub(super) fn accept_own_origin(headers: &mut HeaderMap) {
-    if headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin") {
+    if headers
+        .get("sec-fetch-site")
+        .is_some_and(|site| site == "same-origin")
+    {
         headers.remove(header::ORIGIN);
     }
 }
@@ -38,7 +49,9 @@ pub(super) fn protect<B>(mut response: Response<B>) -> Response<B> {
         ("referrer-policy", "same-origin"),
         ("cache-control", "no-store"),
     ] {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
     }
     response
 }

@@ -116,8 +116,13 @@ fn only_operators_on_the_status_page_can_start_actions_from_a_browser() {
         ("cross-site", "localhost", token, " 403 "),
         ("same-origin", "rebound.example", token, " 421 "),
     ] {
-        let headers = format!("host: {host}\r\norigin: http://{host}\r\nsec-fetch-site: {site}\r\nauthorization: Bearer {token}");
-        let response = send(&admin, &format!("POST /drill HTTP/1.1\r\n{headers}\r\n\r\n"));
+        let headers = format!(
+            "host: {host}\r\norigin: http://{host}\r\nsec-fetch-site: {site}\r\nauthorization: Bearer {token}"
+        );
+        let response = send(
+            &admin,
+            &format!("POST /drill HTTP/1.1\r\n{headers}\r\n\r\n"),
+        );
         assert!(response.contains(expected), "{headers}: {response}");
     }
     check(&admin, "GET /drill", 405, "only POST\n");
@@ -125,11 +130,27 @@ fn only_operators_on_the_status_page_can_start_actions_from_a_browser() {
     let anonymous = send(&admin, "GET /session.json HTTP/1.1\r\n\r\n");
     assert!(anonymous.contains("\"operator\":false") && !anonymous.contains(token));
     let page = send(&admin, "GET / HTTP/1.1\r\n\r\n");
-    for part in ["text/html", "default-src 'none'", "frame-ancestors 'none'", "nosniff", "<html>"] {
+    for part in [
+        "text/html",
+        "default-src 'none'",
+        "frame-ancestors 'none'",
+        "nosniff",
+        "<html>",
+    ] {
         assert!(page.contains(part), "{page}");
     }
-    let overview = Request::get("/overview.json").body(()).unwrap().into_parts().0;
-    assert!(needs_operator(&overview, &Client { is_local: false, common_name: None }));
+    let overview = Request::get("/overview.json")
+        .body(())
+        .unwrap()
+        .into_parts()
+        .0;
+    assert!(needs_operator(
+        &overview,
+        &Client {
+            is_local: false,
+            common_name: None
+        }
+    ));
     admin.stop();
 }
 

@@ -26,12 +26,28 @@ pub(super) fn render(started: SystemTime) -> String {
     let values: [Option<f64>; METRICS.len()] = [
         proc_bytes("/proc/self/status", "VmRSS:").map(|bytes| bytes as f64),
         cpu_seconds(),
-        fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64),
-        getrlimit(Resource::Nofile).current.map(|limit| limit as f64),
-        started.duration_since(SystemTime::UNIX_EPOCH).ok().map(|time| time.as_secs_f64()),
+        fs::read_dir("/proc/self/fd")
+            .ok()
+            .map(|files| files.count() as f64),
+        getrlimit(Resource::Nofile)
+            .current
+            .map(|limit| limit as f64),
+        started
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .ok()
+            .map(|time| time.as_secs_f64()),
     ];
     let samples = METRICS.iter().zip(values);
-    samples.map(|(metric, value)| format!("{}{} {}\n\n", metric.header(), metric.name, value.unwrap_or(f64::NAN))).collect()
+    samples
+        .map(|(metric, value)| {
+            format!(
+                "{}{} {}\n\n",
+                metric.header(),
+                metric.name,
+                value.unwrap_or(f64::NAN)
+            )
+        })
+        .collect()
 }
 
 /// Reads a size from a `/proc` file with lines such as `VmRSS: 1024 kB`.

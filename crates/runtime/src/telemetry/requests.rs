@@ -90,14 +90,22 @@ pub struct RequestTimer {
 
 impl Protocol {
     const fn new(name: &'static str) -> Self {
-        Self { name, methods: [const { OnceLock::new() }; METHODS_MAX] }
+        Self {
+            name,
+            methods: [const { OnceLock::new() }; METHODS_MAX],
+        }
     }
 
     /// Starts a request. `started` is `None` if the request waits by design, as for a lock. Such a
     /// request is not timed, and canceling it is not a failure.
     pub fn start(&'static self, method: &'static str, started: Option<Instant>) -> RequestTimer {
-        let mut slots = self.methods.iter().map(|slot| slot.get_or_init(|| (method, Box::default())));
-        let stats = slots.find(|(name, _)| *name == method).map(|(_, stats)| &**stats);
+        let mut slots = self
+            .methods
+            .iter()
+            .map(|slot| slot.get_or_init(|| (method, Box::default())));
+        let stats = slots
+            .find(|(name, _)| *name == method)
+            .map(|(_, stats)| &**stats);
         RequestTimer { stats, started }
     }
 
@@ -106,19 +114,26 @@ impl Protocol {
             let labels = format!("{labels},protocol=\"{}\",method=\"{method}\"", self.name);
             for (code, outcome, count) in stats.codes.iter().map_while(OnceLock::get) {
                 let (outcome, count) = (outcome.label(), count.load(Relaxed));
-                *counts += &format!("{REQUESTS}{{{labels},code=\"{code}\",outcome=\"{outcome}\"}} {count}\n");
+                *counts += &format!(
+                    "{REQUESTS}{{{labels},code=\"{code}\",outcome=\"{outcome}\"}} {count}\n"
+                );
             }
             if stats.buckets.iter().all(|bucket| bucket.load(Relaxed) == 0) {
                 continue;
             }
-            let bounds = BUCKETS_SECONDS.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
+            let bounds = BUCKETS_SECONDS
+                .iter()
+                .map(f64::to_string)
+                .chain(["+Inf".to_owned()]);
             let mut count = 0;
             for (bucket, bound) in stats.buckets.iter().zip(bounds) {
                 count += bucket.load(Relaxed);
                 *durations += &format!("{DURATION}_bucket{{{labels},le=\"{bound}\"}} {count}\n");
             }
             let sum = stats.micros.load(Relaxed) as f64 / 1e6;
-            *durations += &format!("{DURATION}_sum{{{labels}}} {sum}\n{DURATION}_count{{{labels}}} {count}\n");
+            *durations += &format!(
+                "{DURATION}_sum{{{labels}}} {sum}\n{DURATION}_count{{{labels}}} {count}\n"
+            );
         }
     }
 }
@@ -126,7 +141,9 @@ impl Protocol {
 impl RequestTimer {
     /// Records the result, unless one is recorded already. `code` must not come from the client.
     pub fn finish(&mut self, code: &str, outcome: Outcome) {
-        let Some(stats) = self.stats.take() else { return };
+        let Some(stats) = self.stats.take() else {
+            return;
+        };
         let new = || (code.to_owned(), outcome, AtomicU64::new(0));
         let mut slots = stats.codes.iter().map(|slot| slot.get_or_init(new));
         if let Some((.., count)) = slots.find(|slot| slot.1 == outcome && slot.0 == code) {
@@ -134,15 +151,21 @@ impl RequestTimer {
         }
         if let Some(started) = self.started {
             let seconds = started.elapsed().as_secs_f64();
-            stats.buckets[BUCKETS_SECONDS.partition_point(|bound| *bound < seconds)].fetch_add(1, Relaxed);
-            stats.micros.fetch_add((seconds * 1e6 + 0.5) as u64, Relaxed);
+            stats.buckets[BUCKETS_SECONDS.partition_point(|bound| *bound < seconds)]
+                .fetch_add(1, Relaxed);
+            stats
+                .micros
+                .fetch_add((seconds * 1e6 + 0.5) as u64, Relaxed);
         }
     }
 }
 
 impl Drop for RequestTimer {
     fn drop(&mut self) {
-        self.finish("none", self.started.map_or(Outcome::Ok, |_| Outcome::Canceled));
+        self.finish(
+            "none",
+            self.started.map_or(Outcome::Ok, |_| Outcome::Canceled),
+        );
     }
 }
 

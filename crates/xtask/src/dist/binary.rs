@@ -25,16 +25,31 @@ pub(super) fn build(workspace: &Workspace, arch: Arch) -> Result<PathBuf> {
 
     let paths = path_replacements(workspace, &libraries)?;
     let flags = |flag: &str| {
-        Vec::from_iter(paths.iter().map(|(from, to)| format!("{flag}={}={to}", from.display())))
+        Vec::from_iter(
+            paths
+                .iter()
+                .map(|(from, to)| format!("{flag}={}={to}", from.display())),
+        )
     };
     let variable = target.replace('-', "_");
     let mut cargo = workspace.cargo(["rustc", "--locked", "--profile=dist", "--target", &target]);
     cargo
-        .args(["--package=meridian-cli", "--bin=meridian", "--", "-Cstrip=symbols"])
-        .env("CARGO_ENCODED_RUSTFLAGS", flags("--remap-path-prefix").join("\x1f"))
+        .args([
+            "--package=meridian-cli",
+            "--bin=meridian",
+            "--",
+            "-Cstrip=symbols",
+        ])
+        .env(
+            "CARGO_ENCODED_RUSTFLAGS",
+            flags("--remap-path-prefix").join("\x1f"),
+        )
         .env("CFLAGS", flags("-ffile-prefix-map").join(" "))
         .env(format!("CC_{variable}"), compiler)
-        .env(format!("CARGO_TARGET_{}_LINKER", variable.to_uppercase()), linker)
+        .env(
+            format!("CARGO_TARGET_{}_LINKER", variable.to_uppercase()),
+            linker,
+        )
         // mimalloc contains `__DATE__`. With the commit's time, the result would depend on the build cache.
         .env("SOURCE_DATE_EPOCH", "0");
     process::run(&mut cargo)?;
@@ -42,7 +57,10 @@ pub(super) fn build(workspace: &Workspace, arch: Arch) -> Result<PathBuf> {
     let binary = workspace.binary(&format!("{target}/dist"), "meridian");
     let headers = process::output(Command::new("readelf").arg("-ldS").arg(&binary))?;
     for entry in ["INTERP", "NEEDED", ".symtab"] {
-        ensure!(!headers.contains(entry), "the binary is not static and stripped: it has {entry}");
+        ensure!(
+            !headers.contains(entry),
+            "the binary is not static and stripped: it has {entry}"
+        );
     }
     let contents = String::from_utf8_lossy(&fs::read(&binary)?).into_owned();
     for (path, replacement) in &paths {
@@ -61,11 +79,16 @@ fn path_replacements(workspace: &Workspace, libraries: &Path) -> Result<[(PathBu
     let cargo = env::var_os("CARGO_HOME").map(PathBuf::from);
     let cargo = cargo.or_else(|| Some(env::home_dir()?.join(".cargo")));
     let version = process::output(workspace.program("rustc").arg("-vV"))?;
-    let commit = version.lines().find_map(|line| line.strip_prefix("commit-hash: "));
+    let commit = version
+        .lines()
+        .find_map(|line| line.strip_prefix("commit-hash: "));
     let commit = commit.context("`rustc -vV` prints no commit")?;
     Ok([
         (cargo.context("CARGO_HOME is not set")?, "/cargo".to_owned()),
-        (workspace.metadata().target_directory.clone().into(), "/target".to_owned()),
+        (
+            workspace.metadata().target_directory.clone().into(),
+            "/target".to_owned(),
+        ),
         // This is the path that rustc uses if the component rust-src is not installed.
         (libraries.join("src/rust"), format!("/rustc/{commit}")),
     ])

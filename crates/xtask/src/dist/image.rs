@@ -65,22 +65,37 @@ pub(super) fn build(release: &Release<'_>, binaries: &[(Arch, PathBuf)]) -> Resu
     write(&dir.join("index.json"), &index(&[image]).to_string())?;
     write(&dir.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#)?;
     let archive = release.out.join(format!("meridian-{VERSION}.oci.tar"));
-    process::run(release.tar(&archive, &dir, 0).args(["-c", "oci-layout", "index.json", "blobs"]))
+    process::run(
+        release
+            .tar(&archive, &dir, 0)
+            .args(["-c", "oci-layout", "index.json", "blobs"]),
+    )
 }
 
 /// Returns the uncompressed archive of the image's files.
 fn layer(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<PathBuf> {
     let root = release.scratch(&format!("layer-{}", arch.name()))?;
     copy(binary, &root.join("usr/bin/meridian"))?;
-    copy(&release.source("LICENSE"), &root.join("usr/share/doc/meridian/LICENSE"))?;
+    copy(
+        &release.source("LICENSE"),
+        &root.join("usr/share/doc/meridian/LICENSE"),
+    )?;
     for (dir, mode) in [("tmp", 0o1777), ("var/tmp", 0o1777), ("var/lib", 0o755)] {
         fs::create_dir_all(root.join(dir))?;
         fs::set_permissions(root.join(dir), Permissions::from_mode(mode))?;
     }
     let archive = root.with_extension("tar");
-    process::run(release.tar(&archive, &root, 0).args(["-c", "tmp", "usr", "var"]))?;
+    process::run(
+        release
+            .tar(&archive, &root, 0)
+            .args(["-c", "tmp", "usr", "var"]),
+    )?;
     fs::create_dir(root.join("var/lib/meridian"))?;
-    process::run(release.tar(&archive, &root, USER).args(["--append", "var/lib/meridian"]))?;
+    process::run(
+        release
+            .tar(&archive, &root, USER)
+            .args(["--append", "var/lib/meridian"]),
+    )?;
     Ok(archive)
 }
 

@@ -14,7 +14,10 @@ use crate::process;
 /// The files in `deploy/package`, and where they are installed.
 const FILES: [(&str, &str); 3] = [
     ("meridian.toml", "etc/meridian/meridian.toml"),
-    ("meridian.service", "usr/lib/systemd/system/meridian.service"),
+    (
+        "meridian.service",
+        "usr/lib/systemd/system/meridian.service",
+    ),
     ("sysusers.conf", "usr/lib/sysusers.d/meridian.conf"),
 ];
 
@@ -27,10 +30,20 @@ const COMPLETIONS: [(&str, &str); 3] = [
 const DOC_DIR: &str = "usr/share/doc/meridian";
 
 /// These keep their relative paths, so that the links between them work.
-const DOCS: [&str; 6] = ["README.md", "CHANGELOG.md", "LICENSE", "docs", "conf/examples", "deploy"];
+const DOCS: [&str; 6] = [
+    "README.md",
+    "CHANGELOG.md",
+    "LICENSE",
+    "docs",
+    "conf/examples",
+    "deploy",
+];
 
 /// Returns a tree with the files that are the same on all architectures.
-pub(super) fn shared_files(release: &Release<'_>, meridian: impl Fn() -> Command) -> Result<PathBuf> {
+pub(super) fn shared_files(
+    release: &Release<'_>,
+    meridian: impl Fn() -> Command,
+) -> Result<PathBuf> {
     let root = release.scratch("shared")?;
     for (from, to) in FILES {
         copy(&release.source("deploy/package").join(from), &root.join(to))?;
@@ -49,14 +62,26 @@ pub(super) fn shared_files(release: &Release<'_>, meridian: impl Fn() -> Command
     Ok(root)
 }
 
-pub(super) fn build(release: &Release<'_>, arch: Arch, binary: &Path, sbom: &Path, shared: &Path) -> Result<()> {
+pub(super) fn build(
+    release: &Release<'_>,
+    arch: Arch,
+    binary: &Path,
+    sbom: &Path,
+    shared: &Path,
+) -> Result<()> {
     let root = release.scratch(arch.name())?;
     copy(shared, &root)?;
     copy(binary, &root.join("usr/bin/meridian"))?;
     copy(sbom, &root.join(DOC_DIR).join("sbom.cdx.json"))?;
 
-    let archive = release.out.join(format!("meridian-{VERSION}-linux-{}.tar.gz", arch.name()));
-    process::run(release.tar(&archive, &root.join("usr"), 0).args(["-cz", "bin", "lib", "share"]))?;
+    let archive = release
+        .out
+        .join(format!("meridian-{VERSION}-linux-{}.tar.gz", arch.name()));
+    process::run(
+        release
+            .tar(&archive, &root.join("usr"), 0)
+            .args(["-cz", "bin", "lib", "share"]),
+    )?;
     // In both formats, `~` sorts a pre-release before its release.
     let version = VERSION.replace('-', "~");
     rpm(release, arch, &version, &root)?;
@@ -65,7 +90,13 @@ pub(super) fn build(release: &Release<'_>, arch: Arch, binary: &Path, sbom: &Pat
 
 fn rpm(release: &Release<'_>, arch: Arch, version: &str, root: &Path) -> Result<()> {
     let mut rpmbuild = release.tool("rpmbuild");
-    rpmbuild.args(["-bb", "--quiet", "--nodeps", "--target", &format!("{}-linux", arch.cpu())]);
+    rpmbuild.args([
+        "-bb",
+        "--quiet",
+        "--nodeps",
+        "--target",
+        &format!("{}-linux", arch.cpu()),
+    ]);
     for definition in [
         format!("meridian_version {version}"),
         format!("meridian_root {}", root.display()),
@@ -80,7 +111,10 @@ fn rpm(release: &Release<'_>, arch: Arch, version: &str, root: &Path) -> Result<
 fn deb(release: &Release<'_>, arch: Arch, version: &str, root: &Path) -> Result<()> {
     let zsh = root.join("usr/share/zsh");
     fs::rename(zsh.join("site-functions"), zsh.join("vendor-completions"))?;
-    copy(&release.source("LICENSE"), &root.join(DOC_DIR).join("copyright"))?;
+    copy(
+        &release.source("LICENSE"),
+        &root.join(DOC_DIR).join("copyright"),
+    )?;
     let mut find = release.tool("find");
     let files = process::output(find.current_dir(root).args(["usr", "-type", "f"]))?;
     let mut files = Vec::from_iter(files.lines());
@@ -95,7 +129,10 @@ fn deb(release: &Release<'_>, arch: Arch, version: &str, root: &Path) -> Result<
     let sums = process::output(release.tool("md5sum").current_dir(root).args(files))?;
     write(&debian.join("md5sums"), &sums)?;
     let control = fs::read_to_string(debian.join("control"))?
-        + &format!("Version: {version}\nArchitecture: {}\nInstalled-Size: {kibibytes}\n", arch.name());
+        + &format!(
+            "Version: {version}\nArchitecture: {}\nInstalled-Size: {kibibytes}\n",
+            arch.name()
+        );
     write(&debian.join("control"), &control)?;
     let mut dpkg = release.tool("dpkg-deb");
     dpkg.args(["--root-owner-group", "-Zgzip", "-z6", "--build"]);

@@ -64,15 +64,23 @@ pub(super) struct Release<'a> {
 }
 
 pub(super) fn output_dir(workspace: &Workspace) -> PathBuf {
-    workspace.metadata().target_directory.join("artifacts").into()
+    workspace
+        .metadata()
+        .target_directory
+        .join("artifacts")
+        .into()
 }
 
 impl<'a> Release<'a> {
     /// Empties the output directory.
     pub(super) fn start(workspace: &'a Workspace) -> Result<Self> {
         let time = env::var("SOURCE_DATE_EPOCH")
-            .or_else(|_| process::output(workspace.program("git").args(["log", "-1", "--format=%ct"])))
-            .context("cannot read the time of the commit. Outside a git clone, set SOURCE_DATE_EPOCH")?;
+            .or_else(|_| {
+                process::output(workspace.program("git").args(["log", "-1", "--format=%ct"]))
+            })
+            .context(
+                "cannot read the time of the commit. Outside a git clone, set SOURCE_DATE_EPOCH",
+            )?;
         let out = output_dir(workspace);
         if out.exists() {
             fs::remove_dir_all(&out)?;

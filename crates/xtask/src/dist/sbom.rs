@@ -14,8 +14,14 @@ use crate::process;
 
 pub(super) fn write(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<PathBuf> {
     // Unlike `cargo metadata`, this leaves out features that only tests enable.
-    let mut cargo = release.workspace.cargo(["tree", "--locked", "--package=meridian-cli"]);
-    cargo.args(["--edges=normal,no-proc-macro", "--prefix=none", "--format={l}|{p}"]);
+    let mut cargo = release
+        .workspace
+        .cargo(["tree", "--locked", "--package=meridian-cli"]);
+    cargo.args([
+        "--edges=normal,no-proc-macro",
+        "--prefix=none",
+        "--format={l}|{p}",
+    ]);
     let tree = process::output(cargo.args(["--target", &arch.target()]))?;
     let crates: Option<BTreeSet<_>> = tree.lines().map(parse_line).collect();
 
@@ -62,7 +68,9 @@ pub(super) fn write(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<
         },
         "components": components,
     });
-    let path = release.out.join(format!("meridian-{VERSION}-linux-{}.cdx.json", arch.name()));
+    let path = release
+        .out
+        .join(format!("meridian-{VERSION}-linux-{}.cdx.json", arch.name()));
     fs::write(&path, format!("{document:#}\n"))?;
     Ok(path)
 }

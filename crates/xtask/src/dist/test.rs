@@ -37,12 +37,27 @@ impl Previous {
         if let Some(path) = &self.previous {
             return Ok(absolute(path)?);
         }
-        let dir = workspace.tools().join(format!("meridian-{PREVIOUS_RELEASE}"));
+        let dir = workspace
+            .tools()
+            .join(format!("meridian-{PREVIOUS_RELEASE}"));
         fs::create_dir_all(&dir)?;
         let archive = dir.join("source.tar");
-        process::run(workspace.program("git").args(["archive", PREVIOUS_RELEASE, "-o"]).arg(&archive))
-            .context("cannot get the previous release. Run `git fetch --unshallow`, or use --previous")?;
-        process::run(workspace.program("tar").current_dir(&dir).arg("-xf").arg(&archive))?;
+        process::run(
+            workspace
+                .program("git")
+                .args(["archive", PREVIOUS_RELEASE, "-o"])
+                .arg(&archive),
+        )
+        .context(
+            "cannot get the previous release. Run `git fetch --unshallow`, or use --previous",
+        )?;
+        process::run(
+            workspace
+                .program("tar")
+                .current_dir(&dir)
+                .arg("-xf")
+                .arg(&archive),
+        )?;
         let mut cargo = workspace.cargo(["build", "--locked", "--package=meridian-cli"]);
         process::run(cargo.arg("--target-dir=target").current_dir(&dir))?;
         Ok(dir.join("target/debug/meridian"))
@@ -51,8 +66,14 @@ impl Previous {
 
 pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<()> {
     let artifacts = output_dir(workspace);
-    ensure!(artifacts.join("SHA256SUMS").exists(), "run `cargo xtask dist` first");
-    ensure!(rustix::process::geteuid().is_root(), "these tests create namespaces. Run them as root");
+    ensure!(
+        artifacts.join("SHA256SUMS").exists(),
+        "run `cargo xtask dist` first"
+    );
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "these tests create namespaces. Run them as root"
+    );
     for suite in &options.suites {
         let mut script = workspace.program("bash");
         script.arg(format!("tests/deploy/{suite}.sh"));
@@ -69,11 +90,20 @@ pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<
 pub(crate) fn upgrade(workspace: &Workspace, previous: &Previous) -> Result<()> {
     let previous = previous.binary(workspace)?;
     test::build(workspace)?;
-    let mut cargo = workspace.cargo(["test", "--locked", "--workspace", "--test=moves", "upgrade::"]);
+    let mut cargo = workspace.cargo([
+        "test",
+        "--locked",
+        "--workspace",
+        "--test=moves",
+        "upgrade::",
+    ]);
     cargo
         .args(["--", "--ignored", "--nocapture"])
         .env(test::BINARY_VARIABLE, previous)
-        .env("MERIDIAN_UPGRADE_BIN", workspace.binary("debug", "meridian"));
+        .env(
+            "MERIDIAN_UPGRADE_BIN",
+            workspace.binary("debug", "meridian"),
+        );
     process::run(&mut cargo)
 }
 

@@ -7,7 +7,8 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use meridian_revlog::{HomeLease, ReleasePolicy, topology::{Role, Topology}};
+use meridian_home::release::{HomeLease, ReleasePolicy};
+use meridian_revlog::topology::{Role, Topology};
 use tokio::sync::watch;
 
 use super::*;
@@ -140,14 +141,21 @@ impl Fixture {
         let admission = Admission::new(watch::Sender::new(Gate::Open));
         admission.set_uplink(remote.clone(), watch::channel(true).1);
         Self {
-            home: RoutedHome::new(GatedHome::new(local.clone(), Release::new(Relay::new(0))), admission, TaskGroup::root("test")),
+            home: RoutedHome::new(
+                GatedHome::new(local.clone(), Release::new(Relay::new(0))),
+                admission,
+                TaskGroup::root("test"),
+            ),
             local,
             remote,
         }
     }
 
     fn set_lease(&self, lease: HomeLease) {
-        self.home.gated.release.set_policy(ReleasePolicy { lease, ..ReleasePolicy::default() });
+        self.home.gated.release.set_policy(ReleasePolicy {
+            lease,
+            ..ReleasePolicy::default()
+        });
     }
 
     fn demote(&self) {
@@ -432,9 +440,12 @@ async fn responses_are_held_if_the_lease_ends_while_etcd_works() {
     let fixture = Fixture::new();
     fixture.local.responding.send_replace(false);
     let put = || fixture.home.unary(Call::new(Method::KvPut, Bytes::new()));
-    let (mut renewed, mut executed, mut index) = (put(), put(), fixture.home.read_index(ReadIndex::Node));
+    let (mut renewed, mut executed, mut index) =
+        (put(), put(), fixture.home.read_index(ReadIndex::Node));
     for _ in ["before etcd responds", "after"] {
-        assert!((&mut renewed).now_or_never().is_none() && (&mut executed).now_or_never().is_none());
+        assert!(
+            (&mut renewed).now_or_never().is_none() && (&mut executed).now_or_never().is_none()
+        );
         assert!((&mut index).now_or_never().is_none());
         fixture.set_lease(HomeLease::Until(Instant::now()));
         fixture.local.responding.send_replace(true);
@@ -457,13 +468,39 @@ async fn only_a_mirrors_reads_pass_without_a_lease() {
     let fixture = Fixture::new();
     fixture.set_lease(HomeLease::None);
     let call = |method| Call::new(method, Bytes::new());
-    assert!(fixture.home.unary(call(Method::KvRange).ungated()).await.is_ok());
+    assert!(
+        fixture
+            .home
+            .unary(call(Method::KvRange).ungated())
+            .await
+            .is_ok()
+    );
     for blocked in [call(Method::KvRange), call(Method::KvPut).ungated()] {
-        assert_eq!(fixture.home.unary(blocked).await.unwrap_err().outcome, Outcome::NotSent);
+        assert_eq!(
+            fixture.home.unary(blocked).await.unwrap_err().outcome,
+            Outcome::NotSent
+        );
     }
     for method in [Method::LeaseKeepAlive, Method::Watch] {
         let requests = stream::iter([Bytes::new()]).boxed();
-        let mut replies = fixture.home.stream(StreamCall { method, metadata: Default::default(), requests }).await.unwrap();
-        assert!(replies.messages.next().await.unwrap().unwrap_err().message.contains("no lease"));
+        let mut replies = fixture
+            .home
+            .stream(StreamCall {
+                method,
+                metadata: Default::default(),
+                requests,
+            })
+            .await
+            .unwrap();
+        assert!(
+            replies
+                .messages
+                .next()
+                .await
+                .unwrap()
+                .unwrap_err()
+                .message
+                .contains("no lease")
+        );
     }
 }

@@ -286,5 +286,8 @@ fn hub_becomes_the_delegate_again_after_its_penalty() {
     assert_eq!(harness.advance(SECOND, &[("gw", 5)])[0], "gw <- gw @ 11");
     let both = [("gw", 5), ("site", 5)];
     assert!(harness.advance(SECOND, &both).is_empty());
-    assert_eq!(harness.advance(PENALTY_MIN, &both), ["gw <- site @ 12", "site <- site @ 12"]);
+    assert_eq!(
+        harness.advance(PENALTY_MIN, &both),
+        ["gw <- site @ 12", "site <- site @ 12"]
+    );
 }

@@ -10,7 +10,6 @@ use serde::Deserialize;
 
 use super::{request::Request, response::Response};
 use crate::{
-    store::DURABILITY,
     decode::Mode,
     draft::Draft,
     error::{ApiError, Result, api_error, ensure},
@@ -21,6 +20,7 @@ use crate::{
     },
     nodes::{Agent, SERF_HEALTH},
     registration::NodeRef,
+    store::DURABILITY,
 };
 
 /// The ids of the critical checks that implement maintenance mode.

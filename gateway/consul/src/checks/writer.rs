@@ -55,7 +55,11 @@ pub(crate) async fn write_results(checks: Arc<Checks>) {
             Ok(())
         };
         let result = store.write(plan).await;
-        metrics::count_by(metrics::CHECK_WRITES, "outcome", if result.is_ok() { "ok" } else { "failed" });
+        metrics::count_by(
+            metrics::CHECK_WRITES,
+            "outcome",
+            if result.is_ok() { "ok" } else { "failed" },
+        );
         match (result, &batch[..]) {
             (Ok(()), _) => {
                 batch_size = (batch_size * 2).min(BATCH_MAX);

@@ -1,6 +1,11 @@
 //! Answers DNS queries for services, nodes, prepared queries and addresses, without any I/O.
 
-use std::{collections::HashSet, net::IpAddr, sync::Arc, time::{Duration, Instant}};
+use std::{
+    collections::HashSet,
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use hickory_proto::{
     op::ResponseCode,
@@ -489,7 +494,9 @@ fn record_response(kind: &'static str, code: ResponseCode, started: Instant) {
         ResponseCode::Refused => ("refused", ClientError),
         _ => ("other", ClientError),
     };
-    requests::DNS.start(kind, Some(started)).finish(code, outcome);
+    requests::DNS
+        .start(kind, Some(started))
+        .finish(code, outcome);
 }
 
 #[cfg(test)]

@@ -9,10 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use meridian_home::release::{Durability, HomeLease, ReleasePolicy, RequiredStandbys};
 use meridian_keyspace::Revision;
-use meridian_revlog::{
-    Durability, HomeLease, ReleasePolicy, RequiredStandbys, topology::Topology,
-};
+use meridian_revlog::topology::Topology;
 use serde::{Deserialize, Serialize};
 
 use crate::site::machine::{Machine as SiteMachine, Stage};
@@ -156,7 +155,13 @@ fn with_drift(lease: Duration) -> Duration {
 
 impl Machine {
     /// `writer` is a random number. The site's previous hub must have lost the election before `now`.
-    pub(super) fn new(config: FailoverConfig, region: String, others: BTreeSet<String>, writer: u64, now: Instant) -> Self {
+    pub(super) fn new(
+        config: FailoverConfig,
+        region: String,
+        others: BTreeSet<String>,
+        writer: u64,
+        now: Instant,
+    ) -> Self {
         Self {
             config,
             region,
@@ -206,11 +211,19 @@ impl Machine {
         self.claim = None;
         self.term = home.map(|home| Term {
             epoch: home.epoch,
-            last_failover: home.succession.iter().rfind(|entry| entry.lossy).map_or(0, |entry| entry.epoch),
+            last_failover: home
+                .succession
+                .iter()
+                .rfind(|entry| entry.lossy)
+                .map_or(0, |entry| entry.epoch),
             started: now,
             last_probe: now,
             renewed: None,
-            standbys: self.others.iter().map(|region| (region.clone(), Standby::default())).collect(),
+            standbys: self
+                .others
+                .iter()
+                .map(|region| (region.clone(), Standby::default()))
+                .collect(),
             required: self.others.clone(),
             candidate: None,
             released: Revision::ZERO,
@@ -226,9 +239,15 @@ impl Machine {
                 true => RequiredStandbys::All(BTreeSet::new()),
                 false => RequiredStandbys::Any,
             };
-            return ReleasePolicy { lease: HomeLease::Unlimited, standbys };
+            return ReleasePolicy {
+                lease: HomeLease::Unlimited,
+                standbys,
+            };
         }
-        let required = self.term.as_ref().map_or(&self.others, |term| &term.required);
+        let required = self
+            .term
+            .as_ref()
+            .map_or(&self.others, |term| &term.required);
         ReleasePolicy {
             lease: self.lease_end().map_or(HomeLease::None, HomeLease::Until),
             standbys: match required.is_empty() && !continues {
@@ -239,13 +258,24 @@ impl Machine {
     }
 
     pub(super) fn lease_end(&self) -> Option<Instant> {
-        let term = self.term.as_ref().filter(|_| self.superseded_by().is_none())?;
-        let promised = term.standbys.values().map(|standby| standby.promise).min().flatten();
+        let term = self
+            .term
+            .as_ref()
+            .filter(|_| self.superseded_by().is_none())?;
+        let promised = term
+            .standbys
+            .values()
+            .map(|standby| standby.promise)
+            .min()
+            .flatten();
         promised.max(term.renewed.map(|sent| sent + self.lease()))
     }
 
     fn is_lost(&self, region: &str) -> bool {
-        let standby = self.term.as_ref().and_then(|term| term.standbys.get(region));
+        let standby = self
+            .term
+            .as_ref()
+            .and_then(|term| term.standbys.get(region));
         standby.is_some_and(|standby| standby.lag >= self.config.standby_timeout)
     }
 
@@ -255,12 +285,21 @@ impl Machine {
     }
 
     /// Handles a probe of the home's etcd. Send the next probe only after applying the new policy.
-    pub(super) fn probed(&mut self, now: Instant, revision: Revision, position: impl Fn(&str) -> Revision) {
+    pub(super) fn probed(
+        &mut self,
+        now: Instant,
+        revision: Revision,
+        position: impl Fn(&str) -> Revision,
+    ) {
         let (required, waits) = (self.policy().standbys, self.waits_for_standby());
         let timeout = self.config.standby_timeout;
         let Some(term) = &mut self.term else { return };
         let elapsed = (now - std::mem::replace(&mut term.last_probe, now)).min(LAG_STEP_MAX);
-        let stored = required.stored(self.others.iter().map(|region| (region.as_str(), position(region))));
+        let stored = required.stored(
+            self.others
+                .iter()
+                .map(|region| (region.as_str(), position(region))),
+        );
         term.released = term.released.max(stored.min(revision));
         for (region, standby) in &mut term.standbys {
             standby.position = position(region);
@@ -276,11 +315,17 @@ impl Machine {
                 false => standby.lag += elapsed,
             }
         }
-        term.candidate.take_if(|candidate| term.standbys[&candidate.region].lag >= timeout);
+        term.candidate
+            .take_if(|candidate| term.standbys[&candidate.region].lag >= timeout);
         if let Some(candidate) = &mut term.candidate {
             candidate.barrier.get_or_insert(revision);
         } else if self.is_connected {
-            term.choose_candidate(self.record.as_ref().and_then(|record| record.in_sync.as_ref()), timeout / 4);
+            term.choose_candidate(
+                self.record
+                    .as_ref()
+                    .and_then(|record| record.in_sync.as_ref()),
+                timeout / 4,
+            );
         }
     }
 
@@ -289,7 +334,10 @@ impl Machine {
         let term = self.term.as_ref()?;
         let without_lease = now - self.lease_end().unwrap_or(term.started);
         let stalled = !term.is_healthy(now) || without_lease > self.lease() / 2;
-        Some(Heartbeat { epoch: term.epoch, stalled })
+        Some(Heartbeat {
+            epoch: term.epoch,
+            stalled,
+        })
     }
 
     /// Answers a heartbeat with the time for which this site will not take over.
@@ -317,11 +365,13 @@ impl Machine {
     }
 
     pub(super) fn highest_epoch(&self) -> u64 {
-        self.epoch.max(self.record().map_or(0, |record| record.epoch))
+        self.epoch
+            .max(self.record().map_or(0, |record| record.epoch))
     }
 
     fn is_in_sync(&self) -> bool {
-        self.record().is_some_and(|record| record.in_sync.as_ref() == Some(&self.region))
+        self.record()
+            .is_some_and(|record| record.in_sync.as_ref() == Some(&self.region))
     }
 
     fn have_leases_expired(&self, now: Instant) -> bool {
@@ -330,7 +380,8 @@ impl Machine {
 
     fn own_claim(&self) -> Option<u64> {
         let record = self.record()?;
-        (record.claimed && record.home == self.region && record.epoch >= self.epoch).then_some(record.epoch)
+        (record.claimed && record.home == self.region && record.epoch >= self.epoch)
+            .then_some(record.epoch)
     }
 
     /// Whether this site should take over now, or finish a takeover that was interrupted.
@@ -362,7 +413,9 @@ impl Machine {
             Some(term) => self.renewal(now, term),
             None => self.claim_record(now),
         };
-        record.map_or(Request::Read, |record| Request::Write(record, self.mod_revision))
+        record.map_or(Request::Read, |record| {
+            Request::Write(record, self.mod_revision)
+        })
     }
 
     fn new_record(&self, epoch: u64) -> Record {
@@ -373,7 +426,9 @@ impl Machine {
             in_sync: None,
             revision: 0,
             claimed: false,
-            auth: self.auth.unwrap_or(self.record().is_some_and(|record| record.auth)),
+            auth: self
+                .auth
+                .unwrap_or(self.record().is_some_and(|record| record.auth)),
             writer: self.writer,
         }
     }
@@ -381,11 +436,16 @@ impl Machine {
     fn claim_record(&self, now: Instant) -> Option<Record> {
         let (claim, topology) = self.claim.as_ref().filter(|_| self.own_claim().is_none())?;
         let is_allowed = match claim {
-            Claim::Automatic(at) => self.should_take_over(now) && at.get() >= self.record()?.revision,
+            Claim::Automatic(at) => {
+                self.should_take_over(now) && at.get() >= self.record()?.revision
+            }
             Claim::Operator(epoch) => self.highest_epoch() <= *epoch,
         };
         let epoch = topology.claimable_epoch(self.highest_epoch(), &self.region);
-        is_allowed.then(|| Record { claimed: true, ..self.new_record(epoch) })
+        is_allowed.then(|| Record {
+            claimed: true,
+            ..self.new_record(epoch)
+        })
     }
 
     fn renewal(&self, now: Instant, term: &Term) -> Option<Record> {
@@ -398,10 +458,17 @@ impl Machine {
         let mut record = self.new_record(term.epoch);
         if let Some(region) = term.ready_candidate().or(self.still_in_sync(term)) {
             record.in_sync = Some(region.clone());
-            record.revision = term.standbys[region].position.get().max(old.map_or(0, |old| old.revision));
+            record.revision = term.standbys[region]
+                .position
+                .get()
+                .max(old.map_or(0, |old| old.revision));
         }
-        let is_due = term.renewed.is_none_or(|sent| now - sent >= REFRESH_INTERVAL)
-            || self.lease_end().is_none_or(|end| end - now < self.lease() * 3 / 4)
+        let is_due = term
+            .renewed
+            .is_none_or(|sent| now - sent >= REFRESH_INTERVAL)
+            || self
+                .lease_end()
+                .is_none_or(|end| end - now < self.lease() * 3 / 4)
             || old.is_none_or(|old| (old.writer, &old.in_sync) != (self.writer, &record.in_sync))
             || term.required != term.required_after(&record);
         is_due.then_some(record)
@@ -409,11 +476,20 @@ impl Machine {
 
     /// Returns the standby that the next record inherits from the current one.
     fn still_in_sync(&self, term: &Term) -> Option<&String> {
-        let old = self.record().filter(|old| old.epoch >= term.last_failover)?;
+        let old = self
+            .record()
+            .filter(|old| old.epoch >= term.last_failover)?;
         // After a switchover, the two sites have exchanged their roles.
-        let region = if self.is_in_sync() { &old.home } else { old.in_sync.as_ref()? };
+        let region = if self.is_in_sync() {
+            &old.home
+        } else {
+            old.in_sync.as_ref()?
+        };
         let stays = !self.is_lost(region) || self.waits_for_standby() || term.candidate.is_some();
-        term.required.contains(region).then_some(region).filter(|_| stays)
+        term.required
+            .contains(region)
+            .then_some(region)
+            .filter(|_| stays)
     }
 
     /// Handles the response to the request that was sent at `sent`.
@@ -423,18 +499,30 @@ impl Machine {
             Response::Failed => {}
             Response::Read(record, at) if (&record, at) == (&self.record, self.mod_revision) => {}
             Response::Read(record, at) => {
-                if record.as_ref().is_none_or(|record| record.writer != self.writer) {
-                    let lease = record.as_ref().map(|record| Duration::from_millis(record.lease_ms.into()));
-                    self.renewals_expire = self.renewals_expire.max(now + with_drift(lease.unwrap_or(self.lease())));
+                if record
+                    .as_ref()
+                    .is_none_or(|record| record.writer != self.writer)
+                {
+                    let lease = record
+                        .as_ref()
+                        .map(|record| Duration::from_millis(record.lease_ms.into()));
+                    self.renewals_expire = self
+                        .renewals_expire
+                        .max(now + with_drift(lease.unwrap_or(self.lease())));
                 }
                 (self.record, self.mod_revision) = (record, at);
             }
             Response::Written(record, at) => {
-                if let Some(term) = self.term.as_mut().filter(|term| term.epoch == record.epoch && !record.claimed) {
+                if let Some(term) = self
+                    .term
+                    .as_mut()
+                    .filter(|term| term.epoch == record.epoch && !record.claimed)
+                {
                     term.renewed = Some(sent);
                     // No earlier write can be applied any more.
                     term.required = term.required_after(&record);
-                    term.candidate.take_if(|candidate| record.in_sync.as_ref() == Some(&candidate.region));
+                    term.candidate
+                        .take_if(|candidate| record.in_sync.as_ref() == Some(&candidate.region));
                 }
                 (self.record, self.mod_revision) = (Some(record), at);
             }
@@ -453,10 +541,16 @@ impl Term {
         if in_sync.is_some_and(|standby| standby.lag < lag_max) {
             return;
         }
-        let current = self.standbys.iter().filter(|(_, standby)| standby.is_current);
+        let current = self
+            .standbys
+            .iter()
+            .filter(|(_, standby)| standby.is_current);
         if let Some((region, _)) = current.max_by_key(|(_, standby)| standby.position) {
             self.required.insert(region.clone());
-            self.candidate = Some(Candidate { region: region.clone(), barrier: None });
+            self.candidate = Some(Candidate {
+                region: region.clone(),
+                barrier: None,
+            });
         }
     }
 

@@ -156,7 +156,8 @@ impl Machine {
         if may_claim && lease.is_released {
             return Some(Command::TakeToken(lease.ticket));
         }
-        let replaces = may_claim && lease.is_idle && now + READ_INTERVAL >= vacant_since + self.grace;
+        let replaces =
+            may_claim && lease.is_idle && now + READ_INTERVAL >= vacant_since + self.grace;
         replaces.then(|| Command::Replace(self.claim(unused)))
     }
 

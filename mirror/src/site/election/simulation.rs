@@ -31,7 +31,9 @@ enum Request {
 #[derive(Clone, Copy)]
 enum Response {
     Read(Duration, Option<Lease>),
-    Revoked { then_grant: Ticket },
+    Revoked {
+        then_grant: Ticket,
+    },
     TokenTaken,
     /// Also a timeout, or the time for the next read.
     Other,
@@ -107,14 +109,20 @@ impl World {
                     return Response::TokenTaken;
                 }
             }
-            Request::Command(Command::Grant(ticket)) => _ = self.lease.get_or_insert((ticket, self.now)),
+            Request::Command(Command::Grant(ticket)) => {
+                _ = self.lease.get_or_insert((ticket, self.now))
+            }
             Request::Release(ticket) => _ = self.tokens.insert(ticket),
         }
         Response::Other
     }
 
     fn wake(&mut self, index: usize) {
-        let (crashes, resigns, freezes) = (self.is_unlucky(150), self.is_unlucky(30), self.is_unlucky(60));
+        let (crashes, resigns, freezes) = (
+            self.is_unlucky(150),
+            self.is_unlucky(30),
+            self.is_unlucky(60),
+        );
         let (hub, unused) = (&mut self.hubs[index], self.counter);
         let now = Duration::from_micros(self.now * hub.rate);
         if freezes {
@@ -125,14 +133,22 @@ impl World {
         hub.request = 0;
         if crashes || resigns {
             response = None;
-            if let Some(ticket) = std::mem::take(&mut hub.machine).resign().filter(|_| resigns) {
+            if let Some(ticket) = std::mem::take(&mut hub.machine)
+                .resign()
+                .filter(|_| resigns)
+            {
                 return self.send(index, Request::Release(ticket));
             }
         }
         let command = match response.unwrap_or(Response::Other) {
             Response::Read(sent, lease) => {
-                let sent = if self.bug == Some(Bug::CountsFromResponse) { now } else { sent };
-                hub.machine.observe((sent, now), lease, Candidacy::default(), unused)
+                let sent = if self.bug == Some(Bug::CountsFromResponse) {
+                    now
+                } else {
+                    sent
+                };
+                hub.machine
+                    .observe((sent, now), lease, Candidacy::default(), unused)
             }
             Response::Revoked { then_grant } => Some(Command::Grant(then_grant)),
             Response::TokenTaken => Some(hub.machine.inherit(unused)),
@@ -143,12 +159,19 @@ impl World {
         };
         match command {
             Some(command) => self.send(index, Request::Command(command)),
-            None => hub.wakes_at = self.now.max(hub.machine.next_read().as_micros() as u64 / hub.rate + 1),
+            None => {
+                hub.wakes_at = self
+                    .now
+                    .max(hub.machine.next_read().as_micros() as u64 / hub.rate + 1)
+            }
         }
     }
 
     fn step(&mut self) {
-        let wakeups = self.hubs.iter().map(|hub| hub.wakes_at.max(hub.frozen_until));
+        let wakeups = self
+            .hubs
+            .iter()
+            .map(|hub| hub.wakes_at.max(hub.frozen_until));
         let arrivals = self.network.iter().map(|(arrival, ..)| *arrival);
         let index;
         (self.now, index) = wakeups.chain(arrivals).zip(0_usize..).min().unwrap();
@@ -160,7 +183,11 @@ impl World {
         };
         let (_, number, request) = self.network.swap_remove(index);
         let (response, arrival) = (self.execute(request), self.arrival());
-        if let Some(hub) = self.hubs.iter_mut().find(|hub| hub.request == number && arrival < hub.wakes_at) {
+        if let Some(hub) = self
+            .hubs
+            .iter_mut()
+            .find(|hub| hub.request == number && arrival < hub.wakes_at)
+        {
             (hub.response, hub.wakes_at) = (Some(response), arrival);
         }
     }
@@ -169,15 +196,23 @@ impl World {
 const TWO_ELECTED: &str = "two hubs are elected at once";
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<(), &'static str> {
-    let mut world = World { rng: Rng::with_seed(seed), bug, ..World::default() };
+    let mut world = World {
+        rng: Rng::with_seed(seed),
+        bug,
+        ..World::default()
+    };
     for hub in &mut world.hubs {
         hub.rate = world.rng.u64(955..1_045);
     }
     while world.now < FAULTS_END + RECOVERY + 2_000 {
         world.step();
-        let is_elected = |hub: &&Hub| hub.machine.valid_until() > Some(Duration::from_micros(world.now * hub.rate));
+        let is_elected = |hub: &&Hub| {
+            hub.machine.valid_until() > Some(Duration::from_micros(world.now * hub.rate))
+        };
         match world.hubs.iter().filter(is_elected).count() {
-            0 if world.now > FAULTS_END + RECOVERY => return Err("no hub is elected after the faults"),
+            0 if world.now > FAULTS_END + RECOVERY => {
+                return Err("no hub is elected after the faults");
+            }
             0 | 1 => {}
             _ => return Err(TWO_ELECTED),
         }
@@ -194,17 +229,36 @@ fn at_most_one_hub_is_elected_and_one_is_after_the_faults() {
 
 #[test]
 fn planted_bugs_are_found() {
-    for bug in [Bug::CountsFromResponse, Bug::ReadsStaleLease, Bug::InheritsWithoutToken] {
-        assert!((0..SEEDS).any(|seed| run(seed, Some(bug)) == Err(TWO_ELECTED)), "{bug:?}");
+    for bug in [
+        Bug::CountsFromResponse,
+        Bug::ReadsStaleLease,
+        Bug::InheritsWithoutToken,
+    ] {
+        assert!(
+            (0..SEEDS).any(|seed| run(seed, Some(bug)) == Err(TWO_ELECTED)),
+            "{bug:?}"
+        );
     }
 }
 
 #[test]
 fn only_the_successor_of_a_resigned_hub_is_elected_without_waiting() {
-    for (is_released, expected) in [(true, ElectionRole::Elected), (false, ElectionRole::Candidate)] {
+    for (is_released, expected) in [
+        (true, ElectionRole::Elected),
+        (false, ElectionRole::Candidate),
+    ] {
         let (mut machine, candidacy) = (Machine::default(), Candidacy::default());
-        let at = |millis| (Duration::from_millis(millis), Duration::from_millis(millis + 1));
-        let lease = Lease { ticket: 1, is_idle: true, is_released };
+        let at = |millis| {
+            (
+                Duration::from_millis(millis),
+                Duration::from_millis(millis + 1),
+            )
+        };
+        let lease = Lease {
+            ticket: 1,
+            is_idle: true,
+            is_released,
+        };
         if machine.observe(at(0), Some(lease), candidacy, 2) == Some(Command::TakeToken(1)) {
             machine.inherit(2);
         }

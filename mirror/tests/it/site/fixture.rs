@@ -122,7 +122,7 @@ impl Fixture {
             lease_hold: Duration::from_secs(600),
             failover: meridian_mirror::site::FailoverConfig {
                 home_lease: None,
-                durability: meridian_revlog::Durability::Home,
+                durability: meridian_home::release::Durability::Home,
                 continue_without_standby: false,
                 standby_timeout: Duration::from_secs(2),
             },

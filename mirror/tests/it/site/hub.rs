@@ -264,7 +264,7 @@ impl SiteHub for HubHandle {
         true
     }
 
-    fn set_release_policy(&self, _: meridian_revlog::ReleasePolicy) {}
+    fn set_release_policy(&self, _: meridian_home::release::ReleasePolicy) {}
 
     async fn heartbeat(&self, _: &str, _: bytes::Bytes) -> Option<bytes::Bytes> {
         None

@@ -61,7 +61,9 @@ pub(in crate::wire) fn publish_node(status: &NodeStatus) {
     let engine = &status.engine;
     let staleness = match engine.mode == "forwarding" && engine.permissions_age_ms.is_none() {
         true => f64::NAN,
-        false => engine.staleness_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1e3),
+        false => engine
+            .staleness_ms
+            .map_or(f64::INFINITY, |ms| ms as f64 / 1e3),
     };
     gauge!(BUILD_INFO, "version" => status.version).set(1.0);
     set(&[
@@ -83,7 +85,10 @@ pub(in crate::wire) fn publish_node(status: &NodeStatus) {
 
 pub(in crate::wire) fn publish_members(cluster: &HomeStatus) {
     for (state, is_healthy) in [("healthy", true), ("unhealthy", false)] {
-        let members = cluster.endpoints.iter().filter(|member| member.healthy == is_healthy);
+        let members = cluster
+            .endpoints
+            .iter()
+            .filter(|member| member.healthy == is_healthy);
         gauge!(MEMBERS, "state" => state).set(members.count() as f64);
     }
 }
@@ -97,7 +102,14 @@ impl LinkGauges {
         let has_hub = link.role == LinkRole::Hub || link.hub.is_some();
         set(&[
             (IS_DELEGATE, (link.role == LinkRole::Delegate).into()),
-            (LINK_LAG, if has_hub { link.lag_revisions as f64 } else { f64::NAN }),
+            (
+                LINK_LAG,
+                if has_hub {
+                    link.lag_revisions as f64
+                } else {
+                    f64::NAN
+                },
+            ),
             (LOG_REVISION, link.position as f64),
         ]);
         for (distance, direction, bytes) in [
@@ -108,7 +120,10 @@ impl LinkGauges {
         ] {
             counter!(LINK_BYTES, "distance" => distance, "direction" => direction).absolute(bytes);
         }
-        let peers = link.peers.iter().filter_map(|peer| Some((peer.peer.split_once('/')?.0, peer.rtt_ms / 1e3)));
+        let peers = link
+            .peers
+            .iter()
+            .filter_map(|peer| Some((peer.peer.split_once('/')?.0, peer.rtt_ms / 1e3)));
         let mut regions = self.0.lock();
         for (region, _) in peers.clone() {
             if regions.len() < REGIONS_MAX {
@@ -116,7 +131,10 @@ impl LinkGauges {
             }
         }
         for region in &*regions {
-            let times = peers.clone().filter(|(of, _)| *of == region.as_str()).map(|(_, time)| time);
+            let times = peers
+                .clone()
+                .filter(|(of, _)| *of == region.as_str())
+                .map(|(_, time)| time);
             gauge!(LINKS, "peer_region" => region.clone()).set(times.clone().count() as f64);
             gauge!(ROUND_TRIP, "peer_region" => region.clone()).set(times.fold(f64::NAN, f64::min));
         }

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use meridian_home::release::Durability;
 use meridian_mirror::{
     drill::Record,
     site::{SiteStatus, Stage},
     status::{MirrorStatus, Mode, State, VerifyVerdict, unix_now},
 };
-use meridian_revlog::Durability;
 use metrics::gauge;
 
 use super::set;
@@ -91,29 +91,54 @@ pub(in crate::wire) fn publish_site(site: Option<&SiteStatus>, hubs: usize) {
     let home = site.filter(|site| matches!(site.stage, Stage::Leading | Stage::Draining));
     let automatic = site.filter(|site| site.failover.automatic);
     let synchronous = home.filter(|home| home.failover.durability == Durability::Standby);
-    let is_in_sync = |site: &SiteStatus| site.failover.in_sync.as_ref().is_some_and(|standby| home.is_some() || *standby == site.region);
+    let is_in_sync = |site: &SiteStatus| {
+        site.failover
+            .in_sync
+            .as_ref()
+            .is_some_and(|standby| home.is_some() || *standby == site.region)
+    };
     set(&[
         (IS_HOME, home.is_some().into()),
         (ELECTED, site.is_some().into()),
         (HUBS, hubs as f64),
         (DIVERGED, flag(site.map(|site| site.divergence.is_some()))),
-        (ARBITER_REACHABLE, flag(automatic.map(|site| site.failover.arbiter_reachable))),
+        (
+            ARBITER_REACHABLE,
+            flag(automatic.map(|site| site.failover.arbiter_reachable)),
+        ),
         (IN_SYNC, flag(automatic.map(is_in_sync))),
-        (LEASE, home.and(automatic).map_or(f64::NAN, |home| home.failover.lease_seconds.unwrap_or(0.0))),
-        (SYNCHRONOUS, flag(synchronous.map(|home| !home.failover.without_standby))),
+        (
+            LEASE,
+            home.and(automatic)
+                .map_or(f64::NAN, |home| home.failover.lease_seconds.unwrap_or(0.0)),
+        ),
+        (
+            SYNCHRONOUS,
+            flag(synchronous.map(|home| !home.failover.without_standby)),
+        ),
     ]);
 }
 
 /// `mirror` is `None` on the home, and on a hub that is not elected.
-pub(in crate::wire) fn publish_standby(mirror: Option<&MirrorStatus>, incomplete_seconds: Option<f64>) {
+pub(in crate::wire) fn publish_standby(
+    mirror: Option<&MirrorStatus>,
+    incomplete_seconds: Option<f64>,
+) {
     for state in STATES {
-        gauge!(STATE, "state" => state.name()).set(f64::from(mirror.is_some_and(|mirror| mirror.state == state)));
+        gauge!(STATE, "state" => state.name()).set(f64::from(
+            mirror.is_some_and(|mirror| mirror.state == state),
+        ));
     }
     let inactive = MirrorStatus::default();
     let status = mirror.unwrap_or(&inactive);
     let verified = status.last_verify.as_ref();
-    let loss = incomplete_seconds.filter(|_| !matches!(status.state, State::Diverged | State::NeedsBootstrap));
-    let lag = if status.state == State::Following { status.lag_seconds } else { loss };
+    let loss = incomplete_seconds
+        .filter(|_| !matches!(status.state, State::Diverged | State::NeedsBootstrap));
+    let lag = if status.state == State::Following {
+        status.lag_seconds
+    } else {
+        loss
+    };
     // A logical copy cannot take over, so it must not count as a usable standby.
     if status.mode == Mode::Parity {
         gauge!(LOSS).set(mirror.map_or(f64::NAN, |_| loss.unwrap_or(f64::INFINITY)));
@@ -128,8 +153,16 @@ pub(in crate::wire) fn publish_standby(mirror: Option<&MirrorStatus>, incomplete
         (ETA, status.eta_seconds.unwrap_or(f64::INFINITY)),
         (LEASES, status.leases_held as f64),
         (VERIFIED_AT, verified.map_or(0, |last| last.at_unix) as f64),
-        (DIFFERENCES, verified.map_or(0, |last| last.differences) as f64),
-        (VERIFIED_EQUAL, verified.is_some_and(|last| last.verdict == VerifyVerdict::Equal).into()),
+        (
+            DIFFERENCES,
+            verified.map_or(0, |last| last.differences) as f64,
+        ),
+        (
+            VERIFIED_EQUAL,
+            verified
+                .is_some_and(|last| last.verdict == VerifyVerdict::Equal)
+                .into(),
+        ),
         (HOME_COMPACTED, status.hold.home_compacted as f64),
         (STANDBY_COMPACTED, status.hold.standby_compacted as f64),
         (COMPACTION_WARNING, status.hold.warning.is_some().into()),
@@ -139,11 +172,23 @@ pub(in crate::wire) fn publish_standby(mirror: Option<&MirrorStatus>, incomplete
 
 /// Reads the last drill's result from `path`.
 pub(in crate::wire) fn publish_drill(path: &Path) {
-    let record = Record::load(path).inspect_err(|error| tracing::debug!(%error, "cannot read the last drill's result"));
+    let record = Record::load(path)
+        .inspect_err(|error| tracing::debug!(%error, "cannot read the last drill's result"));
     let record = record.as_ref().ok().and_then(Option::as_ref);
     set(&[
-        (DRILL_AGE, record.map_or(f64::INFINITY, |record| unix_now().saturating_sub(record.at_unix) as f64)),
-        (DRILL_DURATION, record.map_or(f64::NAN, |record| record.total_ms() as f64 / 1e3)),
-        (DRILL_TAKEOVER, record.map_or(f64::NAN, |record| record.takeover_ms as f64 / 1e3)),
+        (
+            DRILL_AGE,
+            record.map_or(f64::INFINITY, |record| {
+                unix_now().saturating_sub(record.at_unix) as f64
+            }),
+        ),
+        (
+            DRILL_DURATION,
+            record.map_or(f64::NAN, |record| record.total_ms() as f64 / 1e3),
+        ),
+        (
+            DRILL_TAKEOVER,
+            record.map_or(f64::NAN, |record| record.takeover_ms as f64 / 1e3),
+        ),
     ]);
 }

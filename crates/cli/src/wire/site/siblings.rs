@@ -105,9 +105,23 @@ pub(crate) struct Siblings {
 impl Siblings {
     /// Connects to the site's configured addresses, and to those `recorded` in its topology record. Fails if
     /// this hub cannot run next to one that responds.
-    pub(super) async fn start(hub: Arc<Hub>, config: &SiteConfig, recorded: Vec<String>, tasks: &TaskGroup) -> Result<Arc<Self>> {
-        let configured = config.sites.get(&config.region).cloned().unwrap_or_default();
-        let all = BTreeSet::from_iter(recorded.into_iter().take(RECORDED_ADDRESSES_MAX).chain(configured.clone()));
+    pub(super) async fn start(
+        hub: Arc<Hub>,
+        config: &SiteConfig,
+        recorded: Vec<String>,
+        tasks: &TaskGroup,
+    ) -> Result<Arc<Self>> {
+        let configured = config
+            .sites
+            .get(&config.region)
+            .cloned()
+            .unwrap_or_default();
+        let all = BTreeSet::from_iter(
+            recorded
+                .into_iter()
+                .take(RECORDED_ADDRESSES_MAX)
+                .chain(configured.clone()),
+        );
         let siblings = Arc::new(Self {
             hub,
             name: config.name.clone(),
@@ -120,11 +134,17 @@ impl Siblings {
             admin: OnceLock::new(),
         });
         let server = siblings.clone();
-        siblings.hub.serve_siblings(Arc::new(move |request| server.clone().serve(&request)));
+        siblings
+            .hub
+            .serve_siblings(Arc::new(move |request| server.clone().serve(&request)));
         for address in &all {
             tasks.spawn_until_stopped("sibling", siblings.clone().monitor(address.clone()));
         }
-        let _ = siblings.addresses.subscribe().wait_for(|found| found.len() == all.len()).await;
+        let _ = siblings
+            .addresses
+            .subscribe()
+            .wait_for(|found| found.len() == all.len())
+            .await;
         let mut conflict = siblings.conflict.subscribe();
         if let Some(reason) = conflict.borrow().clone() {
             bail!(reason);
@@ -147,27 +167,41 @@ impl Siblings {
             Address::Other(sibling, Some(report)) => select(sibling, report),
             _ => None,
         };
-        self.addresses.borrow().values().filter_map(select).collect()
+        self.addresses
+            .borrow()
+            .values()
+            .filter_map(select)
+            .collect()
     }
 
     /// The elected hub, if that is another one and it responds.
     pub(crate) fn elected(&self) -> Option<(Sibling, Documents)> {
-        self.responding(|sibling, report| Some((sibling.clone(), report.documents.clone()?))).pop()
+        self.responding(|sibling, report| Some((sibling.clone(), report.documents.clone()?)))
+            .pop()
     }
 
     /// The instance numbers of the other hubs that respond and are listed.
     pub(super) fn listed_instances(&self) -> Vec<u64> {
-        self.responding(|sibling, report| (report.hub.started.is_some() && !report.hub.is_unlisted).then(|| sibling.instance()))
+        self.responding(|sibling, report| {
+            (report.hub.started.is_some() && !report.hub.is_unlisted).then(|| sibling.instance())
+        })
     }
 
     pub(crate) fn status(&self) -> ElectionStatus {
         let is_elected = self.own.lock().is_elected;
         let (role, elected) = match is_elected {
             true => ("elected", Some(self.name.clone())),
-            false => ("waiting", self.elected().map(|(hub, _)| hub.name().name.clone())),
+            false => (
+                "waiting",
+                self.elected().map(|(hub, _)| hub.name().name.clone()),
+            ),
         };
         let others = self.responding(|sibling, _| Some(sibling.name().name.clone()));
-        ElectionStatus { role, elected, hubs: others.into_iter().chain([self.name.clone()]).collect() }
+        ElectionStatus {
+            role,
+            elected,
+            hubs: others.into_iter().chain([self.name.clone()]).collect(),
+        }
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
@@ -184,20 +218,37 @@ impl Siblings {
     /// The configured addresses that do not respond, if another hub's is among them.
     pub(super) fn unresponsive(&self) -> Option<Vec<String>> {
         let addresses = self.addresses.borrow();
-        let is_down = |address: &&String| matches!(addresses.get(*address), Some(Address::Unreachable | Address::Other(_, None)));
+        let is_down = |address: &&String| {
+            matches!(
+                addresses.get(*address),
+                Some(Address::Unreachable | Address::Other(_, None))
+            )
+        };
         let down: Vec<_> = self.configured.iter().filter(is_down).cloned().collect();
         // Behind NAT, a hub may be unable to reach its own address.
-        let has_own = addresses.values().any(|found| matches!(found, Address::Own));
+        let has_own = addresses
+            .values()
+            .any(|found| matches!(found, Address::Own));
         (down.len() > usize::from(!has_own)).then_some(down)
     }
 
     fn serve(self: Arc<Self>, request: &str) -> BoxStream<'static, String> {
         if request != REPORTS {
             let lines = self.admin.get().map(|admin| admin.run(request));
-            return stream::unfold(lines, |mut lines| async move { Some((lines.as_mut()?.recv().await?, lines)) }).boxed();
+            return stream::unfold(lines, |mut lines| async move {
+                Some((lines.as_mut()?.recv().await?, lines))
+            })
+            .boxed();
         }
-        let reporter = Reporter { siblings: self, last: None, modified: [None; 2] };
-        stream::unfold(reporter, |mut reporter| async move { Some((reporter.next().await, reporter)) }).boxed()
+        let reporter = Reporter {
+            siblings: self,
+            last: None,
+            modified: [None; 2],
+        };
+        stream::unfold(reporter, |mut reporter| async move {
+            Some((reporter.next().await, reporter))
+        })
+        .boxed()
     }
 
     async fn monitor(self: Arc<Self>, address: String) {
@@ -213,7 +264,9 @@ impl Siblings {
                 Ok(None) | Err(_) => {}
             }
             self.addresses.send_modify(|all| {
-                if let Address::Other(_, report) = all.entry(address.clone()).or_insert(Address::Unreachable) {
+                if let Address::Other(_, report) =
+                    all.entry(address.clone()).or_insert(Address::Unreachable)
+                {
                     *report = None;
                 }
             });
@@ -223,18 +276,40 @@ impl Siblings {
         std::future::pending().await
     }
 
-    async fn receive_reports(&self, address: &str, sibling: &Sibling) -> Result<Infallible, StreamError> {
+    async fn receive_reports(
+        &self,
+        address: &str,
+        sibling: &Sibling,
+    ) -> Result<Infallible, StreamError> {
         let mut lines = sibling.request(REPORTS.to_owned()).await?;
         let mut unsaved = None;
         loop {
-            let line = timeout(REPORT_TIMEOUT, lines.next()).await.ok().flatten().ok_or(StreamError::Ended)??;
-            let mut report: Box<Report> = serde_json::from_str(&line).map_err(|_| StreamError::Ended)?;
+            let line = timeout(REPORT_TIMEOUT, lines.next())
+                .await
+                .ok()
+                .flatten()
+                .ok_or(StreamError::Ended)??;
+            let mut report: Box<Report> =
+                serde_json::from_str(&line).map_err(|_| StreamError::Ended)?;
             // Other nodes identify a hub by its name, so the one that started later exits.
             let started = self.own.lock().started;
-            if sibling.name().name == self.name && report.hub.started.is_some_and(|other| started.is_none_or(|own| other < own)) {
-                self.refuse(sibling, address, "Give each hub its own node.name and certificate");
+            if sibling.name().name == self.name
+                && report
+                    .hub
+                    .started
+                    .is_some_and(|other| started.is_none_or(|own| other < own))
+            {
+                self.refuse(
+                    sibling,
+                    address,
+                    "Give each hub its own node.name and certificate",
+                );
             }
-            unsaved = report.state.take().or(unsaved).filter(|_| report.hub.is_elected);
+            unsaved = report
+                .state
+                .take()
+                .or(unsaved)
+                .filter(|_| report.hub.is_elected);
             if let Ok(_lock) = self.state_lock.try_lock()
                 && let Some(state) = unsaved.clone()
             {
@@ -248,14 +323,18 @@ impl Siblings {
                     self.hub.observe_topology(&record);
                 }
             }
-            self.own.lock().has_queried_sites |= report.hub.is_elected && report.hub.has_queried_sites;
+            self.own.lock().has_queried_sites |=
+                report.hub.is_elected && report.hub.has_queried_sites;
             self.store(address, Address::Other(sibling.clone(), Some(report)));
         }
     }
 
     fn refuse(&self, sibling: &Sibling, address: &str, fix: &str) {
         let name = sibling.name();
-        let reason = format!("site {} already has a hub {} at {address}. {fix}", name.region, name.name);
+        let reason = format!(
+            "site {} already has a hub {} at {address}. {fix}",
+            name.region, name.name
+        );
         self.conflict.send_replace(Some(reason));
     }
 
@@ -267,7 +346,11 @@ impl Siblings {
                 Address::Own | Address::Unreachable => None,
             };
             let listed: Vec<_> = self.configured.iter().filter_map(other).collect();
-            self.own.lock().is_unlisted = listed.len() == self.configured.len() || all.keys().filter_map(other).any(|name| !listed.contains(&name));
+            self.own.lock().is_unlisted = listed.len() == self.configured.len()
+                || all
+                    .keys()
+                    .filter_map(other)
+                    .any(|name| !listed.contains(&name));
         });
     }
 }
@@ -283,7 +366,12 @@ struct Reporter {
 
 impl Reporter {
     async fn next(&mut self) -> String {
-        let Siblings { own, state: dir, admin, .. } = &*self.siblings;
+        let Siblings {
+            own,
+            state: dir,
+            admin,
+            ..
+        } = &*self.siblings;
         loop {
             if self.last.is_some() {
                 sleep(CHECK_INTERVAL).await;
@@ -295,10 +383,19 @@ impl Reporter {
                 false => None,
             };
             self.modified = [self.modified[1], modified];
-            if state.is_some() || self.last.is_none_or(|(time, sent)| sent != hub || time.elapsed() >= REPORT_INTERVAL) {
+            if state.is_some()
+                || self
+                    .last
+                    .is_none_or(|(time, sent)| sent != hub || time.elapsed() >= REPORT_INTERVAL)
+            {
                 self.last = Some((Instant::now(), hub));
                 let documents = admin.get().and_then(|admin| admin.documents());
-                return serde_json::to_string(&Report { hub, documents, state }).unwrap_or_default();
+                return serde_json::to_string(&Report {
+                    hub,
+                    documents,
+                    state,
+                })
+                .unwrap_or_default();
             }
         }
     }

@@ -47,11 +47,19 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    pub(super) fn new(site: Arc<Site>, config: SiteConfig, local: &Standby, arbiter: Vec<Cluster>) -> Self {
+    pub(super) fn new(
+        site: Arc<Site>,
+        config: SiteConfig,
+        local: &Standby,
+        arbiter: Vec<Cluster>,
+    ) -> Self {
         let guard = |cluster: &Cluster| cluster.guarded_by(&site.tenure);
         Self {
             election: Election::new(&config.region, local),
-            local: Standby { cluster: guard(&local.cluster), members: local.members.iter().map(guard).collect() },
+            local: Standby {
+                cluster: guard(&local.cluster),
+                members: local.members.iter().map(guard).collect(),
+            },
             site,
             config,
             arbiter,
@@ -67,13 +75,21 @@ impl Supervisor {
         let mut last_read = Instant::now();
         loop {
             let (siblings, instance) = (&self.site.siblings, self.site.hub.instance());
-            let (listed, is_unlisted) = (siblings.listed_instances(), siblings.own.lock().is_unlisted);
+            let (listed, is_unlisted) =
+                (siblings.listed_instances(), siblings.own.lock().is_unlisted);
             if is_unlisted && !listed.is_empty() && self.driver.is_some() {
                 self.resign().await;
             }
-            let delay = if is_unlisted { UNLISTED_DELAY } else { Duration::ZERO };
+            let delay = if is_unlisted {
+                UNLISTED_DELAY
+            } else {
+                Duration::ZERO
+            };
             let is_fallback = listed.iter().all(|other| *other > instance);
-            let cut_off = wait_until_cut_off(self.site.siblings.clone(), self.driver.as_ref().map(|_| last_read));
+            let cut_off = wait_until_cut_off(
+                self.site.siblings.clone(),
+                self.driver.as_ref().map(|_| last_read),
+            );
             let result = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -89,7 +105,9 @@ impl Supervisor {
             }
             let role = self.election.role();
             self.set_problem(match &result {
-                Err(error) if self.driver.is_none() => Some(format!("a request to this site's etcd failed: {error}")),
+                Err(error) if self.driver.is_none() => {
+                    Some(format!("a request to this site's etcd failed: {error}"))
+                }
                 _ => (role == ElectionRole::Fallback).then(|| FULL.to_owned()),
             });
             let valid_until = self.election.valid_until();
@@ -122,7 +140,10 @@ impl Supervisor {
         site.tenure.extend(valid_until);
         // This hub's node has been contacting the other sites since the process started.
         let peer_wait = self.config.peer_wait.saturating_sub(self.started.elapsed());
-        let is_leading = || site.driver().is_some_and(|driver| driver.status().stage == Stage::Leading);
+        let is_leading = || {
+            site.driver()
+                .is_some_and(|driver| driver.status().stage == Stage::Leading)
+        };
         let was_queried = siblings.own.lock().has_queried_sites;
         let has_queried = was_queried || peer_wait.is_zero() || is_leading();
         siblings.own.lock().has_queried_sites |= has_queried;
@@ -131,12 +152,28 @@ impl Supervisor {
         }
         tracing::info!("hub elected");
         let tasks = site.election_tasks.child("driver");
-        self.driver = Some((tasks.clone(), siblings.state_lock.clone().lock_owned().await));
+        self.driver = Some((
+            tasks.clone(),
+            siblings.state_lock.clone().lock_owned().await,
+        ));
         site.hub.ignore_writes_up_to(self.election.revision());
         site.set_elected(true);
-        let peer_wait = if has_queried { Duration::ZERO } else { peer_wait };
-        let config = SiteConfig { peer_wait, ..self.config.clone() };
-        let driver = SiteHandle::start(config, site.clone(), self.local.clone(), self.arbiter.clone(), &tasks)?;
+        let peer_wait = if has_queried {
+            Duration::ZERO
+        } else {
+            peer_wait
+        };
+        let config = SiteConfig {
+            peer_wait,
+            ..self.config.clone()
+        };
+        let driver = SiteHandle::start(
+            config,
+            site.clone(),
+            self.local.clone(),
+            self.arbiter.clone(),
+            &tasks,
+        )?;
         *site.driver.lock() = Some(driver);
         siblings.own.lock().is_elected = true;
         Ok(())

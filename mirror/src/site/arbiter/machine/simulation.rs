@@ -223,7 +223,11 @@ impl<'a> Simulator<'a> {
         Self {
             config: FailoverConfig {
                 home_lease: Some(Duration::from_millis(lease)),
-                durability: if random.u8(..4) == 0 { Durability::Home } else { Durability::Standby },
+                durability: if random.u8(..4) == 0 {
+                    Durability::Home
+                } else {
+                    Durability::Standby
+                },
                 continue_without_standby: random.u8(..3) > 0,
                 standby_timeout: Duration::from_secs(random.u64(1..=2)),
             },
@@ -258,7 +262,11 @@ impl<'a> Simulator<'a> {
         self.advance(3 * self.lease);
         // If an operator's failover went to a site that turned out to have diverged, the operator tries the others.
         for site in 0..self.sites.len() {
-            if let Some(Record { claimed: true, epoch, .. }) = self.record.0
+            if let Some(Record {
+                claimed: true,
+                epoch,
+                ..
+            }) = self.record.0
                 && self.accepted.contains(&epoch)
             {
                 self.advance(20_000);
@@ -268,7 +276,15 @@ impl<'a> Simulator<'a> {
         }
         let healed = self.now;
         self.expect_within(20 * self.lease, NO_RECOVERY, |this| {
-            let Some(Record { home, epoch, in_sync: Some(standby), .. }) = &this.record.0 else { return false };
+            let Some(Record {
+                home,
+                epoch,
+                in_sync: Some(standby),
+                ..
+            }) = &this.record.0
+            else {
+                return false;
+            };
             let (home, standby) = (&this.sites[index(home)], &this.sites[index(standby)]);
             this.history.last_write > healed
                 && this.history.epoch == *epoch
@@ -280,12 +296,19 @@ impl<'a> Simulator<'a> {
         if self.random.bool() {
             self.hubs[self.sites[home].hub].exits_at = 0;
         }
-        self.expect_within(self.lease + 5_000, NO_FAILOVER, |this| this.history.epoch > epoch);
+        self.expect_within(self.lease + 5_000, NO_FAILOVER, |this| {
+            this.history.epoch > epoch
+        });
         self.advance(1_000);
         self.violation
     }
 
-    fn expect_within(&mut self, time: Millis, violation: &'static str, is_done: impl Fn(&Self) -> bool) {
+    fn expect_within(
+        &mut self,
+        time: Millis,
+        violation: &'static str,
+        is_done: impl Fn(&Self) -> bool,
+    ) {
         let deadline = self.now + time;
         while self.now < deadline && !is_done(self) {
             self.advance(250);
@@ -302,11 +325,16 @@ impl<'a> Simulator<'a> {
     }
 
     fn home(&self) -> usize {
-        self.record.0.as_ref().map_or(0, |record| index(&record.home))
+        self.record
+            .0
+            .as_ref()
+            .map_or(0, |record| index(&record.home))
     }
 
     fn clock(&self, id: usize) -> Instant {
-        self.origin + Duration::from_micros(self.now * self.hubs[id].rate) + self.hubs[id].clock_jump
+        self.origin
+            + Duration::from_micros(self.now * self.hubs[id].rate)
+            + self.hubs[id].clock_jump
     }
 
     fn is_elected(&self, id: usize) -> bool {
@@ -315,7 +343,11 @@ impl<'a> Simulator<'a> {
 
     fn inject_fault(&mut self) {
         let other = self.random.usize(..self.sites.len());
-        let site = if self.random.bool() { self.home() } else { self.random.usize(..self.sites.len()) };
+        let site = if self.random.bool() {
+            self.home()
+        } else {
+            self.random.usize(..self.sites.len())
+        };
         let (id, length) = (self.sites[site].hub, self.random.u64(..3 * self.lease));
         let (end, short) = (self.now + length, self.random.u64(..=length / 8));
         self.totals.faults += 1;
@@ -330,24 +362,32 @@ impl<'a> Simulator<'a> {
                 self.schedule(short, id, Task::Replace);
             }
             5 => self.sites[site].down_until = end,
-            6..=7 => (0..4).for_each(|peer| (self.cut_until[site][peer], self.cut_until[peer][site]) = (end, end)),
+            6..=7 => (0..4).for_each(|peer| {
+                (self.cut_until[site][peer], self.cut_until[peer][site]) = (end, end)
+            }),
             8..=9 => self.cut_until[site][other] = end,
             10 => self.cut_until[site][ARBITER] = end,
             11 => self.cut_until[ARBITER][site] = end,
             12 => (0..3).for_each(|site| self.cut_until[site][ARBITER] = end),
             13..=14 => {
-                let event = Event::Switchover { to: NAMES[other].to_owned(), id: self.now.to_string() };
+                let event = Event::Switchover {
+                    to: NAMES[other].to_owned(),
+                    id: self.now.to_string(),
+                };
                 self.notify(0, id, event);
                 self.notify(self.lease, id, Event::PauseOver);
             }
-            _ if self.has(Bug::WallClock) => self.hubs[id].clock_jump += Duration::from_millis(length),
+            _ if self.has(Bug::WallClock) => {
+                self.hubs[id].clock_jump += Duration::from_millis(length)
+            }
             _ => self.claim(id, Claim::Operator(self.hubs[id].arbiter.highest_epoch())),
         }
     }
 
     fn schedule(&mut self, delay: Millis, hub: usize, task: Task) {
         self.next_id += 1;
-        self.queue.insert((self.now + delay, self.next_id), (hub, Box::new(task)));
+        self.queue
+            .insert((self.now + delay, self.next_id), (hub, Box::new(task)));
     }
 
     fn notify(&mut self, delay: Millis, id: usize, event: Event) {
@@ -360,8 +400,13 @@ impl<'a> Simulator<'a> {
 
     /// Returns the delay of a message, or `None` if it is lost.
     fn transit(&mut self, from: usize, to: usize) -> Option<Millis> {
-        let limit = if self.is_unlucky() { 2 * self.lease } else { self.latency };
-        (self.now >= self.cut_until[from][to] && !self.is_unlucky()).then(|| self.random.u64(1..=limit))
+        let limit = if self.is_unlucky() {
+            2 * self.lease
+        } else {
+            self.latency
+        };
+        (self.now >= self.cut_until[from][to] && !self.is_unlucky())
+            .then(|| self.random.u64(1..=limit))
     }
 
     fn send(&mut self, from: usize, to: usize, message: Message) {
@@ -377,15 +422,26 @@ impl<'a> Simulator<'a> {
     }
 
     fn start_hub(&mut self, site: usize) {
-        let (id, region, rate) = (self.hubs.len(), NAMES[site].to_owned(), [955, 1_000, 1_045][self.random.usize(..3)]);
-        let regions = NAMES[..self.sites.len()].iter().map(|name| (*name).to_owned());
+        let (id, region, rate) = (
+            self.hubs.len(),
+            NAMES[site].to_owned(),
+            [955, 1_000, 1_045][self.random.usize(..3)],
+        );
+        let regions = NAMES[..self.sites.len()]
+            .iter()
+            .map(|name| (*name).to_owned());
         let others = regions.clone().filter(|other| *other != region).collect();
         let now = self.origin + Duration::from_micros(self.now * rate);
         let arbiter = Machine::new(self.config, region.clone(), others, id as u64, now);
         let sites = regions.map(|region| (region, Vec::new())).collect();
         self.hubs.push(Hub {
             site,
-            machine: site::Machine::new(MachineConfig { region, configured_home: NAMES[0].to_owned(), cluster_id: 7, sites }),
+            machine: site::Machine::new(MachineConfig {
+                region,
+                configured_home: NAMES[0].to_owned(),
+                cluster_id: 7,
+                sites,
+            }),
             policy: arbiter.policy(),
             arbiter,
             role: Role::Unknown,
@@ -401,8 +457,14 @@ impl<'a> Simulator<'a> {
         });
         self.sites[site].hub = id;
         // Another hub of the site may have an empty state file.
-        let saved = self.sites[site].state_file.clone().filter(|_| self.random.bool());
-        self.apply(id, Event::Started(saved.as_ref().map_or(0, |saved| saved.epoch), saved));
+        let saved = self.sites[site]
+            .state_file
+            .clone()
+            .filter(|_| self.random.bool());
+        self.apply(
+            id,
+            Event::Started(saved.as_ref().map_or(0, |saved| saved.epoch), saved),
+        );
         self.notify(100, id, Event::PeersQueried);
         self.schedule(1, id, Task::Hub(Message::Tick));
         self.schedule(1, id, Task::Hub(Message::Poll));
@@ -416,13 +478,20 @@ impl<'a> Simulator<'a> {
         {
             let ((now, _), (id, task)) = next.remove_entry();
             self.now = now;
-            let Hub { site, frozen_until, exits_at, .. } = self.hubs[id];
+            let Hub {
+                site,
+                frozen_until,
+                exits_at,
+                ..
+            } = self.hubs[id];
             let down_until = self.sites[site].down_until;
             match *task {
                 Task::Hub(_) if now >= exits_at => {}
                 Task::Hub(_) if now < frozen_until => self.schedule(frozen_until - now, id, *task),
                 Task::Hub(message) => self.handle(id, message),
-                Task::Etcd(Operation::Probe) if self.has(Bug::RenewsWithoutEtcd) => self.execute(id, Operation::Probe),
+                Task::Etcd(Operation::Probe) if self.has(Bug::RenewsWithoutEtcd) => {
+                    self.execute(id, Operation::Probe)
+                }
                 Task::Etcd(_) if now < down_until => self.schedule(down_until - now, id, *task),
                 Task::Etcd(operation) => self.execute(id, operation),
                 Task::Arbiter(sent, request, reply) => self.arbitrate(id, sent, request, reply),
@@ -440,7 +509,9 @@ impl<'a> Simulator<'a> {
     fn arbitrate(&mut self, id: usize, sent: Instant, request: Request, reply: Option<Millis>) {
         let response = match request {
             Request::Read => Response::Read(self.record.0.clone(), self.record.1),
-            Request::Write(record, expect) if expect == self.record.1 || self.has(Bug::WriteWithoutCompare) => {
+            Request::Write(record, expect)
+                if expect == self.record.1 || self.has(Bug::WriteWithoutCompare) =>
+            {
                 self.record = (Some(record.clone()), self.record.1.next());
                 Response::Written(record, self.record.1)
             }
@@ -459,19 +530,37 @@ impl<'a> Simulator<'a> {
         match operation {
             Operation::ReadRecord => {
                 self.hubs[id].guard = site.last();
-                let record = site.record().map(|record| (Topology::clone(record), revision(record_at)));
+                let record = site
+                    .record()
+                    .map(|record| (Topology::clone(record), revision(record_at)));
                 let event = Event::Read(record, revision(site.log.len()));
                 self.notify(0, id, event);
             }
             Operation::WriteRecord(record, expect, guard) => {
                 let mut outcome = WriteOutcome::Conflict;
                 if revision(record_at) == expect && guard.is_none_or(|guard| guard == site.last()) {
-                    site.append(Entry { id: self.next_id, record: Some(record) });
+                    site.append(Entry {
+                        id: self.next_id,
+                        record: Some(record),
+                    });
                     outcome = WriteOutcome::Applied(revision(site.log.len()));
                 }
-                self.notify(0, id, Event::Wrote(if is_unknown { WriteOutcome::Unknown } else { outcome }));
+                self.notify(
+                    0,
+                    id,
+                    Event::Wrote(if is_unknown {
+                        WriteOutcome::Unknown
+                    } else {
+                        outcome
+                    }),
+                );
             }
-            Operation::Mirror(Batch { from, epoch, mut after, entries }) => {
+            Operation::Mirror(Batch {
+                from,
+                epoch,
+                mut after,
+                entries,
+            }) => {
                 for entry in entries {
                     let next = (after.0 + 1, entry.id);
                     if site.last() == after {
@@ -489,9 +578,15 @@ impl<'a> Simulator<'a> {
             }
             Operation::Call(call) => {
                 if call.is_write {
-                    site.append(Entry { id: self.next_id, record: None });
+                    site.append(Entry {
+                        id: self.next_id,
+                        record: None,
+                    });
                 }
-                let executed = Message::Executed(Call { result: site.last(), ..call });
+                let executed = Message::Executed(Call {
+                    result: site.last(),
+                    ..call
+                });
                 self.schedule(1, id, Task::Hub(executed));
             }
         }
@@ -514,9 +609,17 @@ impl<'a> Simulator<'a> {
             let hub = &mut self.hubs[id];
             match command {
                 Command::Read => self.call_etcd(0, id, Operation::ReadRecord),
-                Command::Write { record, expect, takes_over } => {
+                Command::Write {
+                    record,
+                    expect,
+                    takes_over,
+                } => {
                     let guard = takes_over.then_some(hub.guard);
-                    self.call_etcd(0, id, Operation::WriteRecord(Rc::new(record), expect, guard));
+                    self.call_etcd(
+                        0,
+                        id,
+                        Operation::WriteRecord(Rc::new(record), expect, guard),
+                    );
                 }
                 Command::Persist(record) => {
                     let epoch = self.sites[hub.site].state_file.insert(record).epoch;
@@ -527,7 +630,15 @@ impl<'a> Simulator<'a> {
                 Command::StartMirror => hub.mirrors = true,
                 Command::StopMirror | Command::Promote => {
                     hub.mirrors = false;
-                    self.notify(1, id, if command == Command::Promote { Event::Promoted } else { Event::MirrorStopped });
+                    self.notify(
+                        1,
+                        id,
+                        if command == Command::Promote {
+                            Event::Promoted
+                        } else {
+                            Event::MirrorStopped
+                        },
+                    );
                 }
             }
         }
@@ -542,13 +653,22 @@ impl<'a> Simulator<'a> {
             Message::Site(event) => self.apply(id, *event),
             Message::Poll => self.poll(id),
             Message::Response(sent, response) => {
-                let (was_read, expiry) = (matches!(response, Response::Read(..)), hub.arbiter.renewals_expire);
-                let sent = if bug == Some(Bug::LeaseCountedFromResponse) { now } else { sent };
+                let (was_read, expiry) = (
+                    matches!(response, Response::Read(..)),
+                    hub.arbiter.renewals_expire,
+                );
+                let sent = if bug == Some(Bug::LeaseCountedFromResponse) {
+                    now
+                } else {
+                    sent
+                };
                 hub.arbiter.responded(now, sent, response);
                 match (bug, &mut hub.arbiter.record) {
                     (Some(Bug::PromisesIgnored), _) => hub.arbiter.promises_expire = now,
                     (Some(Bug::RenewalsIgnored), _) => hub.arbiter.renewals_expire = expiry,
-                    (Some(Bug::AnyStandbyTakesOver), Some(record)) if hub.mirrors && now > expiry => {
+                    (Some(Bug::AnyStandbyTakesOver), Some(record))
+                        if hub.mirrors && now > expiry =>
+                    {
                         record.in_sync = Some(NAMES[site].to_owned());
                         hub.arbiter.renewals_expire = expiry;
                     }
@@ -556,33 +676,61 @@ impl<'a> Simulator<'a> {
                 }
                 hub.policy = hub.arbiter.policy();
                 self.take_over_if_due(id);
-                let writes = was_read && matches!(self.hubs[id].arbiter.request(self.takeover_clock(id)), Request::Write(..));
+                let writes = was_read
+                    && matches!(
+                        self.hubs[id].arbiter.request(self.takeover_clock(id)),
+                        Request::Write(..)
+                    );
                 self.schedule(if writes { 0 } else { 250 }, id, Task::Hub(Message::Poll));
             }
             Message::Probed(at) => {
-                hub.arbiter.probed(now, at, |region| hub.positions[index(region)]);
+                hub.arbiter
+                    .probed(now, at, |region| hub.positions[index(region)]);
                 match (bug, &mut hub.arbiter.term) {
-                    (Some(Bug::InSyncWithoutBarrier), Some(Term { candidate: Some(candidate), .. })) => candidate.barrier = Some(Revision::ZERO),
-                    (Some(Bug::StandbyDroppedBeforeRecorded), Some(term)) => term.required.retain(|region| term.standbys[region].lag < self.config.standby_timeout),
+                    (
+                        Some(Bug::InSyncWithoutBarrier),
+                        Some(Term {
+                            candidate: Some(candidate),
+                            ..
+                        }),
+                    ) => candidate.barrier = Some(Revision::ZERO),
+                    (Some(Bug::StandbyDroppedBeforeRecorded), Some(term)) => term
+                        .required
+                        .retain(|region| term.standbys[region].lag < self.config.standby_timeout),
                     _ => {}
                 }
                 hub.policy = hub.arbiter.policy();
                 self.call_etcd(250, id, Operation::Probe);
             }
             Message::Heartbeat(from, sent, heartbeat) => {
-                hub.arbiter.is_standby |= bug == Some(Bug::PromiseBeforeFirstRead) && hub.arbiter.term.is_none();
+                hub.arbiter.is_standby |=
+                    bug == Some(Bug::PromiseBeforeFirstRead) && hub.arbiter.term.is_none();
                 if let Some(length) = hub.arbiter.promise(now, heartbeat).filter(|_| is_elected) {
-                    self.send(id, from, Message::Promise(site, heartbeat.epoch, sent, length));
+                    self.send(
+                        id,
+                        from,
+                        Message::Promise(site, heartbeat.epoch, sent, length),
+                    );
                 }
             }
             Message::Promise(from, epoch, sent, length) => {
-                let sent = if bug == Some(Bug::PromiseCountedFromAnswer) { now } else { sent };
+                let sent = if bug == Some(Bug::PromiseCountedFromAnswer) {
+                    now
+                } else {
+                    sent
+                };
                 hub.arbiter.promised(NAMES[from], epoch, sent, length);
                 hub.policy = hub.arbiter.policy();
             }
             Message::Log(batch) if hub.mirrors && batch.epoch >= hub.machine.epoch() => {
-                if bug == Some(Bug::PositionReportedBeforeStored) && self.sites[site].last() == batch.after {
-                    self.send(id, batch.from, Message::Position(site, batch.epoch, batch.after.0 + batch.entries.len()));
+                if bug == Some(Bug::PositionReportedBeforeStored)
+                    && self.sites[site].last() == batch.after
+                {
+                    self.send(
+                        id,
+                        batch.from,
+                        Message::Position(site, batch.epoch, batch.after.0 + batch.entries.len()),
+                    );
                 }
                 // A request to a cluster that is down may fail.
                 if self.now >= self.sites[site].down_until || self.is_unlucky() {
@@ -602,7 +750,11 @@ impl<'a> Simulator<'a> {
     }
 
     fn takeover_clock(&self, id: usize) -> Instant {
-        let skipped = if self.has(Bug::NoDriftMargin) { self.lease / 10 } else { 0 };
+        let skipped = if self.has(Bug::NoDriftMargin) {
+            self.lease / 10
+        } else {
+            0
+        };
         self.clock(id) + Duration::from_millis(skipped)
     }
 
@@ -612,16 +764,24 @@ impl<'a> Simulator<'a> {
         }
         let (hub, sent) = (&self.hubs[id], self.clock(id));
         let (site, request) = (hub.site, hub.arbiter.request(self.takeover_clock(id)));
-        if let (Request::Write(record, _), Some((Claim::Operator(_), _))) = (&request, &hub.arbiter.claim) {
+        if let (Request::Write(record, _), Some((Claim::Operator(_), _))) =
+            (&request, &hub.arbiter.claim)
+        {
             self.accepted.push(record.epoch);
         }
         let (there, timeout) = (self.transit(site, ARBITER), self.lease / 4);
-        let back = self.transit(ARBITER, site).filter(|back| there.is_some_and(|there| there + back < timeout));
+        let back = self
+            .transit(ARBITER, site)
+            .filter(|back| there.is_some_and(|there| there + back < timeout));
         if let Some(delay) = there {
             self.schedule(delay, id, Task::Arbiter(sent, request, back));
         }
         if back.is_none() {
-            self.schedule(timeout, id, Task::Hub(Message::Response(sent, Response::Failed)));
+            self.schedule(
+                timeout,
+                id,
+                Task::Hub(Message::Response(sent, Response::Failed)),
+            );
         }
     }
 
@@ -629,9 +789,12 @@ impl<'a> Simulator<'a> {
     fn claim(&mut self, id: usize, claim: Claim) {
         let hub = &mut self.hubs[id];
         let site = &self.sites[hub.site];
-        if let (Stage::Following, Some(newest), Some(own)) = (hub.machine.stage(), topology(&hub.role), site.record())
+        if let (Stage::Following, Some(newest), Some(own)) =
+            (hub.machine.stage(), topology(&hub.role), site.record())
             && self.now >= site.down_until
-            && newest.divergence(own).is_none_or(|base| revision(site.log.len()) < base)
+            && newest
+                .divergence(own)
+                .is_none_or(|base| revision(site.log.len()) < base)
         {
             hub.arbiter.set_claim(Some((claim, newest.clone())));
         }
@@ -640,7 +803,10 @@ impl<'a> Simulator<'a> {
     fn take_over_if_due(&mut self, id: usize) {
         let now = self.takeover_clock(id);
         let Hub { arbiter, site, .. } = &mut self.hubs[id];
-        let (is_due, at) = (arbiter.should_take_over(now), revision(self.sites[*site].log.len()));
+        let (is_due, at) = (
+            arbiter.should_take_over(now),
+            revision(self.sites[*site].log.len()),
+        );
         match (&arbiter.claim, arbiter.granted_epoch(now)) {
             (Some(_), Some(epoch)) => {
                 arbiter.set_claim(None);
@@ -667,24 +833,49 @@ impl<'a> Simulator<'a> {
             if let Some(record) = topology(&self.hubs[id].role)
                 && topology(&self.hubs[peer].role).is_none_or(|known| record.supersedes(known))
             {
-                self.send(id, peer, Message::Site(Box::new(Event::PeerRecord(record.clone()))));
+                self.send(
+                    id,
+                    peer,
+                    Message::Site(Box::new(Event::PeerRecord(record.clone()))),
+                );
             }
             self.send_log(id, other);
         }
         if let (Some(epoch), Role::Leading(_)) = (self.serving_epoch(id), &self.hubs[id].role) {
             let is_write = self.random.u8(..3) > 0;
-            let is_synchronous = self.config.durability == Durability::Standby || (is_write && self.random.bool());
+            let is_synchronous =
+                self.config.durability == Durability::Standby || (is_write && self.random.bool());
             let floor = self.history.written.max(self.history.read);
             self.hubs[id].writes_in_flight += usize::from(is_write);
-            self.call_etcd(0, id, Operation::Call(Call { epoch, is_write, is_synchronous, floor, result: (0, 0) }));
+            self.call_etcd(
+                0,
+                id,
+                Operation::Call(Call {
+                    epoch,
+                    is_write,
+                    is_synchronous,
+                    floor,
+                    result: (0, 0),
+                }),
+            );
         }
         let hub = &self.hubs[id];
-        if matches!(hub.machine.stage(), Stage::Draining | Stage::Leaving) && hub.writes_in_flight == 0 {
-            if let Some(Topology { phase: Phase::Fenced { to, .. }, .. }) = hub.machine.record() {
+        if matches!(hub.machine.stage(), Stage::Draining | Stage::Leaving)
+            && hub.writes_in_flight == 0
+        {
+            if let Some(Topology {
+                phase: Phase::Fenced { to, .. },
+                ..
+            }) = hub.machine.record()
+            {
                 self.apply(id, Event::Mirrored(hub.positions[index(to)]));
             }
             self.apply(id, Event::Drained(revision(self.sites[site].log.len())));
-        } else if let Some(epoch) = hub.arbiter.superseded_by().filter(|_| self.random.u8(..16) == 0) {
+        } else if let Some(epoch) = hub
+            .arbiter
+            .superseded_by()
+            .filter(|_| self.random.u8(..16) == 0)
+        {
             self.apply(id, Event::Superseded(epoch));
         } else if self.now > self.faults_end && hub.machine.stage() == Stage::Draining {
             self.apply(id, Event::PauseOver);
@@ -693,13 +884,20 @@ impl<'a> Simulator<'a> {
 
     fn stored(&self, id: usize) -> usize {
         let hub = &self.hubs[id];
-        let stored = hub.policy.standbys.stored(NAMES.into_iter().zip(hub.positions));
-        usize::try_from(stored.get()).unwrap().min(self.sites[hub.site].log.len())
+        let stored = hub
+            .policy
+            .standbys
+            .stored(NAMES.into_iter().zip(hub.positions));
+        usize::try_from(stored.get())
+            .unwrap()
+            .min(self.sites[hub.site].log.len())
     }
 
     fn send_log(&mut self, id: usize, to: usize) {
         let hub = &self.hubs[id];
-        let (Role::Leading(record) | Role::Paused(record)) = &hub.role else { return };
+        let (Role::Leading(record) | Role::Paused(record)) = &hub.role else {
+            return;
+        };
         let (home, standby, epoch) = (&self.sites[hub.site], &self.sites[to], record.epoch);
         let (after, peer) = (standby.last(), standby.hub);
         if home.contains(after) {
@@ -709,8 +907,20 @@ impl<'a> Simulator<'a> {
                 _ => self.stored(id),
             };
             let entries = home.log[after.0..end.max(after.0)].to_vec();
-            self.send(id, peer, Message::Log(Batch { from: id, epoch, after, entries }));
-        } else if self.serving_epoch(id) == Some(self.hubs[peer].machine.epoch()) && self.hubs[peer].mirrors && self.random.u8(..4) == 0 {
+            self.send(
+                id,
+                peer,
+                Message::Log(Batch {
+                    from: id,
+                    epoch,
+                    after,
+                    entries,
+                }),
+            );
+        } else if self.serving_epoch(id) == Some(self.hubs[peer].machine.epoch())
+            && self.hubs[peer].mirrors
+            && self.random.u8(..4) == 0
+        {
             // An operator rebuilds the diverged standby.
             (self.sites[to].log, self.sites[to].record_at) = (home.log.clone(), home.record_at);
             self.call_etcd(0, peer, Operation::ReadRecord);
@@ -724,18 +934,34 @@ impl<'a> Simulator<'a> {
             (Role::Leading(record), _) | (Role::Paused(record), Stage::Draining) => record.epoch,
             _ => return None,
         };
-        (hub.policy.lease.is_valid(self.clock(id)) && self.is_elected(id) && self.now < hub.exits_at).then_some(epoch)
+        (hub.policy.lease.is_valid(self.clock(id))
+            && self.is_elected(id)
+            && self.now < hub.exits_at)
+            .then_some(epoch)
     }
 
     /// Releases what the hub's policy allows, and checks it against what clients have seen.
     fn release(&mut self, id: usize) {
         let hub = &self.hubs[id];
-        let skips_lease = self.has(Bug::LeaseCheckedOnlyOnArrival) && hub.unreleased.iter().any(|call| call.result.0 <= self.stored(id));
-        let Some(epoch) = self.serving_epoch(id).or(hub.arbiter.home_epoch().filter(|_| skips_lease)) else { return };
+        let skips_lease = self.has(Bug::LeaseCheckedOnlyOnArrival)
+            && hub
+                .unreleased
+                .iter()
+                .any(|call| call.result.0 <= self.stored(id));
+        let Some(epoch) = self
+            .serving_epoch(id)
+            .or(hub.arbiter.home_epoch().filter(|_| skips_lease))
+        else {
+            return;
+        };
         let (site, stored) = (hub.site, self.stored(id));
         if epoch > self.history.epoch {
             let succession = &topology(&hub.role).unwrap().succession;
-            for entry in succession.iter().filter(|entry| entry.epoch > self.history.epoch.max(1)).collect::<Vec<_>>() {
+            for entry in succession
+                .iter()
+                .filter(|entry| entry.epoch > self.history.epoch.max(1))
+                .collect::<Vec<_>>()
+            {
                 self.totals.failovers += u64::from(entry.lossy);
                 self.totals.switchovers += u64::from(!entry.lossy);
                 if self.accepted.contains(&entry.epoch) {
@@ -744,25 +970,45 @@ impl<'a> Simulator<'a> {
             }
             self.history.epoch = epoch;
         }
-        let has_rival = (0..self.sites.len()).any(|other| other != site && self.serving_epoch(self.sites[other].hub).is_some());
+        let has_rival = (0..self.sites.len())
+            .any(|other| other != site && self.serving_epoch(self.sites[other].hub).is_some());
         self.require(epoch == self.history.epoch && !has_rival, TWO_HOMES);
         self.require(self.sites[site].contains(self.history.written), LOST_WRITE);
         if self.config.durability == Durability::Standby {
             self.require(self.sites[site].contains(self.history.watched), WATCH_GAP);
-            let end = if self.has(Bug::LogReleasedEarly) { self.sites[site].log.len() } else { stored };
+            let end = if self.has(Bug::LogReleasedEarly) {
+                self.sites[site].log.len()
+            } else {
+                stored
+            };
             self.history.watched = self.history.watched.max(self.sites[site].point(end));
         }
-        for call in std::mem::take(&mut self.hubs[id].unreleased).into_iter().filter(|call| call.epoch == epoch) {
-            let is_early = self.has(if call.is_write { Bug::WriteReleasedEarly } else { Bug::ReadIndexReleasedEarly });
-            let seen = if call.is_synchronous { call.result } else { (0, 0) };
+        for call in std::mem::take(&mut self.hubs[id].unreleased)
+            .into_iter()
+            .filter(|call| call.epoch == epoch)
+        {
+            let is_early = self.has(if call.is_write {
+                Bug::WriteReleasedEarly
+            } else {
+                Bug::ReadIndexReleasedEarly
+            });
+            let seen = if call.is_synchronous {
+                call.result
+            } else {
+                (0, 0)
+            };
             if seen.0 > stored && !is_early {
                 self.hubs[id].unreleased.push(call);
             } else if call.is_write {
                 self.totals.writes += 1;
-                (self.history.written, self.history.last_write) = (self.history.written.max(seen), self.now);
+                (self.history.written, self.history.last_write) =
+                    (self.history.written.max(seen), self.now);
             } else {
                 self.totals.reads += 1;
-                self.require(call.result >= call.floor && self.sites[site].contains(call.floor), STALE_READ);
+                self.require(
+                    call.result >= call.floor && self.sites[site].contains(call.floor),
+                    STALE_READ,
+                );
                 self.history.read = self.history.read.max(seen);
             }
         }
@@ -808,7 +1054,9 @@ fn every_planted_bug_is_found() {
         (Bug::PromisesIgnored, TWO_HOMES, 3),
         (Bug::PromiseBeforeFirstRead, TWO_HOMES, 22972),
     ] {
-        let finds = |seed: &u64| Simulator::new(*seed, Some(bug), &mut Totals::default()).run() == Some(violation);
+        let finds = |seed: &u64| {
+            Simulator::new(*seed, Some(bug), &mut Totals::default()).run() == Some(violation)
+        };
         match (first..first + 100_000).find(finds) {
             Some(seed) => println!("{bug:?}: {violation} (seed {seed})"),
             None => missed.push(bug),

@@ -51,9 +51,14 @@ pub enum RequiredStandbys {
 
 impl RequiredStandbys {
     /// Returns the highest revision that may be released, given each connected standby's position.
-    pub fn stored<'a>(&self, positions: impl Iterator<Item = (&'a str, Revision)> + Clone) -> Revision {
+    pub fn stored<'a>(
+        &self,
+        positions: impl Iterator<Item = (&'a str, Revision)> + Clone,
+    ) -> Revision {
         let highest = |region: Option<&str>| {
-            let matching = positions.clone().filter(|(of, _)| region.is_none_or(|region| region == *of));
+            let matching = positions
+                .clone()
+                .filter(|(of, _)| region.is_none_or(|region| region == *of));
             matching.map(|(_, at)| at).max().unwrap_or(Revision::ZERO)
         };
         match self {
