@@ -15,6 +15,8 @@ done
 render default site --values "$repo/tests/deploy/all-values.yaml" >all.yaml
 for kubernetes in 1.35 1.36 1.37; do
     kubernetes-validate --strict --quiet --kubernetes-version $kubernetes ./*.yaml
+    # The validator only warns if it has no schema.
+    not kubernetes-validate --strict --kubernetes-version $kubernetes - < <(sed s/minReadySeconds/wrong/ site.yaml) >/dev/null
 done
 prints 'one address for each' render default site --set hub.replicas=3
 
@@ -53,5 +55,5 @@ for example in gateways hubs; do
     run $example $example --set 'etcd.endpoints={http://10.0.0.1:3379}'
     wait_ready
     client $example put greeting hello
-    client $example endpoint health --cluster
+    same "$(client $example endpoint health --cluster 2>&1 | grep -c 'is healthy')" 2
 done

@@ -111,7 +111,7 @@ config:
   gateway:
     etcd:
       listen: "{{ $any }}:2379"
-      {{- if not $hubs }}
+      {{- if not $values.sites }}
       {{- $name := print $root.Release.Name "-gateway" }}
       peers:
         {{- range until (int $values.gateway.replicas) }}
