@@ -26,7 +26,7 @@ use crate::{
 
 const STRETCHED: &str = "stretched etcd";
 const ASYNCHRONOUS: &str = "asynchronous";
-const PLACES: [&str; 2] = ["home region", "remote region"];
+const ORIGINS: [&str; 2] = ["home region", "remote region"];
 const KEYS: u64 = 1000;
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -146,7 +146,7 @@ impl Benchmark<'_> {
         self.measure(system, servers, catch_up).await
     }
 
-    /// Measures all [`cases`]. `servers` has the address and process id for each of the [`PLACES`].
+    /// Measures all [`cases`]. `servers` has the address and process id for each of the [`ORIGINS`].
     async fn measure(
         &self,
         system: &str,
@@ -155,9 +155,9 @@ impl Benchmark<'_> {
     ) -> Result<Vec<Sample>> {
         let (data, mut samples) = (Dataset::new(KEYS), Vec::new());
         data.fill(&Client::connect(servers[0].0).await?).await?;
-        for (name, operation, count, place) in cases() {
+        for (name, operation, count, origin) in cases() {
             catch_up().await?;
-            let (address, pid) = servers[place];
+            let (address, pid) = servers[origin];
             let clients = Client::connect_many(address, count.min(8)).await?;
             let mut workload = Workload::new(operation, data, &clients, count, &clients[0]).await?;
             workload.run(Schedule::Count(count as u64)).await?;
@@ -303,15 +303,15 @@ impl Benchmark<'_> {
     }
 }
 
-/// Returns each load for each index into [`PLACES`].
+/// Returns each load for each index into [`ORIGINS`].
 fn cases() -> impl Iterator<Item = (String, Operation, usize, usize)> {
     LOADS.into_iter().flat_map(|(name, operation, clients)| {
-        [0, 1].map(|place| {
+        [0, 1].map(|origin| {
             (
-                format!("{name}, {clients} in flight, {}", PLACES[place]),
+                format!("{name}, {clients} in flight, {}", ORIGINS[origin]),
                 operation,
                 clients,
-                place,
+                origin,
             )
         })
     })

@@ -1,4 +1,4 @@
-//! Connection settings of an etcd cluster: `[home]` and `[mirror.standby]`.
+//! Connection settings of an etcd cluster: `[home]`, `[mirror.standby]` and `[move.arbiter]`.
 
 use std::{path::PathBuf, time::Duration};
 

@@ -73,7 +73,7 @@ tables! {
         /// Enables automatic failover: a small etcd cluster with members in three places. Use the same
         /// cluster at every site.
         arbiter: Option<Cluster> = optional_table(Cluster::read),
-        /// The addresses of each site's hub, as `REGION = ["HOST:PORT"]`. At least two sites are required,
+        /// The addresses of each site's hubs, as `REGION = ["HOST:PORT"]`. At least two sites are required,
         /// including this one.
         sites: BTreeMap<String, Vec<HostPort>> = table(read_sites),
     }

@@ -128,7 +128,7 @@ pub(crate) fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> Parser<T
     })
 }
 
-/// Checks the name of a node or region. The error continues a sentence whose subject is the name.
+/// Checks the name of a node or region. The error quotes the name and describes the valid ones.
 pub fn check_name(text: &str) -> Result<(), String> {
     // The length is that of a DNS label.
     match text.len() <= 63 && is_word(text, ".-_") && is_word(&text[..1], "") {

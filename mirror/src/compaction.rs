@@ -68,7 +68,7 @@ struct Compactions {
     standby: i64,
     /// The home's current revision in the last sample.
     head: i64,
-    /// Kubernetes and etcd's periodic mode compact to about the head at their previous compaction.
+    /// The home's revision at its last compaction. Kubernetes and etcd's periodic mode compact to it next.
     head_at_compaction: Option<i64>,
     /// The upper limit of `head_at_compaction` if the home had compacted before the first sample.
     /// It applies from the second sample on, which gives a new mirror time to catch up.

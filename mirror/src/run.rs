@@ -61,7 +61,7 @@ pub struct Mirror {
     tasks: TaskGroup,
 }
 
-/// Stores single leases of the home through a mirror, for as long as that runs.
+/// Applies the home's lease grants and revocations to the standby while its mirror runs.
 #[derive(Clone)]
 pub(crate) struct LeaseWriter {
     tracker: StatusTracker,

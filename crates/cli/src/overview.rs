@@ -15,7 +15,7 @@ use model::Overview;
 use report::Observation;
 use situation::Situation;
 
-/// Draws all conclusions from one observation.
+/// Builds the overview from the collected reports.
 pub(crate) fn assess(observation: &Observation) -> Overview {
     let situation = Situation::new(observation);
     let histories = observation

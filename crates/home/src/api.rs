@@ -21,7 +21,7 @@ pub trait Home: Send + Sync + 'static {
         HomeStatus::default()
     }
 
-    /// Changes when the home is connected after all connections were lost. It may be another cluster then.
+    /// Counts reconnections after the loss of all connections. The cluster may have been replaced meanwhile.
     fn generation(&self) -> u64 {
         0
     }

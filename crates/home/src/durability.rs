@@ -1,4 +1,4 @@
-//! What synchronous mode needs to know about etcd's calls: their metadata, and what their responses reveal.
+//! The request metadata of synchronous mode, and the revisions and lease changes in etcd's responses.
 
 use std::{
     sync::Arc,
@@ -74,7 +74,7 @@ impl Call {
                 || matches!(CallClass::of(self), CallClass::Reads | CallClass::Leases))
     }
 
-    /// Fails if no hub has taken on the requested durability before the call reaches the cluster.
+    /// Fails if the call still requests a standby. A hub that waits for one removes that request.
     pub(crate) fn check_durability(&self) -> Result<(), CallError> {
         if self.needs_standby() {
             let text = "meridian: meridian-durability is standby, but the home has no standby site. Configure [move] and connect this gateway to its hubs, or omit the option";
@@ -133,7 +133,7 @@ impl LeaseChange {
     }
 }
 
-/// Adds [`UNGATED`] to unary calls and read indexes. Otherwise they would wait for the standby that makes them.
+/// Adds [`UNGATED`] to unary calls and read indexes. Otherwise a mirror's calls would wait for that mirror.
 pub struct MirrorHome(pub Arc<dyn Home>);
 
 #[async_trait]

@@ -1,4 +1,4 @@
-//! Keeps a hub that was replaced, but has not noticed yet, from using its site's cluster.
+//! Prevents a hub from using its site's cluster after another hub has been elected.
 //!
 //! A write is sent, and a response or log batch is returned, only once the election has confirmed the hub
 //! up to that moment. A late confirmation is enough, so a slow etcd delays calls but does not fail them.

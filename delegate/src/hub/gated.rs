@@ -56,7 +56,7 @@ impl GatedHome {
         (!self.release.allows(condition) && !call.is_ungated()).then_some(condition)
     }
 
-    /// The error of a call that has waited in vain.
+    /// Returns the error for a call that was not released in time.
     pub(super) fn not_released(&self, outcome: Outcome) -> CallError {
         let problem = match self.release.allows(Condition::LEASE) {
             true => "no standby site confirms the home's revisions",
@@ -114,7 +114,7 @@ impl GatedHome {
             Method::KvRangeStream | Method::MaintenanceSnapshot if !is_first => {
                 Some(Revision::ZERO)
             }
-            // A failover renews all leases, so only the end of one has to wait.
+            // A failover renews all leases, so only a response that reports an expired lease has to wait.
             Method::LeaseKeepAlive => {
                 let mut renewal = keepalive::renewal(&message)?;
                 renewal.header.revision = renewal.header.revision.min(self.release.released());

@@ -87,7 +87,7 @@ struct Marks {
 }
 
 impl State {
-    /// The standbys that a call waits for. One that has requested a standby never does without.
+    /// The standbys that a call waits for. With `needs_standby`, there is always at least one.
     fn required(&self, needs_standby: bool) -> &RequiredStandbys {
         match &self.policy.standbys {
             RequiredStandbys::All(regions) if needs_standby && regions.is_empty() => {
@@ -162,7 +162,7 @@ impl Release {
         });
     }
 
-    /// Records the position of the peer's site. A cluster that has this epoch's record has this log.
+    /// Records the position of the peer's site. Positions of other epochs may belong to another history.
     pub(super) fn report(&self, link: &Link, position: Position) {
         let region = &link.peer().region;
         self.update(|state| {
@@ -180,7 +180,7 @@ impl Release {
         });
     }
 
-    /// Follows the log and the clock. Never returns.
+    /// Updates the marks when the log grows, and drops outdated positions. Never returns.
     pub(super) async fn run(self: Arc<Self>) {
         let (mut ticks, mut log) = (task::ticker(CHECK_INTERVAL), self.relay.changes());
         loop {

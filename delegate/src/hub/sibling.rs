@@ -15,7 +15,7 @@ use crate::{
     serve::REQUEST_TIMEOUT,
 };
 
-/// Each sibling has one permanent request, and those of its operators.
+/// Enough for each sibling's stream of reports, and for the operator commands that it relays.
 const REQUESTS_MAX: usize = 64;
 
 /// Responds to a request from another hub of the site.

@@ -148,7 +148,8 @@ impl Driver {
         }
     }
 
-    /// Runs slower while this process is starved. Otherwise handshakes time out, and their retries add load.
+    /// The clock for dial timeouts. It runs slower while this process is starved of CPU.
+    /// Otherwise handshakes time out, and their retries add load.
     fn dial_clock(&self) -> Duration {
         self.last_tick.1 + self.last_tick.0.elapsed().min(TICK * 6 / 5)
     }

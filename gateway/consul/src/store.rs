@@ -43,7 +43,7 @@ const CUT_OFF_STALENESS: Duration = Duration::from_secs(3);
 const SETTLE_DELAY: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
-    /// What the current HTTP request has asked for. Applies to every [`Store::write`] that it makes.
+    /// The durability of the current HTTP request. Applies to every [`Store::write`] that it makes.
     pub(crate) static DURABILITY: Durability;
 }
 
@@ -125,7 +125,7 @@ impl Store {
         let cluster = self
             .engine
             .cluster()
-            .with_durability(DURABILITY.try_with(|asked| *asked).unwrap_or_default());
+            .with_durability(DURABILITY.try_with(|value| *value).unwrap_or_default());
         for attempt in 0..WRITE_ATTEMPTS_MAX {
             if attempt > 0 {
                 metrics::count(metrics::WRITE_RETRIES);

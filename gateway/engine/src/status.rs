@@ -28,7 +28,7 @@ pub struct EngineStatus {
     pub epoch: u64,
     /// The replica's revision.
     pub revision: i64,
-    /// How long ago the replica was certainly current.
+    /// Time since the replica was last known to be current.
     pub staleness_ms: Option<u64>,
     /// Whether the home's leader responds to probes.
     pub home_has_leader: bool,

@@ -22,7 +22,7 @@ use crate::{
 /// How long a call with only a certificate waits for the permissions to be confirmed.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Delay of the response to `AuthEnable`, in which the other gateways' probes detect the change.
+/// Delays the response to `AuthEnable`, so that the other gateways detect the change first.
 const ENABLE_DELAY: Duration = Duration::from_millis(750);
 
 /// Returns what the user named in a client certificate may read.

@@ -44,7 +44,7 @@ pub struct FailoverStatus {
     pub arbiter_reachable: bool,
     /// The standby that may take over automatically, as last read from the arbiter.
     pub in_sync: Option<String>,
-    /// The rest of this site's lease. `None` on a standby, and without an arbiter.
+    /// Time left on this site's lease. `None` on a standby, and without an arbiter.
     pub lease_seconds: Option<f64>,
     /// Whether this site is the home and acknowledges synchronous writes without a standby.
     pub without_standby: bool,

@@ -24,7 +24,7 @@ use crate::Standby;
 
 pub use machine::{Candidacy, ElectionRole};
 
-/// Tickets are below this number. The lease ids from it on are for election leases, the others for tokens.
+/// Tickets are below this number. Release tokens use the lease ids below it, election leases the rest.
 const TICKETS: u32 = 1 << 31;
 
 /// Added to the ticket, so that the lease never expires.

@@ -158,8 +158,8 @@ pub struct MirrorStatus {
     /// Pipelined transactions that arrived out of order and changed nothing. Normal under load.
     pub refused: u64,
     /// Revisions sent as raft proposals to the standby's peer ports.
-    #[serde(default)]
-    pub in_rows: u64,
+    #[serde(default, rename = "in_rows")]
+    pub proposals: u64,
     /// The last verification.
     pub last_verify: Option<VerifySummary>,
     /// The home's compactions.
@@ -322,7 +322,7 @@ impl StatusTracker {
     }
 
     pub(crate) fn add_proposals(&self, count: usize) {
-        self.0.lock().status.in_rows += count as u64;
+        self.0.lock().status.proposals += count as u64;
         metrics::counter!(crate::metrics::PROPOSALS).increment(count as u64);
     }
 

@@ -184,7 +184,7 @@ fn validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
 
 fn secret(key: &str, path: &Path) -> Result<Option<Finding>> {
     let is_public = fs::metadata(path)?.permissions().mode() & 0o006 != 0;
-    let message = format!("the mode of {key} gives all users access");
+    let message = format!("all users have access to the file in {key}");
     Ok(is_public.then(|| Check::Certificates.warning(message, "Run `chmod o= FILE`.")))
 }
 

@@ -128,7 +128,7 @@ fn of_home(situation: &Situation<'_>) -> Option<Finding> {
         (HomeState::Down, Some(next)) if next.standby.is_site => {
             let to = meridian_conf::check_name(next.region).map_or("REGION", |()| next.region);
             critical(
-                "Rule out a partition and try to restore the home. Otherwise check a failover.",
+                "Rule out a partition and try to restore the home. Otherwise prepare a failover.",
                 RESTORE,
             )
             .command(&format!(

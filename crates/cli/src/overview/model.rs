@@ -95,7 +95,7 @@ pub(crate) struct Region {
     pub(crate) state: String,
     /// What the loss of this region would mean for the others.
     pub(crate) if_lost: Option<String>,
-    /// That of the stalest replica.
+    /// The highest staleness among the region's replicas.
     pub(crate) staleness_ms: Option<u64>,
     /// The link to the home.
     pub(crate) link: Option<Link>,
@@ -188,7 +188,7 @@ pub(crate) enum Unit {
     BytesPerSecond,
 }
 
-/// Formats a duration, rounded up so that a bound remains one.
+/// Formats a duration, rounded up so that an upper bound stays valid.
 pub(crate) fn duration(seconds: f64) -> String {
     match seconds {
         ..1.0 => format!("{} ms", (seconds.max(0.0) * 1e3).ceil()),

@@ -41,7 +41,7 @@ pub(crate) struct ObservedNode {
     pub(super) has_hub_right: bool,
     /// The `host:port` at which a hub responded.
     pub(crate) address: Option<String>,
-    /// If not, `report` is empty or outdated.
+    /// Whether it responded to the last query. If not, `report` is empty or outdated.
     pub(super) responds: bool,
     pub(super) report: Report,
     listed_unix: u64,

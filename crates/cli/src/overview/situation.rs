@@ -38,7 +38,7 @@ pub(super) struct Situation<'a> {
     pub(super) revision: i64,
     /// The target of a switchover in progress.
     pub(super) moving_to: Option<&'a str>,
-    /// As the home reports it, or else a standby.
+    /// The home's failover status, or a standby's if the home does not respond.
     pub(super) failover: FailoverStatus,
     /// Whether writes stop while no standby stores them.
     pub(super) needs_standby: bool,

@@ -73,7 +73,7 @@ pub(super) fn page(status: &Value) -> Option<String> {
     for problem in items(&status["problems"]) {
         page.row("PROBLEM", problem.as_str().map(str::to_owned));
     }
-    let failover = &status["site"]["failover"];
+    let failover = &status["failover"];
     if let Some(automatic) = failover["automatic"].as_bool() {
         let kind = match automatic {
             true => fill_or(

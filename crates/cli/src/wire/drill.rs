@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::{COMPONENT_STOP_TIMEOUT, config::trust, site::drill_record, standby};
 
-/// More than a drill has steps.
+/// Enough to buffer all output lines of a drill.
 const LINES_MAX: usize = 16;
 
 /// Connects to the standby, and returns the options that it would be promoted with.
@@ -33,7 +33,7 @@ pub(crate) async fn prepare(conf: &Conf, tasks: &TaskGroup) -> Result<(Standby, 
     }
     let (Some(local), Some(site)) = (standby::site_cluster(conf, tasks)?, conf.roles.moving())
     else {
-        bail!("--config has no [mirror] and no [move]. Use that of a mirror or of a site's hub");
+        bail!("--config has no [mirror] or [move] section. Use the standby node's file");
     };
     let promote = drill::site_options(
         &local.cluster,

@@ -314,8 +314,7 @@ impl GatewayView {
             links.publish(link);
         }
         if let Some(mirror) = &self.mirror {
-            let incomplete_seconds = mirror.incomplete_for().map(|time| time.as_secs_f64());
-            metrics::publish_standby(status.mirror.as_ref(), incomplete_seconds);
+            metrics::publish_standby(status.mirror.as_ref(), self.incomplete_seconds());
             mirror
                 .drill_record
                 .as_deref()
@@ -386,7 +385,7 @@ impl GatewayView {
     /// Time since this node's standby was last known to have every write.
     pub(super) fn incomplete_seconds(&self) -> Option<f64> {
         match &self.mirror {
-            Some(view) => Some(view.mirror.tracker().incomplete_for()?.as_secs_f64()),
+            Some(view) => Some(view.incomplete_for()?.as_secs_f64()),
             None => self.site_status()?.incomplete_seconds,
         }
     }
@@ -454,6 +453,7 @@ impl GatewayView {
                 .and_then(MoveView::site)
                 .map(|site| site.fitness()),
             election: self.moving.as_ref().map(MoveView::election),
+            failover: self.site_status().map(|site| site.failover),
         }
     }
 }

@@ -200,7 +200,7 @@ async fn record(view: GatewayView, drill_file: Option<PathBuf>, journal_file: Op
             seconds,
         );
         if let Some(drill_file) = drill_file.clone() {
-            // A hub that had no contact with the home cannot tell when an epoch began.
+            // A hub that had no contact with the home cannot determine when an epoch began.
             let began = last_epoch
                 .is_some_and(|last| 0 < last && last < engine.epoch)
                 .then_some(engine.epoch);

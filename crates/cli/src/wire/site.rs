@@ -113,7 +113,7 @@ impl Site {
             .await
             .context("cannot start [move]")?;
         let state_dir = lock_state_dir(moving)?;
-        // The local etcd may be down for long. A former home that asks meanwhile must not lead again.
+        // Report the saved epoch even while the local etcd is down, so that a former home does not resume.
         saved.iter().for_each(|record| hub.observe_topology(record));
         let recorded = record
             .or(saved)

@@ -11,7 +11,7 @@ use meridian_gateway_consul::FrontendStatus as ConsulStatus;
 use meridian_gateway_etcd::FrontendStatus;
 use meridian_home::HomeStatus;
 use meridian_mirror::{
-    site::Fitness,
+    site::{FailoverStatus, Fitness},
     status::{MirrorStatus, State, VerifyVerdict},
 };
 use meridian_revlog::topology::{Phase, RejectedRecords};
@@ -63,6 +63,9 @@ pub(super) struct NodeStatus {
     /// Present on the hubs of a site.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) election: Option<ElectionStatus>,
+    /// Present on the elected hub of a site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) failover: Option<FailoverStatus>,
 }
 
 #[derive(Debug, Serialize)]

@@ -11,7 +11,7 @@ meridian_runtime::declare_metrics! {
     /// Calls from this node directly to an etcd cluster: the home, a standby or the arbiter.
     Counter CALLS = "meridian_home_calls_total" { method, outcome: "ok" | "not_sent" | "rejected" | "unknown" };
     /// Calls to etcd that were retried.
-    Counter RESENDS = "meridian_home_retries_total" { method };
+    Counter RETRIES = "meridian_home_retries_total" { method };
     /// Connections to etcd that became usable.
     Counter OPENED = "meridian_home_connections_opened_total";
     /// Connections to etcd that were usable and ended.
@@ -38,7 +38,7 @@ pub(super) fn call_ended<T>(method: Method, result: &Result<T, CallError>) {
 }
 
 pub(super) fn resent(method: Method) {
-    counter!(RESENDS, "method" => method.name()).increment(1);
+    counter!(RETRIES, "method" => method.name()).increment(1);
 }
 
 pub(super) fn read_index_ended<T>(result: &Result<T, CallError>, took: Duration) {

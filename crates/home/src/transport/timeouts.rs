@@ -30,7 +30,7 @@ pub(crate) const EJECTION_TIMEOUT: Duration = Duration::from_secs(6);
 /// A call that times out ejects its endpoint only if it has waited at least this long.
 pub(crate) const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// In total and per attempt, so that three members can be tried.
+/// For all attempts of a read index together. Long enough to try three members.
 pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const READ_INDEX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -7,7 +7,7 @@ use crate::{KeyRange, KeySpan, SpanEnd};
 
 /// Validates a transaction and returns the error that etcd would report first.
 ///
-/// Each nesting level uses up as much of `max_ops` as the longest of its three lists.
+/// At each nesting level, the longest of `compare`, `success` and `failure` counts against `max_ops`.
 pub fn check(txn: &Txn, max_ops: usize) -> Result<(), InvalidTxn> {
     check_ops(txn, max_ops)?;
     // These come second, so that `max_ops` limits their cost.

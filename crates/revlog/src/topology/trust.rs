@@ -85,7 +85,7 @@ pub enum Rejection {
     Replayed,
     /// Its counters are implausible.
     #[error("its epoch {0} or its turn is far beyond the last accepted one")]
-    Absurd(u64),
+    Implausible(u64),
 }
 
 impl Rejection {
@@ -96,7 +96,7 @@ impl Rejection {
             Self::Signature(_) => "signature",
             Self::Foreign(_) => "foreign",
             Self::Replayed => "replayed",
-            Self::Absurd(_) => "implausible",
+            Self::Implausible(_) => "implausible",
         }
     }
 }
@@ -196,12 +196,14 @@ impl Trust {
             return Err(Rejection::Signature(why));
         }
         match &self.state.lock().newest {
-            _ if record.epoch.max(record.turn) > EPOCH_MAX => Err(Rejection::Absurd(record.epoch)),
+            _ if record.epoch.max(record.turn) > EPOCH_MAX => {
+                Err(Rejection::Implausible(record.epoch))
+            }
             Some(newest) if record.cluster_id != newest.cluster_id => {
                 Err(Rejection::Foreign(record.cluster_id))
             }
             Some(newest) if record.epoch > newest.epoch + EPOCH_STEP_MAX => {
-                Err(Rejection::Absurd(record.epoch))
+                Err(Rejection::Implausible(record.epoch))
             }
             _ => Ok(()),
         }

@@ -326,7 +326,7 @@ async fn heartbeat(request: &Request, status: Status, output: &str) -> Result<Re
     let has_ttl = check.record.definition.ttl != 0 && check.record.origin == Origin::Agent;
     ensure!(has_ttl, "CheckID {id:?} does not have associated TTL");
     ensure!(
-        DURABILITY.try_with(|asked| *asked) != Ok(Durability::Standby),
+        DURABILITY.try_with(|value| *value) != Ok(Durability::Standby),
         BAD_REQUEST,
         "meridian: header Meridian-Durability: check results are written in the background. Omit it for this request"
     );

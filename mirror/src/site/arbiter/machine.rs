@@ -102,10 +102,10 @@ struct Standby {
     promise: Option<Instant>,
 }
 
-/// A standby that is about to be recorded as in sync. Releases already wait for it.
+/// A standby that is about to be recorded as in sync. The hub already waits for it.
 struct Candidate {
     region: String,
-    /// No later revision was released without it. Set by the next probe.
+    /// The revision that it must reach. All later ones already wait for it. Set by the next probe.
     barrier: Option<Revision>,
 }
 
@@ -279,7 +279,7 @@ impl Machine {
         standby.is_some_and(|standby| standby.lag >= self.config.standby_timeout)
     }
 
-    /// Whether all writes stop with the standby, which therefore stays in sync however long it is down.
+    /// Whether all writes stop while the standby is down. If so, it stays in sync during any outage.
     fn waits_for_standby(&self) -> bool {
         self.config.durability == Durability::Standby && !self.config.continue_without_standby
     }

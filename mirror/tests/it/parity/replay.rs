@@ -55,7 +55,7 @@ async fn check_replay(pair: Pair, before: &[Operation], after: &[Operation]) {
         // A lost response suspends proposals for a while.
         pair.chaos.reliable(true);
         let deadline = Instant::now() + TIMEOUT;
-        while second.status().in_rows == 0 {
+        while second.status().proposals == 0 {
             assert!(Instant::now() < deadline, "{:?}", second.status());
             for operation in before {
                 operation.apply(&pair.home).await;
@@ -67,7 +67,7 @@ async fn check_replay(pair: Pair, before: &[Operation], after: &[Operation]) {
     assert_identical(&pair.home, &pair.standby, at).await;
     pair.chaos.wait_for_deliveries().await;
     assert_identical(&pair.home, &pair.standby, at).await;
-    assert_eq!(second.status().in_rows > 0, pair.use_peer_port);
+    assert_eq!(second.status().proposals > 0, pair.use_peer_port);
     second.stop().await;
     pair.stop().await;
 }

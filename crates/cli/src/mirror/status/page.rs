@@ -42,8 +42,8 @@ pub(crate) fn rows(status: &MirrorStatus, now: u64) -> Vec<(&'static str, String
         ("verified", verified),
         ("compacted", compacted),
     ];
-    if status.in_rows > 0 {
-        rows.push(("peer ports", format!("{} revisions sent", status.in_rows)));
+    if status.proposals > 0 {
+        rows.push(("peer ports", format!("{} revisions sent", status.proposals)));
     }
     rows.extend(status.hold.warning.clone().map(|text| ("WARNING", text)));
     rows

@@ -24,7 +24,7 @@ meridian_runtime::declare_metrics! {
     Gauge HOME_AVAILABLE = "meridian_home_available";
     /// The newest epoch that this node has seen. It increases when the home moves.
     Gauge EPOCH = "meridian_epoch";
-    /// Time since the replica was certainly current. +Inf until it is loaded; NaN if the node forwards all reads.
+    /// Time since the replica was last known to be current. +Inf until it is loaded; NaN if the node forwards all reads.
     Gauge STALENESS = "meridian_replica_staleness_seconds";
     /// Revision of the replica.
     Gauge REVISION = "meridian_replica_revision";

@@ -39,7 +39,7 @@ meridian_runtime::declare_metrics! {
     /// On the home, 1 if the arbiter records a standby that may take over. On a standby, 1 if it is that one.
     /// NaN without an arbiter.
     Gauge IN_SYNC = "meridian_standby_in_sync";
-    /// The rest of the home's lease. At 0 it acknowledges nothing. NaN on a standby, and without an arbiter.
+    /// Time left on the home's lease. At 0 the home acknowledges nothing. NaN on a standby, and without an arbiter.
     Gauge LEASE = "meridian_home_lease_remaining_seconds";
     /// On a home in synchronous mode, 1 while writes wait for a standby and 0 while it continues without one.
     /// Otherwise NaN.

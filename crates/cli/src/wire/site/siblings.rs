@@ -1,4 +1,4 @@
-//! Exchanges reports with the site's other hubs. Who is elected does not depend on them: etcd decides that.
+//! Exchanges reports with the site's other hubs. The election itself runs through etcd.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -22,10 +22,10 @@ const UNLISTED_DELAY: Duration = Duration::from_secs(30);
 /// How long a hub that steps down waits for its writes, and for its driver. Clients wait meanwhile.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// After this long without a response from etcd, the elected hub believes another hub that claims to be elected.
+/// After this long without a response from etcd, the elected hub resigns if another hub claims to be elected.
 const REPLACED_AFTER: Duration = Duration::from_millis(1500);
 
-/// The same if another hub does not respond, and so may be elected. Longer than a leader election in etcd.
+/// Like [`REPLACED_AFTER`], if another hub does not respond. Longer than a leader election in etcd.
 const ISOLATED_AFTER: Duration = Duration::from_secs(5);
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,7 +94,7 @@ impl Supervisor {
                 biased;
                 () = stop.cancelled() => break,
                 () = cut_off => {
-                    tracing::warn!("this hub cannot confirm its election, and leaves the site to its other hubs");
+                    tracing::warn!("hub resigning: it cannot confirm its election in the site's etcd");
                     self.resign().await;
                     continue;
                 }
@@ -221,8 +221,10 @@ impl Supervisor {
     }
 }
 
-/// A hub that cannot reach etcd never reads that it was replaced, and would keep all nodes from its successor.
-/// If etcd is down for all hubs, it stays, so that it still serves snapshots and maintenance calls.
+/// Completes when this hub cannot reach etcd and another hub may have replaced it.
+///
+/// The hub must then resign, so that its nodes connect to the successor. If etcd is down for all hubs,
+/// it keeps its role and still serves snapshots and maintenance calls.
 async fn wait_until_cut_off(siblings: Arc<Siblings>, last_read: Option<Instant>) {
     let Some(last_read) = last_read else {
         return std::future::pending().await;
