@@ -128,7 +128,7 @@ impl Clients {
     /// Stops the clients and returns the violations. The sites must have settled.
     pub(super) async fn check(
         self,
-        sites: &Deployment,
+        sites: &mut Deployment,
         home: usize,
         counts: &mut Counts,
     ) -> Result<Vec<String>> {
@@ -171,6 +171,8 @@ impl Clients {
         let until = sites
             .write(home, &format!("{}mark", self.prefix), "end")
             .await?;
+        // A stall of the test machine can cause another failover.
+        let home = sites.settle().await?.home;
         let stored = keyspace(sites, home, until).await?;
         let is_lost = |(key, revision): &&Insert| {
             let found = stored.iter().find(|kv| kv.key == *key);
