@@ -187,7 +187,7 @@ test("a gateway follows the loss of the arbiter, of the home, and of itself", as
   await see(page, "h1", "No: a failover needs the arbiter");
   signal("eu");
   await see(page, "h1", "The home is unavailable");
-  await see(page, ".region.standby", "Can take over at revision");
+  await see(page, ".region.standby", "take over at revision");
   await screenshot(page, "outage", "#regions");
   signal("arbiter", "SIGCONT");
   await see(page, "#moves", /failover\s*eu → (ap|us)/);

@@ -88,7 +88,10 @@ function findingItem({ level, text, nodes, command: line, run_on, help }) {
 }
 
 function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, nodes }) {
-  const count = (all) => (all.length ? `${all.filter((node) => node.responds).length} of ${all.length} up` : null);
+  const count = (all) => {
+    if (all.some((node) => node.level === "unknown")) return "unknown";
+    return all.length ? `${all.filter((node) => node.responds).length} of ${all.length} up` : null;
+  };
   return h(`article.card.region.${role}.${level}`, { "aria-label": `Region ${name}` },
     h("div.row", h("h3", name), h("span.badge", role), standby?.in_sync && h("span.badge", "in sync"),
       standby && h("div.buttons",
@@ -247,6 +250,7 @@ $("login-form").onsubmit = async (event) => {
 
 // Operations
 
+const STEP_LEVELS = new Map([["warning", "warning"], ["rolled back", "warning"], ["not checked", "notice"]]);
 let isRunning = false;
 
 function showOutcome(level, text) {
@@ -306,7 +310,7 @@ async function run(path) {
   try {
     for await (last of jsonLines(await request(path, { method: "POST" }))) {
       if (last.line !== "step") continue;
-      const level = last.text.startsWith("warning") || last.step === "undo" ? "warning" : "ok";
+      const level = STEP_LEVELS.get(last.text.split(":")[0]) ?? "ok";
       $("steps").append(h("li", h(`span.status.${level}`, prose(last.text)), h("small.muted", amount(last.elapsed_ms))));
       $("outcome").scrollIntoView({ block: "nearest" });
     }
@@ -338,7 +342,7 @@ const ACTIONS = {
   },
   async switchover(region) {
     const opened = openOperation(`Switch over from ${overview.home} to ${region}`,
-      `Writes pause briefly in all regions, and none is lost. ${overview.home} becomes a standby.`,
+      `Writes pause briefly in all regions, and none is lost. Region ${overview.home} becomes a standby.`,
       overview.home_hub, `meridian move switchover --to ${region}`);
     if ((await opened) && (await run(`${switchoverPath(region)}&dry_run`))) offer(`Switch over to ${region}`, switchoverPath(region), region);
   },
