@@ -299,6 +299,14 @@ impl Deployment {
     /// Fills the file system of a site's etcd and hubs, until [`Self::repair`].
     pub fn fill_disk(&self, region: usize) -> Result<()> {
         ensure!(self.is_isolated, "the site has no file system of its own");
+        // On tmpfs, a restarted etcd allocates the unused part of its database by mapping it. A disk would not.
+        let (etcd, database) = (
+            &self.servers[&(region, Part::Etcd)],
+            self.clusters[region].data_dir.join("member/snap/db"),
+        );
+        etcd.freeze()?;
+        stdout_of(Command::new("fallocate").arg("--dig-holes").arg(database))?;
+        etcd.signal(Signal::CONT)?;
         let stats = rustix::fs::statvfs(self.disk(region))?;
         let used = (stats.f_blocks - stats.f_bfree) * stats.f_frsize;
         self.mount(region, &format!("remount,size={}", used + (1 << 20)))?;
@@ -544,7 +552,11 @@ pub struct Roles {
 
 /// Whether a site has revisions that the home lacks: from before a failover, or because a lease expired there.
 pub fn has_diverged(status: &Value) -> bool {
-    !status["parted"].is_null() || status["mirror"]["state"] == "diverged"
+    !status["parted"].is_null()
+        || matches!(
+            status["mirror"]["state"].as_str(),
+            Some("diverged" | "needs-bootstrap")
+        )
 }
 
 /// Like [`eventually`], with fewer attempts.

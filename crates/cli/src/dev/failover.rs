@@ -219,7 +219,10 @@ async fn kill_home(
     let returned = |status: &Value| {
         is_following(status)
             || !status["parted"].is_null()
-            || status["mirror"]["state"] == "diverged"
+            || matches!(
+                status["mirror"]["state"].as_str(),
+                Some("diverged" | "needs-bootstrap")
+            )
     };
     if !is_following(&demo.sites[home].wait_until("it returns", returned).await?) {
         step(format!(
