@@ -219,7 +219,11 @@ impl Run {
             self.switch_over().await?;
         }
         let violations = clients
-            .check(&mut self.sites, self.roles.home, &mut self.summary.operations)
+            .check(
+                &mut self.sites,
+                self.roles.home,
+                &mut self.summary.operations,
+            )
             .await?;
         violations
             .iter()

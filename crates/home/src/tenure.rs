@@ -78,6 +78,7 @@ impl Tenure {
 }
 
 /// The validity of the tenure in which a call started.
+#[derive(Clone)]
 struct Validity(Option<watch::Receiver<Instant>>);
 
 impl Validity {
@@ -177,7 +178,25 @@ impl<H: Home + ?Sized> Home for GuardedHome<H> {
     }
 
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
-        self.home.stream(call).await
+        let (is_watch, validity) = (
+            call.method.service() == Service::Watch,
+            self.tenure.validity(),
+        );
+        let mut replies = self.home.stream(call).await?;
+        if is_watch {
+            let confirm = move |message| {
+                let mut validity = validity.clone();
+                async move {
+                    validity
+                        .confirm()
+                        .await
+                        .then_some(message)
+                        .ok_or_else(CallError::connection_lost)
+                }
+            };
+            replies.messages = replies.messages.and_then(confirm).boxed();
+        }
+        Ok(replies)
     }
 
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
@@ -256,7 +275,11 @@ mod tests {
         }
 
         async fn stream(&self, _: StreamCall) -> Result<Replies, CallError> {
-            Err(CallError::no_connection())
+            let messages = futures_util::stream::repeat_with(|| Ok(Bytes::new())).boxed();
+            Ok(Replies {
+                metadata: Default::default(),
+                messages,
+            })
         }
 
         async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
@@ -266,6 +289,22 @@ mod tests {
         async fn auth_enabled(&self) -> Result<bool, CallError> {
             Ok(false)
         }
+    }
+
+    #[tokio::test]
+    async fn a_forwarded_watch_fails_when_the_tenure_ends() {
+        let tenure = Tenure::default();
+        tenure.extend(Instant::now() + Duration::from_secs(600));
+        let guarded = tenure.guard(Arc::new(SlowHome(Semaphore::new(0))));
+        let call = StreamCall {
+            method: Method::Watch,
+            metadata: Default::default(),
+            requests: futures_util::stream::empty().boxed(),
+        };
+        let mut events = guarded.stream(call).await.unwrap().messages;
+        assert!(events.try_next().await.is_ok());
+        tenure.end();
+        assert!(events.try_next().await.is_err());
     }
 
     #[tokio::test]

@@ -34,7 +34,13 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         "--prefix",
         "tests/browser",
     ]))?;
-    process::run(&mut workspace.cargo(["build", "--release", "--locked", "--package", "meridian-cli"]))?;
+    process::run(&mut workspace.cargo([
+        "build",
+        "--release",
+        "--locked",
+        "--package",
+        "meridian-cli",
+    ]))?;
     process::run(
         node.env("MERIDIAN", workspace.binary("release", "meridian"))
             .args(["--test-reporter=spec", "tests/browser/page.test.mjs"]),

@@ -60,9 +60,13 @@ fn region(situation: &Situation<'_>, name: &str) -> Region {
         (_, HomeState::Down) if is_home => (Level::Critical, "Unavailable".to_owned()),
         (Some(standby), _) => match &standby.obstacle {
             Some(obstacle) => (Level::Critical, format!("Cannot take over: {obstacle}")),
-            None if situation.failover.automatic && !situation.failover.arbiter_reachable => {
-                (Level::Warning, format!("Needs the arbiter to take over at revision {}", standby.revision))
-            }
+            None if situation.failover.automatic && !situation.failover.arbiter_reachable => (
+                Level::Warning,
+                format!(
+                    "Needs the arbiter to take over at revision {}",
+                    standby.revision
+                ),
+            ),
             None if !is_up => (
                 Level::Ok,
                 format!("Can take over at revision {}", standby.revision),
