@@ -322,7 +322,11 @@ impl GatewayView {
         }
         if let Some(moving) = &self.moving {
             let site = moving.site().map(|site| site.status());
-            metrics::publish_site(site.as_ref(), moving.election().hubs.len());
+            metrics::publish_site(
+                site.as_ref(),
+                moving.is_elected(),
+                moving.election().hubs.len(),
+            );
             metrics::publish_standby(
                 status.mirror.as_ref(),
                 site.and_then(|site| site.incomplete_seconds),

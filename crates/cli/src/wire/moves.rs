@@ -61,6 +61,11 @@ impl MoveView {
         self.site.driver()
     }
 
+    /// Whether this hub's election is valid now. Its driver keeps running while etcd is down.
+    pub(super) fn is_elected(&self) -> bool {
+        meridian_mirror::site::SiteHub::is_elected(&*self.site)
+    }
+
     pub(super) fn election(&self) -> ElectionStatus {
         self.site.siblings.status()
     }

@@ -85,8 +85,8 @@ meridian_runtime::declare_metrics! {
     Gauge DRILL_TAKEOVER = "meridian_drill_takeover_seconds";
 }
 
-/// `site` is `None` on a hub that is not elected.
-pub(in crate::wire) fn publish_site(site: Option<&SiteStatus>, hubs: usize) {
+/// `site` is `None` on a waiting hub.
+pub(in crate::wire) fn publish_site(site: Option<&SiteStatus>, is_elected: bool, hubs: usize) {
     let flag = |flag: Option<bool>| flag.map_or(f64::NAN, f64::from);
     let home = site.filter(|site| matches!(site.stage, Stage::Leading | Stage::Draining));
     let automatic = site.filter(|site| site.failover.automatic);
@@ -99,7 +99,7 @@ pub(in crate::wire) fn publish_site(site: Option<&SiteStatus>, hubs: usize) {
     };
     set(&[
         (IS_HOME, home.is_some().into()),
-        (ELECTED, site.is_some().into()),
+        (ELECTED, is_elected.into()),
         (HUBS, hubs as f64),
         (DIVERGED, flag(site.map(|site| site.divergence.is_some()))),
         (
