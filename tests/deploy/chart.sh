@@ -22,7 +22,8 @@ prints 'one address for each' render default site --set hub.replicas=3
 
 unpack_image "$arch"
 meridian pki init --dir ca >/dev/null
-ip link add pods up type bridge
+# Without a fixed address, a bridge changes it when ports are added.
+ip link add pods up address 02:00:00:00:00:01 type bridge
 ip address add 10.0.0.1/16 dev pods
 ip address add 10.0.0.2/16 dev pods
 printf '10.0.0.1 etcd.us.example.org\n10.0.0.2 etcd.eu.example.org\n127.0.0.1 localhost\n' >hosts
