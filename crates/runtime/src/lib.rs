@@ -5,6 +5,7 @@ pub mod accept;
 pub mod admin;
 mod backoff;
 pub mod browser;
+mod file;
 mod level;
 pub mod limits;
 mod tasks;
@@ -13,5 +14,6 @@ pub mod tls;
 pub mod trace;
 
 pub use backoff::Backoff;
+pub use file::replace_file;
 pub use level::{Level, NotReached};
 pub use tasks::{Failure, FailureKind, StopReport, TaskGroup};

@@ -1,10 +1,10 @@
 //! Four-letter words, and their JSON form at `/commands/NAME`.
 
-use std::{collections::BTreeMap, fs, time::SystemTime};
+use std::{collections::BTreeMap, time::SystemTime};
 
 use bytes::Bytes;
 use http::{Response, StatusCode, header, request::Parts};
-use meridian_runtime::browser::Verdict;
+use meridian_runtime::{browser::Verdict, telemetry::file_descriptors};
 use serde_json::{Value, json};
 
 use crate::{
@@ -251,20 +251,6 @@ fn dump(frontend: &Frontend) -> Report {
             .map(|(id, paths)| format!("{id:#x}:\n\t{}\n", paths.join("\n\t"))),
     );
     (text, json!({ "session_id_to_ephemeral_paths": sessions }))
-}
-
-/// Returns the number of open files and its limit, on Linux.
-fn file_descriptors() -> Option<(usize, u64)> {
-    let limits = fs::read_to_string("/proc/self/limits").ok()?;
-    let max = limits
-        .split_once("Max open files")?
-        .1
-        .split_whitespace()
-        .next()?;
-    Some((
-        fs::read_dir("/proc/self/fd").ok()?.count(),
-        max.parse().ok()?,
-    ))
 }
 
 pub(crate) fn monitor(frontend: &Frontend) -> Value {

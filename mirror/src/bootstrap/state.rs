@@ -6,11 +6,12 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File, TryLockError},
-    io::{self, Write},
+    io,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
+use meridian_runtime::replace_file;
 use serde::{Deserialize, Serialize};
 
 use super::error::{BootstrapError, Result, io_error};
@@ -159,13 +160,7 @@ impl Files {
     }
 
     pub(super) fn save(&self, state: &State) -> Result<()> {
-        let temporary = with_suffix(&self.state, ".new");
-        let write = || {
-            let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec_pretty(state)?)?;
-            file.sync_data()?;
-            fs::rename(&temporary, &self.state)
-        };
+        let write = || replace_file(&self.state, &serde_json::to_vec_pretty(state)?);
         write().map_err(io_error(&self.state))
     }
 

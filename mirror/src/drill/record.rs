@@ -1,11 +1,12 @@
 //! The result of the last successful drill.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, BufReader, Read},
     path::Path,
 };
 
+use meridian_runtime::replace_file;
 use serde::{Deserialize, Serialize};
 
 const BYTES_MAX: u64 = 64 << 10;
@@ -46,9 +47,7 @@ impl Record {
 
     /// Replaces the file at `path` atomically.
     pub fn save(&self, path: &Path) -> io::Result<()> {
-        let new = path.with_extension("new");
-        fs::write(&new, crate::versioned::encode(self)?)?;
-        fs::rename(&new, path)
+        replace_file(path, &crate::versioned::encode(self)?)
     }
 
     /// Reads the file at `path`, if it exists.

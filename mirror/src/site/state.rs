@@ -5,19 +5,18 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{self, Write as _},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use meridian_keyspace::LeaseId;
 use meridian_revlog::topology::{EPOCH_MAX, Phase, Topology, Trust};
+use meridian_runtime::replace_file;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub(super) const FILE: &str = "site.json";
-const NEW: &str = "site.json.new";
 const BACKUP: &str = "site.json.bak";
 const VERSION: u32 = 1;
 
@@ -195,14 +194,7 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Contents, StateError> {
 }
 
 fn write(dir: &Path, contents: &Contents) -> io::Result<()> {
-    let bytes = serde_json::to_vec(contents)?;
-    let new = dir.join(NEW);
-    let mut file = File::create(&new)?;
-    file.write_all(&bytes)?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(&new, dir.join(FILE))?;
-    File::open(dir)?.sync_all()
+    replace_file(&dir.join(FILE), &serde_json::to_vec(contents)?)
 }
 
 #[cfg(test)]
@@ -236,11 +228,11 @@ mod tests {
         assert_eq!((again.get().epoch, again.unheld()), (4, unheld));
         assert_eq!(again.get().record, Some(record(4)));
         // An interrupted write is ignored.
-        fs::write(dir.path().join("deep/er").join(NEW), b"{").unwrap();
+        fs::write(dir.path().join("deep/er/site.json.new"), b"{").unwrap();
         let again = StateFile::open(&dir.path().join("deep/er")).unwrap();
         assert_eq!(again.get().epoch, 4);
         again.save_record(record(5)).await.unwrap();
-        assert!(!dir.path().join("deep/er").join(NEW).exists());
+        assert!(!dir.path().join("deep/er/site.json.new").exists());
     }
 
     /// That release rejects unknown fields, so a new one would prevent a rollback.

@@ -3,9 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
+use meridian_runtime::replace_file;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::fs;
+use tokio::task::spawn_blocking;
 
 use crate::status::{Mode, StatusTracker, VerifySummary};
 
@@ -60,12 +61,8 @@ impl LastVerification {
             verification: last.clone(),
         };
         let bytes = crate::versioned::encode(&saved).expect("serializing plain data cannot fail");
-        let new = self.path.with_extension("new");
-        let written = async {
-            fs::write(&new, bytes).await?;
-            fs::rename(&new, &self.path).await
-        };
-        if let Err(error) = written.await {
+        let path = self.path.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || replace_file(&path, &bytes)).await {
             tracing::warn!(path = %self.path.display(), %error, "cannot save the verification result");
         }
         *self.on_disk.lock() = last;

@@ -15,7 +15,7 @@ use meridian_mirror::{
     site::MoveStatus,
     status::{State, unix_now},
 };
-use meridian_runtime::{TaskGroup, admin::PageRoutes};
+use meridian_runtime::{TaskGroup, admin::PageRoutes, replace_file};
 use tokio::sync::Mutex;
 
 use super::{GatewayView, drill, site::drill_record};
@@ -282,7 +282,5 @@ fn update_journal(
 }
 
 fn save(file: &Path, journal: &Journal) -> std::io::Result<()> {
-    let new = file.with_extension("new");
-    fs::write(&new, serde_json::to_vec(journal)?)?;
-    fs::rename(new, file)
+    replace_file(file, &serde_json::to_vec(journal)?)
 }

@@ -22,16 +22,13 @@ crate::declare_metrics! {
 
 /// Returns the metrics as Prometheus text. They have no labels, as `etcdctl check datascale` expects.
 pub(super) fn render(started: SystemTime) -> String {
+    let (open_files, max_files) = file_descriptors().unzip();
     // In the order of the declarations.
     let values: [Option<f64>; METRICS.len()] = [
         proc_bytes("/proc/self/status", "VmRSS:").map(|bytes| bytes as f64),
         cpu_seconds(),
-        fs::read_dir("/proc/self/fd")
-            .ok()
-            .map(|files| files.count() as f64),
-        getrlimit(Resource::Nofile)
-            .current
-            .map(|limit| limit as f64),
+        open_files.map(|count| count as f64),
+        max_files.map(|limit| limit as f64),
         started
             .duration_since(SystemTime::UNIX_EPOCH)
             .ok()
@@ -48,6 +45,12 @@ pub(super) fn render(started: SystemTime) -> String {
             )
         })
         .collect()
+}
+
+/// Returns the number of open file descriptors and its limit, on Linux.
+pub fn file_descriptors() -> Option<(usize, u64)> {
+    let open = fs::read_dir("/proc/self/fd").ok()?.count();
+    Some((open, getrlimit(Resource::Nofile).current?))
 }
 
 /// Reads a size from a `/proc` file with lines such as `VmRSS: 1024 kB`.
