@@ -322,7 +322,14 @@ impl Hub {
     /// Returns the state of the links and the log.
     pub fn status(&self) -> LinkStatus {
         let regions = self.server.registry.lock().regions();
+        let mut bypassing = self.local.server.bypassing.lock().clone();
+        for status in &regions {
+            bypassing.retain(|node| {
+                node.region != status.region || Some(&node.name) != status.delegate.as_ref()
+            });
+        }
         LinkStatus {
+            direct_members: bypassing.len() as u64,
             role: LinkRole::Hub,
             source: "home".to_owned(),
             regions: Some(regions),

@@ -189,7 +189,6 @@ impl LocalNode {
             compression_ratio: (log.coded_bytes > 0)
                 .then(|| log.raw_bytes as f64 / log.coded_bytes as f64),
             subscribers: self.server.subscribers.load(Ordering::Relaxed),
-            direct_members: self.server.bypassing.load(Ordering::Relaxed),
             window_bytes: log.bytes as u64,
             window_first: log.first.map(Revision::get),
             peers: self.tracker.peers(),

@@ -14,12 +14,13 @@ use std::{
 
 use meridian_keyspace::Revision;
 use meridian_revlog::Log;
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     time::timeout,
 };
 
-use crate::{machine::Term, relay::Relay, replica::ReplicaSlot};
+use crate::{machine::Term, name::NodeName, relay::Relay, replica::ReplicaSlot};
 
 /// Time for this node to catch up with a subscriber that is slightly ahead of it.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
@@ -58,8 +59,8 @@ pub(crate) struct LogServer {
     pub(crate) replica: Arc<ReplicaSlot>,
     pub(crate) gate: watch::Sender<Gate>,
     pub(crate) subscribers: AtomicU64,
-    /// Subscribers that bypass their delegate.
-    pub(crate) bypassing: AtomicU64,
+    /// Subscribers that bypassed their delegate. One of them may have become the delegate since.
+    pub(crate) bypassing: Mutex<Vec<NodeName>>,
     /// etcd's own history. Only a hub has it.
     home: Option<Arc<dyn Log>>,
     snapshots: Semaphore,
@@ -72,7 +73,7 @@ impl LogServer {
             replica: Arc::default(),
             gate: watch::Sender::new(home.as_ref().map_or(Gate::Closed, |_| Gate::Open)),
             subscribers: AtomicU64::new(0),
-            bypassing: AtomicU64::new(0),
+            bypassing: Mutex::default(),
             home,
             snapshots: Semaphore::new(SNAPSHOTS_MAX),
         }

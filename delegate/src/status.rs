@@ -63,8 +63,8 @@ pub struct LinkStatus {
     pub window_first: Option<i64>,
     pub snapshot: Option<SnapshotProgress>,
     pub peers: Vec<PeerStatus>,
-    /// A hub's role: `leading`, `holding`, `standing_by`, `outranked`, `waiting` (not elected) or `unknown`.
-    #[serde(skip_serializing_if = "Option::is_none", rename = "posture")]
+    /// A hub's role: `leading`, `paused`, `standby`, `superseded`, `waiting` (not elected) or `unknown`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub hub_role: Option<&'static str>,
     /// The nodes that are connected to a hub.
     #[serde(skip_serializing_if = "Option::is_none")]

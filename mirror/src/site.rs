@@ -109,7 +109,6 @@ pub struct SiteStatus {
     /// The mirror, if one is running.
     pub mirror: Option<MirrorStatus>,
     /// Set if the cluster has diverged and must be rebuilt.
-    #[serde(rename = "parted")]
     pub divergence: Option<Divergence>,
     /// The current or last move of this process.
     pub moving: Option<MoveStatus>,

@@ -135,7 +135,7 @@ async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
     expect::same("voters", field("voters"), Some(4))?;
     expect::same("quorum", field("quorum"), Some(3))?;
     expect::same("lacking", field("standby_lacks"), Some(3))?;
-    ensure!(report["asked"][2]["answer"]["Err"].is_string(), "{report}");
+    ensure!(report["probes"][2]["answer"]["Err"].is_string(), "{report}");
     let last: Vec<String> = (KEYS - 3..KEYS).map(|n| format!("k{n:02}")).collect();
     ensure!(
         report["changed"]["Ok"]["keys"] == Value::from(last),

@@ -188,7 +188,20 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
         },
     )
     .await?;
-    check_history(&sites, "us", from, watchers, &reports).await
+    check_history(&sites, "us", from, watchers, &reports).await?;
+
+    // Both hubs report the problems of their site.
+    sites
+        .site("eu")
+        .cluster
+        .connect(0)?
+        .write("direct", "x")
+        .await?;
+    sites.mark("us").await?;
+    for hub in sites.site("eu").machines() {
+        wait_for_status(hub, "mirror DIVERGED").await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -52,7 +52,7 @@ async fn cluster_and_epoch(client: &Client, serializable: bool) -> Result<(u64, 
 
 async fn hub_role(regions: &Regions) -> Result<Option<String>> {
     let link = regions.hubs[0].machine.link().await?;
-    let hub_role = link.at("posture").and_then(Value::as_str);
+    let hub_role = link.at("hub_role").and_then(Value::as_str);
     Ok(hub_role.map(str::to_owned))
 }
 
@@ -122,7 +122,7 @@ async fn hub_serves_until_a_record_names_another_home() -> Result<()> {
         .await?;
     eventually(TIMEOUT, "the hub becomes a standby", || async {
         let role = hub_role(&regions).await?;
-        ensure!(role.as_deref() == Some("standing_by"), "{role:?}");
+        ensure!(role.as_deref() == Some("standby"), "{role:?}");
         anyhow::Ok(())
     })
     .await?;

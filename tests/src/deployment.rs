@@ -552,7 +552,7 @@ pub struct Roles {
 
 /// Whether a site has revisions that the home lacks: from before a failover, or because a lease expired there.
 pub fn has_diverged(status: &Value) -> bool {
-    !status["parted"].is_null()
+    !status["divergence"].is_null()
         || matches!(
             status["mirror"]["state"].as_str(),
             Some("diverged" | "needs-bootstrap")

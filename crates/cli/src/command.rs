@@ -41,7 +41,21 @@ pub(crate) fn is_json() -> bool {
     FORMAT.get() == Some(&Format::Json)
 }
 
-/// Prints text that is already in the selected format. Unlike `println!`, it does not panic on a closed pipe.
+/// Replaces the characters that control a terminal or the direction of writing, including line breaks.
+pub(crate) fn printable_line(text: &str) -> String {
+    let is_unsafe = |c: char| {
+        c.is_control()
+            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    };
+    text.replace(is_unsafe, " ")
+}
+
+/// Like [`printable_line`], but keeps line breaks. Any output can contain text from clients or other nodes.
+pub(crate) fn printable_lines(text: &str) -> String {
+    Vec::from_iter(text.split('\n').map(printable_line)).join("\n")
+}
+
+/// Prints JSON, or text that is already printable. Unlike `println!`, it does not panic on a closed pipe.
 pub(crate) fn show_formatted(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
@@ -49,7 +63,7 @@ pub(crate) fn show_formatted(text: &str) {
 /// Prints a result: `text`, or `value` as one line of JSON.
 pub(crate) fn report(text: &str, value: impl Serialize) {
     match is_json().then(|| serde_json::to_string(&value)) {
-        None => show_formatted(text),
+        None => show_formatted(&printable_lines(text)),
         Some(Ok(json)) => show_formatted(&json),
         Some(Err(error)) => show_error(&format!("cannot format the result as JSON: {error}")),
     }
@@ -62,6 +76,7 @@ pub(crate) fn show(text: &str) {
 
 /// Prints progress or advice. With JSON output it goes to stderr, so that stdout has only results.
 pub(crate) fn show_note(text: &str) {
+    let text = &printable_lines(text);
     match is_json() {
         true => drop(writeln!(std::io::stderr(), "{text}")),
         false => show_formatted(text),
@@ -69,11 +84,11 @@ pub(crate) fn show_note(text: &str) {
 }
 
 pub(crate) fn show_warning(text: &str) {
-    let _ = writeln!(std::io::stderr(), "warning: {text}");
+    let _ = writeln!(std::io::stderr(), "warning: {}", printable_lines(text));
 }
 
 pub(crate) fn show_error(text: &str) {
-    let _ = writeln!(std::io::stderr(), "error: {text}");
+    let _ = writeln!(std::io::stderr(), "error: {}", printable_lines(text));
 }
 
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {

@@ -14,13 +14,16 @@ use meridian_runtime::TaskGroup;
 use serde_json::{Value, json};
 
 use crate::{
-    command::{Exit, report},
-    status::fetch::{self, AdminClient},
+    command::{Exit, printable_line, report},
+    status::{
+        fetch::{self, AdminClient},
+        render::items,
+    },
     wire,
 };
 use finding::{Check, Finding, Level};
 use host::unix_ms;
-use peers::{Peers, items, text};
+use peers::{Peers, text};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -218,10 +221,10 @@ fn render(findings: &[Finding], verbose: bool) -> String {
             );
         }
     }
-    // Text from other nodes must not control the terminal.
+    // Text from other nodes must not add lines.
     lines
         .iter()
-        .map(|line| line.replace(char::is_control, " ") + "\n")
+        .map(|line| printable_line(line) + "\n")
         .collect()
 }
 

@@ -232,14 +232,19 @@ async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Ex
         Ok(())
     };
     let listed = request(&admin, &Query::LostTail, count).await;
-    let text = match &listed {
-        Ok(_) if revisions == 0 => "nothing would be discarded: the home has every write".into(),
-        Ok(_) => format!(
-            "{revisions} revisions would be discarded. Save them with `meridian move lost-tail --export FILE`"
+    let (outcome, advice) = match options.discard && !options.bootstrap.dry_run {
+        true => ("will be discarded", ""),
+        false => (
+            "would be discarded",
+            ". Save them with `meridian move lost-tail --export FILE`",
         ),
+    };
+    let text = match &listed {
+        Ok(_) if revisions == 0 => format!("nothing {outcome}: the home has every write"),
+        Ok(_) => format!("{revisions} revisions {outcome}{advice}"),
         Err(error) if revisions == 0 => format!("cannot count the revisions to discard: {error:#}"),
         Err(error) => format!(
-            "at least {revisions} revisions would be discarded, and the rest is not known: {error:#}"
+            "at least {revisions} revisions {outcome}, and the rest is not known: {error:#}"
         ),
     };
     report(

@@ -2,12 +2,15 @@
 
 pub(crate) mod all;
 pub(crate) mod fetch;
-mod render;
+pub(crate) mod render;
 
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::command::{Exit, is_json, show_formatted};
+use crate::{
+    command::{Exit, is_json, show, show_formatted},
+    overview::report::parse,
+};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -35,13 +38,11 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
         show_formatted(document.trim_end());
         return Ok(Exit::Success);
     }
-    let status = serde_json::from_str(&document).unwrap_or_default();
+    let status = parse(&document).unwrap_or_default();
     let text = match options.all {
         true => render::table(&status),
         false => render::page(&status),
     };
-    show_formatted(
-        &text.with_context(|| format!("{} is not a Meridian admin port", options.admin))?,
-    );
+    show(&text.with_context(|| format!("{} is not a Meridian admin port", options.admin))?);
     Ok(Exit::Success)
 }

@@ -7,7 +7,7 @@ use clap::Args;
 use console::{Alignment, Style, Term, measure_text_width, pad_str, style, truncate_str};
 
 use crate::{
-    command::{Exit, Signals, is_json, report},
+    command::{Exit, Signals, is_json, show_formatted},
     overview::{
         model::{Chart, Level, Overview, Unit, ago, duration},
         report::{parse, printable},
@@ -42,10 +42,10 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
     let mut overview = load(admin).await;
     if options.once || is_json() || !terminal.is_term() {
         let overview = overview?;
-        report(
-            &render(&overview, terminal.size().1.into()).join("\n"),
-            &overview,
-        );
+        show_formatted(&match is_json() {
+            true => serde_json::to_string(&overview)?,
+            false => render(&overview, terminal.size().1.into()).join("\n"),
+        });
         return Ok(Exit::Success);
     }
     let mut signals = Signals::listen()?;

@@ -3,7 +3,7 @@
 
 use std::{
     fs,
-    io::{BufRead, BufReader, Read},
+    io::{BufRead, BufReader, Read, Write},
     net::TcpListener,
     path::Path,
     process::{Child, ChildStdout, Command, Output, Stdio},
@@ -171,6 +171,45 @@ fn status_of_an_unreachable_node_exits_with_1() {
         1,
         &["cannot query http://127.0.0.1:1; is the node running"],
     );
+}
+
+#[test]
+fn text_from_other_nodes_cannot_control_the_terminal() {
+    let hostile = "\x1b[2J\r\u{9b}\u{202e}marker";
+    let status = serde_json::json!({
+        "node": hostile, "version": "1", "uptime_seconds": 0,
+        "nodes": [{"region": "eu", "node": "a", "missing": hostile}],
+    })
+    .to_string();
+    for (command, code, body) in [
+        ("status", 200, &*status),
+        ("status --all", 200, &status),
+        ("top", 500, hostile),
+        ("mirror status", 500, hostile),
+        ("move lost-tail", 400, hostile),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let admin = format!("--admin=http://{}", listener.local_addr().unwrap());
+        let response = format!(
+            "HTTP/1.1 {code} X\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream)
+                .lines()
+                .map(Result::unwrap)
+                .find(String::is_empty);
+            stream.write_all(response.as_bytes()).unwrap();
+        });
+        let output = meridian()
+            .args(command.split(' '))
+            .arg(admin)
+            .output()
+            .unwrap();
+        let shown = text(&[output.stdout, output.stderr].concat());
+        assert!(shown.contains(" [2J   marker"), "{command}: {shown:?}");
+    }
 }
 
 #[test]

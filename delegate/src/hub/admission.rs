@@ -264,10 +264,10 @@ impl Admission {
         Some(match state.mode {
             _ if state.is_unelected => "waiting",
             Mode::Leading if state.newest_epoch == Epoch::ZERO => return None,
-            _ if state.is_superseded() => "outranked",
+            _ if state.is_superseded() => "superseded",
             Mode::Leading if state.pauses == 0 => "leading",
-            Mode::Leading | Mode::Paused | Mode::HandedOver => "holding",
-            Mode::Standby => "standing_by",
+            Mode::Leading | Mode::Paused | Mode::HandedOver => "paused",
+            Mode::Standby => "standby",
             Mode::Unknown => "unknown",
         })
     }

@@ -19,6 +19,7 @@ use crate::{
         wire::{GatedChunk, LogReply, RejectReason, Rejection, Subscribe, Subscribed},
     },
     metrics,
+    name::NodeName,
     relay::{ClusterId, CursorError, Generation, ReadCursor},
 };
 
@@ -79,7 +80,7 @@ pub(crate) async fn serve_log(
             return Err(SubscriptionError::Rejected(reason));
         }
     };
-    let mut subscriber = Subscriber::new(server, &request, generation, distance);
+    let mut subscriber = Subscriber::new(server, &peer.name, &request, generation, distance);
     subscriber.site = (request.accepts_unreleased && peer.is_hub).then_some(&peer.name.region);
     subscriber.is_gated = subscriber.needs_gate();
     let accepted = Subscribed {
@@ -198,7 +199,8 @@ struct Subscriber<'s> {
     server: &'s LogServer,
     generation: Generation,
     next: Revision,
-    bypass: bool,
+    /// The subscriber's entry in [`LogServer::bypassing`].
+    bypass: Option<&'s NodeName>,
     /// The subscriber's region, if it may get unreleased revisions.
     site: Option<&'s String>,
     /// See [`Subscribed::is_gated`].
@@ -210,16 +212,17 @@ struct Subscriber<'s> {
 impl<'s> Subscriber<'s> {
     fn new(
         server: &'s LogServer,
+        name: &'s NodeName,
         request: &Subscribe,
         generation: Generation,
         distance: &'static str,
     ) -> Self {
-        let (next, bypass) = (Revision::new(request.from), request.bypass);
-        let kind = if bypass { "bypass" } else { "normal" };
+        let (next, bypass) = (Revision::new(request.from), request.bypass.then_some(name));
+        let kind = if request.bypass { "bypass" } else { "normal" };
         counter!(metrics::SUBSCRIPTIONS_OPENED, "distance" => distance, "kind" => kind)
             .increment(1);
         server.subscribers.fetch_add(1, Ordering::Relaxed);
-        server.bypassing.fetch_add(bypass.into(), Ordering::Relaxed);
+        server.bypassing.lock().extend(bypass.cloned());
         Self {
             server,
             generation,
@@ -395,8 +398,10 @@ fn gated_chunks(mut rest: Bytes, released: Option<Position>) -> FrameBuffer {
 impl Drop for Subscriber<'_> {
     fn drop(&mut self) {
         metrics::count(metrics::SUBSCRIPTIONS_CLOSED);
-        let (server, bypass) = (self.server, self.bypass);
-        server.subscribers.fetch_sub(1, Ordering::Relaxed);
-        server.bypassing.fetch_sub(bypass.into(), Ordering::Relaxed);
+        self.server.subscribers.fetch_sub(1, Ordering::Relaxed);
+        let mut bypassing = self.server.bypassing.lock();
+        if let Some(index) = bypassing.iter().position(|name| Some(name) == self.bypass) {
+            bypassing.swap_remove(index);
+        }
     }
 }

@@ -106,6 +106,10 @@ async fn members_continue_while_their_delegate_restarts() {
             .is_some_and(|region| region.nodes.len() == 3)
     })
     .await;
+    eventually("the new delegate does not count as a bypass", || {
+        hub.hub.status().direct_members == 0
+    })
+    .await;
     fixture.stop().await;
 }
 

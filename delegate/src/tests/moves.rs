@@ -591,7 +591,7 @@ async fn hub_stops_serving_when_it_sees_a_newer_epoch() {
         .unwrap_err();
     assert_ne!(error.outcome, Outcome::Rejected);
     assert_eq!(us.cluster.head(), head, "nothing reached the old home");
-    assert_eq!(us.hub.status().hub_role, Some("outranked"));
+    assert_eq!(us.hub.status().hub_role, Some("superseded"));
     assert_eq!(us.hub.topologies().borrow().as_ref(), Some(&second));
     eventually("the node has the new record", || {
         remote.node.topologies().borrow().as_ref() == Some(&second)

@@ -158,7 +158,7 @@ pub struct MirrorStatus {
     /// Pipelined transactions that arrived out of order and changed nothing. Normal under load.
     pub refused: u64,
     /// Revisions sent as raft proposals to the standby's peer ports.
-    #[serde(default, rename = "in_rows")]
+    #[serde(default, alias = "in_rows")]
     pub proposals: u64,
     /// The last verification.
     pub last_verify: Option<VerifySummary>,

@@ -218,7 +218,7 @@ async fn kill_home(
     demo.start_hub(home).await?;
     let returned = |status: &Value| {
         is_following(status)
-            || !status["parted"].is_null()
+            || !status["divergence"].is_null()
             || matches!(
                 status["mirror"]["state"].as_str(),
                 Some("diverged" | "needs-bootstrap")

@@ -14,6 +14,7 @@ use super::{
     finding::{Check, Finding, Level},
     host::HostReport,
 };
+use crate::status::render::items;
 
 const CLOCK_SKEW_MAX_MS: i64 = 1000;
 
@@ -193,10 +194,6 @@ fn clock(time_ms: i64, during: &RangeInclusive<i64>) -> Finding {
         ),
         "Enable NTP on both machines. Certificate checks depend on the clock.",
     )
-}
-
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 pub(super) fn text(value: &Value) -> &str {

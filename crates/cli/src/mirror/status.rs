@@ -13,7 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use meridian_mirror::status::MirrorStatus;
 
 use crate::{
-    command::{Exit, block_on, is_json, show_formatted},
+    command::{Exit, block_on, is_json, printable_lines, show_formatted},
     status::fetch,
 };
 
@@ -60,7 +60,7 @@ fn render(options: &Options, document: &str) -> Result<String> {
     if is_json() {
         return Ok(document.trim_end().to_owned());
     }
-    let page = page::from_json(document);
+    let page = page::from_json(document).map(|page| printable_lines(&page));
     page.with_context(|| format!("{} did not return a mirror status", options.admin))
 }
 
@@ -87,7 +87,7 @@ async fn watch(options: &Options, first: String) -> Result<Exit> {
             Err(error) if is_json() => {
                 serde_json::json!({ "unreachable": format!("{error:#}") }).to_string()
             }
-            Err(error) => format!("{error:#}"),
+            Err(error) => printable_lines(&format!("{error:#}")),
         };
     }
     if let Some(bar) = bar {

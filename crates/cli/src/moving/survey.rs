@@ -62,7 +62,6 @@ pub(crate) struct Options {
 
 #[derive(Serialize)]
 struct Report<'a> {
-    #[serde(rename = "asked")]
     probes: &'a [Probe],
     #[serde(skip)]
     newest: &'a MemberState,

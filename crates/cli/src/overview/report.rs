@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::history::History;
+use crate::command::printable_line;
 
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 const TEXT_CHARS_MAX: usize = 600;
@@ -83,7 +84,7 @@ pub(super) struct HostFinding {
 #[serde(default)]
 pub(super) struct LinkReport {
     pub(super) role: String,
-    #[serde(rename = "posture")]
+    #[serde(alias = "posture")]
     pub(super) hub_role: String,
     pub(super) hub: Option<String>,
     pub(super) peers: Vec<PeerReport>,
@@ -216,14 +217,7 @@ pub(crate) fn parse<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
     serde_json::from_value(value)
 }
 
-/// Shortens text, and replaces the characters that control a terminal or the direction of writing.
+/// Shortens text and makes it safe to display.
 pub(crate) fn printable(text: &str) -> String {
-    let is_unsafe = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    text.chars()
-        .take(TEXT_CHARS_MAX)
-        .map(|c| if is_unsafe(c) { ' ' } else { c })
-        .collect()
+    printable_line(&String::from_iter(text.chars().take(TEXT_CHARS_MAX)))
 }

@@ -22,6 +22,8 @@ const LOSS_WARNING_SECONDS: f64 = 10.0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HomeState {
     Up,
+    /// Its hub read successfully a moment ago, but lacks its role or lease. If that lasts, the home is down.
+    Changing,
     /// It responded recently, but its hub sends this node no status.
     Unconfirmed,
     Down,
@@ -106,10 +108,14 @@ impl<'a> Situation<'a> {
                 standbys.entry(&*node.region).or_insert(standby);
             }
         }
+        let has_read_recently = |node: &ObservedNode| {
+            node.is_elected_hub() && Some(&*node.region) == home && node.report.home_has_leader
+        };
         let state = match home_hub {
             Some(hub) if hub.report.home_has_leader && failover.lease_seconds != Some(0.0) => {
                 HomeState::Up
             }
+            _ if trusted.clone().any(has_read_recently) => HomeState::Changing,
             Some(_) => HomeState::Down,
             None if current.clone().any(|node| node.report.home_has_leader) => {
                 HomeState::Unconfirmed

@@ -211,6 +211,24 @@ fn without_an_arbiter_no_loss_is_promised_unless_it_is_certain() {
 }
 
 #[test]
+fn a_home_without_its_role_or_lease_is_down_only_when_reads_fail() {
+    let faults: [fn(&mut Hubs); 2] = [
+        |hubs| hubs[US]["overview"]["failover"]["lease_seconds"] = json!(0),
+        |hubs| {
+            hubs[US]["link"]["role"] = json!("delegate");
+            hubs.iter_mut().for_each(|hub| hub["epoch"] = json!(0));
+        },
+    ];
+    for fault in faults {
+        let mut hubs = healthy(&with_arbiter());
+        fault(&mut hubs);
+        assert_eq!(observe(&hubs, Vec::new()).verdict.answer, Answer::Unknown);
+        hubs[US]["home_has_leader"] = json!(false);
+        assert_eq!(observe(&hubs, Vec::new()).verdict.answer, Answer::HomeDown);
+    }
+}
+
+#[test]
 fn a_partitioned_node_does_not_report_that_the_home_is_down() {
     check(
         &with_arbiter(),

@@ -52,6 +52,11 @@ pub(super) fn verdict(situation: &Situation<'_>) -> Verdict {
             &format!("A switchover to {to} is in progress"),
             "Writes wait until it ends.",
         ),
+        (HomeState::Changing, ..) => unknown(
+            Level::Unknown,
+            "Unknown: the home's hub is changing its role",
+            "This is normal for a second after a move or a restart.",
+        ),
         (HomeState::Unconfirmed, ..) if situation.home.is_some() || takeover.is_none() => unknown(
             Level::Unknown,
             "Unknown: no status from the home's hub",
@@ -255,7 +260,11 @@ pub(super) fn facts(situation: &Situation<'_>) -> Vec<Fact> {
                 &detail,
             ));
         }
-        None if matches!(state, HomeState::Unconfirmed | HomeState::Unreachable) => {
+        None if matches!(
+            state,
+            HomeState::Changing | HomeState::Unconfirmed | HomeState::Unreachable
+        ) =>
+        {
             return Vec::new();
         }
         None => {

@@ -55,7 +55,7 @@ fn bytes(mut amount: f64) -> String {
     text
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
@@ -157,10 +157,9 @@ impl Page {
             Some(source) => format!(", log from the {source}"),
         };
         self.row("link", summary);
-        let role = link["posture"].as_str().map(|role| match role {
-            "holding" => "paused for a switchover",
-            "standing_by" => "standby",
-            "outranked" => "rejects all requests: a newer epoch exists",
+        let role = link["hub_role"].as_str().map(|role| match role {
+            "paused" => "paused for a switchover",
+            "superseded" => "rejects all requests: a newer epoch exists",
             "waiting" => "not elected; forwards calls",
             "unknown" => "not determined yet",
             other => other,
@@ -347,6 +346,7 @@ home         etcd 3.4.23, NO LEADER: no connection
     fn hub() -> Value {
         json!({
             "version": "1", "role": "hub", "node": "hub", "region": "us", "uptime_seconds": 0,
+            "failover": {"automatic": true, "in_sync": "eu", "durability": "standby"},
             "link": {
                 "role": "hub", "source": "home", "position": 45, "head": 45, "direct_members": 1,
                 "wan_in_bytes": 1023, "wan_out_bytes": (1 << 20) - 1,
@@ -357,9 +357,10 @@ home         etcd 3.4.23, NO LEADER: no connection
     }
 
     #[test]
-    fn page_shows_links() {
+    fn page_shows_failover_and_links() {
         let page = page(&hub()).unwrap();
         for line in [
+            "failover     automatic, eu is in sync; durability: standby",
             "1 gateway reads directly from the hub",
             "  eu/a  WAN  rtt 80.20 ms\n",
             "  region eu: NO DELEGATE\n    a  at revision 45; its mirror is at 40, 5 behind",

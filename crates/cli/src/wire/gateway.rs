@@ -405,9 +405,9 @@ impl GatewayView {
         let lacks_hub = link.is_some_and(|link| link.role != LinkRole::Hub && link.hub.is_none());
         let mut all = status::home_problems(&self.engine, lacks_hub);
         all.extend(
-            self.mirror_status()
+            self.mirror
                 .iter()
-                .flat_map(status::mirror_problems),
+                .flat_map(|mirror| status::mirror_problems(&mirror.status())),
         );
         if let Some(members) = self
             .upstream
@@ -440,7 +440,7 @@ impl GatewayView {
             host: self.host.report(),
             engine: self.engine.status(),
             connections: etcd.as_ref().map_or(0, |etcd| etcd.connections),
-            frontend: etcd,
+            etcd,
             consul: self.consul.as_ref().map(|consul| ConsulReport {
                 http: consul.http,
                 dns: consul.dns,
@@ -457,7 +457,7 @@ impl GatewayView {
                 .and_then(MoveView::site)
                 .map(|site| site.fitness()),
             election: self.moving.as_ref().map(MoveView::election),
-            failover: self.site_status().map(|site| site.failover),
+            failover: self.moving.as_ref().and_then(MoveView::failover),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
 
 use futures_util::StreamExt;
 use meridian_mirror::{
-    site::{Progress, SiteHandle, Stage},
+    site::{FailoverStatus, Progress, SiteHandle, Stage},
     status::{MirrorStatus, Mode, State, StatusTracker},
 };
 use meridian_runtime::{
@@ -24,6 +24,7 @@ use super::{
         Site,
         siblings::{AdminService, Documents, ElectionStatus},
     },
+    status::mirror_problems,
     upstream::Links,
     verification::{Verification, VerifyRequest},
 };
@@ -70,8 +71,17 @@ impl MoveView {
         self.site.siblings.status()
     }
 
+    /// The problems of the site, which all its hubs report, and those of this hub.
     pub(super) fn problems(&self) -> Vec<String> {
-        self.site.problems()
+        let mut problems = self.site_documents().problems;
+        problems.extend(self.site.election_problem());
+        problems.extend(self.site.siblings.problems());
+        problems
+    }
+
+    /// The elected hub's failover status.
+    pub(super) fn failover(&self) -> Option<FailoverStatus> {
+        serde_json::from_value(self.site_documents().site.remove("failover")?).ok()
     }
 
     /// The same routes as on a node with `[mirror]`.
@@ -140,6 +150,7 @@ impl MoveView {
                     "position": 0, "problem": problem,
                 })),
                 mirror: mirror_document(&idle(region, &problem)),
+                problems: Vec::new(),
             }
         })
     }
@@ -196,9 +207,15 @@ impl AdminService for MoveView {
                 "this site is the home, so nothing is mirrored into its cluster",
             )
         };
+        let mirror = site.standby_status();
         Some(Documents {
+            problems: mirror
+                .iter()
+                .flat_map(mirror_problems)
+                .chain(site.problems())
+                .collect(),
             site: object(json!(site.status())),
-            mirror: mirror_document(&site.standby_status().unwrap_or_else(at_home)),
+            mirror: mirror_document(&mirror.unwrap_or_else(at_home)),
         })
     }
 

@@ -174,19 +174,6 @@ impl Site {
         self.election_problem.lock().clone()
     }
 
-    pub(super) fn problems(&self) -> Vec<String> {
-        let of_driver = self
-            .driver()
-            .map(|driver| driver.problems())
-            .unwrap_or_default();
-        [
-            Vec::from_iter(self.election_problem()),
-            self.siblings.problems(),
-            of_driver,
-        ]
-        .concat()
-    }
-
     fn set_elected(&self, is_elected: bool) {
         self.node.set_hub_leading(false);
         self.hub.set_elected(is_elected);

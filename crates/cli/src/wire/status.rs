@@ -41,8 +41,7 @@ pub(super) struct NodeStatus {
     #[serde(flatten)]
     pub(super) engine: EngineStatus,
     /// The etcd frontend's counters.
-    #[serde(rename = "door")]
-    pub(super) frontend: Option<FrontendStatus>,
+    pub(super) etcd: Option<FrontendStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) consul: Option<ConsulReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -63,7 +62,7 @@ pub(super) struct NodeStatus {
     /// Present on the hubs of a site.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) election: Option<ElectionStatus>,
-    /// Present on the elected hub of a site.
+    /// Present on the hubs of a site while one of them is elected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) failover: Option<FailoverStatus>,
 }

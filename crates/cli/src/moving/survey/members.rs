@@ -65,7 +65,6 @@ pub(super) struct QuorumLoss {
 
 #[derive(Debug, Serialize)]
 pub(super) struct Lag {
-    #[serde(rename = "place")]
     pub(super) index: usize,
     pub(super) entries: u64,
     pub(super) revisions: i64,

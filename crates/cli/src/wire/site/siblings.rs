@@ -42,11 +42,12 @@ pub(crate) trait AdminService: Send + Sync {
     fn run(&self, request: &str) -> Lines;
 }
 
-/// The elected hub's `/move.json` and `/mirror.json`.
+/// The elected hub's `/move.json` and `/mirror.json`, and the problems of its site.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Documents {
     pub(crate) site: serde_json::Map<String, serde_json::Value>,
     pub(crate) mirror: String,
+    pub(crate) problems: Vec<String>,
 }
 
 /// The `election` object of `/status.json` and `/move.json`.
@@ -204,7 +205,7 @@ impl Siblings {
         }
     }
 
-    pub(super) fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         if self.own.lock().is_unlisted {
             problems.push("this hub's [move.sites] does not list both it and the site's other hubs. List all hubs at every site, or stop this hub".to_owned());

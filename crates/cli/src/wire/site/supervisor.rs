@@ -118,7 +118,9 @@ impl Supervisor {
                     break;
                 }
             } else if self.driver.is_some() {
-                tracing::warn!("this hub is no longer elected");
+                tracing::warn!(
+                    "hub lost its election: its lease in the site's etcd was revoked. If this repeats, check both for overload"
+                );
                 self.stop_driver().await;
             } else if role == ElectionRole::Waiting || result.is_err() {
                 self.wait().await;
