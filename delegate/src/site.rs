@@ -26,7 +26,8 @@ pub trait SiteService: Send + Sync + 'static {
     /// Answers [`Hub::heartbeat`](crate::Hub::heartbeat). `region` is from the sender's hub certificate.
     fn answer_heartbeat(&self, region: &str, request: &[u8]) -> Option<Bytes>;
 
-    /// Repeats a change that the home had made by `at`. Returns whether the site's cluster has committed it.
+    /// Applies a lease change that the home made at or before `at`. Returns whether the site's cluster has
+    /// committed it.
     async fn store_lease(&self, change: LeaseChange, at: Position) -> bool;
 }
 

@@ -24,8 +24,8 @@ use crate::{
 
 pub use crate::release::Durability;
 
-/// The request metadata that selects a write's [`Durability`]. Gateways forward it only for `standby`, and
-/// the hub that fulfils it removes it.
+/// The request metadata that selects a write's [`Durability`]. Gateways forward it only for `standby`.
+/// The hub that waits for the standby removes it.
 pub const DURABILITY: &str = "meridian-durability";
 
 /// The metadata of [`Call::ungated`]. A hub accepts it only from hub certificates.
@@ -97,8 +97,8 @@ pub fn is_mirrored(method: Method) -> bool {
         )
 }
 
-/// Returns the highest revision that a response depends on. `None` if its header can understate that: etcd fills
-/// in some headers before it acts.
+/// Returns the highest revision that a response depends on. `None` if the header's revision may be too low:
+/// etcd fills in some headers before it executes the request.
 pub fn revealed_revision(method: Method, response: &[u8]) -> Option<Revision> {
     match (method.service(), method) {
         (Service::Lease | Service::Lock | Service::Election, _)

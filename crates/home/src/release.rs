@@ -82,8 +82,8 @@ impl RequiredStandbys {
 /// What a site currently allows its hub to release.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReleasePolicy {
-    /// Limits all responses from the home cluster.
+    /// The hub releases responses only while this lease is valid.
     pub lease: HomeLease,
-    /// Limits revisions that need [`Durability::Standby`].
+    /// The standbys that must store a revision with [`Durability::Standby`] before it is released.
     pub standbys: RequiredStandbys,
 }

@@ -1,7 +1,7 @@
 //! Prevents a hub from using its site's cluster after another hub has been elected.
 //!
-//! A write is sent, and a response or log batch is returned, only once the election has confirmed the hub
-//! up to that moment. A late confirmation is enough, so a slow etcd delays calls but does not fail them.
+//! Before the hub sends a write, or returns a response or log batch, it confirms that it is still elected.
+//! It waits for that confirmation if necessary, so a slow etcd delays calls instead of failing them.
 
 use std::{
     sync::Arc,
@@ -33,7 +33,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The period in which this hub is the elected one of its site. Clones share it.
 ///
-/// Outside of a tenure nothing is checked: the hub then serves no client from its own cluster.
+/// Calls outside a tenure are not checked, because the hub then serves no client from its own cluster.
 #[derive(Clone, Default)]
 pub struct Tenure(Arc<Mutex<Option<watch::Sender<Instant>>>>);
 
@@ -62,8 +62,8 @@ impl Tenure {
         })
     }
 
-    /// Like [`Tenure::guard`], and denies calls that change the election's leases. etcd has no permissions
-    /// for them, and the hub cannot rely on the gateways' own check.
+    /// Like [`Tenure::guard`], but also denies calls that change the election's leases. etcd has no permissions
+    /// for leases, and the hub cannot rely on the gateways' own check.
     pub fn guard_for_clients<H: ?Sized>(&self, home: Arc<H>) -> Arc<GuardedHome<H>> {
         Arc::new(GuardedHome {
             home,

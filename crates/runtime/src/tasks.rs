@@ -154,7 +154,7 @@ impl TaskGroup {
         *self.group.task_count.borrow()
     }
 
-    /// Waits for the first failure in the tree. The caller must then stop the groups. If nobody is waiting,
+    /// Waits for the first failure in the tree. The caller must then stop the groups. If no task is waiting,
     /// a failure cancels the whole tree at once. Cancel-safe.
     pub async fn failed(&self) -> Failure {
         let _ = self

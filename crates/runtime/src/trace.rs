@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 const TRACEPARENT: &str = "traceparent";
 
-/// Finished spans that wait for the exporter: about 1 MiB.
+/// The maximum number of finished spans queued for the exporter. They take about 1 MiB.
 pub const QUEUED_SPANS_MAX: usize = 2048;
 
 crate::declare_metrics! {
@@ -38,7 +38,7 @@ struct Tracer {
 }
 
 /// Starts recording, and returns the queue of finished spans. `node` is `region/name`. Returns `None`
-/// if this process records already.
+/// if recording is already enabled.
 pub fn enable(node: String, samples_per_million: u32) -> Option<mpsc::Receiver<Box<SpanData>>> {
     let (finished, queue) = mpsc::channel(QUEUED_SPANS_MAX);
     TRACER
@@ -121,7 +121,7 @@ impl Span {
         }))
     }
 
-    /// Starts a child of the span in whose [`Span::scope`] this is called.
+    /// Starts a child of the current span, which [`Span::scope`] sets.
     #[inline]
     pub fn child(name: &'static str, kind: SpanKind) -> Self {
         Self(TRACER.get().and_then(|tracer| {
@@ -177,7 +177,7 @@ impl Span {
         if let Some(data) = &self.0 {
             let SpanContext { trace, span } = data.context;
             let value = HeaderValue::try_from(format!("00-{trace:032x}-{span:016x}-01"));
-            // A peer may have filled the map.
+            // The map can be full if a peer sent too many headers.
             let _ = headers.try_insert(TRACEPARENT, value.expect("the text is ASCII"));
         }
     }

@@ -25,7 +25,7 @@ pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shorter than the 4 s that a node waits for a read index.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Bytes of responses that wait. A larger response counts as half of this.
+/// Limits the total size of held responses. One response counts as at most half of this.
 const HELD_BYTES_MAX: usize = 512 << 20;
 
 #[derive(Clone)]
@@ -110,7 +110,7 @@ impl GatedHome {
     ) -> Result<Bytes, CallError> {
         let revealed = match method {
             _ if !self.release.is_synchronous() => Some(Revision::ZERO),
-            // A download has one revision.
+            // All messages of a download have the revision of the first, which was already released.
             Method::KvRangeStream | Method::MaintenanceSnapshot if !is_first => {
                 Some(Revision::ZERO)
             }
@@ -144,7 +144,7 @@ impl Home for GatedHome {
         if call.is_ungated() {
             return self.cluster.unary(call).await;
         }
-        // Without standbys the metadata stays, and the cluster rejects the call.
+        // Without standbys, keep the metadata so that `Call::check_durability` rejects the call.
         let needs_standby = call.needs_standby() && self.release.has_standbys();
         if needs_standby {
             call.metadata.remove(DURABILITY);
@@ -237,7 +237,7 @@ impl Home for GatedHome {
         Ok(policy)
     }
 
-    /// Not held back: mirrors need it, and a gateway confirms "off" with a read index.
+    /// Not held back: mirrors need it, and a gateway confirms a `false` result with a read index.
     async fn auth_enabled(&self) -> Result<bool, CallError> {
         self.cluster.auth_enabled().await
     }

@@ -1,7 +1,7 @@
-//! Applies the site's [`ReleasePolicy`] to the standbys' positions, and so decides what clients may see
+//! Decides which revisions clients may see, from the site's [`ReleasePolicy`] and the standbys' positions
 //! (decision 0016).
 //!
-//! Every decision reads the clock and the policy under one lock, after etcd has produced what is released.
+//! Every decision reads the clock and the policy under one lock, after etcd has responded.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ use crate::{link::Link, relay::Relay, site, task};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a position counts without a heartbeat.
+/// How long a standby's reported position stays valid without a new report.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// When nothing was released for this long, all standbys get the whole log, so that one can replace the
@@ -45,7 +45,7 @@ pub(super) enum Condition {
 impl Condition {
     /// Only the home's lease.
     pub(super) const LEASE: Self = Self::Released(Revision::ZERO);
-    /// A standby is connected that can fulfil [`Condition::Durable`].
+    /// A standby that can satisfy [`Condition::Durable`] is connected.
     pub(super) const STANDBY: Self = Self::Durable(FIRST);
 }
 
@@ -78,9 +78,9 @@ struct Report {
 
 #[derive(Clone, Copy, Default, PartialEq)]
 struct Marks {
-    /// What the standbys of the current policy have.
+    /// The highest revision that the required standbys have stored.
     stored: Revision,
-    /// Like `stored`, but at least one standby has it.
+    /// Like `stored`, but requires one standby even if the policy requires none.
     durable: Revision,
     /// The end of the released log.
     log: Revision,
@@ -113,7 +113,7 @@ impl State {
 }
 
 impl Release {
-    /// Releases everything until it is configured.
+    /// Creates an instance that releases everything until it is configured.
     pub(super) fn new(relay: Arc<Relay>) -> Arc<Self> {
         Arc::new(Self {
             relay,
@@ -142,7 +142,7 @@ impl Release {
 
     pub(super) fn set_policy(&self, policy: ReleasePolicy) {
         self.update(|state| {
-            // A timely renewal wakes no call.
+            // Wake the waiting calls only if the old lease had expired.
             if !state.allows(Condition::LEASE) {
                 state.waiters.clear();
             }
@@ -150,7 +150,7 @@ impl Release {
         });
     }
 
-    /// `epoch` is `None` unless this hub's cluster is the home.
+    /// Sets the hub's role. `epoch` is `None` unless this hub's cluster is the home.
     pub(super) fn set_role(&self, epoch: Option<Epoch>, is_moving: bool) {
         self.update(|state| {
             state.is_moving = is_moving;
@@ -226,7 +226,7 @@ impl Release {
             let is_stalled = state
                 .stalled_since
                 .is_some_and(|since| now - since > STALL_TIMEOUT);
-            // The others stay behind, so that they do not diverge when a required standby takes over.
+            // Other standbys get only released revisions, so they do not diverge if a required one takes over.
             let is_needed = |region: &&String| {
                 state.is_moving || is_stalled || state.required(true).includes(region)
             };

@@ -91,7 +91,7 @@ impl TokenChecker {
         metadata: &MetadataMap,
     ) -> Result<(), CallError> {
         let epoch = self.admission.epoch();
-        // If etcd ignores tokens, a response says nothing about its index.
+        // If etcd ignores tokens, a response does not validate the token's index.
         if !validates_tokens(home).await {
             return Ok(());
         }

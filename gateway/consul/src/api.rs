@@ -155,7 +155,7 @@ const ROUTES: &[Route] = routes! {
     "acl/*" => GET acl, PUT acl, POST acl, DELETE acl;
 };
 
-/// The route of `/`. Its pattern only names it in metrics.
+/// The route of `/`. Its pattern is used only as a metric label.
 const ROOT: &[Route] = routes! { "/" => GET welcome; };
 
 impl Route {
@@ -247,7 +247,7 @@ pub(crate) fn listen(
         // Some clients compare header names case-sensitively.
         .title_case_headers(true)
         .max_buf_size(HEAD_BYTES_MAX)
-        // Queue response buffers with their charges instead of copying them.
+        // Queue response buffers without copying, so that they count towards the limits until sent.
         .writev(true)
         .half_close(false);
     server.listen(
@@ -378,7 +378,7 @@ async fn execute(request: &Request, route: Option<&Route>, blocks: bool) -> Resu
         Some(route) => route.call(request).await.unwrap_or_else(Response::from),
         None => unrouted(request),
     };
-    // A 429 would make the client of a write believe that nothing happened.
+    // Limit only reads: a 429 after a write would imply that the write was not executed.
     if request.method.is_safe() {
         limits::reserve_response(response.0.body().len(), ResponseKind::Complete)?;
     }

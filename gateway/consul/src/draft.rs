@@ -28,7 +28,7 @@ pub(crate) struct Draft {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoredValue {
     pub(crate) value: Bytes,
-    /// Zero stands for the revision that the draft will get.
+    /// Zero means the revision that the draft will get.
     pub(crate) indexes: Indexes,
 }
 

@@ -22,11 +22,11 @@ const ORIGIN_SEARCH_MAX: usize = 10;
 pub(crate) struct QueryOptions<'a> {
     /// The region to try first.
     pub(crate) region: &'a str,
-    /// The node that `_agent` stands for, if it is in that region.
+    /// The node that `_agent` resolves to, if it is in that region.
     pub(crate) agent: Option<&'a str>,
     /// Overrides the query's `Near` unless empty.
     pub(crate) near: &'a str,
-    /// The address that `_ip` stands for.
+    /// The address that `_ip` resolves to.
     pub(crate) source: Option<IpAddr>,
     /// Zero means no limit.
     pub(crate) limit: usize,

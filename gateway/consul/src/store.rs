@@ -277,7 +277,7 @@ pub(crate) struct Gateways {
     /// How far the replica may be behind the home.
     pub(crate) staleness: Duration,
     pub(crate) cut_off: bool,
-    /// Whether the home has been reachable for so long that a missing key means a dead gateway.
+    /// Whether the home has been reachable long enough to treat a gateway without a key as dead.
     pub(crate) settled: bool,
 }
 

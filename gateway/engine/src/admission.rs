@@ -55,7 +55,7 @@ pub enum Reader {
 pub enum Admission {
     /// From the replica.
     Local(View),
-    /// By the home, because the replica is incomplete, lags, or is closed to this reader.
+    /// By the home, because the replica is incomplete or lags, or this reader may not read it.
     Forward,
 }
 
@@ -79,7 +79,7 @@ struct PendingRead<'a> {
 }
 
 impl Engine {
-    /// Admits a read if that needs no waiting. The view has at least revision `floor`.
+    /// Admits a read if it can be served without waiting. The view has at least revision `floor`.
     #[inline]
     pub fn admit_now_for(&self, reader: Reader, level: &Level, floor: Revision) -> Option<View> {
         match *level {
@@ -149,7 +149,7 @@ impl Engine {
         })
     }
 
-    /// Waits until the epoch of a client's position is known, and fails if the position is lost.
+    /// Waits until the epoch of a client's position is known, and fails if a failover lost that position.
     pub async fn check_position(
         &self,
         position: Position,
@@ -215,7 +215,7 @@ impl<'a> PendingRead<'a> {
             let at = self.engine.revision();
             return Err(AdmitError::NotReached { at, required });
         }
-        // The replica may have been closed or replaced during the wait.
+        // During the wait, the reader may have lost access or the replica may have been replaced.
         let view = self.engine.view(self.reader, required);
         Ok(view.map_or(Admission::Forward, Admission::Local))
     }

@@ -313,7 +313,7 @@ impl Engine {
         self.replica.revision()
     }
 
-    /// Returns how long ago the replica was certainly current; `None` before the first probe.
+    /// Returns how long ago the replica was last confirmed current; `None` before the first probe.
     pub fn staleness(&self) -> Option<Duration> {
         Some(self.replica.freshness.as_of()?.elapsed())
     }
@@ -339,7 +339,7 @@ impl Engine {
         self.replica.last_write()
     }
 
-    /// Discards the replica because it belongs to another history than the home's. The engine rebuilds it
+    /// Discards the replica because it has a different history from the home. The engine rebuilds it
     /// from a snapshot and cancels its watches.
     pub fn discard_replica(&self) {
         if self.replica().is_some() {

@@ -130,7 +130,8 @@ pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamRes
     Ok(Reply::local(call.engine(), frames))
 }
 
-/// Renewing the lease of a dead hub would keep its site from electing another. Returns the canonical message.
+/// Denies the renewal of a hub election's lease, and otherwise returns the canonical message. Renewing the
+/// lease of a dead hub would keep its site from electing another.
 fn check_renewal(message: Bytes) -> Result<Bytes, Failure> {
     let request =
         LeaseKeepAliveRequest::decode(message).map_err(Failure::malformed_stream_request)?;

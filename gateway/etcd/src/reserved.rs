@@ -32,7 +32,8 @@ const LEASES: [i64; 2] = [
     i64::from_be_bytes(*b"mirrored"),
 ];
 
-/// Keys must not be attached to such a lease either: its revocation would delete them at one site only.
+/// Whether `lease` belongs to a hub election. Clients must not attach keys to it, because revoking it would
+/// delete them at one site only.
 fn is_election(lease: i64) -> bool {
     LeaseId::new(lease).is_hub_election()
 }

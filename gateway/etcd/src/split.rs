@@ -167,7 +167,7 @@ impl Rewrite<'_> {
             for part in &parts {
                 self.assumed.insert(part.clone(), self.empty.contains(part));
             }
-            // If both are empty, one remains and stands for the whole range.
+            // If both are empty, one remains and represents the whole range.
             if let Some(at) = parts.iter().position(|part| self.empty.contains(part)) {
                 parts.remove(at);
             }

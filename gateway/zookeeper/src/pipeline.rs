@@ -156,7 +156,7 @@ impl<'a> Pipeline<'a> {
             .is_some_and(|since| since.max(self.last_progress).elapsed() > self.peer.timeout)
     }
 
-    /// Answers pings ahead of a slow write or sync, so that a pause of the home disconnects nobody.
+    /// Answers pings ahead of a slow write or sync, so that a pause of the home does not disconnect clients.
     pub(crate) fn answer_delayed_pings(&mut self) {
         let journal = self.frontend.state.journal.read();
         self.queue.retain_mut(|frame| {

@@ -69,7 +69,7 @@ impl State {
         self.started.elapsed().as_millis() as i64
     }
 
-    /// Returns how long ago the newest heartbeat that has come back in the log was sent.
+    /// Returns the time since this gateway sent the newest of its heartbeats in the replica.
     pub(crate) fn heartbeat_age(&self) -> Duration {
         Duration::from_millis(
             self.uptime_ms()
@@ -77,7 +77,8 @@ impl State {
         )
     }
 
-    /// Sends a command's reply if its client is here, and disconnects sessions that it ended or moved.
+    /// Sends a command's reply if its client is connected here. Disconnects the sessions that the command
+    /// ended or moved.
     fn complete(
         &self,
         Executed {

@@ -154,7 +154,7 @@ impl Writer {
     async fn send(&self, mut batch: Vec<Submission>) {
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
         loop {
-            // Read first: a rewind closes the connections before the new epoch's record is applied.
+            // Read the epoch first: a rewind closes the connections before the new epoch's record is applied.
             let epoch = self.epoch();
             let creates_ephemeral =
                 |submission: &&Submission| submission.peer.shared.lock().creates_ephemeral;
@@ -163,7 +163,7 @@ impl Writer {
                 .any(|submission| creates_ephemeral(&submission))
                 && self.state.journal.read().failover_in_grace().is_some()
             {
-                // They were submitted before the failover, or behind another write.
+                // These ephemeral creates were submitted before the failover, or behind another write.
                 batch
                     .iter()
                     .filter(creates_ephemeral)
@@ -195,7 +195,7 @@ impl Writer {
         }
     }
 
-    /// Returns the home's epoch, and a guard that fails at the home of a later one.
+    /// Returns the home's epoch, and a guard that fails if the write reaches the home of a later epoch.
     pub(crate) fn epoch(&self) -> Result<(i64, Option<Guard>), WriteError> {
         let replica = self
             .engine

@@ -21,7 +21,7 @@ pub(super) use machine::Claim;
 pub use machine::FailoverConfig;
 use machine::{Machine, Record, Request, Response};
 
-/// Followed by the installation's cluster id, so that installations can share an arbiter.
+/// The prefix of the arbiter's key. The cluster id follows, so that installations can share an arbiter.
 const KEY_PREFIX: &str = "meridian/v1/arbiter/";
 
 /// The time between two requests, heartbeats or probes.
@@ -66,7 +66,7 @@ pub(super) struct ArbiterClient {
     members: Vec<Cluster>,
     state: Mutex<State>,
     apply_policy: Box<dyn Fn(ReleasePolicy) + Send + Sync>,
-    /// Ends the pauses of all loops when the site's role changes or it starts a takeover.
+    /// Wakes the request and heartbeat loops when the site's role changes or it starts a takeover.
     wake: watch::Sender<()>,
 }
 
@@ -123,7 +123,7 @@ impl ArbiterClient {
         result
     }
 
-    /// Must be called before the hub gets its new role.
+    /// Applies the site's role. Must be called before the hub gets that role.
     pub(super) fn set_role(&self, site: &super::machine::Machine) {
         let (cluster_id, home) = (site.installation_id(), site.own_epoch_record());
         if cluster_id.is_some() {
@@ -173,7 +173,7 @@ impl ArbiterClient {
         }
     }
 
-    /// Uses the member that responded last. The read that follows a failure goes to all members.
+    /// Sends a request to the member that responded last. After a failure, the next read goes to all members.
     async fn send(
         &self,
         key: &str,

@@ -99,6 +99,8 @@ pub(super) async fn claim(cx: &Context, report: &mut Move, claim: Claim) -> Resu
     Ok(())
 }
 
+/// Demotes this site when the arbiter has recorded another home for two lease periods.
+///
 /// A superseded home has no lease, and the new home's topology record normally demotes it. If the new
 /// home has failed too, this site must become a standby so that an operator can fail over to it.
 async fn step_down_when_superseded(cx: &Context) {

@@ -15,7 +15,7 @@ pub(super) enum Check {
     Versions,
     Etcd,
     Arbiter,
-    /// Also stands for checks that only a newer node has.
+    /// Also used for unknown checks that a newer node reports.
     #[serde(other)]
     Health,
 }

@@ -142,7 +142,7 @@ impl Printer {
 
     fn print(&mut self, line: &str) -> Result<()> {
         let (text, value) = match serde_json::from_str(line) {
-            // A newer node can send lines that this release does not know.
+            // A newer node can send lines that this release cannot parse.
             Err(_) => return Ok(()),
             Ok(Line::Progress(progress)) => return self.draw(progress),
             Ok(Line::Failed { reason }) if self.continuous => (

@@ -1,4 +1,4 @@
-//! The headline: would the service survive the loss of a region now, and what would be lost?
+//! Computes the headline: whether the service would survive the loss of a region, and what would be lost.
 
 use meridian_home::release::Durability;
 
@@ -164,7 +164,7 @@ fn loss(next: &Takeover<'_>) -> String {
     }
 }
 
-/// Like [`failover_level`], it warns if the installation falls short of its configuration.
+/// Warns if a failover could lose writes, and either synchronous mode is configured or the standby lags.
 fn loss_level(situation: &Situation<'_>, next: &Takeover<'_>) -> Level {
     let is_unexpected =
         situation.failover.durability == Durability::Standby || is_behind(next.standby);

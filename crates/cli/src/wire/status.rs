@@ -1,6 +1,6 @@
 //! The status document of a node, and the problems that it lists.
 //!
-//! Readiness only says whether the node can serve clients. A ready node may still have lost its home or its
+//! Readiness only shows whether the node can serve clients. A ready node may still have lost its home or its
 //! standby, which appears as a problem.
 
 use std::net::SocketAddr;

@@ -10,7 +10,7 @@ use crate::{KeyRange, KeySpan, SpanEnd};
 /// At each nesting level, the longest of `compare`, `success` and `failure` counts against `max_ops`.
 pub fn check(txn: &Txn, max_ops: usize) -> Result<(), InvalidTxn> {
     check_ops(txn, max_ops)?;
-    // These come second, so that `max_ops` limits their cost.
+    // These checks run second, so that `max_ops` limits their cost.
     check_writes(&txn.success)?;
     check_writes(&txn.failure)?;
     Ok(())

@@ -50,7 +50,7 @@ pub enum Phase {
         /// The switchover's id.
         id: String,
     },
-    /// The home is handed over. The switchover cannot be rolled back.
+    /// The old home has handed over to the target. The switchover cannot be rolled back.
     #[serde(rename = "handed")]
     HandedOver {
         /// The target region.
@@ -213,8 +213,9 @@ impl Topology {
         self.successor_at(self.epoch_above(epoch, home, lossy), home, base, lossy)
     }
 
-    /// Returns the epoch that `home` claims at the arbiter if `epoch` is the highest it has seen. It is above
-    /// a concurrent switchover, even one that exhausts its slot and is numbered like a failover.
+    /// Returns the epoch that `home` claims at the arbiter, given the highest `epoch` it has seen. The result
+    /// exceeds the epoch of a concurrent switchover, even one that exhausts its slot and is numbered
+    /// like a failover.
     pub fn claimable_epoch(&self, epoch: u64, home: &str) -> u64 {
         let next = self.epoch_above(epoch, home, true);
         match epoch % EPOCHS_PER_SLOT < EPOCHS_PER_SLOT / 2 {

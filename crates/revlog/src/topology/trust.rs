@@ -242,7 +242,7 @@ impl Trust {
 
     fn read_stored(&self, stored: &Record, site: Option<&str>) -> Option<Topology> {
         let (value, key) = (stored.fields().value, KeyVersion::of(stored));
-        // A site creates the key with an empty value, to learn its create revision.
+        // A site creates the key with an empty value, to obtain its create revision.
         if stored.is_tombstone() || (value.is_empty() && key.version == 1) {
             return None;
         }
@@ -275,7 +275,7 @@ impl Trust {
             return Err(Rejection::Replayed);
         }
         let state = self.state.lock();
-        // A reader that is behind needs the first record of each epoch, and the newest confirms it.
+        // A lagging reader needs the first record of each epoch. Accept it if the newest record lists it.
         let start = (record.epoch(), stored.mod_revision());
         if state
             .newest

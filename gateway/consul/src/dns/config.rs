@@ -9,7 +9,7 @@ pub struct ZoneConfig {
     pub domains: Vec<String>,
     /// The gateway's region.
     pub region: String,
-    /// The node that `_agent` stands for.
+    /// The node that `_agent` resolves to.
     pub agent: String,
     /// Also omits instances with a warning.
     pub only_passing: bool,

@@ -205,7 +205,7 @@ struct Lookup<'a> {
     request: &'a Request,
     domain: &'a Name,
     region: &'a str,
-    /// The address that `_ip` stands for.
+    /// The address that `_ip` resolves to.
     from: IpAddr,
 }
 
@@ -339,7 +339,7 @@ impl Lookup<'_> {
                 && tag.as_ref().is_none_or(|tag| instance.service.has_tag(tag))
         };
         let mut selected: Vec<_> = instances.iter().filter(matches).collect();
-        // The extra ones replace duplicates and addresses of the other family.
+        // Shuffle extra instances, because duplicates and addresses of the other IP family are skipped.
         lookup::shuffle(&mut selected, 3 * self.request.answers_max(&zone.config));
         let mut reply = self.instances(&selected, zone.config.ttls.service(name))?;
         reply.stale = zone

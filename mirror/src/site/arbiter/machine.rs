@@ -46,7 +46,7 @@ pub(super) struct Record {
     pub(super) lease_ms: u32,
     /// The only site that may take over without an operator.
     pub(super) in_sync: Option<String>,
-    /// A revision that `in_sync` has stored. It detects a standby that was restored from a backup since.
+    /// A revision that `in_sync` has stored. Used to detect that it was later restored from a backup.
     pub(super) revision: i64,
     /// `home` is taking over, and the previous home's lease may still be valid.
     pub(super) claimed: bool,
@@ -97,7 +97,7 @@ struct Standby {
     /// The home's revision when `lag` was last zero.
     target: Option<Revision>,
     lag: Duration,
-    /// It reached the previous target promptly.
+    /// Whether it reached the previous target within half of `standby_timeout`.
     is_current: bool,
     promise: Option<Instant>,
 }
@@ -105,7 +105,8 @@ struct Standby {
 /// A standby that is about to be recorded as in sync. The hub already waits for it.
 struct Candidate {
     region: String,
-    /// The revision that it must reach. All later ones already wait for it. Set by the next probe.
+    /// The revision that the standby must reach, set by the next probe. The hub releases later revisions
+    /// only after this standby has stored them.
     barrier: Option<Revision>,
 }
 
@@ -139,7 +140,7 @@ pub(super) struct Machine {
     mod_revision: Revision,
     /// Whether the last request succeeded.
     is_connected: bool,
-    /// By this time, every lease that another process got by writing the record has expired.
+    /// When all leases expire that other processes obtained by writing the record.
     renewals_expire: Instant,
     promises_expire: Instant,
     /// The takeover in progress, and the topology record that its epoch is derived from.
@@ -194,14 +195,14 @@ impl Machine {
         self.term.as_ref().map(|term| term.epoch)
     }
 
-    /// Returns the record's epoch if it has replaced this site as the home.
+    /// Returns the epoch in the arbiter's record, if that record supersedes this site's epoch as the home.
     pub(super) fn superseded_by(&self) -> Option<u64> {
         let (own, record) = (self.home_epoch()?, self.record()?);
         let is_foreign = record.epoch == own && record.home != self.region;
         (record.epoch > own || is_foreign).then_some(record.epoch)
     }
 
-    /// Takes the role from the site's machine. Apply the new policy before the hub gets that role.
+    /// Copies the role from the site's state machine. Apply the new policy before the hub gets that role.
     pub(super) fn set_role(&mut self, now: Instant, site: &SiteMachine) {
         (self.epoch, self.is_standby) = (site.epoch(), site.stage() == Stage::Following);
         let home = site.own_epoch_record();
@@ -279,7 +280,7 @@ impl Machine {
         standby.is_some_and(|standby| standby.lag >= self.config.standby_timeout)
     }
 
-    /// Whether all writes stop while the standby is down. If so, it stays in sync during any outage.
+    /// Whether all writes stop while the standby is down. If so, the standby cannot fall out of sync.
     fn waits_for_standby(&self) -> bool {
         self.config.durability == Durability::Standby && !self.config.continue_without_standby
     }
@@ -356,7 +357,7 @@ impl Machine {
     pub(super) fn promised(&mut self, region: &str, epoch: u64, sent: Instant, length: Duration) {
         let (is_lost, end) = (self.is_lost(region), sent + length.min(self.lease()));
         if let Some(term) = self.term.as_mut().filter(|term| term.epoch == epoch)
-            // Asynchronous writes must not run ever further ahead of a standby that may take over.
+            // Ignore a lagging standby that may take over, to limit the asynchronous writes that it lacks.
             && !(is_lost && term.required.contains(region))
             && let Some(standby) = term.standbys.get_mut(region)
         {
@@ -474,7 +475,7 @@ impl Machine {
         is_due.then_some(record)
     }
 
-    /// Returns the standby that the next record inherits from the current one.
+    /// Returns the standby that remains in sync from the current record to the next, if any.
     fn still_in_sync(&self, term: &Term) -> Option<&String> {
         let old = self
             .record()

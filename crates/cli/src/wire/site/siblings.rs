@@ -67,7 +67,7 @@ pub(super) struct HubState {
     /// When the hub passed its checks at startup.
     started: Option<SystemTime>,
     pub(super) is_elected: bool,
-    /// Other nodes probably do not have this hub's address.
+    /// `[move.sites]` omits this hub or one of its siblings, so other nodes probably lack this hub's address.
     pub(super) is_unlisted: bool,
     /// The site has asked the other sites for a newer epoch, so the next elected hub need not wait for them.
     pub(super) has_queried_sites: bool,
@@ -77,7 +77,7 @@ pub(super) struct HubState {
 struct Report {
     hub: HubState,
     documents: Option<Documents>,
-    /// Sent by the elected hub when it has changed.
+    /// A copy of the elected hub's state directory, sent when the directory has changed.
     state: Option<StateCopy>,
 }
 
@@ -105,7 +105,7 @@ pub(crate) struct Siblings {
 
 impl Siblings {
     /// Connects to the site's configured addresses, and to those `recorded` in its topology record. Fails if
-    /// this hub cannot run next to one that responds.
+    /// a running hub conflicts with this one: it has the same name, or runs release 0.1.
     pub(super) async fn start(
         hub: Arc<Hub>,
         config: &SiteConfig,
@@ -181,7 +181,7 @@ impl Siblings {
             .pop()
     }
 
-    /// The instance numbers of the other hubs that respond and are listed.
+    /// The instance numbers of the other hubs that respond and are listed in `[move.sites]`.
     pub(super) fn listed_instances(&self) -> Vec<u64> {
         self.responding(|sibling, report| {
             (report.hub.started.is_some() && !report.hub.is_unlisted).then(|| sibling.instance())
@@ -216,7 +216,7 @@ impl Siblings {
         problems
     }
 
-    /// The configured addresses that do not respond, if another hub's is among them.
+    /// The configured addresses that do not respond. `None` unless one of them must belong to another hub.
     pub(super) fn unresponsive(&self) -> Option<Vec<String>> {
         let addresses = self.addresses.borrow();
         let is_down = |address: &&String| {

@@ -16,7 +16,7 @@ use tokio::{sync::OwnedMutexGuard, time::sleep_until};
 
 use super::{Site, log::HomeLocation, siblings::Siblings};
 
-/// An unlisted hub gives a listed one this long to restart.
+/// A hub that `[move.sites]` omits delays its candidacy this long, so that a listed hub can restart.
 const UNLISTED_DELAY: Duration = Duration::from_secs(30);
 
 /// How long a hub that steps down waits for its writes, and for its driver. Clients wait meanwhile.
@@ -218,7 +218,7 @@ impl Supervisor {
         // The driver may have set a role before it stopped.
         site.set_role(&Role::Unknown);
         site.set_location(HomeLocation::Elsewhere);
-        // Last, because nothing is checked outside of a tenure.
+        // End the tenure last, because calls outside a tenure are not checked.
         site.tenure.end();
     }
 }
