@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::wire;
+use crate::{printable::printable_lines, wire};
 
 /// How long to wait for blocking threads after everything else has stopped.
 const THREAD_STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,20 +39,6 @@ pub(crate) fn set_format(format: Format) {
 
 pub(crate) fn is_json() -> bool {
     FORMAT.get() == Some(&Format::Json)
-}
-
-/// Replaces the characters that control a terminal or the direction of writing, including line breaks.
-pub(crate) fn printable_line(text: &str) -> String {
-    let is_unsafe = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    text.replace(is_unsafe, " ")
-}
-
-/// Like [`printable_line`], but keeps line breaks. Any output can contain text from clients or other nodes.
-pub(crate) fn printable_lines(text: &str) -> String {
-    Vec::from_iter(text.split('\n').map(printable_line)).join("\n")
 }
 
 /// Prints JSON, or text that is already printable. Unlike `println!`, it does not panic on a closed pipe.

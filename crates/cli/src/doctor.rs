@@ -14,7 +14,8 @@ use meridian_runtime::TaskGroup;
 use serde_json::{Value, json};
 
 use crate::{
-    command::{Exit, printable_line, report},
+    command::{Exit, report},
+    printable::printable_line,
     status::{
         fetch::{self, AdminClient},
         render::items,

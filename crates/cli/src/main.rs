@@ -9,6 +9,7 @@ mod mirror;
 mod moving;
 mod overview;
 mod pki;
+mod printable;
 mod run;
 mod status;
 mod systemd;

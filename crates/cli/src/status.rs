@@ -9,7 +9,7 @@ use clap::Args;
 
 use crate::{
     command::{Exit, is_json, show, show_formatted},
-    overview::report::parse,
+    printable::parse,
 };
 
 #[derive(Args)]

@@ -8,10 +8,8 @@ use console::{Alignment, Style, Term, measure_text_width, pad_str, style, trunca
 
 use crate::{
     command::{Exit, Signals, is_json, show_formatted},
-    overview::{
-        model::{Chart, Level, Overview, Unit, ago, duration},
-        report::{parse, printable},
-    },
+    overview::model::{Chart, Level, Overview, Unit, ago, duration},
+    printable::{parse, printable},
     status::fetch::{self, AdminClient},
 };
 

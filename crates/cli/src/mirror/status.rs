@@ -13,7 +13,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use meridian_mirror::status::MirrorStatus;
 
 use crate::{
-    command::{Exit, block_on, is_json, printable_lines, show_formatted},
+    command::{Exit, block_on, is_json, show_formatted},
+    printable::printable_lines,
     status::fetch,
 };
 

@@ -9,14 +9,12 @@ use meridian_mirror::{
     status::MirrorStatus,
 };
 use meridian_revlog::topology::Topology;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
 use super::history::History;
-use crate::command::printable_line;
+use crate::printable::{parse, printable};
 
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
-const TEXT_CHARS_MAX: usize = 600;
 const PROBLEMS_MAX: usize = 16;
 const NODES_MAX: usize = 2048;
 pub(crate) const MOVES_MAX: usize = 32;
@@ -200,24 +198,4 @@ impl ObservedNode {
                 .as_ref()
                 .is_none_or(|election| election.role == "elected")
     }
-}
-
-/// Parses JSON and makes every string in it safe to display.
-pub(crate) fn parse<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
-    fn clean(value: &mut Value) {
-        match value {
-            Value::String(text) => *text = printable(text),
-            Value::Array(items) => items.iter_mut().for_each(clean),
-            Value::Object(fields) => fields.values_mut().for_each(clean),
-            _ => {}
-        }
-    }
-    let mut value = serde_json::from_str(json)?;
-    clean(&mut value);
-    serde_json::from_value(value)
-}
-
-/// Shortens text and makes it safe to display.
-pub(crate) fn printable(text: &str) -> String {
-    printable_line(&String::from_iter(text.chars().take(TEXT_CHARS_MAX)))
 }
