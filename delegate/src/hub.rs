@@ -55,8 +55,8 @@ use crate::{
 pub use self::admission::WritePause;
 pub use self::sibling::{Sibling, SiblingHandler};
 
-/// Unlike `/tmp`, this is normally on disk.
-const SPOOL_DIR: &str = "/var/tmp";
+/// Where a hub stores a copy of the database while a standby bootstraps. Unlike `/tmp`, it is normally on disk.
+pub const SPOOL_DIR: &str = "/var/tmp";
 
 /// Settings for a [`Hub`].
 #[derive(Clone, Debug)]

@@ -28,7 +28,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use hub::{Hub, HubConfig, Sibling, SiblingHandler, WritePause};
+pub use hub::{Hub, HubConfig, SPOOL_DIR, Sibling, SiblingHandler, WritePause};
 pub use link::{Congestion, Endpoint, Link, LinkConfig, OpenError, StreamKind};
 pub use metrics::METRICS;
 pub use name::NodeName;

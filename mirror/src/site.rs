@@ -254,7 +254,13 @@ impl SiteHandle {
     }
 
     /// Like [`SiteHandle::position`], with the epoch of the cluster's topology record.
+    ///
+    /// Also zero while the cluster cannot commit. An idle home would otherwise keep this standby in sync, and
+    /// its lease grants, which create no revision, would wait for it forever.
     pub fn stored(&self) -> Position {
+        if self.cx.fitness.lock().cannot_commit() {
+            return Position::default();
+        }
         self.cx
             .tracker()
             .map(|tracker| tracker.stored())

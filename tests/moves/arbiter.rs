@@ -10,10 +10,11 @@ use meridian_tests::{
         Part::{self, Arbiter, Etcd, Gateway},
         Roles, has_diverged, poll,
     },
-    expect, request,
+    expect, plain_http, request,
     sites::REGIONS,
     watching::{self, WatchStream},
 };
+use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::permit;
@@ -145,8 +146,7 @@ async fn writes_restarts_and_switchovers_work_without_the_arbiter() -> Result<()
             poll("a switchover", || sites.run_move(home, &args)).await?;
             sites.write(home, "k", "after a switchover").await?;
             sites.repair()?;
-            let reachable =
-                |status: &serde_json::Value| status["failover"]["arbiter_reachable"] == true;
+            let reachable = |status: &Value| status["failover"]["arbiter_reachable"] == true;
             sites
                 .wait_until(in_sync, "the arbiter returns", reachable)
                 .await?;
@@ -210,6 +210,77 @@ async fn wait_stops_writes_until_a_standby_returns() -> Result<()> {
             }
             sites.server(standbys(home)[1], Etcd).start()?;
             sites.write(home, "k", "new").await.map(drop)
+        },
+    )
+    .await
+}
+
+#[tokio::test]
+async fn idle_home_stops_waiting_for_a_standby_whose_etcd_is_down() -> Result<()> {
+    run("", async |sites, Roles { home, in_sync, .. }| {
+        let client = sites.connect(home, Gateway)?;
+        let revision = client.revision().await?;
+        let other = REGIONS.len() - home - in_sync;
+        for (victim, successor) in [(in_sync, Some(REGIONS[other])), (other, None)] {
+            sites.server(victim, Etcd).kill();
+            poll("a lease is granted", || client.grant(600)).await?;
+            let is_replaced = |status: &Value| status["failover"]["in_sync"].as_str() == successor;
+            sites
+                .wait_until(home, "the standby is replaced", is_replaced)
+                .await?;
+        }
+        expect::same("the revision", client.revision().await?, revision)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn standby_that_cannot_sign_does_not_depose_a_stalled_home() -> Result<()> {
+    run(
+        "",
+        async |sites,
+               Roles {
+                   home,
+                   in_sync,
+                   epoch,
+               }| {
+            let file = |name: &str, extension: &str| {
+                sites
+                    .dir()
+                    .join(format!("link-ca-{}-{name}.{extension}", REGIONS[in_sync]))
+            };
+            // Open links survive this, as they survive the expiry of a certificate.
+            for extension in ["key", "crt"] {
+                std::fs::copy(file("gateway", extension), file("hub-0", extension))?;
+            }
+            poll("the standby reports its certificate", || async {
+                let status =
+                    plain_http::admin_json(sites.admin(in_sync, HUB), "/status.json").await?;
+                ensure!(status["fitness"]["signing_problem"].is_string(), "{status}");
+                Ok(())
+            })
+            .await?;
+            sites.server(home, Etcd).freeze()?;
+            let refusal = || async {
+                let status =
+                    plain_http::admin_json(sites.admin(in_sync, HUB), "/status.json").await?;
+                ensure!(
+                    status["problems"]
+                        .to_string()
+                        .contains("automatic failover refused"),
+                    "{status}"
+                );
+                Ok(())
+            };
+            poll("the standby refuses to take over", refusal).await?;
+            sites.repair()?;
+            sites.write(home, "k", "new").await?;
+            let (_, status) = sites.status(home).await?;
+            ensure!(
+                status["stage"] == "leading" && status["epoch"] == epoch,
+                "{status}"
+            );
+            Ok(())
         },
     )
     .await

@@ -3,9 +3,10 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use meridian_gateway_zookeeper::proto::{Error, Stat};
+use meridian_gateway_zookeeper::proto::{Error, EventType, Request, Stat, WatchLists};
 use meridian_testkit::ports;
 use meridian_tests::{
+    deployment::{Deployment, Part, Roles},
     link::{Node, NodePlan},
     sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
 };
@@ -85,5 +86,55 @@ async fn sessions_survive_moves_unless_they_saw_lost_writes() -> Result<()> {
     );
     assert_eq!(code(&mut holder, get("/lost")).await?, Error::NoNode as i32);
     assert!(holder.session.last_zxid >> 32 > loser.session.last_zxid >> 32);
+    Ok(())
+}
+
+/// The grace period is longer than twice the holder's timeout, for which events are normally replayed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_holder_keeps_its_node_and_misses_no_event_in_an_automatic_failover() -> Result<()> {
+    let mut sites = Deployment::start(2, "durability = \"standby\"", None).await?;
+    let Roles { home, in_sync, .. } = sites.settle().await?;
+    let [address] = ports::free()?;
+    let gateway = sites.server(in_sync, Part::Gateway);
+    gateway.command.envs([
+        (
+            "MERIDIAN__GATEWAY__ZOOKEEPER__LISTEN",
+            &*address.to_string(),
+        ),
+        ("MERIDIAN__GATEWAY__ZOOKEEPER__MAX_SESSION_TIMEOUT", "20s"),
+    ]);
+    gateway.restart().await?;
+    let mut writer = connect(address).await?;
+    let mut holder = open(address, &new_session(6_000), false).await?;
+    run(&mut holder, &[create("/lock", EPHEMERAL)]).await?;
+    let session = holder.session.clone();
+    drop(holder);
+    for part in sites.hubs().chain([Part::Etcd]) {
+        sites.server(home, part).kill();
+    }
+
+    let write = async {
+        sites.write(in_sync, "after", "x").await?;
+        run(
+            &mut writer,
+            &[create("/brief", PERSISTENT), delete("/brief")],
+        )
+        .await
+    };
+    let (mut holder, _) = tokio::try_join!(open(address, &session, false), write)?;
+    let restore = Request::SetWatches2 {
+        lists: WatchLists {
+            last_zxid: session.last_zxid,
+            ..WatchLists::default()
+        },
+        persistent: vec!["/brief".to_owned()],
+        recursive: Vec::new(),
+    };
+    let replies = run(&mut holder, &[restore, watch("/lock")]).await?;
+    assert_eq!(replies[1].parse::<Stat>()?.ephemeral_owner, session.session);
+    assert!(holder.session.last_zxid > session.last_zxid);
+    let expected =
+        [EventType::Created, EventType::Deleted].map(|kind| (kind as i32, "/brief".to_owned()));
+    assert_eq!(holder.events, expected);
     Ok(())
 }

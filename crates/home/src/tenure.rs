@@ -9,7 +9,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use meridian_etcd_api::{
     EtcdError, Method, Service,
     etcdserverpb::{self as pb, request_op::Request},
@@ -95,6 +95,19 @@ impl Validity {
         };
         let confirmed = timeout(CONFIRMATION_TIMEOUT, until.wait_for(|until| *until > now));
         confirmed.await.is_ok_and(|result| result.is_ok())
+    }
+
+    /// Confirms the tenure before it yields each item.
+    fn confirm_each<T: Send + 'static, E: From<CallError> + Send + 'static>(
+        self,
+        items: BoxStream<'static, Result<T, E>>,
+    ) -> BoxStream<'static, Result<T, E>> {
+        let confirm = move |item| {
+            let mut validity = self.clone();
+            let error = || CallError::connection_lost().into();
+            async move { validity.confirm().await.then_some(item).ok_or_else(error) }
+        };
+        items.and_then(confirm).boxed()
     }
 }
 
@@ -184,17 +197,7 @@ impl<H: Home + ?Sized> Home for GuardedHome<H> {
         );
         let mut replies = self.home.stream(call).await?;
         if is_watch {
-            let confirm = move |message| {
-                let mut validity = validity.clone();
-                async move {
-                    validity
-                        .confirm()
-                        .await
-                        .then_some(message)
-                        .ok_or_else(CallError::connection_lost)
-                }
-            };
-            replies.messages = replies.messages.and_then(confirm).boxed();
+            replies.messages = validity.confirm_each(replies.messages);
         }
         Ok(replies)
     }
@@ -214,7 +217,8 @@ impl<H: Home + ?Sized> Home for GuardedHome<H> {
         range: KeyRange,
         from: Revision,
     ) -> Result<RangeChanges, WatchError> {
-        self.home.watch_range(range, from).await
+        let validity = self.tenure.validity();
+        Ok(validity.confirm_each(self.home.watch_range(range, from).await?))
     }
 
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
@@ -259,7 +263,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::Outcome;
+    use crate::{Outcome, RangeProgress};
 
     /// Responds to one call per permit.
     struct SlowHome(Semaphore);
@@ -282,6 +286,14 @@ mod tests {
             })
         }
 
+        async fn watch_range(&self, _: KeyRange, at: Revision) -> Result<RangeChanges, WatchError> {
+            let progress = RangeProgress {
+                changes: Vec::new(),
+                complete_to: at,
+            };
+            Ok(futures_util::stream::repeat(progress).map(Ok).boxed())
+        }
+
         async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
             Ok(ResponseHeader::default())
         }
@@ -292,7 +304,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_forwarded_watch_fails_when_the_tenure_ends() {
+    async fn watches_fail_when_the_tenure_ends() {
         let tenure = Tenure::default();
         tenure.extend(Instant::now() + Duration::from_secs(600));
         let guarded = tenure.guard(Arc::new(SlowHome(Semaphore::new(0))));
@@ -302,9 +314,11 @@ mod tests {
             requests: futures_util::stream::empty().boxed(),
         };
         let mut events = guarded.stream(call).await.unwrap().messages;
-        assert!(events.try_next().await.is_ok());
+        let history = guarded.watch_range(KeyRange::from_wire(b"k", b""), Revision::ZERO);
+        let mut history = history.await.unwrap();
+        assert!(events.try_next().await.is_ok() && history.try_next().await.is_ok());
         tenure.end();
-        assert!(events.try_next().await.is_err());
+        assert!(events.try_next().await.is_err() && history.try_next().await.is_err());
     }
 
     #[tokio::test]

@@ -263,6 +263,9 @@ impl HubServer {
             {
                 beat.mirrored = Some(0);
             }
+        } else if beat.is_site_mirror && self.release.is_synchronous() {
+            // A position without an epoch releases nothing, so it must not keep the standby in sync either.
+            beat.mirrored = beat.mirrored.map(|_| 0);
         }
         self.registry
             .lock()

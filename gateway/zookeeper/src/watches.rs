@@ -3,6 +3,7 @@
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     hash::{BuildHasher, Hash, Hasher, RandomState},
+    ops::Range,
     sync::Arc,
     time::Instant,
 };
@@ -34,6 +35,8 @@ pub(crate) struct Watches {
     recursive: AncestorFilter,
     history: VecDeque<(i64, Instant, Event)>,
     history_bytes: usize,
+    /// The last grace period after a failover, as far as it has passed.
+    pub(crate) grace_period: Option<Range<Instant>>,
 }
 
 struct Watcher {
@@ -204,8 +207,13 @@ impl Watches {
     ) {
         // Events do not advance a client's zxid, so an idle client reports an old one. It has
         // received the events from before its connection broke.
-        let is_old =
-            |zxid: i64, time: &Instant| zxid <= last_zxid || time.elapsed() > 2 * peer.timeout;
+        let window = 2 * peer.timeout;
+        // Owners of ephemeral nodes could not reconnect during a grace period.
+        let now = match &self.grace_period {
+            Some(grace) if grace.end.elapsed() < window => grace.start,
+            _ => Instant::now(),
+        };
+        let is_old = |zxid: i64, time: &Instant| zxid <= last_zxid || now - *time > window;
         let start = self
             .history
             .partition_point(|(zxid, time, _)| is_old(*zxid, time));

@@ -328,6 +328,7 @@ impl Writer {
                 // After a failure, the next iteration tries again.
                 let _ = self.commit(guard.as_slice(), writes).await;
             }
+            self.state.watches.lock().grace_period = Some(since..Instant::now());
         }
     }
 

@@ -377,6 +377,7 @@ impl ArbiterClient {
         let unavailable = self.error().map(|error| {
             format!("the arbiter is unavailable ({error}), so writes stop if a site fails. Check the cluster in move.arbiter")
         });
+        let has_record = self.state.lock().machine.record().is_some();
         let home = match status.lease_seconds {
             Some(0.0) => Some(
                 "the home has no lease, so writes and linearizable reads wait. Check its etcd, and its connections to the arbiter and the other sites",
@@ -386,6 +387,9 @@ impl ArbiterClient {
             ),
             Some(_) if status.in_sync.is_none() => Some(
                 "no standby is in sync, so a failover needs an operator. Run `meridian status` on each standby's hub",
+            ),
+            None if status.arbiter_reachable && !has_record && self.receives_heartbeats() => Some(
+                "the arbiter has no record of the home, so this site cannot take over. Give all sites the same cluster in move.arbiter",
             ),
             Some(_) | None => None,
         };

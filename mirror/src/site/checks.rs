@@ -254,7 +254,7 @@ pub(super) async fn failover(
     let newest = record_of(&snapshot.role).unwrap_or(&local);
     let (home, epoch) = (&newest.home, cx.arbiter.highest_epoch().max(newest.epoch));
     report.note(format!("{region} is a standby of {home} (epoch {epoch})"));
-    let fitness = cx.fitness.lock().clone();
+    let fitness = monitor::refresh_certificate(cx);
     fitness.check_writable(region)?;
     if let Some(error) = cx.arbiter.error() {
         return refuse(
@@ -322,7 +322,7 @@ pub(super) async fn automatic_failover(cx: &Context) -> Result<Revision, Refused
     let (snapshot, region) = (cx.snapshot.lock().clone(), &cx.config.region);
     standby_record(cx, &snapshot).await?;
     check_is_copy(cx).await?;
-    cx.fitness.lock().check_writable(region)?;
+    monitor::refresh_certificate(cx).check_writable(region)?;
     let has_contact = possible_loss(cx)
         .no_contact_for
         .is_some_and(|age| age < cx.arbiter.lease() / 2);

@@ -250,15 +250,6 @@ impl Driver {
                 "Check `meridian status`, then retry",
             );
         }
-        if let Some(mut trial) = record_of(&self.role).cloned() {
-            trial.home.clone_from(&self.cx.config.region);
-            if let Err(reason) = self.cx.config.trust.sign(trial, KeyVersion::default()) {
-                return checked.fail(
-                    record::cannot_sign(&reason),
-                    "Install a valid hub certificate",
-                );
-            }
-        }
         self.last_move = Some(checked);
         self.apply(event);
     }

@@ -27,6 +27,8 @@ pub struct Fitness {
     pub(super) per_lease: Option<Duration>,
     /// Why the site cannot write its state file.
     pub(super) disk_problem: Option<String>,
+    /// Why other nodes would reject a topology record that this hub signs.
+    pub(super) signing_problem: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +42,10 @@ pub(super) struct MemberHealth {
 }
 
 impl MemberHealth {
+    fn has_error(&self, text: &str) -> bool {
+        self.errors.iter().any(|error| error.contains(text))
+    }
+
     /// Returns the major and minor version.
     fn release(&self) -> Option<(u64, u64)> {
         let mut numbers = self.version.split('.').map(|part| part.parse().ok());
@@ -55,6 +61,22 @@ impl Fitness {
 
     fn responding(&self) -> impl Iterator<Item = &MemberHealth> {
         self.members.iter().flatten()
+    }
+
+    fn has_alarm(&self, name: &str) -> bool {
+        self.responding().any(|member| member.has_error(name))
+    }
+
+    fn has_leader(&self) -> bool {
+        !self
+            .responding()
+            .all(|member| member.has_error("no leader"))
+    }
+
+    /// Whether the last check showed that the cluster cannot commit a write.
+    pub(super) fn cannot_commit(&self) -> bool {
+        !self.members.is_empty()
+            && (!self.has_leader() || self.has_alarm("NOSPACE") || self.has_alarm("CORRUPT"))
     }
 
     /// Checks that this site can be the target of a switchover from `home`.
@@ -91,12 +113,7 @@ impl Fitness {
         if up * 2 <= all {
             return Some(format!("{up} of {all} members of {region}'s etcd respond"));
         }
-        if self.responding().all(|member| {
-            member
-                .errors
-                .iter()
-                .any(|error| error.contains("no leader"))
-        }) {
+        if !self.has_leader() {
             return Some(format!("{region}'s etcd has no leader"));
         }
         self.check_writable(region)
@@ -104,21 +121,26 @@ impl Fitness {
             .map(|refused| refused.reason)
     }
 
-    /// Checks that the site can store what a move writes.
+    /// Checks that the site can sign and store what a move writes.
     pub(super) fn check_writable(&self, region: &str) -> Result<(), Refused> {
-        let errors = || self.responding().flat_map(|member| &member.errors);
-        let has_alarm = |name| errors().any(|error| error.contains(name));
         if let Some(problem) = &self.disk_problem {
             refuse(
                 format!("the hub of {region} cannot write to {problem}"),
                 "Free space there or fix the permissions, then retry",
             )
-        } else if has_alarm("CORRUPT") {
+        } else if let Some(problem) = &self.signing_problem {
+            refuse(
+                format!(
+                    "the hub of {region} cannot sign the topology record with link.cert: {problem}"
+                ),
+                "Install a valid hub certificate there, then retry",
+            )
+        } else if self.has_alarm("CORRUPT") {
             refuse(
                 format!("{region}'s etcd has a CORRUPT alarm"),
                 "Replace the corrupt member, run `etcdctl alarm disarm`, then retry",
             )
-        } else if has_alarm("NOSPACE") || self.space_problem(region, None, 100).is_some() {
+        } else if self.has_alarm("NOSPACE") || self.space_problem(region, None, 100).is_some() {
             refuse(
                 format!("{region}'s etcd is out of space (NOSPACE)"),
                 FREE_SPACE,

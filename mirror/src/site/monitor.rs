@@ -5,10 +5,11 @@ use std::{path::Path, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::Revision;
+use meridian_revlog::topology::KeyVersion;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    context::{Context, Input},
+    context::{Context, Input, record_of},
     fitness::{Fitness, MemberHealth},
     machine::Event,
     promotion_cost, record,
@@ -101,7 +102,7 @@ async fn poll_health(cx: &Context) {
     }
 }
 
-/// Checks the members and the state directory now.
+/// Checks the members, the state directory and the hub's certificate now.
 pub(super) async fn refresh(cx: &Context) -> Fitness {
     let dir = cx.config.state_dir.clone();
     let disk = tokio::task::spawn_blocking(move || {
@@ -110,12 +111,26 @@ pub(super) async fn refresh(cx: &Context) -> Fitness {
     });
     let members = join_all(cx.local.members.iter().map(member_health));
     let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
+    refresh_certificate(cx);
     let mut fitness = cx.fitness.lock();
     fitness.members = members;
     fitness.disk_problem = match disk {
         Ok(Ok(problem)) => problem,
         Ok(Err(_)) | Err(_) => Some("move.state_dir: the disk does not respond".to_owned()),
     };
+    fitness.clone()
+}
+
+/// Checks the hub's certificate now. Unlike [`refresh`], it does not wait for the members or the disk.
+pub(super) fn refresh_certificate(cx: &Context) -> Fitness {
+    let mut trial = record_of(&cx.snapshot.lock().role).cloned();
+    if let Some(trial) = &mut trial {
+        trial.home.clone_from(&cx.config.region);
+    }
+    let rejection =
+        trial.and_then(|trial| cx.config.trust.sign(trial, KeyVersion::default()).err());
+    let mut fitness = cx.fitness.lock();
+    fitness.signing_problem = rejection.map(|reason| reason.to_string());
     fitness.clone()
 }
 

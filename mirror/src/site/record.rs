@@ -156,19 +156,14 @@ pub(super) async fn sign(
             (KeyVersion::created_at(revision).next(), revision)
         }
     };
-    let failed = |reason| {
+    let failed = |reason: Rejection| {
         CallError::new(
             Code::FailedPrecondition,
-            cannot_sign(&reason),
+            format!("this hub cannot sign the topology record with link.cert: {reason}"),
             Outcome::NotSent,
         )
     };
     Ok(Some((trust.sign(record, key).map_err(failed)?, expect)))
-}
-
-/// The error message of a hub whose own signature would be rejected.
-pub(super) fn cannot_sign(reason: &Rejection) -> String {
-    format!("this hub cannot sign the topology record with link.cert: {reason}")
 }
 
 fn replace_record(value: Bytes, expect: Revision) -> Step {

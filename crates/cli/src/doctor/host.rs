@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    env, fs,
+    fs,
     net::{SocketAddr, TcpListener, UdpSocket},
     os::unix::fs::PermissionsExt,
     path::Path,
@@ -13,6 +13,7 @@ use std::{
 use anyhow::Result;
 use indicatif::HumanBytes;
 use meridian_conf::Conf;
+use meridian_delegate::SPOOL_DIR;
 use meridian_runtime::{TaskGroup, tls::pem};
 use parking_lot::Mutex;
 use rustix::fs::{Access, access, statvfs};
@@ -94,8 +95,7 @@ pub(super) fn inspect(conf: &Conf) -> HostReport {
         }));
     }
     if conf.roles.hub().is_some() {
-        // A hub stores a copy of the database there while a standby bootstraps.
-        let found = disk("TMPDIR", &env::temp_dir());
+        let found = disk(SPOOL_DIR, Path::new(SPOOL_DIR));
         report.findings.extend(found.map(|found| Finding {
             level: found.level.min(Level::Warning),
             ..found

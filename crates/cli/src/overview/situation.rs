@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use meridian_home::release::Durability;
 use meridian_mirror::{
     site::FailoverStatus,
-    status::{State, VerifyVerdict},
+    status::{Mode, State, VerifyVerdict},
 };
 use meridian_revlog::topology::Phase;
 
@@ -171,12 +171,10 @@ impl<'a> Situation<'a> {
             )
         })?;
         let hub = &self.observation.nodes[&standby.node];
-        let reaches_arbiter = hub
-            .report
-            .overview
-            .failover
-            .as_ref()
-            .is_some_and(|own| own.arbiter_reachable);
+        let own = hub.report.overview.failover.as_ref();
+        let reaches_arbiter = own.is_some_and(|own| own.arbiter_reachable);
+        // The standby acts on the record that it reads, which differs if it uses another arbiter.
+        let is_named = own.is_some_and(|own| own.in_sync.as_deref() == Some(region));
         let has_auth = |hub: &ObservedNode| {
             hub.report
                 .fitness
@@ -184,9 +182,11 @@ impl<'a> Situation<'a> {
                 .is_some_and(|etcd| etcd.auth == Some(true))
         };
         let keeps_auth = has_auth(hub) || !self.home_hub.is_some_and(has_auth);
-        // A home that does not respond may have continued without a standby.
-        let is_enforced =
-            self.needs_standby || (self.state == HomeState::Up && !self.failover.without_standby);
+        // A home that does not respond may have continued without a standby, and one that has just returned lags.
+        let is_enforced = self.needs_standby
+            || (self.state == HomeState::Up
+                && !self.failover.without_standby
+                && !is_behind(standby));
         let has_all_writes = match self.failover.automatic {
             true => standby.in_sync && (reaches_arbiter || self.home_hub.is_some()),
             // Any one site may be the only one with the newest write.
@@ -196,7 +196,7 @@ impl<'a> Situation<'a> {
             region,
             standby,
             lacks_arbiter: self.failover.automatic && !reaches_arbiter,
-            is_automatic: standby.in_sync && reaches_arbiter && keeps_auth,
+            is_automatic: standby.in_sync && reaches_arbiter && is_named && keeps_auth,
             is_lossless: self.failover.durability == Durability::Standby && has_all_writes,
         })
     }
@@ -228,6 +228,10 @@ fn standby(
     now_unix: u64,
 ) -> Option<Standby> {
     let (mirror, extra) = (node.report.mirror.as_ref()?, &node.report.overview);
+    // A logical copy has its own revisions, and usually only some keys.
+    if mirror.mode == Mode::Logical {
+        return None;
+    }
     let verified = mirror.last_verify.as_ref();
     let is_following = mirror.state == State::Following;
     let obstacle = match mirror.state {

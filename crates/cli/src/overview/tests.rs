@@ -37,7 +37,7 @@ fn healthy(failover: &FailoverStatus) -> Hubs {
             "epoch": 1, "revision": 50, "home_has_leader": true,
             "link": {"role": if region == "us" { "hub" } else { "delegate" }},
             "mirror": (region != "us").then_some(&mirror),
-            "fitness": {"members": [{"Ok": {"version": "3.6.0", "db_bytes": 1, "db_in_use": 1, "errors": []}}]},
+            "fitness": {"members": [{"Ok": {"version": "3.6.0", "db_bytes": 1, "db_in_use": 1, "errors": []}}], "signing_problem": null},
             "overview": {"failover": failover, "incomplete_seconds": 0.5},
         })
     })
@@ -124,6 +124,8 @@ fn only_a_usable_standby_counts() {
         ("", Value::Null),
         ("/mirror/state", json!("diverged")),
         ("/mirror/mirrored_revision", json!(0)),
+        ("/mirror/mode", json!("logical")),
+        ("/fitness/signing_problem", json!("expired")),
         ("/fitness/members/0", json!({"Err": "timed out"})),
         ("/fitness/members/0/Ok/errors", json!(["alarm:NOSPACE"])),
         (
@@ -164,6 +166,11 @@ fn automatic_failover_needs_the_arbiter_and_the_standby_that_it_names() {
         |hubs| hubs[AP] = Value::Null,
         (Answer::Manual, Level::Warning, "eu", false),
     );
+    check(
+        arbiter,
+        |hubs| hubs[AP]["overview"]["failover"]["in_sync"] = Value::Null,
+        (Answer::Manual, Level::Warning, "ap", true),
+    );
     check(arbiter, cut(AP), (Answer::No, Level::Critical, "ap", true));
     check(arbiter, cut(US), (Answer::No, Level::Warning, "ap", true));
     check(
@@ -193,6 +200,15 @@ fn without_an_arbiter_no_loss_is_promised_unless_it_is_certain() {
         &synchronous(true),
         |hubs| hubs[AP] = Value::Null,
         (Answer::No, Level::Warning, "eu", false),
+    );
+    let catch_up = |hubs: &mut Hubs| {
+        hubs.iter_mut()
+            .for_each(|hub| hub["overview"]["incomplete_seconds"] = json!(3600))
+    };
+    check(
+        &synchronous(false),
+        catch_up,
+        (Answer::Manual, Level::Warning, "eu", false),
     );
     let outage = |hubs: &mut Hubs| {
         hubs[AP]["mirror"]["mirrored_revision"] = json!(49);
