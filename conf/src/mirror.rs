@@ -70,7 +70,7 @@ tables! {
         /// How long the home may serve without reaching either the arbiter or all other sites. An automatic
         /// failover starts after this time plus 10 %. Only used with an arbiter.
         home_lease: Duration = or("5s", duration("2s", "1m")),
-        /// Enables automatic failover: a small etcd cluster with members in three places. Use the same
+        /// Enables automatic failover: a small etcd cluster with members in three locations. Use the same
         /// cluster at every site.
         arbiter: Option<Cluster> = optional_table(Cluster::read),
         /// The addresses of each site's hubs, as `REGION = ["HOST:PORT"]`. At least two sites are required,

@@ -32,7 +32,7 @@ use self::{
     gated::GatedHome,
     pump::Pump,
     registry::{GatewayDirectory, Registry},
-    release::Release,
+    release::ReleaseGate,
     routing::RoutedHome,
     server::HubServer,
     spool::Spool,
@@ -94,7 +94,7 @@ impl Hub {
         let log_server = LogServer::new(config.window_bytes, Some(cluster.clone()));
         let local = LocalNode::start(endpoint, log_server, config.link.trust()?, tasks);
         let admission = Admission::new(local.server.gate.clone());
-        let release = Release::new(local.relay().clone());
+        let release = ReleaseGate::new(local.relay().clone());
         let home = Arc::new(RoutedHome::new(
             GatedHome::new(cluster.clone(), release.clone()),
             admission.clone(),

@@ -310,7 +310,7 @@ async fn response_header_reports_a_stale_region() -> Result<()> {
             .unwrap_or_default();
         let eu = regions.iter().find(|region| region["Region"] == "eu");
         ensure!(
-            eu.is_some_and(|eu| eu["Tells"] == true && eu["TooOld"] == false),
+            eu.is_some_and(|eu| eu["HasReported"] == true && eu["TooOld"] == false),
             "{explained}"
         );
         Ok(())

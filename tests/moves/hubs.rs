@@ -334,7 +334,7 @@ async fn the_election_survives_hostile_clients_an_unlisted_hub_and_a_full_etcd()
     };
     alarm(AlarmAction::Activate).await?;
     restart(&mut sites.site_mut("us").machine).await?;
-    wait_for_status(&sites.site("us").machine, "serves unelected").await?;
+    wait_for_status(&sites.site("us").machine, "serves without an election").await?;
     alarm(AlarmAction::Deactivate).await?;
     sites
         .wait_for_revision(&REGIONS, sites.mark("eu").await?)

@@ -13,11 +13,11 @@ mod verdict;
 
 use model::Overview;
 use report::Observation;
-use situation::Situation;
+use situation::InstallationState;
 
 /// Builds the overview from the collected reports.
 pub(crate) fn assess(observation: &Observation) -> Overview {
-    let situation = Situation::new(observation);
+    let situation = InstallationState::new(observation);
     let histories = observation
         .nodes
         .values()

@@ -20,9 +20,8 @@ use crate::{
     api::{Home, HomeStatus, RangeChanges, ReadIndex, WatchError},
     call::{Call, CallError, Outcome, Replies, Reply, ResponseHeader, StreamCall, decode},
     call_class::CallClass,
+    release::Durability,
 };
-
-pub use crate::release::Durability;
 
 /// The request metadata that selects a write's [`Durability`]. Gateways forward it only for `standby`.
 /// The hub that waits for the standby removes it.

@@ -45,6 +45,12 @@ impl LeaseId {
     /// The value for a key without a lease.
     pub const NONE: Self = Self(0);
 
+    /// The lease that marks a cluster as a parity standby.
+    pub const PARITY_MARKER: Self = Self(i64::from_be_bytes(*b"meridian"));
+
+    /// The lease that marks the target of logical mirrors, which can be a home with its own standby.
+    pub const LOGICAL_MARKER: Self = Self(i64::from_be_bytes(*b"mirrored"));
+
     const HUB_ELECTION: i64 = i64::from_be_bytes(*b"hubs\0\0\0\0");
 
     /// Returns one of the ids that are reserved for the election of a site's hub.

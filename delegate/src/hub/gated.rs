@@ -1,4 +1,4 @@
-//! Holds back the responses of the hub's own cluster until [`Release`] allows them.
+//! Holds back the responses of the hub's own cluster until [`ReleaseGate`] allows them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use meridian_keyspace::{KeyRange, Revision};
 use tokio::{sync::Semaphore, time::timeout};
 use tonic::Code;
 
-use super::release::{Condition, Release};
+use super::release::{Condition, ReleaseGate};
 
 /// Maximum wait before a call is sent, and again before its response is released. Long enough for a failover,
 /// or for the site to replace a lost standby.
@@ -31,12 +31,12 @@ const HELD_BYTES_MAX: usize = 512 << 20;
 #[derive(Clone)]
 pub(super) struct GatedHome {
     cluster: Arc<dyn Home>,
-    pub(super) release: Arc<Release>,
+    pub(super) release: Arc<ReleaseGate>,
     held_bytes: Arc<Semaphore>,
 }
 
 impl GatedHome {
-    pub(super) fn new(cluster: Arc<dyn Home>, release: Arc<Release>) -> Arc<Self> {
+    pub(super) fn new(cluster: Arc<dyn Home>, release: Arc<ReleaseGate>) -> Arc<Self> {
         Arc::new(Self {
             cluster,
             release,
@@ -45,7 +45,7 @@ impl GatedHome {
     }
 
     /// Returns what `call` must wait for before it is sent, if its response could not be released now.
-    pub(super) fn blocker(&self, call: &Call, class: CallClass) -> Option<Condition> {
+    pub(super) fn unmet_condition(&self, call: &Call, class: CallClass) -> Option<Condition> {
         let condition = match class {
             _ if call.needs_standby() && self.release.has_standbys() => Condition::STANDBY,
             CallClass::Writes | CallClass::Waits if call.method != Method::AuthAuthenticate => {
@@ -59,7 +59,7 @@ impl GatedHome {
     /// Returns the error for a call that was not released in time.
     pub(super) fn not_released(&self, outcome: Outcome) -> CallError {
         let problem = match self.release.allows(Condition::LEASE) {
-            true => "no standby site confirms the home's revisions",
+            true => "no standby has confirmed the home's latest revisions",
             false => "the home has no lease",
         };
         let effect = match outcome {
@@ -92,7 +92,10 @@ impl GatedHome {
     }
 
     /// Returns `revealed`, or else a revision that covers every response that etcd has sent so far.
-    async fn or_current(&self, revealed: Option<Revision>) -> Result<Revision, CallError> {
+    async fn revision_or_read_index(
+        &self,
+        revealed: Option<Revision>,
+    ) -> Result<Revision, CallError> {
         match revealed {
             Some(revision) => Ok(revision),
             None => match self.cluster.read_index(ReadIndex::Node).await {
@@ -123,7 +126,7 @@ impl GatedHome {
             }
             _ => revealed_revision(method, &message),
         };
-        let revision = self.or_current(revealed).await?;
+        let revision = self.revision_or_read_index(revealed).await?;
         self.hold(
             Condition::Released(revision),
             message.len(),
@@ -164,7 +167,7 @@ impl Home for GatedHome {
             // "Key not found", for example, can reveal a deletion.
             Err(_) => (None, None),
         };
-        let revision = self.or_current(revealed).await?;
+        let revision = self.revision_or_read_index(revealed).await?;
         if let Some(change) = lease {
             let stored = timeout(
                 RELEASE_TIMEOUT,

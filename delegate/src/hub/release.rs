@@ -49,7 +49,7 @@ impl Condition {
     pub(super) const STANDBY: Self = Self::Durable(FIRST);
 }
 
-pub(super) struct Release {
+pub(super) struct ReleaseGate {
     relay: Arc<Relay>,
     state: Mutex<State>,
 }
@@ -64,7 +64,7 @@ struct State {
     epoch: Option<Epoch>,
     is_moving: bool,
     reports: BTreeMap<String, Report>,
-    marks: Marks,
+    marks: Watermarks,
     stalled_since: Option<Instant>,
     /// Dropping a sender wakes the calls that wait for its revision.
     waiters: BTreeMap<Revision, watch::Sender<()>>,
@@ -77,7 +77,7 @@ struct Report {
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
-struct Marks {
+struct Watermarks {
     /// The highest revision that the required standbys have stored.
     stored: Revision,
     /// Like `stored`, but requires one standby even if the policy requires none.
@@ -98,7 +98,7 @@ impl State {
     }
 
     fn allows(&self, condition: Condition) -> bool {
-        let Marks {
+        let Watermarks {
             stored,
             durable,
             log,
@@ -112,7 +112,7 @@ impl State {
     }
 }
 
-impl Release {
+impl ReleaseGate {
     /// Creates an instance that releases everything until it is configured.
     pub(super) fn new(relay: Arc<Relay>) -> Arc<Self> {
         Arc::new(Self {
@@ -215,7 +215,7 @@ impl Release {
         } else {
             before.log
         });
-        state.marks = Marks {
+        state.marks = Watermarks {
             stored,
             durable,
             log,
@@ -287,7 +287,7 @@ impl Release {
         for region in standbys {
             requests.push(self.store_lease_at(region, change, revision));
         }
-        while !self.are_enough(&stored, needs_standby) {
+        while !self.satisfies_policy(&stored, needs_standby) {
             tokio::select! {
                 Some(region) = requests.next() => stored.push(region),
                 // The policy may have changed.
@@ -296,7 +296,7 @@ impl Release {
         }
     }
 
-    fn are_enough(&self, regions: &[String], needs_standby: bool) -> bool {
+    fn satisfies_policy(&self, regions: &[String], needs_standby: bool) -> bool {
         let positions = regions.iter().map(|region| (region.as_str(), FIRST));
         self.state.lock().required(needs_standby).stored(positions) >= FIRST
     }

@@ -104,7 +104,7 @@ impl Home for RoutedHome {
                 .admit(class, call.message.len(), call.deadline)
                 .await?;
             if let Route::Local(_) = route
-                && let Some(condition) = self.gated.blocker(&call, class)
+                && let Some(condition) = self.gated.unmet_condition(&call, class)
             {
                 // The call waits unsent, so that it can still go to another home.
                 drop(route);

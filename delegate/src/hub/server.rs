@@ -18,7 +18,7 @@ use tokio::{
 use super::{
     admission::Admission,
     registry::{GatewayDirectory, Registry},
-    release::{Condition, Release},
+    release::{Condition, ReleaseGate},
     sibling::SiblingServer,
     spool::Spool,
 };
@@ -56,7 +56,7 @@ const QUIET_MIN: Duration = Duration::from_millis(200);
 pub(super) struct HubServer {
     pub(super) local: Arc<LocalNode>,
     pub(super) admission: Arc<Admission>,
-    pub(super) release: Arc<Release>,
+    pub(super) release: Arc<ReleaseGate>,
     pub(super) home: Arc<dyn Home>,
     pub(super) anonymous_index: Arc<ReadIndexBatcher>,
     pub(super) node_index: Arc<ReadIndexBatcher>,

@@ -614,11 +614,13 @@ async fn hub_stops_serving_when_it_sees_a_newer_epoch() {
 /// A site whose cluster has this revision of the first epoch.
 #[async_trait::async_trait]
 impl crate::SiteService for AtomicI64 {
+    /// A negative value stands for its revision without an epoch, as release 0.1 reports it.
     fn position(&self) -> Option<meridian_revlog::Position> {
+        let revision = self.load(Ordering::SeqCst);
         Some(
             wire::LogPosition {
-                epoch: 1,
-                revision: self.load(Ordering::SeqCst),
+                epoch: (revision >= 0).into(),
+                revision: revision.abs(),
             }
             .into(),
         )
@@ -826,6 +828,11 @@ async fn only_a_required_site_in_the_current_epoch_releases_revisions() {
     assert!(is_held().await);
     require(RequiredStandbys::Any);
     us.hub.home().read_index(ReadIndex::Node).await.unwrap();
+
+    position.store(-FIRST, Ordering::SeqCst);
+    eventually("a position without an epoch is void", || reported(1, 0)).await;
+    position.store(FIRST, Ordering::SeqCst);
+    eventually("the site reports again", || reported(3, FIRST)).await;
 
     let base = us.cluster.put(b"second epoch");
     us.hub

@@ -293,7 +293,7 @@ impl Engine {
             tracing::error!(
                 replica = %self.revision(), home = %revision,
                 cluster = format!("{cluster:x}"), previous_cluster = format!("{previous:x}"),
-                "the home is another cluster or has an older revision; check whether it was restored from a backup"
+                "the home's cluster id changed or its revision decreased; check whether it was restored from a backup"
             );
             self.invalidate_replica();
         }

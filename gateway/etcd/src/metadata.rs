@@ -8,7 +8,10 @@ use std::{
 use http::{HeaderMap, HeaderName, HeaderValue};
 use meridian_engine::{Epoch, Level};
 use meridian_etcd_api::EtcdError;
-use meridian_home::durability::{self, DURABILITY, Durability};
+use meridian_home::{
+    durability::{self, DURABILITY},
+    release::Durability,
+};
 use meridian_keyspace::Revision;
 use tonic::{Code, metadata::MetadataMap};
 

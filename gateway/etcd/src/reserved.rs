@@ -26,20 +26,17 @@ use crate::{
 pub(crate) const PREFIX: &[u8] = b"meridian/";
 pub(crate) const PREFIX_END: &[u8] = b"meridian0";
 
-/// The ids of the leases with which a mirror marks a standby.
-const LEASES: [i64; 2] = [
-    i64::from_be_bytes(*b"meridian"),
-    i64::from_be_bytes(*b"mirrored"),
-];
-
 /// Whether `lease` belongs to a hub election. Clients must not attach keys to it, because revoking it would
 /// delete them at one site only.
-fn is_election(lease: i64) -> bool {
+fn is_hub_election(lease: i64) -> bool {
     LeaseId::new(lease).is_hub_election()
 }
 
 fn is_reserved_lease(id: i64) -> bool {
-    LEASES.contains(&id) || is_election(id)
+    matches!(
+        LeaseId::new(id),
+        LeaseId::PARITY_MARKER | LeaseId::LOGICAL_MARKER
+    ) || is_hub_election(id)
 }
 
 /// The reserved keys.
@@ -83,7 +80,7 @@ impl Overlap {
         let ops = txn.success.iter().chain(&txn.failure);
         let ops = ops.map(|op| match &op.request {
             Some(Request::RequestRange(range)) => Self::of(&range.key, &range.range_end),
-            Some(Request::RequestPut(put)) if is_election(put.lease) => Self::Inside,
+            Some(Request::RequestPut(put)) if is_hub_election(put.lease) => Self::Inside,
             Some(Request::RequestPut(put)) => Self::of(&put.key, &[]),
             Some(Request::RequestDeleteRange(delete)) => Self::of(&delete.key, &delete.range_end),
             Some(Request::RequestTxn(nested)) => Self::of_txn(nested),
@@ -126,28 +123,28 @@ pub(crate) async fn check_names(call: &Call<'_>, mut message: Bytes) -> Result<B
     let name = |name: Bytes| contains(&name) || PREFIX.strip_suffix(b"/") == Some(&name[..]);
     let leader = |leader: Option<LeaderKey>| {
         leader.is_some_and(|leader| {
-            contains(&leader.key) || name(leader.name) || is_election(leader.lease)
+            contains(&leader.key) || name(leader.name) || is_hub_election(leader.lease)
         })
     };
     let bytes = &mut message;
-    let reserved = match call.method {
-        Method::KvPut => {
-            decode(bytes).map(|put: PutRequest| contains(&put.key) || is_election(put.lease))?
-        }
-        Method::LeaseGrant => is_reserved_lease(decode::<LeaseGrantRequest>(bytes)?.id),
-        Method::LockLock => {
-            decode(bytes).map(|lock: LockRequest| name(lock.name) || is_election(lock.lease))?
-        }
-        Method::LockUnlock => contains(&decode::<UnlockRequest>(bytes)?.key),
-        Method::ElectionCampaign => decode(bytes)
-            .map(|campaign: CampaignRequest| name(campaign.name) || is_election(campaign.lease))?,
-        Method::ElectionLeader | Method::ElectionObserve => {
-            name(decode::<LeaderRequest>(bytes)?.name)
-        }
-        Method::ElectionProclaim => leader(decode::<ProclaimRequest>(bytes)?.leader),
-        Method::ElectionResign => leader(decode::<ResignRequest>(bytes)?.leader),
-        _ => false,
-    };
+    let reserved =
+        match call.method {
+            Method::KvPut => decode(bytes)
+                .map(|put: PutRequest| contains(&put.key) || is_hub_election(put.lease))?,
+            Method::LeaseGrant => is_reserved_lease(decode::<LeaseGrantRequest>(bytes)?.id),
+            Method::LockLock => decode(bytes)
+                .map(|lock: LockRequest| name(lock.name) || is_hub_election(lock.lease))?,
+            Method::LockUnlock => contains(&decode::<UnlockRequest>(bytes)?.key),
+            Method::ElectionCampaign => decode(bytes).map(|campaign: CampaignRequest| {
+                name(campaign.name) || is_hub_election(campaign.lease)
+            })?,
+            Method::ElectionLeader | Method::ElectionObserve => {
+                name(decode::<LeaderRequest>(bytes)?.name)
+            }
+            Method::ElectionProclaim => leader(decode::<ProclaimRequest>(bytes)?.leader),
+            Method::ElectionResign => leader(decode::<ResignRequest>(bytes)?.leader),
+            _ => false,
+        };
     if reserved {
         Overlap::Inside.enforce(call).await?;
     }
@@ -158,7 +155,7 @@ pub(crate) async fn check_names(call: &Call<'_>, mut message: Bytes) -> Result<B
 pub(crate) async fn time_to_live(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let reply = forward::unary(call, message).await?;
     let mut lease: LeaseTimeToLiveResponse = reply.decode()?;
-    if is_election(lease.id) {
+    if is_hub_election(lease.id) {
         Overlap::Inside.enforce(call).await?;
     }
     if !lease.keys.iter().any(|key| contains(key)) || is_operator(call).await? {
@@ -172,7 +169,7 @@ pub(crate) async fn time_to_live(call: &Call<'_>, message: Bytes) -> UnaryResult
 pub(crate) async fn list_leases(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let reply = forward::unary(call, message).await?;
     let mut list: LeaseLeasesResponse = reply.decode()?;
-    list.leases.retain(|lease| !is_election(lease.id));
+    list.leases.retain(|lease| !is_hub_election(lease.id));
     Ok(reply.with_message(&list))
 }
 

@@ -5,10 +5,7 @@ use std::pin::pin;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_etcd_api::{EtcdError, Method, Service};
-use meridian_home::{
-    durability::{self, Durability},
-    scoped,
-};
+use meridian_home::{durability, release::Durability, scoped};
 use meridian_runtime::limits::Resource;
 use tonic::Code;
 
@@ -106,7 +103,7 @@ fn check_options(call: &Call<'_>) -> Result<(), Failure> {
         && call.method.is_write()
         && !durability::is_mirrored(call.method)
     {
-        let text = "meridian: metadata meridian-durability: a standby confirms only writes to keys and leases. Omit it for this call";
+        let text = "meridian: meridian-durability: standby applies only to writes of keys and leases. Omit it for this call";
         return Err(Failure::new(Code::InvalidArgument, text));
     }
     Ok(())

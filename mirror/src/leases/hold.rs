@@ -9,12 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::reserved;
 
-/// The id of a parity standby's marker lease: "meridian" in ASCII.
-pub const MARKER: LeaseId = LeaseId::new(0x6d65_7269_6469_616e);
+/// The id of a parity standby's marker lease.
+pub const MARKER: LeaseId = LeaseId::PARITY_MARKER;
 
-/// The id of the marker lease that logical mirrors share: "mirrored" in ASCII. It is separate
-/// because their target cluster can be a home with its own standby.
-pub const LOGICAL_MARKER: LeaseId = LeaseId::new(0x6d69_7272_6f72_6564);
+/// The id of the marker lease that logical mirrors share.
+pub const LOGICAL_MARKER: LeaseId = LeaseId::LOGICAL_MARKER;
 
 /// Added to the marker's TTL so that it never expires: 31 years.
 const MARKER_BASE_S: i64 = 1_000_000_000;

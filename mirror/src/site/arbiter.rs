@@ -164,7 +164,7 @@ impl ArbiterClient {
                 INTERVAL
             };
             let next = self.update(|machine, now| {
-                machine.responded(now, sent, response);
+                machine.handle_response(now, sent, response);
                 machine.request(now)
             });
             if !(was_read && matches!(next, Request::Write(..))) {
@@ -235,7 +235,7 @@ impl ArbiterClient {
                     .flatten();
                 match answer.and_then(|answer| serde_json::from_slice(&answer).ok()) {
                     Some(length) => self.update(|machine, _| {
-                        machine.promised(region, heartbeat.epoch, sent, length)
+                        machine.handle_promise(region, heartbeat.epoch, sent, length)
                     }),
                     None => pause = RETRY_DELAY,
                 }
@@ -287,7 +287,9 @@ impl ArbiterClient {
             });
             if let Ok(Ok(((index, result), _))) = timeout(PROBE_TIMEOUT, select_ok(calls)).await {
                 member = Some(index);
-                self.update(|machine, now| machine.probed(now, result.header.revision, &position));
+                self.update(|machine, now| {
+                    machine.handle_probe(now, result.header.revision, &position)
+                });
             }
         }
     }

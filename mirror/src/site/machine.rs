@@ -337,7 +337,7 @@ impl Machine {
     }
 
     /// Stores `record` in `known` and returns true if it is newer.
-    fn learn(&mut self, record: &Topology) -> bool {
+    fn store_if_newer(&mut self, record: &Topology) -> bool {
         let is_new = self.known.as_ref().is_none_or(|old| record.supersedes(old));
         if is_new {
             self.known = Some(record.clone());
@@ -368,7 +368,7 @@ impl Machine {
         self.revision = at;
         let previous = std::mem::replace(&mut self.local, local);
         if let Some((deleted, _)) = previous.filter(|_| self.local.is_none()) {
-            self.learn(&deleted);
+            self.store_if_newer(&deleted);
             self.deleted = Some(deleted);
         }
     }
@@ -568,7 +568,7 @@ impl Machine {
     }
 
     fn peer_record(&mut self, record: Topology) -> Vec<Command> {
-        let is_new = self.learn(&record);
+        let is_new = self.store_if_newer(&record);
         if record.epoch <= self.epoch {
             // After a restart the site may have the epoch, but not its record.
             return match (self.record(), &self.state) {

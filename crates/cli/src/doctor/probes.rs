@@ -237,7 +237,7 @@ async fn cluster(
         findings.push(check.rated(
             Level::warning_if(voters.min(listed) < 3),
             format!("voting members of the arbiter: {voters}, configured endpoints: {listed}"),
-            "Run three members in three places, and list all of them in move.arbiter.endpoints.",
+            "Run three members in three locations, and list all of them in move.arbiter.endpoints.",
         ));
     }
     Ok(read?.cluster_id)

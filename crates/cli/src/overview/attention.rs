@@ -7,7 +7,7 @@ use meridian_mirror::status::{State, VerifyVerdict};
 use super::{
     model::{Finding, Help, Level, Standby, revisions},
     report::ObservedNode,
-    situation::{HomeState, Situation, is_behind},
+    situation::{HomeState, InstallationState, is_behind},
 };
 
 const FINDINGS_MAX: usize = 50;
@@ -75,7 +75,7 @@ impl Finding {
     }
 }
 
-pub(super) fn findings(situation: &Situation<'_>) -> Vec<Finding> {
+pub(super) fn findings(situation: &InstallationState<'_>) -> Vec<Finding> {
     let observation = situation.observation;
     let mut all = Vec::from_iter(of_home(situation));
     for (region, standby) in &situation.standbys {
@@ -111,7 +111,7 @@ pub(super) fn findings(situation: &Situation<'_>) -> Vec<Finding> {
     merged
 }
 
-fn of_home(situation: &Situation<'_>) -> Option<Finding> {
+fn of_home(situation: &InstallationState<'_>) -> Option<Finding> {
     let critical = |text: &str, section| Finding::new(Level::Critical, text, section);
     Some(match (situation.state, situation.takeover()) {
         (_, Some(next)) if next.lacks_arbiter => {
@@ -152,7 +152,12 @@ fn of_home(situation: &Situation<'_>) -> Option<Finding> {
     })
 }
 
-fn of_standby(situation: &Situation<'_>, region: &str, standby: &Standby, all: &mut Vec<Finding>) {
+fn of_standby(
+    situation: &InstallationState<'_>,
+    region: &str,
+    standby: &Standby,
+    all: &mut Vec<Finding>,
+) {
     let (node, observation) = (&standby.node, situation.observation);
     let report = &observation.nodes[node].report;
     let Some(mirror) = &report.mirror else { return };
@@ -212,7 +217,7 @@ fn of_standby(situation: &Situation<'_>, region: &str, standby: &Standby, all: &
     }
 }
 
-fn of_node(situation: &Situation<'_>, node: &ObservedNode) -> Vec<Finding> {
+fn of_node(situation: &InstallationState<'_>, node: &ObservedNode) -> Vec<Finding> {
     let (report, is_up) = (&node.report, situation.state == HomeState::Up);
     if !node.responds {
         // Gateways can be queried only through the home's hub.

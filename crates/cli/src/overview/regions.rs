@@ -7,10 +7,10 @@ use meridian_mirror::site::{MoveKind, Progress};
 use super::{
     model::{Level, Link, Move, Node, Region, duration, revisions},
     report::{MOVES_MAX, Observation, ObservedNode},
-    situation::{HomeState, Situation, is_behind},
+    situation::{HomeState, InstallationState, is_behind},
 };
 
-pub(super) fn regions(situation: &Situation<'_>) -> Vec<Region> {
+pub(super) fn regions(situation: &InstallationState<'_>) -> Vec<Region> {
     let observed = situation
         .observation
         .nodes
@@ -26,7 +26,7 @@ pub(super) fn regions(situation: &Situation<'_>) -> Vec<Region> {
     regions
 }
 
-fn region(situation: &Situation<'_>, name: &str) -> Region {
+fn region(situation: &InstallationState<'_>, name: &str) -> Region {
     let all = situation
         .observation
         .nodes
@@ -130,7 +130,7 @@ fn region(situation: &Situation<'_>, name: &str) -> Region {
     }
 }
 
-fn link(situation: &Situation<'_>, nodes: &[&ObservedNode]) -> Link {
+fn link(situation: &InstallationState<'_>, nodes: &[&ObservedNode]) -> Link {
     let links = nodes.iter().map(|node| &node.report.link);
     let to_hub = links.filter_map(|link| {
         link.peers
@@ -153,7 +153,7 @@ fn link(situation: &Situation<'_>, nodes: &[&ObservedNode]) -> Link {
     }
 }
 
-fn node(situation: &Situation<'_>, node: &ObservedNode) -> Node {
+fn node(situation: &InstallationState<'_>, node: &ObservedNode) -> Node {
     let (last, current) = (&node.report, node.responds.then_some(&node.report));
     let (level, state) = match current {
         None if !node.is_hub() && situation.home_hub.is_none() => (Level::Unknown, "no status"),

@@ -31,7 +31,7 @@ pub(super) enum HomeState {
     Unreachable,
 }
 
-pub(super) struct Situation<'a> {
+pub(super) struct InstallationState<'a> {
     pub(super) observation: &'a Observation,
     pub(super) home: Option<&'a str>,
     pub(super) home_hub: Option<&'a ObservedNode>,
@@ -60,7 +60,7 @@ pub(super) struct Takeover<'a> {
     pub(super) lacks_arbiter: bool,
 }
 
-impl<'a> Situation<'a> {
+impl<'a> InstallationState<'a> {
     pub(super) fn new(observation: &'a Observation) -> Self {
         let (record, trusted) = (observation.topology.as_ref(), observation.trusted());
         let is_serving =

@@ -4,10 +4,10 @@ use meridian_home::release::Durability;
 
 use super::{
     model::{Answer, Fact, Level, Verdict, duration, revisions},
-    situation::{HomeState, Situation, Takeover, is_behind},
+    situation::{HomeState, InstallationState, Takeover, is_behind},
 };
 
-pub(super) fn verdict(situation: &Situation<'_>) -> Verdict {
+pub(super) fn verdict(situation: &InstallationState<'_>) -> Verdict {
     let (home, takeover) = (situation.home_name(), situation.takeover());
     let unknown = |level, title: &str, detail: &str| {
         (Answer::Unknown, level, title.to_owned(), detail.to_owned())
@@ -100,7 +100,10 @@ pub(super) fn verdict(situation: &Situation<'_>) -> Verdict {
     }
 }
 
-fn survival(situation: &Situation<'_>, next: &Takeover<'_>) -> (Answer, Level, String, String) {
+fn survival(
+    situation: &InstallationState<'_>,
+    next: &Takeover<'_>,
+) -> (Answer, Level, String, String) {
     let (home, region) = (situation.home_name(), next.region);
     let (mut answer, title, action) = if next.is_automatic {
         (
@@ -165,7 +168,7 @@ fn loss(next: &Takeover<'_>) -> String {
 }
 
 /// Warns if a failover could lose writes, and either synchronous mode is configured or the standby lags.
-fn loss_level(situation: &Situation<'_>, next: &Takeover<'_>) -> Level {
+fn loss_level(situation: &InstallationState<'_>, next: &Takeover<'_>) -> Level {
     let is_unexpected =
         situation.failover.durability == Durability::Standby || is_behind(next.standby);
     if is_unexpected && !next.is_lossless {
@@ -175,7 +178,7 @@ fn loss_level(situation: &Situation<'_>, next: &Takeover<'_>) -> Level {
     }
 }
 
-fn failover_level(situation: &Situation<'_>, next: &Takeover<'_>) -> Level {
+fn failover_level(situation: &InstallationState<'_>, next: &Takeover<'_>) -> Level {
     if situation.failover.automatic && !next.is_automatic {
         Level::Warning
     } else {
@@ -183,8 +186,8 @@ fn failover_level(situation: &Situation<'_>, next: &Takeover<'_>) -> Level {
     }
 }
 
-pub(super) fn facts(situation: &Situation<'_>) -> Vec<Fact> {
-    let Situation {
+pub(super) fn facts(situation: &InstallationState<'_>) -> Vec<Fact> {
+    let InstallationState {
         state,
         epoch,
         revision,

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use super::{
     site::{
         Site,
-        siblings::{AdminService, Documents, ElectionStatus},
+        siblings::{AdminService, ElectedHubStatus, ElectionStatus},
     },
     status::mirror_problems,
     upstream::Links,
@@ -137,14 +137,14 @@ impl MoveView {
     }
 
     /// The elected hub's documents, or else what this hub can report.
-    fn site_documents(&self) -> Documents {
+    fn site_documents(&self) -> ElectedHubStatus {
         let relayed = || Some(self.site.siblings.elected()?.1);
         self.documents().or_else(relayed).unwrap_or_else(|| {
             let newest = self.site.newest_topology().borrow().clone();
             let (home, epoch) = newest.map(|record| (record.home, record.epoch)).unzip();
             let problem = self.site.election_problem().unwrap_or(NO_ELECTED_HUB.to_owned());
             let region = &self.site.region;
-            Documents {
+            ElectedHubStatus {
                 site: object(json!({
                     "region": region, "stage": Stage::Reading, "home": home, "epoch": epoch.unwrap_or(0),
                     "position": 0, "problem": problem,
@@ -199,7 +199,7 @@ impl MoveView {
 }
 
 impl AdminService for MoveView {
-    fn documents(&self) -> Option<Documents> {
+    fn documents(&self) -> Option<ElectedHubStatus> {
         let site = self.site()?;
         let at_home = || {
             idle(
@@ -208,7 +208,7 @@ impl AdminService for MoveView {
             )
         };
         let mirror = site.standby_status();
-        Some(Documents {
+        Some(ElectedHubStatus {
             problems: mirror
                 .iter()
                 .flat_map(mirror_problems)

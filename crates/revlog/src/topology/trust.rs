@@ -84,7 +84,7 @@ pub enum Rejection {
     #[error("it is a copy of an earlier record")]
     Replayed,
     /// Its counters are implausible.
-    #[error("its epoch {0} or its turn is far beyond the last accepted one")]
+    #[error("its epoch {0} or its `turn` counter is implausibly high")]
     Implausible(u64),
 }
 

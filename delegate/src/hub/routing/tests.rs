@@ -12,7 +12,7 @@ use meridian_revlog::topology::{Role, Topology};
 use tokio::sync::watch;
 
 use super::*;
-use crate::{hub::release::Release, relay::Relay, serve::Gate};
+use crate::{hub::release::ReleaseGate, relay::Relay, serve::Gate};
 
 /// The local cluster is at raft index 7.
 const OLD_TOKEN: &str = "former.900";
@@ -142,7 +142,7 @@ impl Fixture {
         admission.set_uplink(remote.clone(), watch::channel(true).1);
         Self {
             home: RoutedHome::new(
-                GatedHome::new(local.clone(), Release::new(Relay::new(0))),
+                GatedHome::new(local.clone(), ReleaseGate::new(Relay::new(0))),
                 admission,
                 TaskGroup::root("test"),
             ),

@@ -223,7 +223,7 @@ pub(super) async fn explain(request: &Request) -> Result<Response> {
             "Region": &*region,
             "RTTms": regions.rtt(&first, &region).map(|rtt| rtt.as_secs_f64() * 1e3),
             "AgeMs": regions.age(&region).map(|age| age.as_millis() as u64),
-            "Tells": regions.has_reported(&region),
+            "HasReported": regions.has_reported(&region),
             "TooOld": regions.stale_age(&region).is_some(),
         })
     });

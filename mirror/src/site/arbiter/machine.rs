@@ -286,7 +286,7 @@ impl Machine {
     }
 
     /// Handles a probe of the home's etcd. Send the next probe only after applying the new policy.
-    pub(super) fn probed(
+    pub(super) fn handle_probe(
         &mut self,
         now: Instant,
         revision: Revision,
@@ -354,7 +354,13 @@ impl Machine {
     }
 
     /// Handles the answer to a heartbeat of `epoch` that was sent at `sent`.
-    pub(super) fn promised(&mut self, region: &str, epoch: u64, sent: Instant, length: Duration) {
+    pub(super) fn handle_promise(
+        &mut self,
+        region: &str,
+        epoch: u64,
+        sent: Instant,
+        length: Duration,
+    ) {
         let (is_lost, end) = (self.is_lost(region), sent + length.min(self.lease()));
         if let Some(term) = self.term.as_mut().filter(|term| term.epoch == epoch)
             // Ignore a lagging standby that may take over, to limit the asynchronous writes that it lacks.
@@ -494,7 +500,7 @@ impl Machine {
     }
 
     /// Handles the response to the request that was sent at `sent`.
-    pub(super) fn responded(&mut self, now: Instant, sent: Instant, response: Response) {
+    pub(super) fn handle_response(&mut self, now: Instant, sent: Instant, response: Response) {
         self.is_connected = !matches!(response, Response::Failed);
         match response {
             Response::Failed => {}

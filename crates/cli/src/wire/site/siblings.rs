@@ -37,14 +37,14 @@ const REPORTS: &str = "reports";
 /// The part of the admin port that the elected hub serves for the others.
 pub(crate) trait AdminService: Send + Sync {
     /// `None` unless this hub is elected.
-    fn documents(&self) -> Option<Documents>;
+    fn documents(&self) -> Option<ElectedHubStatus>;
     /// Runs a command, without relaying it again.
     fn run(&self, request: &str) -> Lines;
 }
 
 /// The elected hub's `/move.json` and `/mirror.json`, and the problems of its site.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Documents {
+pub(crate) struct ElectedHubStatus {
     pub(crate) site: serde_json::Map<String, serde_json::Value>,
     pub(crate) mirror: String,
     pub(crate) problems: Vec<String>,
@@ -76,7 +76,7 @@ pub(super) struct HubState {
 #[derive(Serialize, Deserialize)]
 struct Report {
     hub: HubState,
-    documents: Option<Documents>,
+    documents: Option<ElectedHubStatus>,
     /// A copy of the elected hub's state directory, sent when the directory has changed.
     state: Option<StateCopy>,
 }
@@ -176,7 +176,7 @@ impl Siblings {
     }
 
     /// The elected hub, if that is another one and it responds.
-    pub(crate) fn elected(&self) -> Option<(Sibling, Documents)> {
+    pub(crate) fn elected(&self) -> Option<(Sibling, ElectedHubStatus)> {
         self.responding(|sibling, report| Some((sibling.clone(), report.documents.clone()?)))
             .pop()
     }
@@ -208,7 +208,7 @@ impl Siblings {
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         if self.own.lock().is_unlisted {
-            problems.push("this hub's [move.sites] does not list both it and the site's other hubs. List all hubs at every site, or stop this hub".to_owned());
+            problems.push("[move.sites] omits this hub or another hub of this site. List all hubs at every site, or stop this hub".to_owned());
         }
         if let Some(down) = self.unresponsive() {
             problems.push(format!("a hub of this site does not respond at {}. Start it, or remove it from [move.sites]", down.join(", ")));

@@ -30,7 +30,7 @@ const ISOLATED_AFTER: Duration = Duration::from_secs(5);
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-const FULL: &str = "this site's etcd is full and cannot elect a hub, so this hub serves unelected. Compact and defragment etcd, then run `etcdctl alarm disarm`";
+const FULL: &str = "this site's etcd is full and cannot elect a hub, so this hub serves without an election. Compact and defragment etcd, then run `etcdctl alarm disarm`";
 
 pub(super) struct Supervisor {
     site: Arc<Site>,

@@ -662,7 +662,7 @@ impl<'a> Simulator<'a> {
                 } else {
                     sent
                 };
-                hub.arbiter.responded(now, sent, response);
+                hub.arbiter.handle_response(now, sent, response);
                 match (bug, &mut hub.arbiter.record) {
                     (Some(Bug::PromisesIgnored), _) => hub.arbiter.promises_expire = now,
                     (Some(Bug::RenewalsIgnored), _) => hub.arbiter.renewals_expire = expiry,
@@ -685,7 +685,7 @@ impl<'a> Simulator<'a> {
             }
             Message::Probed(at) => {
                 hub.arbiter
-                    .probed(now, at, |region| hub.positions[index(region)]);
+                    .handle_probe(now, at, |region| hub.positions[index(region)]);
                 match (bug, &mut hub.arbiter.term) {
                     (
                         Some(Bug::InSyncWithoutBarrier),
@@ -719,7 +719,7 @@ impl<'a> Simulator<'a> {
                 } else {
                     sent
                 };
-                hub.arbiter.promised(NAMES[from], epoch, sent, length);
+                hub.arbiter.handle_promise(NAMES[from], epoch, sent, length);
                 hub.policy = hub.arbiter.policy();
             }
             Message::Log(batch) if hub.mirrors && batch.epoch >= hub.machine.epoch() => {
