@@ -47,7 +47,7 @@ impl Record {
 
     /// Replaces the file at `path` atomically.
     pub fn save(&self, path: &Path) -> io::Result<()> {
-        replace_file(path, &crate::versioned::encode(self)?)
+        replace_file(path, crate::versioned::encode(self)?.as_bytes())
     }
 
     /// Reads the file at `path`, if it exists.

@@ -156,14 +156,19 @@ pub(super) async fn sign(
             (KeyVersion::created_at(revision).next(), revision)
         }
     };
-    let failed = |reason: Rejection| {
+    let failed = |reason| {
         CallError::new(
             Code::FailedPrecondition,
-            format!("this hub cannot sign the topology record with link.cert: {reason}"),
+            cannot_sign(&reason),
             Outcome::NotSent,
         )
     };
     Ok(Some((trust.sign(record, key).map_err(failed)?, expect)))
+}
+
+/// The error message of a hub whose own signature would be rejected.
+pub(super) fn cannot_sign(reason: &Rejection) -> String {
+    format!("this hub cannot sign the topology record with link.cert: {reason}")
 }
 
 fn replace_record(value: Bytes, expect: Revision) -> Step {

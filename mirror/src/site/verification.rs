@@ -62,7 +62,8 @@ impl LastVerification {
         };
         let bytes = crate::versioned::encode(&saved).expect("serializing plain data cannot fail");
         let path = self.path.clone();
-        if let Ok(Err(error)) = spawn_blocking(move || replace_file(&path, &bytes)).await {
+        if let Ok(Err(error)) = spawn_blocking(move || replace_file(&path, bytes.as_bytes())).await
+        {
             tracing::warn!(path = %self.path.display(), %error, "cannot save the verification result");
         }
         *self.on_disk.lock() = last;

@@ -77,7 +77,7 @@ pub(in crate::wire) fn publish_node(status: &NodeStatus) {
         (SIZE, engine.replica_bytes as f64),
         (WATCHES, engine.watchers as f64),
     ]);
-    if let Some(etcd) = &status.frontend {
+    if let Some(etcd) = &status.etcd {
         counter!(READS, "served_by" => "local").absolute(etcd.reads_local);
         counter!(READS, "served_by" => "home").absolute(etcd.reads_home);
     }
