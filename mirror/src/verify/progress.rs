@@ -18,7 +18,7 @@ use crate::{
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Progress {
     /// The comparison started at these revisions. `keys` is the expected total, if known.
-    #[serde(rename = "begun")]
+    #[serde(alias = "begun")]
     Started {
         home: i64,
         standby: i64,
@@ -27,9 +27,9 @@ pub enum Progress {
     /// The totals so far.
     Compared { keys: u64, differences: u64 },
     /// A cluster compacted the revision being read, so the comparison starts over.
-    #[serde(rename = "begins_again")]
+    #[serde(alias = "begins_again")]
     Restarted {
-        #[serde(rename = "place")]
+        #[serde(alias = "place")]
         side: Side,
         revision: i64,
     },
