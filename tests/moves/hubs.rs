@@ -316,7 +316,7 @@ async fn the_election_survives_hostile_clients_an_unlisted_hub_and_a_full_etcd()
     wait_for_status(&unlisted, r#""role":"elected""#).await?;
     sites.site_mut("us").machine.launch()?;
     sites.mark("eu").await?;
-    wait_for_status(&unlisted, "does not list").await?;
+    wait_for_status(&unlisted, "omits this hub").await?;
     drop(unlisted);
 
     let member_id = direct

@@ -206,8 +206,8 @@ mod tests {
                 },
                 "does not match",
             ),
-            (sign(&hub, with_epoch(u64::MAX)), "far beyond"),
-            (sign(&hub, with_epoch(2_000_000)), "far beyond"),
+            (sign(&hub, with_epoch(u64::MAX)), "implausibly high"),
+            (sign(&hub, with_epoch(2_000_000)), "implausibly high"),
             (
                 sign(
                     &hub,
@@ -216,7 +216,7 @@ mod tests {
                         ..first()
                     },
                 ),
-                "far beyond",
+                "implausibly high",
             ),
             (
                 sign(

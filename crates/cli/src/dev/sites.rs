@@ -2,8 +2,10 @@
 //! that the hub and the cluster can be restarted separately.
 
 use std::{
+    collections::BTreeMap,
     fs,
     net::{SocketAddr, UdpSocket},
+    os::fd::{AsFd, OwnedFd},
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -18,6 +20,7 @@ use meridian_home::{
 };
 use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
 use serde_json::Value;
+use tokio::net::TcpSocket;
 
 use crate::{
     dev::{
@@ -66,6 +69,8 @@ pub(super) struct Site {
     cluster_address: SocketAddr,
     gateway_address: SocketAddr,
     admin_address: SocketAddr,
+    /// Sockets that occupy this site's addresses while it is down. An outgoing connection could otherwise take one.
+    placeholders: BTreeMap<SocketAddr, OwnedFd>,
     pub(super) admin: AdminClient,
     cluster: Option<(Gateway, TaskGroup)>,
     hub: Option<(Node, TaskGroup)>,
@@ -83,7 +88,7 @@ impl Demo {
         let links = Links::new(&dir, root.child("links"))?;
         let (mut addresses, mut table, mut arbiter) = (Vec::new(), String::new(), None);
         if failover == Failover::Automatic {
-            let address = free_tcp()?;
+            let (address, _) = reserve_tcp(ANY_PORT)?;
             arbiter = Some(start_cluster("arbiter", dir.join("arbiter"), address).await?);
             table = format!(
                 "durability = \"standby\"\n[move.arbiter]\nendpoints = [\"http://{address}\"]\n"
@@ -126,6 +131,7 @@ impl Demo {
         if let Some(proxy) = site.proxy.take() {
             proxy.stop(COMPONENT_STOP_TIMEOUT).await;
         }
+        site.placeholders.clear();
         // A new port at each start, because the previous hub's socket may still be open.
         let hub = free_udp()?;
         let proxy = self.root.child("wan");
@@ -177,8 +183,12 @@ impl Site {
             hosts: Vec::new(),
         };
         let files = ca.issue(&subject, Existing::Replace)?;
-        let (cluster_address, gateway_address, admin_address) =
-            (free_tcp()?, free_tcp()?, free_tcp()?);
+        let ports = [
+            reserve_tcp(ANY_PORT)?,
+            reserve_tcp(ANY_PORT)?,
+            reserve_tcp(ANY_PORT)?,
+        ];
+        let [cluster_address, gateway_address, admin_address] = ports.each_ref().map(|port| port.0);
         Ok(Self {
             region,
             dir: dir.join(region),
@@ -189,6 +199,7 @@ impl Site {
             cluster_address,
             gateway_address,
             admin_address,
+            placeholders: ports.into(),
             admin: AdminClient::new(admin_address.to_string().parse()?),
             cluster: None,
             hub: None,
@@ -226,6 +237,7 @@ impl Site {
     }
 
     pub(super) async fn start_cluster(&mut self) -> Result<()> {
+        self.placeholders.remove(&self.cluster_address);
         self.cluster =
             Some(start_cluster(self.region, self.dir.join("cluster"), self.cluster_address).await?);
         Ok(())
@@ -234,6 +246,8 @@ impl Site {
     pub(super) async fn stop_hub(&mut self) {
         if let Some((node, root)) = self.hub.take() {
             node.stop(root).await;
+            let ports = [self.gateway_address, self.admin_address].map(reserve_tcp);
+            self.placeholders.extend(ports.into_iter().flatten());
         }
     }
 
@@ -241,9 +255,13 @@ impl Site {
     pub(super) async fn kill(&mut self) {
         if let Some(proxy) = self.proxy.take() {
             proxy.stop(COMPONENT_STOP_TIMEOUT).await;
+            let socket = UdpSocket::bind(self.public_address);
+            self.placeholders
+                .extend(socket.map(|socket| (self.public_address, socket.into())));
         }
         let cluster = self.cluster.take();
         tokio::join!(stop_cluster(cluster, Duration::ZERO), self.stop_hub());
+        self.placeholders.extend(reserve_tcp(self.cluster_address));
     }
 
     /// Returns the hub's `/move.json`, or null if the hub does not respond.
@@ -347,7 +365,10 @@ fn free_udp() -> Result<SocketAddr> {
     Ok(socket.local_addr()?)
 }
 
-fn free_tcp() -> Result<SocketAddr> {
-    let listener = std::net::TcpListener::bind(ANY_PORT).context("cannot find a free port")?;
-    Ok(listener.local_addr()?)
+/// Binds a socket without listening, so that connections are still refused. Returns its address too.
+fn reserve_tcp(address: SocketAddr) -> Result<(SocketAddr, OwnedFd)> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address).context("cannot find a free port")?;
+    Ok((socket.local_addr()?, socket.as_fd().try_clone_to_owned()?))
 }
