@@ -21,8 +21,8 @@ pub enum CallClass {
     /// It may write a revision, a lease or an authorization.
     Writes,
     /// It waits for a lock or an election, possibly forever, so a switchover cancels and repeats it.
-    /// etcd deletes the key of a cancelled call. If a call without a lease had just succeeded, its
-    /// repetition waits until the lease that etcd granted for it expires, after 60 seconds.
+    /// etcd deletes the key of a cancelled call. If the call has no lease, etcd grants one for 60 seconds.
+    /// If such a call had just succeeded, the repeated call waits until that lease expires.
     Waits,
     /// It changes the cluster's members or their storage, but no key.
     Maintenance,

@@ -2,8 +2,8 @@
 //!
 //! Records are read in key order, then filtered, sorted and limited. Two details follow etcd:
 //!
-//! - A sort target other than the key with no sort order sorts ascending, but only the first
-//!   `limit + 1` keys. etcd reads no more from its store unless an order or a filter is given.
+//! - If the sort target is not the key and there is no sort order, only the first `limit + 1` keys are
+//!   sorted, in ascending order. etcd reads no more from its store unless an order or a filter is given.
 //! - Equal records stay in key order. etcd's sort does the same for up to twelve records.
 
 use crate::{KeySpan, Record, Revision};

@@ -56,7 +56,7 @@ impl Level {
     /// Raises the value to `to`. A lower value is ignored.
     pub fn set(&self, to: i64) {
         let before = self.current.fetch_max(to, Ordering::SeqCst);
-        // `reached` stores `lowest` and then loads `current`. The opposite order here loses no wakeup.
+        // `reached` stores `lowest` and then loads `current`. This uses the opposite order, so no wakeup is lost.
         if to > before && to >= self.lowest.load(Ordering::SeqCst) {
             self.release(to);
         }

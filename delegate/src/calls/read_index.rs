@@ -19,7 +19,7 @@ pub(super) const REGION_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// With two probes in flight, a request waits at most half a probe longer than it would alone.
 const HUB_IN_FLIGHT_MAX: usize = 2;
 
-/// In synchronous mode a probe can take a round trip to the standby.
+/// The hub's limit in synchronous mode, where a probe can take a round trip to the standby.
 const SLOW_IN_FLIGHT_MAX: usize = 32;
 
 /// Sustains the probe interval up to an RTT of 400 ms.

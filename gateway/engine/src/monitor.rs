@@ -143,7 +143,7 @@ async fn authorize(engine: Arc<Engine>) {
     }
 }
 
-/// Probes while there is a policy, which shows that the login works.
+/// Probes the home while the engine has an auth policy. Having one proves that the node's login works.
 async fn probe_for_users(engine: &Engine) {
     let send = |_| engine.home().read_index(ReadIndex::Node);
     let (auth, probes) = (engine.auth(), &engine.probes.authorized);

@@ -1,7 +1,7 @@
 //! Presents the region's gateways as the members of the cluster.
 //!
-//! Clients that synchronise their endpoints take them from here; the home's own members would lead
-//! them out of the region.
+//! Some clients replace their endpoints with the member list. If it named the home's own members,
+//! those clients would connect outside their region.
 //!
 //! Clients also expect the leader to be a listed member. So one gateway is the nominal leader: the
 //! target of the last `MoveLeader`, or else the one with the lowest id. It has no special duties.

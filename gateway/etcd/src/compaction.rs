@@ -44,7 +44,7 @@ const LOWEST_KEY: Bytes = Bytes::from_static(&[0]);
 pub(crate) async fn compact(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let (engine, tasks) = (call.engine().clone(), call.frontend().server.tasks());
-    // The task can outlive the request, so it has charges of its own.
+    // The task can outlive the request, so it counts separately against the client's limits.
     let account = &call.connection.account;
     let charges = (
         account.charge(Resource::HomeStreams, 1)?,

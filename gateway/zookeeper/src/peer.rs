@@ -23,7 +23,7 @@ use crate::{
 /// The connection state in every watch event.
 const SYNC_CONNECTED: i32 = 3;
 
-/// Buffers up to this size are covered by the limit on connections.
+/// Buffers up to this size are not charged to the client. The limit on connections bounds their total.
 pub(crate) const FREE_BYTES: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,7 +46,7 @@ pub(crate) struct Peer {
     pub(crate) shared: Mutex<Shared>,
     /// Notified when `shared` changes.
     pub(crate) changed: Notify,
-    /// A session outlives its connection, so it counts as one watch.
+    /// Counts the session against the client's limit on watches, because a session outlives its connection.
     _charge: Charge,
 }
 

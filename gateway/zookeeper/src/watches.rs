@@ -35,7 +35,7 @@ pub(crate) struct Watches {
     recursive: AncestorFilter,
     history: VecDeque<(i64, Instant, Event)>,
     history_bytes: usize,
-    /// The last grace period after a failover, as far as it has passed.
+    /// The grace period of the latest failover. While it lasts, its end advances with the current time.
     pub(crate) grace_period: Option<Range<Instant>>,
 }
 

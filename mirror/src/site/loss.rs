@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::progress::{Refused, refuse};
 
-/// After this long without contact, the home may have any number of unknown revisions. It is polled every
-/// second, with a timeout of five.
+/// After this long without contact, the home may have any number of unknown revisions. The home is polled
+/// every second, with a timeout of five seconds.
 const COUNT_VALID_FOR: Duration = Duration::from_secs(10);
 
 /// The loss that an operator accepts in a failover.

@@ -1,4 +1,4 @@
-//! Copies the elected hub's state directory to the site's other hubs, so that each can succeed it.
+//! Copies the elected hub's state directory to the site's other hubs, so that any of them can replace it.
 
 use std::{path::PathBuf, time::SystemTime};
 

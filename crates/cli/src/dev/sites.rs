@@ -61,7 +61,7 @@ pub(super) struct Site {
     pub(super) region: &'static str,
     dir: PathBuf,
     files: NodeFiles,
-    /// The end of `[move]`, and its tables.
+    /// The TOML text that all sites share: the last keys of `[move]`, and its subtables.
     table: String,
     /// The address of the proxy in front of the hub.
     public_address: SocketAddr,

@@ -182,7 +182,7 @@ impl<'a> InstallationState<'a> {
                 .is_some_and(|etcd| etcd.auth == Some(true))
         };
         let keeps_auth = has_auth(hub) || !self.home_hub.is_some_and(has_auth);
-        // A home that does not respond may have continued without a standby, and one that has just returned lags.
+        // A home that does not respond may have continued without a standby, and a standby that has just returned lags.
         let is_enforced = self.needs_standby
             || (self.state == HomeState::Up
                 && !self.failover.without_standby

@@ -12,7 +12,9 @@ use tokio::time::timeout;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 const RECORD_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// The hub never serves a site's cluster: unlike the site's own hub, it would neither drain its writes for a
+/// Returns the role of a hub without `[move]`.
+///
+/// Such a hub never serves a site's cluster: unlike the site's own hub, it would neither drain its writes for a
 /// switchover nor contact the other sites before it leads.
 pub(super) fn hub_role(record: &Topology, region: &str) -> Role {
     let record = record.clone();

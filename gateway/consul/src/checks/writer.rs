@@ -28,7 +28,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long an update waits after the home refused it as too large.
 const REFUSED_DELAY: Duration = Duration::from_secs(60);
 
-/// Limits the results of one node to 1,000 at once, and then 25 per second.
+/// Limits each node to 25 written results per second, with a burst of 1,000.
 const NODE_WRITE_COST: Duration = Duration::from_millis(40);
 
 pub(crate) async fn write_results(checks: Arc<Checks>) {
