@@ -141,7 +141,7 @@ impl Regions {
     }
 
     /// Returns a time that makes a region stale, for one that was already silent when this gateway started.
-    pub(crate) fn long_ago(&self) -> Instant {
+    pub(crate) fn stale_instant(&self) -> Instant {
         let now = Instant::now();
         let long = self.config.staleness_max + Duration::from_secs(1);
         now.checked_sub(long).unwrap_or(now)
@@ -266,7 +266,7 @@ mod tests {
         let age = Duration::from_secs(3);
         let regions = regions(Some(age));
         let known = ["us", "eu", "ap"].into_iter().map(Arc::from).collect();
-        let silent_since = BTreeMap::from([("eu".into(), regions.long_ago())]);
+        let silent_since = BTreeMap::from([("eu".into(), regions.stale_instant())]);
         regions.update(&known, BTreeMap::new(), silent_since);
         assert_eq!(regions.age("us"), Some(Duration::ZERO));
         assert_eq!(regions.age("ap"), Some(age));

@@ -76,7 +76,7 @@ pub(crate) async fn follow(store: Arc<Store>) {
         for region in records.keys() {
             let since = silence
                 .entry(Arc::clone(region))
-                .or_insert(Some(store.regions.long_ago()));
+                .or_insert(Some(store.regions.stale_instant()));
             *since = match store
                 .catalog
                 .read(|index| index.reporters.contains_key(&**region))

@@ -103,7 +103,7 @@ pub(crate) async fn poll(frontend: Arc<Frontend>) {
 
 /// Runs a read of an explicit revision concurrently with [`refresh`]. Repeats the read if the replica
 /// served it and was then compacted.
-pub(crate) async fn checked<F: Future<Output = UnaryResult>>(
+pub(crate) async fn read_and_refresh<F: Future<Output = UnaryResult>>(
     call: &Call<'_>,
     key: &Bytes,
     serializable: bool,

@@ -95,7 +95,7 @@ fn percent_encode(message: &str) -> HeaderValue {
 }
 
 /// Returns the headers or trailers of the home that are passed on to the client.
-pub(crate) fn end_to_end(metadata: MetadataMap) -> HeaderMap {
+pub(crate) fn forwarded_headers(metadata: MetadataMap) -> HeaderMap {
     let mut headers = metadata.into_headers();
     while let Some(name) = headers.keys().find(|name| is_hop_by_hop(name)).cloned() {
         headers.remove(name);
@@ -126,7 +126,7 @@ impl From<LimitExceeded> for Failure {
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Self {
         Self {
-            metadata: Some(Box::new(end_to_end(error.metadata))),
+            metadata: Some(Box::new(forwarded_headers(error.metadata))),
             ..Self::new(error.code, error.message)
         }
     }

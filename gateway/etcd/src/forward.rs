@@ -20,7 +20,7 @@ use prost::Message;
 use crate::{
     body::{Frames, Requests},
     call::{Call, Connection, Reply, StreamResult, UnaryResult},
-    failure::{Failure, end_to_end},
+    failure::{Failure, forwarded_headers},
     limits::{read_ahead, response_dropped},
     metadata::{self, ServedBy},
     wire::{self, ResponseBuilder},
@@ -76,7 +76,7 @@ pub(crate) async fn finish(call: &Call<'_>, reply: home::Reply) -> Reply {
     }
     Reply {
         body: frame_response(call.connection, &reply.message),
-        served_by: ServedBy::Home(end_to_end(reply.metadata)),
+        served_by: ServedBy::Home(forwarded_headers(reply.metadata)),
     }
 }
 
@@ -110,7 +110,7 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult 
     };
     Ok(Reply {
         body: until_interrupted(call, frames),
-        served_by: ServedBy::Home(end_to_end(replies.metadata)),
+        served_by: ServedBy::Home(forwarded_headers(replies.metadata)),
     })
 }
 

@@ -66,7 +66,7 @@ pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
         // The home decides whether it accepts a request of this size.
         Box::pin(forward_range(call, &request, hidden)).await
     } else if request.revision > 0 {
-        let checked = compaction::checked(call, &request.key, request.serializable, read);
+        let checked = compaction::read_and_refresh(call, &request.key, request.serializable, read);
         Box::pin(checked).await
     } else {
         read().await

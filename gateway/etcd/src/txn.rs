@@ -42,7 +42,8 @@ pub(crate) async fn run(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
     let Some(range) = historical_read(request) else {
         return attempt().await;
     };
-    let checked = compaction::checked(call, &range.key, request.is_serializable(), attempt);
+    let checked =
+        compaction::read_and_refresh(call, &range.key, request.is_serializable(), attempt);
     Box::pin(checked).await
 }
 

@@ -18,7 +18,7 @@ use crate::{
     frontend::Frontend,
     handshake::{self, Mode, Registration},
     jute::{Raw, decode, encode_frame},
-    peer::{FREE_BYTES, Output, Peer, Phase},
+    peer::{Output, Peer, Phase, UNCHARGED_BYTES},
     pipeline::{Blocked, Frame, Pipeline},
     proto::{ConnectResponse, Error, REQUEST_BYTES_MAX},
     state::EXPIRY_DELAY,
@@ -66,7 +66,7 @@ async fn dispatch(frontend: &Frontend, client: &mut Connection) -> Option<()> {
             .account
             .charge(
                 Resource::ResponseBytes,
-                text.len().saturating_sub(FREE_BYTES),
+                text.len().saturating_sub(UNCHARGED_BYTES),
             )
             .ok()?;
         return send_first_reply(client, text.as_bytes()).await;
@@ -194,7 +194,7 @@ async fn serve_session(
             }
         }
         charge
-            .resize((pipeline.queued_bytes + input.buffer.len()).saturating_sub(FREE_BYTES))
+            .resize((pipeline.queued_bytes + input.buffer.len()).saturating_sub(UNCHARGED_BYTES))
             .ok()?;
         let may_read = !input.ended && pipeline.queued_bytes < QUEUED_BYTES;
         tokio::select! {
@@ -285,7 +285,7 @@ impl Input {
             .ok()?;
         self.ended = length == 0;
         self.read_size = (4 * length).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-        let (now, mut count, was_large) = (Instant::now(), 0, buffer.capacity() > FREE_BYTES);
+        let (now, mut count, was_large) = (Instant::now(), 0, buffer.capacity() > UNCHARGED_BYTES);
         while let Some(prefix) = buffer.first_chunk() {
             let length = Some(u32::from_be_bytes(*prefix) as usize)
                 .filter(|length| *length <= REQUEST_BYTES_MAX)?;

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::{
-    peer::{FREE_BYTES, Peer, Phase, Traffic},
+    peer::{Peer, Phase, Traffic, UNCHARGED_BYTES},
     state::State,
     writer::{POLL_INTERVAL, Submission, Writer},
 };
@@ -53,7 +53,7 @@ impl Frontend {
     pub(crate) fn submit(&self, peer: &Arc<Peer>, commands: Vec<u8>) {
         let charge = peer.account.charge(
             Resource::RequestBytes,
-            commands.len().saturating_sub(FREE_BYTES),
+            commands.len().saturating_sub(UNCHARGED_BYTES),
         );
         let submission = charge.map(|_charge| Submission {
             peer: Arc::clone(peer),

@@ -24,7 +24,7 @@ use crate::{
 const SYNC_CONNECTED: i32 = 3;
 
 /// Buffers up to this size are not charged to the client. The limit on connections bounds their total.
-pub(crate) const FREE_BYTES: usize = 4096;
+pub(crate) const UNCHARGED_BYTES: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
@@ -162,7 +162,7 @@ impl Peer {
             encode_frame((header, body), bytes);
             *messages += 1;
             if charge
-                .resize(bytes.len().saturating_sub(FREE_BYTES))
+                .resize(bytes.len().saturating_sub(UNCHARGED_BYTES))
                 .is_err()
             {
                 tracing::debug!(client = %self.address, "ZooKeeper connection closed: response_bytes limit reached");

@@ -328,7 +328,10 @@ impl Writer {
                 // After a failure, the next iteration tries again.
                 let _ = self.commit(guard.as_slice(), writes).await;
             }
-            self.state.watches.lock().grace_period = Some(since..Instant::now());
+            // A failover during a grace period extends it.
+            let period = &mut self.state.watches.lock().grace_period;
+            let earlier = period.take().filter(|last| last.end.elapsed() < grace);
+            *period = Some(earlier.map_or(since, |last| last.start)..Instant::now());
         }
     }
 

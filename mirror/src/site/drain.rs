@@ -21,7 +21,7 @@ fn hand_over_deadline(
 ) -> Result<Instant, String> {
     let by = deadline.checked_sub(cost.total(leases));
     by.filter(|by| Instant::now() < *by)
-        .ok_or_else(|| format!("the rest of the pause is too short to restore {leases} leases"))
+        .ok_or_else(|| format!("too little of the write pause is left to restore {leases} leases"))
 }
 
 pub(super) struct Drain {

@@ -29,6 +29,9 @@ pub struct Fitness {
     pub(super) disk_problem: Option<String>,
     /// Why other nodes would reject a topology record that this hub signs.
     pub(super) signing_problem: Option<String>,
+    /// How many consecutive checks found the cluster unable to commit.
+    #[serde(skip)]
+    pub(super) failed_checks: u8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,10 +76,21 @@ impl Fitness {
             .all(|member| member.has_error("no leader"))
     }
 
-    /// Whether the last check showed that the cluster cannot commit a write.
+    /// Stores the result of a check of all members.
+    pub(super) fn set_members(&mut self, members: Vec<Result<MemberHealth, String>>) {
+        self.members = members;
+        let can_commit =
+            self.has_leader() && !self.has_alarm("NOSPACE") && !self.has_alarm("CORRUPT");
+        self.failed_checks = if can_commit {
+            0
+        } else {
+            self.failed_checks.saturating_add(1)
+        };
+    }
+
+    /// Whether the cluster cannot commit a write. One failed check may only have seen a leader election.
     pub(super) fn cannot_commit(&self) -> bool {
-        !self.members.is_empty()
-            && (!self.has_leader() || self.has_alarm("NOSPACE") || self.has_alarm("CORRUPT"))
+        self.failed_checks >= 2
     }
 
     /// Checks that this site can be the target of a switchover from `home`.
@@ -275,6 +289,29 @@ mod tests {
         ] {
             let refused = target.check_target("eu", &healthy()).unwrap_err();
             assert!(refused.reason.contains(expected), "{refused:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_lasting_fault_counts_as_unable_to_commit() {
+        let member = |error: &str| {
+            let mut members = healthy().members;
+            members[0].as_mut().unwrap().errors.push(error.to_owned());
+            members
+        };
+        let (down, mut fitness) = (vec![Err("timed out".to_owned())], Fitness::default());
+        for members in [
+            down,
+            member("no leader"),
+            member("alarm:NOSPACE"),
+            member("alarm:CORRUPT"),
+        ] {
+            for expected in [false, true] {
+                fitness.set_members(members.clone());
+                assert_eq!(fitness.cannot_commit(), expected, "{members:?}");
+            }
+            fitness.set_members([healthy().members, vec![Err(String::new())]].concat());
+            assert!(!fitness.cannot_commit());
         }
     }
 

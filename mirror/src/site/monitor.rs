@@ -113,7 +113,7 @@ pub(super) async fn refresh(cx: &Context) -> Fitness {
     let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
     refresh_certificate(cx);
     let mut fitness = cx.fitness.lock();
-    fitness.members = members;
+    fitness.set_members(members);
     fitness.disk_problem = match disk {
         Ok(Ok(problem)) => problem,
         Ok(Err(_)) | Err(_) => Some("move.state_dir: the disk does not respond".to_owned()),

@@ -48,7 +48,7 @@ pub(super) struct Update {
     /// The check's create revision. The update does not apply to a later check with the same id.
     pub(super) created: u64,
     /// The gateway that must still be the runner; none for a heartbeat, which always applies.
-    pub(super) if_runner: Option<String>,
+    pub(super) expected_runner: Option<String>,
     /// The new status and output; none if the check is only taken over.
     pub(super) result: Option<(Status, String)>,
     /// The earliest time to write it.
@@ -62,7 +62,7 @@ impl Update {
     pub(super) fn apply(&self, record: &mut CheckRecord, created: u64, me: &str) -> bool {
         if created != self.created
             || self
-                .if_runner
+                .expected_runner
                 .as_ref()
                 .is_some_and(|runner| *runner != record.runner)
         {
@@ -225,7 +225,7 @@ impl Checks {
         let update = Update {
             created: check.indexes.create,
             // A delayed output must not take the check back from a later heartbeat's gateway.
-            if_runner: (!heartbeat || due > now).then(|| me.to_owned()),
+            expected_runner: (!heartbeat || due > now).then(|| me.to_owned()),
             result: Some((status, output)),
             due,
             write: is_runner || heartbeat,
@@ -250,7 +250,7 @@ impl Checks {
         {
             let update = Update {
                 created: check.indexes.create,
-                if_runner: Some(runner),
+                expected_runner: Some(runner),
                 result: None,
                 due: now,
                 write: true,

@@ -107,7 +107,7 @@ fn next_batch(
     let mut batch = Vec::new();
     for (key, update) in due {
         // Delaying a heartbeat or a takeover would let healthy checks expire or go unchecked.
-        if update.if_runner.is_some() && update.result.is_some() {
+        if update.expected_runner.is_some() && update.result.is_some() {
             let budget = budgets.entry(key.0.clone()).or_default();
             if !budget.delay(now).is_zero() {
                 continue;
@@ -153,7 +153,7 @@ mod tests {
         let now = Instant::now();
         let update = |due| Update {
             created: 1,
-            if_runner: Some("me".into()),
+            expected_runner: Some("me".into()),
             result: Some((Status::Critical, String::new())),
             due,
             write: true,

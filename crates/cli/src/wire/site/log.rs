@@ -58,7 +58,7 @@ fn moved() -> LogError {
 }
 
 /// Cancels `opening` if the home moves.
-async fn opened<T>(
+async fn cancel_on_move<T>(
     location: &mut watch::Receiver<HomeLocation>,
     opening: impl Future<Output = Result<T, LogError>>,
 ) -> Result<T, LogError> {
@@ -81,12 +81,12 @@ impl Log for SiteLog {
     /// A snapshot continues after a move. The reader determines its epoch from the topology record in it.
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         let (log, mut location) = self.current().await?;
-        opened(&mut location, log.snapshot()).await
+        cancel_on_move(&mut location, log.snapshot()).await
     }
 
     async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
         let (log, mut location) = self.current().await?;
-        let commits = opened(&mut location, log.follow(from, epoch)).await?;
+        let commits = cancel_on_move(&mut location, log.follow(from, epoch)).await?;
         Ok(until_moved(commits, location))
     }
 }
