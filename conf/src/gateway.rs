@@ -39,7 +39,7 @@ tables! {
         advertise: Advertise = optional(list(endpoint())),
         /// Other gateways for the member list. Gateways linked to the same hub need no entry.
         peers: Vec<EtcdPeer> = or_empty(list(string("NAME=URL", peer))),
-        /// Largest request that is forwarded to the home, which also applies its own limit.
+        /// Largest write that is forwarded to the home, which also applies its own limit. With sites, set it 4 KiB below that limit.
         // The range is from etcd's default to half of the largest snapshot chunk that a link carries.
         max_request_bytes: u64 = or(10 * MIB, number(3 * MIB / 2..=32 * MIB)),
         /// Interval between progress notifications on idle watches that request them.

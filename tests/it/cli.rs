@@ -108,7 +108,7 @@ fn status_names_an_unreachable_node() -> Result<()> {
         code != Some(0) && text.contains("http://127.0.0.1:1"),
         "{text}"
     );
-    ensure!(text.contains("is the node running"), "no remedy: {text}");
+    ensure!(text.contains("the node is running"), "no remedy: {text}");
     Ok(())
 }
 

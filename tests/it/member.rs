@@ -78,6 +78,33 @@ async fn limits_of_the_home_apply_and_its_http_paths_exist() -> Result<()> {
     Ok(())
 }
 
+/// A write just below the home's limit would block standbys with the same limit, because of the mirror's guard.
+#[tokio::test]
+async fn own_size_limit_applies_to_writes_that_the_home_would_accept() -> Result<()> {
+    const LIMIT: usize = 1_572_864;
+    let plan = EtcdConfig::new(Release::newest()?, 1).flag("--max-request-bytes=1577000");
+    let cluster = Cluster::start(&plan).await?;
+    let gateway = Gateway::start(&GatewayPlan {
+        etcd: format!("max_request_bytes = {LIMIT}"),
+        ..GatewayPlan::new(cluster.endpoints())
+    })
+    .await?;
+    let (client, large) = (gateway.connect()?, vec![1; LIMIT]);
+    let txn = |op| client.txn(request::txn(vec![op]));
+    for result in [
+        client.put(request::put("k", large.clone())).await.map(drop),
+        txn(request::op_put("k", large.clone())).await.map(drop),
+    ] {
+        expect::refused(
+            result,
+            Code::InvalidArgument,
+            "etcdserver: request is too large",
+        )?;
+    }
+    txn(request::op_range(request::get(large))).await?;
+    client.write("k", vec![1; LIMIT - 100]).await.map(drop)
+}
+
 #[tokio::test]
 async fn compaction_at_the_home_is_followed() -> Result<()> {
     let region = Region::start("").await?;

@@ -169,7 +169,7 @@ fn status_of_an_unreachable_node_exits_with_1() {
     check(
         &output,
         1,
-        &["cannot query http://127.0.0.1:1; is the node running"],
+        &["cannot query http://127.0.0.1:1; check that the node is running"],
     );
 }
 

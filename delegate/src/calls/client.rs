@@ -143,6 +143,7 @@ impl LinkHome {
 
     async fn refresh_status(self: Arc<Self>) {
         loop {
+            let started = Instant::now();
             match self.client.query(StreamKind::Describe, LINK_TIMEOUT).await {
                 Ok(ResponseBody::Description(status)) => *self.status.lock() = status.into(),
                 other => {
@@ -158,7 +159,9 @@ impl LinkHome {
                 }
             }
             let is_healthy = self.status.lock().endpoints.iter().all(|e| e.healthy);
-            sleep(DESCRIBE_INTERVAL / if is_healthy { 1 } else { 3 }).await;
+            // After a timeout, the next query starts at once, so the error ends as soon as a hub is connected.
+            let interval = DESCRIBE_INTERVAL / if is_healthy { 1 } else { 3 };
+            sleep(interval.saturating_sub(started.elapsed())).await;
         }
     }
 

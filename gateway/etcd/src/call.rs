@@ -39,7 +39,7 @@ pub(crate) const VIA_JSON: &str = "meridian-via-json";
 pub struct ApiConfig {
     /// Returns the region's gateways. The list may include this one; the first entry of a name counts.
     pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
-    /// The largest unary request that is passed to the home, which then applies its own limit.
+    /// The largest write that is passed to the home, which then applies its own limit.
     pub max_request_bytes: usize,
     /// What `/metrics` serves; without it the path does not exist.
     pub metrics: Option<Metrics>,

@@ -5,7 +5,7 @@ use std::pin::pin;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_etcd_api::{EtcdError, Method, Service};
-use meridian_home::{durability, release::Durability, scoped};
+use meridian_home::{CallClass, durability, release::Durability, scoped};
 use meridian_runtime::limits::Resource;
 use tonic::Code;
 
@@ -38,6 +38,7 @@ async fn dispatch_unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
         limits::charge_txn(&message)?;
     }
     check_options(call)?;
+    check_size(call, &message)?;
     check_scope(call, &message)?;
     // Handlers are boxed to keep the future of the fast path small.
     let handler = match call.method {
@@ -105,6 +106,16 @@ fn check_options(call: &Call<'_>) -> Result<(), Failure> {
     {
         let text = "meridian: meridian-durability: standby applies only to writes of keys and leases. Omit it for this call";
         return Err(Failure::new(Code::InvalidArgument, text));
+    }
+    Ok(())
+}
+
+/// Applies `max_request_bytes` as etcd applies its own limit: reads only have the larger limit of gRPC.
+fn check_size(call: &Call<'_>, message: &Bytes) -> Result<(), EtcdError> {
+    if message.len() > call.frontend().api.max_request_bytes
+        && CallClass::of(&forward::home_call(call, message.clone())) != CallClass::Reads
+    {
+        return Err(EtcdError::REQUEST_TOO_LARGE);
     }
     Ok(())
 }

@@ -19,8 +19,8 @@ use super::{
     tool::Tool,
 };
 
-/// etcd's default `--max-request-bytes`, plus 4 KiB for the mirror's guard.
-const REQUEST_BYTES: u64 = (3 << 19) + 4096;
+/// etcd's default `--max-request-bytes`, plus about 4 KiB for the mirror's guard.
+const REQUEST_BYTES: u64 = 1_577_000;
 
 /// Flags for `https` URLs, with placeholder file names.
 const PEER_TLS: &[&str] = &[
@@ -390,7 +390,7 @@ mod tests {
             "{start}"
         );
         assert!(
-            start.ends_with("--max-request-bytes=1576960 --quota-backend-bytes=7"),
+            start.ends_with("--max-request-bytes=1577000 --quota-backend-bytes=7"),
             "{start}"
         );
         assert!(

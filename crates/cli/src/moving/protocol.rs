@@ -190,7 +190,12 @@ impl fmt::Display for Line {
                 why, what_to_do, ..
             }) => write!(f, "{why}. {what_to_do}"),
             Self::End { revisions, keys } => {
-                write!(f, "{revisions} revisions are lost, with {keys} keys")
+                let verb = if *revisions == 1 {
+                    "revision is"
+                } else {
+                    "revisions are"
+                };
+                write!(f, "{revisions} {verb} lost (keys changed: {keys})")
             }
             Self::Lost(lost) => {
                 write!(f, "revision {}", lost.revision)?;

@@ -55,7 +55,7 @@ pub(crate) async fn get(admin: &AdminClient, path: &str) -> Result<String> {
         .map_err(|error| {
             let hint = match error.is::<Denied>() {
                 true => "",
-                false => "; is the node running, and is this its [admin] listen?",
+                false => "; check that the node is running, that this is its admin.listen, and that it has this version",
             };
             error.context(format!("cannot query {admin}{hint}"))
         })
