@@ -111,7 +111,9 @@ config:
   gateway:
     etcd:
       listen: "{{ $any }}:2379"
-      {{- if not $values.sites }}
+      {{- if $values.sites }}
+      max_request_bytes: 1572864
+      {{- else }}
       {{- $name := print $root.Release.Name "-gateway" }}
       peers:
         {{- range until (int $values.gateway.replicas) }}
