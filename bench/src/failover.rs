@@ -44,6 +44,9 @@ pub(crate) struct Options {
     /// Round-trip time between any two regions, in milliseconds.
     #[arg(long, default_value_t = 40)]
     rtt: u64,
+    /// Mirror through the standbys' client ports instead of their peer ports.
+    #[arg(long)]
+    client_ports: bool,
 }
 
 struct Benchmark<'a> {
@@ -51,6 +54,7 @@ struct Benchmark<'a> {
     report: &'a Report,
     rtt: Duration,
     round: Duration,
+    peer_ports: bool,
 }
 
 /// Three sites in synchronous mode, and their arbiter.
@@ -81,6 +85,7 @@ pub(crate) async fn run(
         report,
         rtt: Duration::from_millis(options.rtt),
         round: Duration::from_millis(round_ms),
+        peer_ports: !options.client_ports,
     };
     report.section("load", benchmark.load()).await;
     report.section("kill", benchmark.kill(kills)).await;
@@ -297,6 +302,7 @@ impl Benchmark<'_> {
         Sites::start(&SitesPlan {
             conditions,
             move_lines,
+            peer_ports: self.peer_ports,
             ..SitesPlan::new(1)
         })
         .await

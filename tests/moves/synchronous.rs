@@ -36,7 +36,11 @@ fn plan(durability: &str, access: Access) -> SitesPlan {
 async fn synchronous_switchovers_are_invisible_to_clients() -> Result<()> {
     let _permit = permit().await;
     let test = async |sites: &Sites| switch_repeatedly(sites, fastrand::Rng::with_seed(1)).await;
-    run_without_faults(plan("standby", Access::Users), test).await
+    let plan = SitesPlan {
+        peer_ports: true,
+        ..plan("standby", Access::Users)
+    };
+    run_without_faults(plan, test).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

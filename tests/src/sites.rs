@@ -60,6 +60,8 @@ pub struct SitesPlan {
     pub access: Access,
     /// The sites that have a second hub.
     pub two_hubs: &'static [&'static str],
+    /// Whether the mirrors use `[home.peers]`.
+    pub peer_ports: bool,
 }
 
 impl SitesPlan {
@@ -73,6 +75,7 @@ impl SitesPlan {
             )),
             move_lines: String::new(),
             two_hubs: &[],
+            peer_ports: false,
             access: match env_number("MERIDIAN_USERS") {
                 None | Some(0) => Access::Open,
                 Some(_) => Access::Users,
@@ -120,6 +123,7 @@ impl Sites {
             first: REGIONS[0].to_owned(),
             home,
             move_lines,
+            peer_ports: plan.peer_ports,
         };
         let sites = Site::launch(prepared, &site_plan, &authority, dir.path())?;
         let mut nodes = Vec::new();

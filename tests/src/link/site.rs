@@ -47,6 +47,8 @@ pub struct SitePlan {
     pub home: String,
     /// Lines added to `[move]`.
     pub move_lines: String,
+    /// Whether the mirrors use `[home.peers]`.
+    pub peer_ports: bool,
 }
 
 #[derive(Debug)]
@@ -112,6 +114,12 @@ impl Site {
             .collect();
         let site = |prepared: PreparedSite| {
             let region = prepared.region.clone();
+            let mut home = plan.home.clone();
+            if plan.peer_ports {
+                let members = 0..prepared.cluster.endpoints().len();
+                let peers = Vec::from_iter(members.map(|n| prepared.cluster.peer_url(n)));
+                home += &format!("\npeers.endpoints = {peers:?}");
+            }
             let mut launched = prepared
                 .hubs
                 .into_iter()
@@ -130,7 +138,7 @@ impl Site {
                  peer_wait = \"1s\"\n{}\n\n[move.sites]\n{}\n\
                  [admin]\nlisten = \"{admin}\"\n\n[log]\nformat = \"text\"\nlevel = \"info\"\n",
                         prepared.cluster.endpoints(),
-                        plan.home,
+                        home,
                         authority.file(),
                         identity.cert,
                         identity.key,
