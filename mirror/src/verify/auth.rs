@@ -30,7 +30,7 @@ pub enum AuthComparison {
     /// One cluster could not be read.
     Unread {
         /// That cluster.
-        #[serde(alias = "place")]
+        #[serde(rename = "place")]
         side: Side,
         /// The error and its fix.
         reason: String,

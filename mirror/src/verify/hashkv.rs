@@ -44,7 +44,7 @@ pub struct HashMembers {
 pub enum HashComparison {
     /// It was not requested.
     #[default]
-    #[serde(alias = "not_asked")]
+    #[serde(rename = "not_asked")]
     NotRequested,
     /// It could not be completed.
     Failed {
@@ -65,7 +65,7 @@ pub struct HashReport {
     /// The hashes, the home's first.
     pub members: Vec<MemberHash>,
     /// The endpoint and error of each member that returned no hash.
-    #[serde(alias = "silent")]
+    #[serde(rename = "silent")]
     pub unreachable: Vec<String>,
     /// The size of the home cluster.
     pub home_members: u64,
@@ -81,7 +81,7 @@ pub struct HashReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberHash {
     /// The member's cluster.
-    #[serde(alias = "place")]
+    #[serde(rename = "place")]
     pub side: Side,
     /// Its id, hexadecimal.
     pub member: String,

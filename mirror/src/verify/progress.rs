@@ -18,7 +18,7 @@ use crate::{
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Progress {
     /// The comparison started at these revisions. `keys` is the expected total, if known.
-    #[serde(alias = "begun")]
+    #[serde(rename = "begun")]
     Started {
         home: i64,
         standby: i64,
@@ -27,9 +27,9 @@ pub enum Progress {
     /// The totals so far.
     Compared { keys: u64, differences: u64 },
     /// A cluster compacted the revision being read, so the comparison starts over.
-    #[serde(alias = "begins_again")]
+    #[serde(rename = "begins_again")]
     Restarted {
-        #[serde(alias = "place")]
+        #[serde(rename = "place")]
         side: Side,
         revision: i64,
     },

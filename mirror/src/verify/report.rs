@@ -39,7 +39,7 @@ pub struct Report {
     /// The comparison of etcd's own hashes.
     pub hashkv: HashComparison,
     /// How often a compaction forced the verification to start over.
-    #[serde(alias = "began_again")]
+    #[serde(rename = "began_again")]
     pub restarts: u32,
     /// The duration.
     pub seconds: f64,
