@@ -6,6 +6,7 @@ use std::{
     collections::BTreeMap,
     fs,
     net::SocketAddr,
+    path::PathBuf,
     process::Stdio,
     time::{Duration, Instant},
 };
@@ -42,6 +43,9 @@ pub(crate) struct Options {
     /// Rounds per measurement [default: 5, or 2 with --quick].
     #[arg(long)]
     rounds: Option<usize>,
+    /// Another Meridian binary to compare with, such as a build from before a change.
+    #[arg(long)]
+    baseline: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
@@ -105,6 +109,7 @@ struct Benchmark<'a> {
     options: &'a Options,
     quick: bool,
     launcher: &'a Launcher,
+    baseline: Option<Launcher>,
     report: &'a Report,
     data: Dataset,
     home: Cluster,
@@ -116,12 +121,18 @@ pub(crate) async fn run(
     launcher: &Launcher,
     report: &Report,
 ) -> Result<()> {
+    let baseline = options
+        .baseline
+        .as_deref()
+        .map(|binary| launcher.with_binary(binary))
+        .transpose()?;
     let (home, data) = (launcher.cluster(3, true).await?, Dataset::new(100_000));
     data.fill(&home.client).await?;
     let benchmark = Benchmark {
         options,
         quick,
         launcher,
+        baseline,
         report,
         data,
         home,
@@ -309,6 +320,10 @@ impl Benchmark<'_> {
                 }
                 System::Echo => continue,
             });
+        }
+        if let Some(launcher) = &self.baseline {
+            let gateway = direct_gateway(launcher, home).await?;
+            targets.push(Target::new("baseline", gateway));
         }
         Ok(targets)
     }

@@ -122,6 +122,16 @@ impl Launcher {
         })
     }
 
+    /// Returns a launcher that starts another Meridian binary.
+    pub(crate) fn with_binary(&self, meridian: &Path) -> Result<Self> {
+        Self::new(&Options {
+            etcd_bin: Some(self.etcd.clone()),
+            meridian_bin: Some(meridian.into()),
+            dir: self.dir.path().into(),
+            keep: true,
+        })
+    }
+
     /// Creates a directory with a unique name.
     pub(crate) fn new_dir(&self, prefix: &str) -> Result<PathBuf> {
         Ok(TempDir::with_prefix_in(format!("{prefix}-"), &self.dir)?.keep())
