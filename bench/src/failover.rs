@@ -140,12 +140,12 @@ impl Benchmark<'_> {
         // The home's hub serves its region, because the emulator delays the links of all gateways.
         let (hub, gateway) = (sites.site("us"), &sites.nodes[1]);
         let servers = [
-            (address(&hub.endpoint())?, hub.machine.id()?),
-            (address(&gateway.endpoint())?, gateway.machine.id()?),
+            (address(&hub.endpoint())?, hub.process.id()?),
+            (address(&gateway.endpoint())?, gateway.process.id()?),
         ];
         let catch_up = async || {
             sites
-                .wait_for_revision(&REGIONS, sites.mark("us").await?)
+                .wait_for_revision(&REGIONS, sites.write_marker("us").await?)
                 .await
         };
         self.measure(system, servers, catch_up).await
@@ -233,9 +233,9 @@ impl Benchmark<'_> {
             .await?;
         let killed = Instant::now();
         sites.site("us").gate(Gate::Blackhole);
-        sites.site_mut("us").machine.kill();
+        sites.site_mut("us").process.kill();
         sites.site_mut("us").cluster.kill(0);
-        sites.nodes[0].machine.kill();
+        sites.nodes[0].process.kill();
         // The worst case: the arbiter's leader was in the home region.
         arbiter.members[0].process.kill();
 

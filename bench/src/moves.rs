@@ -73,7 +73,7 @@ async fn switchovers(
                 .expect_success()?;
             sites.wait_settled(to).await?;
             for region in REGIONS {
-                sites.mark(region).await?;
+                sites.write_marker(region).await?;
             }
             report.detail(
                 format!("{from} to {to}, longest write in ms"),
@@ -125,10 +125,10 @@ async fn failovers(options: &Options, count: usize, report: &Report) -> Result<(
     for _ in 0..count {
         let (mut sites, gateways) = start_sites(options).await?;
         sites
-            .wait_for_revision(&REGIONS, sites.mark("us").await?)
+            .wait_for_revision(&REGIONS, sites.write_marker("us").await?)
             .await?;
         sites.site("us").gate(Gate::Blackhole);
-        sites.site_mut("us").machine.kill();
+        sites.site_mut("us").process.kill();
         sites.site_mut("us").cluster.kill(0);
         let (client, started) = (Client::connect(gateways[2]).await?, Instant::now());
         let failover =

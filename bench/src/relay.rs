@@ -18,11 +18,11 @@ use meridian_delegate::{
     Congestion, Endpoint, LinkConfig, Node, NodeConfig, NodeName, StreamKind,
     link::{
         WINDOW_BYTES,
-        wire::{LogReply, Subscribe},
+        wire::{LogReply, SubscribeRequest},
     },
 };
 use meridian_keyspace::Revision;
-use meridian_revlog::FrameReader;
+use meridian_revlog::BatchReader;
 use meridian_runtime::TaskGroup;
 use meridian_testkit::{
     Identity, ports,
@@ -31,7 +31,7 @@ use meridian_testkit::{
 use meridian_tests::{
     pki::NodeCertificate,
     plain_http::admin_json,
-    wan::{Conditions, Wan},
+    wan::{Conditions, TcpWan},
 };
 use serde::Serialize;
 use serde_json::json;
@@ -227,7 +227,7 @@ impl Benchmark<'_> {
     }
 
     async fn through_grpc(&self, count: usize, use_proxies: bool) -> Result<Sample> {
-        let (wan, mut region) = (Wan::start(self.home.leader()).await?, Region::new());
+        let (wan, mut region) = (TcpWan::start(self.home.leader()).await?, Region::new());
         wan.set(Conditions::half_of(RTT));
         for _ in 0..count {
             if use_proxies {
@@ -366,9 +366,9 @@ impl Benchmark<'_> {
             for _ in (first..count).take(LINKS_PER_NAME) {
                 let link = endpoint.connect_node(&address, &node_name("eu", 0)).await?;
                 let (mut send, mut receive) = link.open(StreamKind::Log).await?;
-                send.message(&Subscribe {
+                send.message(&SubscribeRequest {
                     from,
-                    ..Subscribe::default()
+                    ..SubscribeRequest::default()
                 })
                 .await?;
                 let reply: LogReply = receive.message_within(TIMEOUT).await?;
@@ -377,7 +377,7 @@ impl Benchmark<'_> {
                     .map_err(|error| anyhow!("subscription rejected: {error:?}"))?;
                 let (arrivals, endpoint) = (region.add_consumer(), Arc::clone(&endpoint));
                 region.readers.push(spawn(async move {
-                    let (_keep_open, mut frames) = ((endpoint, link, send), FrameReader::default());
+                    let (_keep_open, mut frames) = ((endpoint, link, send), BatchReader::default());
                     while let Some(chunk) = receive.chunk().await? {
                         frames.push(chunk);
                         while let Some(batch) = frames.next()? {

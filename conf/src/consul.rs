@@ -53,11 +53,11 @@ tables! {
         /// The catalog node of this machine. Defaults to `node.name`. Only gateways on the same machine
         /// may share it.
         agent: Option<String> = optional(name()),
-        /// That node's address in the catalog. Defaults to the address of the HTTP API.
+        /// The address of that catalog node. Defaults to the address of the HTTP API.
         address: Option<String> = optional(string_if("an IP address or host name", is_host)),
-        /// That node's id. By default it is derived from the region and the name.
+        /// The id of that catalog node. By default it is derived from the region and the name.
         node_id: Option<String> = optional(string("a UUID", uuid)),
-        /// That node's metadata, for filters and prepared queries.
+        /// The metadata of that catalog node, for filters and prepared queries.
         node_meta: Vec<NodeMeta> = or_empty(list(string("NAME:VALUE", meta_entry))),
         /// Node names of client machines. Other machines are named after their address.
         client_nodes: Vec<ClientNode> = or_empty(list(string("NAME=IP", client_node))),

@@ -34,7 +34,7 @@ tables! {
     /// The log that a node keeps in memory.
     #[derive(Copy)]
     pub struct LinkWindow {
-        /// Maximum size. A node that is further behind gets a snapshot.
+        /// Maximum size. A node that lags by more than this gets a snapshot.
         // It must hold two compression groups of 4 MiB: the current one, and one for readers to start at.
         bytes: u64 = or(64 << 20, number(8 << 20..=64 << 30)),
     }

@@ -23,7 +23,7 @@ tables! {
         /// Common names of the operators' client certificates.
         operators: Vec<String> = or_empty(list(string_if("a common name", |_| true))),
         /// TLS on the admin port.
-        // Health probes have no client certificate.
+        // Client certificates are optional by default, because health probes have none.
         tls: Option<ServerTls> = optional_table(|tls| server_tls_with(tls, ClientAuth::Optional)),
         /// Restrictions on web browsers.
         browsers: Browsers = flatten(Browsers::read),
@@ -174,7 +174,8 @@ pub(crate) fn check_advertised(section: &mut Section<'_>, listen: SocketAddr, is
     }
 }
 
-/// A TCP listener: its key, its address and, if it must stay on loopback, how to lift that restriction.
+/// A TCP listener: its configuration key, its address, and the fix to suggest if that address is not
+/// loopback. The fix is `None` if any address is allowed.
 pub(crate) type Listener = (&'static str, Option<SocketAddr>, Option<&'static str>);
 
 /// Checks that no listeners share a port, and that none exposes plaintext by accident.

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use toml::{Table, Value};
 
-use crate::values::{Parser, Raw, wrong_type};
+use crate::values::{Parser, RawValue, wrong_type};
 
 /// Declares structs and a `read` function for each.
 ///
@@ -69,7 +69,7 @@ pub(crate) struct Reader {
     environment: Environment,
     /// The variable that sets each overridden key path.
     overrides: BTreeMap<String, String>,
-    /// Enters absent tables too, to list every key for the reference.
+    /// Whether absent tables are read too, to list every key for the reference.
     visits_all: bool,
     pub(crate) tables: Vec<TableInfo>,
     pub(crate) problems: Vec<String>,
@@ -94,7 +94,7 @@ pub(crate) struct KeyInfo {
 pub(crate) enum Fallback {
     Error,
     Nothing,
-    /// Written like the value of an environment variable.
+    /// A default value, in the syntax of an environment variable.
     Text(String),
 }
 
@@ -318,7 +318,7 @@ impl Key<'_, '_> {
         }
         let dir = &section.reader.environment.dir;
         let result = match (&mut value, &fallback) {
-            (Some(value), _) => (parser.parse)(Raw {
+            (Some(value), _) => (parser.parse)(RawValue {
                 value,
                 is_untyped,
                 dir,

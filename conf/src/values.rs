@@ -18,33 +18,33 @@ const NAME: &str =
 const HIDDEN: &str = "<hidden>";
 
 /// The input of a parser.
-pub(crate) struct Raw<'a> {
+pub(crate) struct RawValue<'a> {
     /// A parser may replace this with the form that `meridian config check` should print.
     pub(crate) value: &'a mut Value,
-    /// Environment variables and defaults are strings, whatever the key's type.
+    /// True for environment variables and defaults, which are strings whatever the key's type.
     pub(crate) is_untyped: bool,
     pub(crate) dir: &'a Path,
 }
 
-impl Raw<'_> {
+impl RawValue<'_> {
     pub(crate) fn text(&self) -> Result<&str, String> {
         self.value.as_str().ok_or_else(|| wrong_type(self.value))
     }
 }
 
 /// Each error has the index of the list entry that it refers to, if any.
-type Parsed<T> = Result<T, Vec<(Option<usize>, String)>>;
+type ParseResult<T> = Result<T, Vec<(Option<usize>, String)>>;
 
 pub(crate) struct Parser<T> {
     /// Describes the valid values, for error messages and the reference.
     pub(crate) expected: String,
-    pub(crate) parse: Box<dyn Fn(Raw<'_>) -> Parsed<T>>,
+    pub(crate) parse: Box<dyn Fn(RawValue<'_>) -> ParseResult<T>>,
 }
 
 impl<T> Parser<T> {
     pub(crate) fn new(
         expected: impl Into<String>,
-        parse: impl Fn(Raw<'_>) -> Result<T, String> + 'static,
+        parse: impl Fn(RawValue<'_>) -> Result<T, String> + 'static,
     ) -> Self {
         Self {
             expected: expected.into(),
@@ -91,7 +91,7 @@ pub(crate) fn string_if(expected: &str, is_valid: fn(&str) -> bool) -> Parser<St
 /// commas separate the entries.
 pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
     let expected = format!("a list, each entry {}", entry.expected);
-    let parse = move |raw: Raw<'_>| {
+    let parse = move |raw: RawValue<'_>| {
         let mut values = match raw.value.clone() {
             Value::Array(values) => values,
             Value::String(text) if raw.is_untyped => {
@@ -104,7 +104,7 @@ pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
             errors.push((None, "is empty".to_owned()));
         }
         for (index, value) in values.iter_mut().enumerate() {
-            match (entry.parse)(Raw {
+            match (entry.parse)(RawValue {
                 value,
                 is_untyped: raw.is_untyped,
                 dir: raw.dir,
@@ -130,7 +130,7 @@ pub(crate) fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> Parser<T
 
 /// Checks the name of a node or region. The error quotes the name and describes the valid ones.
 pub fn check_name(text: &str) -> Result<(), String> {
-    // The length is that of a DNS label.
+    // 63 is the maximum length of a DNS label.
     match text.len() <= 63 && is_word(text, ".-_") && is_word(&text[..1], "") {
         true => Ok(()),
         false => Err(format!("{text:?} is not valid; expected {NAME}")),
@@ -215,7 +215,7 @@ pub(crate) fn file() -> Parser<PathBuf> {
     })
 }
 
-fn resolve(raw: Raw<'_>) -> Result<PathBuf, String> {
+fn resolve(raw: RawValue<'_>) -> Result<PathBuf, String> {
     if raw.text()?.is_empty() {
         return Err("is empty".to_owned());
     }

@@ -46,7 +46,7 @@ pub(crate) enum ControlEvent {
     Heartbeat(Heartbeat),
     /// The peer has sent an authentic record with this epoch.
     PeerEpoch(Epoch),
-    /// The caller must send this message. Sending is not cancel-safe, so [`ControlStream::next`] cannot.
+    /// The caller must send this message. [`ControlStream::next`] does not, because sending is not cancel-safe.
     Outgoing(ControlBody),
     /// The caller must send a heartbeat.
     Tick,

@@ -93,7 +93,7 @@ impl Hub {
         let cluster = Arc::new(VirtualCluster::new(home, log));
         let log_server = LogServer::new(config.window_bytes, Some(cluster.clone()));
         let local = LocalNode::start(endpoint, log_server, config.link.trust()?, tasks);
-        let admission = Admission::new(local.server.gate.clone());
+        let admission = Admission::new(local.server.log_access.clone());
         let release = ReleaseGate::new(local.relay().clone());
         let home = Arc::new(RoutedHome::new(
             GatedHome::new(cluster.clone(), release.clone()),
@@ -161,7 +161,7 @@ impl Hub {
             }
             self.local
                 .relay()
-                .lead(ClusterId(record.cluster_id), record.epoch());
+                .set_hub_identity(ClusterId(record.cluster_id), record.epoch());
         }
         let home_epoch = match role {
             Role::Leading(record) | Role::Paused(record) => Some(record.epoch()),
@@ -188,7 +188,7 @@ impl Hub {
         }
     }
 
-    /// Limits what the hub releases to clients. The previous policy applies to nothing that etcd commits or
+    /// Limits what the hub releases to clients. The new policy applies to everything that etcd commits or
     /// reads after this call.
     pub fn set_release_policy(&self, policy: ReleasePolicy) {
         self.server.release.set_policy(policy);
@@ -206,7 +206,7 @@ impl Hub {
         answers.filter_map(std::future::ready).next().await
     }
 
-    /// Returns recent revisions that no call through this hub created.
+    /// Returns recent revisions that were written directly to etcd, bypassing this hub.
     pub async fn direct_writes(&self) -> Vec<DirectWrite> {
         self.cluster.direct_writes().await
     }
@@ -283,7 +283,8 @@ impl Hub {
         self.server.admission.observe_epoch(record.epoch());
     }
 
-    /// Stores the record from this hub's own cluster, so that other sites can rely on it before the role is set.
+    /// Stores a record that was read from this hub's own cluster. Other sites can rely on it even before the
+    /// role is set.
     pub fn confirm_topology(&self, record: &Topology) {
         self.local.observe_topology(record);
         self.server.admission.confirm();

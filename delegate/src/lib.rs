@@ -3,6 +3,20 @@
 //! A [`Hub`] runs next to the home cluster. It compresses the log once and sends it to one [`Node`] per region,
 //! the delegate, which relays the same bytes to the region's other nodes. Every node sends its calls directly to
 //! the hub. Both types provide a [`Log`](meridian_revlog::Log) and a [`Home`](meridian_home::Home).
+//!
+//! Terms used in this crate, in addition to the glossary in `docs/concepts.md`:
+//!
+//! | term | meaning |
+//! |---|---|
+//! | lead, serve | A hub leads while its own cluster is the home. Only then does it serve the log and execute calls |
+//! | uplink | The [`Node`] in a hub's process, through which the hub forwards calls while it does not lead |
+//! | hub right | The entry in a certificate that permits a node to act as a hub |
+//! | session | The control stream and the heartbeats between a node and its hub or delegate |
+//! | term | The sequence number of a delegate assignment. It is unrelated to Raft |
+//! | record | The topology record, except where the code handles keys |
+//! | relay, window | A process's buffer of recent compressed log batches |
+//! | group | Consecutive batches that share a compression context. Decoding must start at the first |
+//! | pump | The hub's task that watches the home and fills the relay |
 
 mod calls;
 mod control;

@@ -18,7 +18,7 @@ mod verify;
 pub mod wire;
 
 pub use config::{Congestion, LinkConfig, WINDOW_BYTES};
-pub(crate) use connection::Accepted;
+pub(crate) use connection::AcceptedStream;
 pub use connection::Link;
 pub use endpoint::{Endpoint, LinkError, OpenError};
 pub use frame::{FrameBuffer, FrameDecoder, FrameError};

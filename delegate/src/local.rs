@@ -19,7 +19,7 @@ use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
 
 use crate::{
-    link::{Accepted, Endpoint, Link, StreamError, StreamKind},
+    link::{AcceptedStream, Endpoint, Link, StreamError, StreamKind},
     name::NodeName,
     relay::Relay,
     serve::{LogServer, log::serve_log, snapshot::serve_snapshot},
@@ -106,7 +106,7 @@ impl LocalNode {
     pub(crate) async fn serve_link<F>(
         self: &Arc<Self>,
         link: &Link,
-        handler: impl Fn(Accepted) -> F,
+        handler: impl Fn(AcceptedStream) -> F,
     ) where
         F: Future<Output = Result<(), StreamError>> + Send + 'static,
     {
@@ -140,7 +140,7 @@ impl LocalNode {
     async fn serve_stream(
         self: Arc<Self>,
         link: Link,
-        accepted: Accepted,
+        accepted: AcceptedStream,
     ) -> Result<(), StreamError> {
         let (node, scope) = (link.peer(), &link.peer_identity().scope);
         match accepted {

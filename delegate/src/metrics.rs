@@ -60,7 +60,7 @@ meridian_runtime::declare_metrics! {
     Counter DIALS_FAILED = "meridian_link_dials_failed_total";
 }
 
-/// Starts this node's span in the trace of a log batch. A hub that has encoded the batch has no `source`.
+/// Starts this node's span in the trace of a log batch. `source` is `None` at the hub that encoded it.
 pub(crate) fn batch_span(batch: &Batch, source: Option<&dyn Display>) -> Span {
     let name = source.map_or("publish log batch", |_| "receive log batch");
     // The size distinguishes the same revisions of different installations, in most cases.

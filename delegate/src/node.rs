@@ -115,7 +115,7 @@ impl Node {
         self.rtt_address.get().unwrap_or(&self.state.address)
     }
 
-    /// Overrides [`Node::rtt_address`], for example with an emulated WAN path. The first call counts.
+    /// Overrides [`Node::rtt_address`], for example with an emulated WAN path. Later calls are ignored.
     pub fn set_rtt_address(&self, address: String) {
         let _ = self.rtt_address.set(address);
     }
@@ -148,7 +148,7 @@ impl Node {
         RelayLog::new(self.state.local.relay().clone(), Arc::new(origin))
     }
 
-    /// Advertises this process's etcd client URLs to the gateways of its region. The first call counts.
+    /// Advertises this process's etcd client URLs to the gateways of its region. Later calls are ignored.
     pub fn advertise_gateway(&self, urls: &[String]) {
         let _ = self.state.components.gateway.set(GatewayAddress {
             name: self.state.local.me.name.clone(),
@@ -158,7 +158,7 @@ impl Node {
 
     /// The gateways of this region, as the hub last listed them. The list is kept while no hub is reachable.
     pub fn region_gateways(&self) -> Vec<GatewayAddress> {
-        self.state.view.lock().gateways.clone()
+        self.state.reported.lock().gateways.clone()
     }
 
     /// Sets the replica from which snapshots and history are served.
@@ -197,7 +197,8 @@ impl Node {
         self.state.confirmed_regions.subscribe()
     }
 
-    /// Makes this node the uplink of `hub`, which runs in the same process. Returns whether it is connected.
+    /// Makes this node the uplink of `hub`, which runs in the same process. The result tracks whether the node
+    /// is connected to another hub.
     pub(crate) fn attach_to_hub(&self, hub: &NodeName) -> watch::Receiver<bool> {
         let _ = self.state.components.hub.set(hub.clone());
         self.state.has_hub.subscribe()
@@ -210,7 +211,7 @@ impl Node {
 
     /// Sets whether this process's hub leads. Calls then fail as not sent instead of waiting for a link.
     pub fn set_hub_leading(&self, leads: bool) {
-        task::publish(&self.state.links.is_unused, leads);
+        task::publish(&self.state.links.own_hub_leads, leads);
     }
 
     /// Stores a record from the log or the state file. If it is newer, the node follows it and sends it to all peers.
@@ -258,21 +259,21 @@ impl Node {
     pub fn status(&self) -> LinkStatus {
         let state = &self.state;
         let (common, delegate, term) = (state.local.link_status(), state.delegate(), state.term());
-        let view = state.view.lock();
-        let head = view.head.get().max(common.position);
+        let reported = state.reported.lock();
+        let head = reported.head.get().max(common.position);
         let lag_revisions = head.saturating_sub(common.position);
         LinkStatus {
             role: match delegate.as_ref() == Some(&state.local.me) {
                 true => LinkRole::Delegate,
                 false => LinkRole::Member,
             },
-            source: view.source.label().to_owned(),
-            hub: view.hub.as_ref().map(NodeName::to_string),
+            source: reported.source.label().to_owned(),
+            hub: reported.hub.as_ref().map(NodeName::to_string),
             delegate: delegate.as_ref().map(NodeName::to_string),
             term: term.get(),
             head,
             lag_revisions,
-            snapshot: view.snapshot,
+            snapshot: reported.snapshot,
             ..common
         }
     }

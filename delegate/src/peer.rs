@@ -38,7 +38,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct PeerClient {
     endpoint: Endpoint,
     hubs: Vec<String>,
-    /// The index of the current hub, modulo their number, and the link to it.
+    /// The current hub's index in `hubs` (modulo the length), and the link to it.
     link: tokio::sync::Mutex<(usize, Option<Link>)>,
 }
 
@@ -154,7 +154,7 @@ pub struct SpoolOffset {
 
 /// A download of the home's database.
 pub struct SpoolDownload {
-    /// Identifies the file at the hub, until an hour after its last reader.
+    /// Identifies the file at the hub, which keeps it for up to an hour after the last read.
     pub id: u64,
     /// The offset of the first byte. Zero if the download could not be resumed.
     pub offset: u64,
@@ -191,7 +191,7 @@ impl SpoolDownload {
         let request = SpoolRequest {
             id,
             offset,
-            metadata: convert::entries(credentials),
+            metadata: convert::encode_metadata(credentials),
         };
         let (reply, recv): (SpoolReply, _) = link
             .request(StreamKind::Spool, &request, DOWNLOAD_TIMEOUT)

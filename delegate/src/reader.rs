@@ -44,6 +44,7 @@ impl LogOrigin for VirtualCluster {
     }
 }
 
+/// A [`Log`] that reads from this process's relay.
 pub(crate) struct RelayLog {
     relay: Arc<Relay>,
     origin: Arc<dyn LogOrigin>,
@@ -73,7 +74,7 @@ impl Log for RelayLog {
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         let (snapshot, mut changes) = (self.origin.snapshot().await?, self.relay.changes());
         // A hub's snapshot comes from etcd. Other nodes get theirs from a replica, which has only released revisions.
-        while self.relay.leading().is_some() && self.relay.withholds(snapshot.revision) {
+        while self.relay.hub_identity().is_some() && self.relay.withholds(snapshot.revision) {
             changes.changed().await.map_err(unavailable)?;
         }
         Ok(snapshot)
@@ -93,7 +94,7 @@ impl Log for RelayLog {
             reads_unreleased: self.reads_unreleased,
             pending: Vec::new(),
             pending_generation: Generation::default(),
-            source: Source::Unpositioned,
+            source: ReadSource::Unpositioned,
         };
         let commits = stream::try_unfold(reader, |mut reader| async {
             Ok(Some((reader.next().await?, reader)))
@@ -118,10 +119,10 @@ struct Reader {
     /// Commits that were read from the source but not delivered yet.
     pending: Vec<Commit>,
     pending_generation: Generation,
-    source: Source,
+    source: ReadSource,
 }
 
-enum Source {
+enum ReadSource {
     Unpositioned,
     Window {
         cursor: ReadCursor,
@@ -144,18 +145,18 @@ impl Reader {
             }
             self.pending_generation = self.relay.generation();
             let commits = match &mut self.source {
-                Source::Unpositioned => {
+                ReadSource::Unpositioned => {
                     self.seek().await?;
                     continue;
                 }
-                Source::History(commits) => match commits.next().await {
+                ReadSource::History(commits) => match commits.next().await {
                     Some(commits) => commits?,
                     None => {
-                        self.source = Source::Unpositioned;
+                        self.source = ReadSource::Unpositioned;
                         continue;
                     }
                 },
-                Source::Window { .. } => match self.read_window()? {
+                ReadSource::Window { .. } => match self.read_window()? {
                     Some(commits) => commits,
                     None => {
                         self.changed().await?;
@@ -182,7 +183,7 @@ impl Reader {
         match self.relay.seek(self.next_revision, None) {
             Ok(cursor) => {
                 let decoder = Decoder::new();
-                self.source = Source::Window { cursor, decoder };
+                self.source = ReadSource::Window { cursor, decoder };
             }
             Err(SeekError::Unpositioned) => {
                 self.origin.start_at(self.next_revision, self.epoch)?;
@@ -192,7 +193,7 @@ impl Reader {
             }
             Err(SeekError::Ahead { .. }) => self.changed().await?,
             Err(SeekError::Before { .. }) => {
-                self.source = Source::History(self.origin.history(self.next_revision).await?);
+                self.source = ReadSource::History(self.origin.history(self.next_revision).await?);
             }
         }
         Ok(())
@@ -209,7 +210,7 @@ impl Reader {
         match self.relay.divergence(position, now) {
             None => {
                 // A hub always reads its own cluster's log, which cannot diverge from itself.
-                let is_hub = self.relay.leading().is_some();
+                let is_hub = self.relay.hub_identity().is_some();
                 self.epoch = (!is_hub).then_some(now.max(position.epoch));
                 Ok(())
             }
@@ -219,22 +220,22 @@ impl Reader {
     }
 
     fn switch_to_window(&mut self) {
-        if let Source::History(_) = self.source
+        if let ReadSource::History(_) = self.source
             && let Ok(cursor) = self.relay.seek(self.next_revision, None)
         {
             let decoder = Decoder::new();
-            self.source = Source::Window { cursor, decoder };
+            self.source = ReadSource::Window { cursor, decoder };
         }
     }
 
     /// Returns `None` at the end of the window.
     fn read_window(&mut self) -> Result<Option<Vec<Commit>>, LogError> {
-        let Source::Window { cursor, decoder } = &mut self.source else {
+        let ReadSource::Window { cursor, decoder } = &mut self.source else {
             return Ok(None);
         };
         let mut batches = Vec::new();
         if self.relay.read(cursor, STEP_BYTES, &mut batches).is_err() {
-            self.source = Source::Unpositioned;
+            self.source = ReadSource::Unpositioned;
             return Ok(Some(Vec::new()));
         }
         if batches.is_empty() {
@@ -257,9 +258,9 @@ impl Reader {
                     self.epoch = self.epoch.map(|epoch| epoch.max(batch.epoch()));
                 }
                 // Earlier batches came from the cache, so the decoder must restart at the group's beginning.
-                Err(DecodeError::NotAligned) if !self.bypass_cache => {
+                Err(DecodeError::MissingContext) if !self.bypass_cache => {
                     self.bypass_cache = true;
-                    self.source = Source::Unpositioned;
+                    self.source = ReadSource::Unpositioned;
                     break;
                 }
                 Err(error) => return Err(unavailable(format!("cannot decode the log: {error}"))),
@@ -275,7 +276,7 @@ impl Reader {
             // After a reset, the same numbers may be released for other commits.
             if self.relay.generation() != self.pending_generation {
                 self.pending.clear();
-                self.source = Source::Unpositioned;
+                self.source = ReadSource::Unpositioned;
             }
             count = self
                 .pending

@@ -10,7 +10,7 @@ use std::{collections::VecDeque, sync::Arc};
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
     Batch, Cursor, Encoder, EncoderConfig, Epoch, EpochStart, GroupId, LogError, Position,
-    PushError, Pushed, RAW_BYTES_MAX, SeekError, Window,
+    PushError, PushOutcome, RAW_BYTES_MAX, SeekError, Window,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -78,8 +78,8 @@ struct State {
     coded_bytes: u64,
     /// A subscriber is waiting for a new compression group.
     group_requested: bool,
-    /// Set on a hub that has a topology record.
-    leading: Option<(ClusterId, Epoch)>,
+    /// The cluster id and epoch from the topology record. Set only on a hub that has a record.
+    hub_identity: Option<(ClusterId, Epoch)>,
     /// The local cluster's own id, before a record replaced it with the first home's.
     former_cluster_id: ClusterId,
     /// A reader chose the position without naming an epoch, and no batch has arrived since.
@@ -89,7 +89,7 @@ struct State {
     discards: u64,
     /// The last revision that clients may see, if the relay is gated. Never beyond the window's position.
     released: Option<Revision>,
-    /// The regions whose hubs get unreleased revisions. `None` at a delegate, which passes on all that it has.
+    /// The regions whose hubs get unreleased revisions. `None` at a delegate, which relays everything.
     unreleased_to: Option<Vec<String>>,
 }
 
@@ -114,7 +114,7 @@ impl Relay {
                 raw_bytes: 0,
                 coded_bytes: 0,
                 group_requested: false,
-                leading: None,
+                hub_identity: None,
                 former_cluster_id: ClusterId::default(),
                 epoch_is_assumed: false,
                 newest_epoch: Epoch::ZERO,
@@ -142,10 +142,14 @@ impl Relay {
     /// Lets clients see the log up to `position`, if that is in the log's epoch.
     pub(crate) fn release(&self, position: Position) {
         let mut state = self.state.lock();
-        let Some(at) = state.window.at().filter(|at| at.epoch == position.epoch) else {
+        let Some(at) = state
+            .window
+            .position()
+            .filter(|at| at.epoch == position.epoch)
+        else {
             return;
         };
-        // Subscribers get whole batches, and would appear to lag if a part of one were announced.
+        // Release whole batches only. Subscribers never get part of one, and would appear to lag.
         let revision = state.cache.round_down(position.revision.min(at.revision));
         if state.released.is_some_and(|released| released < revision) {
             state.released = Some(revision);
@@ -166,7 +170,7 @@ impl Relay {
     /// Like [`Relay::at`], without the unreleased revisions.
     pub(crate) fn released_at(&self) -> Option<Position> {
         let state = self.state.lock();
-        let at = state.window.at()?;
+        let at = state.window.position()?;
         Some(Position {
             revision: state.released.unwrap_or(at.revision),
             ..at
@@ -195,10 +199,10 @@ impl Relay {
     }
 
     /// Empties the window and continues after `position`.
-    pub(crate) fn position(&self, cluster_id: ClusterId, position: Position) {
+    pub(crate) fn reset_to(&self, cluster_id: ClusterId, position: Position) {
         self.reset_with(|state| {
             state.cluster_id = cluster_id;
-            state.window.position(position);
+            state.window.reset_to(position);
         });
     }
 
@@ -207,9 +211,9 @@ impl Relay {
         let mut state = self.state.lock();
         state.window.add_epoch(start);
         state.newest_epoch = state.newest_epoch.max(epoch);
-        if let Some(at) = state.window.at().filter(|_| state.epoch_is_assumed) {
+        if let Some(at) = state.window.position().filter(|_| state.epoch_is_assumed) {
             let epoch = at.epoch.max(epoch);
-            state.window.position(Position { epoch, ..at });
+            state.window.reset_to(Position { epoch, ..at });
         }
     }
 
@@ -219,19 +223,19 @@ impl Relay {
     }
 
     /// Labels the local cluster's log with this cluster id and epoch from now on.
-    pub(crate) fn lead(&self, cluster_id: ClusterId, epoch: Epoch) {
+    pub(crate) fn set_hub_identity(&self, cluster_id: ClusterId, epoch: Epoch) {
         let mut state = self.state.lock();
-        if state.leading == Some((cluster_id, epoch)) {
+        if state.hub_identity == Some((cluster_id, epoch)) {
             return;
         }
-        state.leading = Some((cluster_id, epoch));
+        state.hub_identity = Some((cluster_id, epoch));
         if state.cluster_id != cluster_id {
             state.former_cluster_id = std::mem::replace(&mut state.cluster_id, cluster_id);
         }
         state.newest_epoch = state.newest_epoch.max(epoch);
-        if let Some(at) = state.window.at().filter(|at| at.epoch != epoch) {
+        if let Some(at) = state.window.position().filter(|at| at.epoch != epoch) {
             state.next_generation();
-            state.window.position(Position { epoch, ..at });
+            state.window.reset_to(Position { epoch, ..at });
         }
         drop(state);
         self.wake();
@@ -242,8 +246,8 @@ impl Relay {
         state.cluster_id.matches(cluster_id) || state.former_cluster_id == cluster_id
     }
 
-    pub(crate) fn leading(&self) -> Option<(ClusterId, Epoch)> {
-        self.state.lock().leading
+    pub(crate) fn hub_identity(&self) -> Option<(ClusterId, Epoch)> {
+        self.state.lock().hub_identity
     }
 
     /// Continues the log in a later epoch. Fails with the first revision that has diverged.
@@ -256,28 +260,28 @@ impl Relay {
     }
 
     /// If the window is empty, starts it where a reader wants to continue.
-    pub(crate) fn position_for_reader(&self, from: Revision, epoch: Option<Epoch>) {
+    pub(crate) fn start_for_reader(&self, from: Revision, epoch: Option<Epoch>) {
         let mut state = self.state.lock();
-        if state.window.at().is_some() {
+        if state.window.position().is_some() {
             return;
         }
         state.next_generation();
         state.epoch_is_assumed = epoch.is_none();
         let epoch = epoch.unwrap_or(state.newest_epoch);
         let revision = from.previous();
-        state.window.position(Position { epoch, revision });
+        state.window.reset_to(Position { epoch, revision });
         drop(state);
         self.wake();
     }
 
-    pub(crate) fn position_if_empty(&self, cluster_id: ClusterId, position: Position) -> bool {
+    pub(crate) fn start_if_empty(&self, cluster_id: ClusterId, position: Position) -> bool {
         let mut state = self.state.lock();
-        if state.window.at().is_some() {
+        if state.window.position().is_some() {
             return false;
         }
         state.next_generation();
         state.cluster_id = cluster_id;
-        state.window.position(position);
+        state.window.reset_to(position);
         drop(state);
         self.wake();
         true
@@ -285,14 +289,14 @@ impl Relay {
 
     /// Empties the window and clears its position.
     pub(crate) fn reset(&self) {
-        self.reset_with(|state| state.window.unposition());
+        self.reset_with(|state| state.window.clear());
     }
 
-    /// Like [`Relay::reset`], and no current reader may continue: its revisions belong to another history.
+    /// Like [`Relay::reset`], but also fails all current readers, whose revisions belong to another history.
     pub(crate) fn discard(&self) {
         self.reset_with(|state| {
             state.discards += 1;
-            state.window.unposition();
+            state.window.clear();
         });
     }
 
@@ -305,7 +309,7 @@ impl Relay {
         let mut state = self.state.lock();
         state.next_generation();
         change(&mut state);
-        let end = state.window.at().unwrap_or_default().revision;
+        let end = state.window.position().unwrap_or_default().revision;
         state.released = state.released.map(|released| released.min(end));
         drop(state);
         self.wake();
@@ -316,17 +320,17 @@ impl Relay {
         &self,
         batch: Batch,
         commits: Option<Arc<[Commit]>>,
-    ) -> Result<Pushed, PushError> {
+    ) -> Result<PushOutcome, PushError> {
         let mut state = self.state.lock();
         let raw_bytes = batch.raw_len() as usize;
         let coded_bytes = batch.frame().len() as u64;
         let pushed = state.window.push(batch)?;
         state.epoch_is_assumed = false;
-        if pushed == Pushed::Next {
+        if pushed == PushOutcome::Stored {
             state.raw_bytes += raw_bytes as u64;
             state.coded_bytes += coded_bytes;
         }
-        if let (Pushed::Next, Some(commits)) = (pushed, commits) {
+        if let (PushOutcome::Stored, Some(commits)) = (pushed, commits) {
             state.cache.push(commits, raw_bytes);
         }
         drop(state);
@@ -336,7 +340,7 @@ impl Relay {
 
     /// The position of the last revision, if there is one.
     pub(crate) fn at(&self) -> Option<Position> {
-        self.state.lock().window.at()
+        self.state.lock().window.position()
     }
 
     /// The last revision, or zero.
@@ -357,7 +361,7 @@ impl Relay {
 
     pub(crate) fn set_cluster_id_if_empty(&self, cluster_id: ClusterId) {
         let mut state = self.state.lock();
-        if state.window.at().is_none() {
+        if state.window.position().is_none() {
             state.cluster_id = cluster_id;
         }
     }
@@ -373,18 +377,21 @@ impl Relay {
     /// The log's epoch, or the newest known epoch while the window is empty.
     pub(crate) fn epoch(&self) -> Epoch {
         let state = self.state.lock();
-        state.window.at().map_or(state.newest_epoch, |at| at.epoch)
+        state
+            .window
+            .position()
+            .map_or(state.newest_epoch, |at| at.epoch)
     }
 
     /// The newest compression group and its number of batches.
-    pub(crate) fn tail(&self) -> Option<(GroupId, u32)> {
+    pub(crate) fn last_group(&self) -> Option<(GroupId, u32)> {
         self.state.lock().window.tail()
     }
 
     pub(crate) fn stats(&self) -> RelayStats {
         let state = self.state.lock();
         RelayStats {
-            at: state.window.at(),
+            at: state.window.position(),
             first: state.window.first(),
             bytes: state.window.bytes(),
             raw_bytes: state.raw_bytes,
@@ -422,9 +429,9 @@ impl Relay {
 
     /// If `from` is the next revision, returns a cursor at the end and asks the pump to start a new group
     /// there.
-    pub(crate) fn join(&self, from: Revision) -> Option<ReadCursor> {
+    pub(crate) fn join_at_end(&self, from: Revision) -> Option<ReadCursor> {
         let mut state = self.state.lock();
-        if state.window.at()?.revision.next() != from {
+        if state.window.position()?.revision.next() != from {
             return None;
         }
         let cursor = state.window.seek(from, state.window.tail()).ok()?;
@@ -532,7 +539,7 @@ mod tests {
     #[test]
     fn eviction_is_distinguished_from_reset() {
         let relay = Relay::new(1 << 10);
-        relay.position(ClusterId(1), at(10));
+        relay.reset_to(ClusterId(1), at(10));
         let mut encoder = encoder(1, 1);
         for batch in batches(&mut encoder, 11..=12) {
             relay.push(batch, None).unwrap();
@@ -543,7 +550,7 @@ mod tests {
         }
         assert_eq!(read(&relay, &mut cursor), Err(CursorError::Evicted));
         let mut cursor = relay.seek(rev(60), None).unwrap();
-        relay.position(ClusterId(2), at(59));
+        relay.reset_to(ClusterId(2), at(59));
         assert_eq!(read(&relay, &mut cursor), Err(CursorError::Reset));
         assert_ne!(cursor.generation, relay.generation());
         relay.reset();
@@ -556,18 +563,18 @@ mod tests {
     #[test]
     fn reader_can_join_an_empty_window() {
         let relay = Relay::new(LARGE);
-        assert!(relay.join(rev(11)).is_none());
-        relay.position(ClusterId(1), at(10));
-        assert!(relay.join(rev(10)).is_none() && relay.join(rev(12)).is_none());
+        assert!(relay.join_at_end(rev(11)).is_none());
+        relay.reset_to(ClusterId(1), at(10));
+        assert!(relay.join_at_end(rev(10)).is_none() && relay.join_at_end(rev(12)).is_none());
         assert!(!relay.take_group_request());
-        let mut cursor = relay.join(rev(11)).unwrap();
+        let mut cursor = relay.join_at_end(rev(11)).unwrap();
         assert!(relay.take_group_request());
         assert_eq!(read(&relay, &mut cursor), Ok(vec![]));
         for batch in batches(&mut encoder(1, 4 << 20), 11..=12) {
             relay.push(batch, None).unwrap();
         }
         assert_eq!(read(&relay, &mut cursor), Ok(vec![11, 12]));
-        let mut cursor = relay.join(rev(13)).unwrap();
+        let mut cursor = relay.join_at_end(rev(13)).unwrap();
         assert_eq!(read(&relay, &mut cursor), Ok(vec![]));
     }
 
@@ -575,7 +582,7 @@ mod tests {
     fn cache_serves_only_the_current_generation() {
         let relay = Relay::new(LARGE);
         let fill = |cluster_id, value: &[u8]| {
-            relay.position(ClusterId(cluster_id), at(10));
+            relay.reset_to(ClusterId(cluster_id), at(10));
             let commits = vec![commit_of(11, value)];
             let batch = encoder(cluster_id, 4 << 20).encode(&commits);
             relay.push(batch, Some(commits.into())).unwrap();
@@ -620,7 +627,7 @@ mod tests {
             assert!(changes.has_changed().unwrap(), "{what}");
             changes.mark_unchanged();
         };
-        relay.position(ClusterId(1), at(10));
+        relay.reset_to(ClusterId(1), at(10));
         woken("positioned");
         relay
             .push(batches(&mut encoder(1, 1), 11..=11).remove(0), None)
@@ -628,9 +635,9 @@ mod tests {
         woken("pushed");
         relay.reset();
         woken("emptied");
-        assert!(relay.position_if_empty(ClusterId(1), at(20)));
+        assert!(relay.start_if_empty(ClusterId(1), at(20)));
         woken("repositioned");
-        assert!(!relay.position_if_empty(ClusterId(1), at(30)));
+        assert!(!relay.start_if_empty(ClusterId(1), at(30)));
         assert_eq!(relay.at(), Some(at(20)));
     }
 
@@ -639,7 +646,7 @@ mod tests {
         let relay = Relay::new(LARGE);
         relay.set_cluster_id_if_empty(ClusterId(3));
         assert_eq!(relay.cluster_id(), ClusterId(3));
-        relay.position(ClusterId(4), at(1));
+        relay.reset_to(ClusterId(4), at(1));
         relay.set_cluster_id_if_empty(ClusterId(5));
         assert_eq!(relay.cluster_id(), ClusterId(4));
         assert!(ClusterId(0).matches(ClusterId(4)) && ClusterId(4).matches(ClusterId(0)));

@@ -20,7 +20,7 @@ pub trait ReplicaSource: Send + Sync + 'static {
     /// The replica's epoch, if known.
     fn epoch(&self) -> Option<Epoch>;
 
-    /// The replica's latest write. A source of the log must have it, or it serves another history.
+    /// The replica's latest write. A log source that lacks it has a different history.
     fn last_write(&self) -> Option<Fingerprint>;
 
     /// Discards the replica because it belongs to a different history from the home's.
@@ -31,12 +31,12 @@ pub trait ReplicaSource: Send + Sync + 'static {
 #[derive(Default)]
 pub(crate) struct ReplicaSlot {
     source: OnceLock<Arc<dyn ReplicaSource>>,
-    invalidated: Mutex<Invalidated>,
+    invalidated: Mutex<InvalidReplica>,
 }
 
 /// A replica that no longer matches the log. Its owner may not have noticed yet.
 #[derive(Default)]
-struct Invalidated {
+struct InvalidReplica {
     replica: Weak<SharedKeyspace>,
     /// It is valid again once it has been rolled back and has reached this epoch.
     until: Option<Epoch>,
@@ -81,7 +81,7 @@ impl ReplicaSlot {
     pub(crate) fn invalidate(&self, until: Option<Epoch>) {
         if let Some(replica) = self.source.get().and_then(|source| source.replica()) {
             let replica = Arc::downgrade(&replica);
-            *self.invalidated.lock() = Invalidated { replica, until };
+            *self.invalidated.lock() = InvalidReplica { replica, until };
         }
     }
 }
@@ -108,12 +108,12 @@ pub(crate) fn history(keyspace: &SharedKeyspace, from: Revision) -> Option<Vec<C
 
 #[cfg(test)]
 mod tests {
-    use meridian_keyspace::WindowLimits;
+    use meridian_keyspace::HistoryLimits;
 
     use super::*;
     use crate::testing::log::{FixedReplica, numbers, replica, rev};
 
-    const UNLIMITED: WindowLimits = WindowLimits::UNLIMITED;
+    const UNLIMITED: HistoryLimits = HistoryLimits::UNLIMITED;
 
     #[test]
     fn history_is_contiguous() {
@@ -144,7 +144,7 @@ mod tests {
             history(&compacted, rev(31)).map(|c| c[0].revision),
             Some(rev(31))
         );
-        let limits = WindowLimits {
+        let limits = HistoryLimits {
             revisions: 5,
             ..UNLIMITED
         };

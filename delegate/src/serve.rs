@@ -36,7 +36,7 @@ const SNAPSHOTS_MAX: usize = 16;
 
 /// Which nodes may subscribe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gate {
+pub(crate) enum LogAccess {
     /// All nodes: this is a leading hub.
     Open,
     /// Members with this term or an earlier one: this is a delegate.
@@ -44,7 +44,7 @@ pub(crate) enum Gate {
     Closed,
 }
 
-impl Gate {
+impl LogAccess {
     fn admits(self, term: u64) -> bool {
         match self {
             Self::Open => true,
@@ -57,7 +57,7 @@ impl Gate {
 pub(crate) struct LogServer {
     pub(crate) relay: Arc<Relay>,
     pub(crate) replica: Arc<ReplicaSlot>,
-    pub(crate) gate: watch::Sender<Gate>,
+    pub(crate) log_access: watch::Sender<LogAccess>,
     pub(crate) subscribers: AtomicU64,
     /// Subscribers that bypassed their delegate. One of them may have become the delegate since.
     pub(crate) bypassing: Mutex<Vec<NodeName>>,
@@ -71,7 +71,9 @@ impl LogServer {
         Self {
             relay: Relay::new(window_bytes),
             replica: Arc::default(),
-            gate: watch::Sender::new(home.as_ref().map_or(Gate::Closed, |_| Gate::Open)),
+            log_access: watch::Sender::new(
+                home.as_ref().map_or(LogAccess::Closed, |_| LogAccess::Open),
+            ),
             subscribers: AtomicU64::new(0),
             bypassing: Mutex::default(),
             home,

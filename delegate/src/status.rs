@@ -10,7 +10,8 @@ use crate::{
     name::NodeName,
 };
 
-/// Time for a node to send its status. A request can wait for two collections, and nodes wait 2.8 s.
+/// Time for a node to send its status. A request for all nodes can take twice as long, because it first waits
+/// for a collection in progress. That must fit into the requester's timeout of 2.8 s.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1250);
 
 /// A process's role in distributing the log.
@@ -52,7 +53,7 @@ pub struct LinkStatus {
     pub lan_out_bytes: u64,
     /// The size of the log since startup, before compression.
     pub raw_bytes: u64,
-    /// The same after compression.
+    /// The size of the log since startup, after compression.
     pub coded_bytes: u64,
     pub compression_ratio: Option<f64>,
     pub subscribers: u64,

@@ -65,8 +65,8 @@ fn link(data: &[u8]) {
             round_trip::<wire::Control>(&frame);
             round_trip::<wire::CallHead>(&frame);
             round_trip::<wire::CallResponse>(&frame);
-            round_trip::<wire::FollowHead>(&frame);
-            round_trip::<wire::Subscribe>(&frame);
+            round_trip::<wire::WatchRangeHead>(&frame);
+            round_trip::<wire::SubscribeRequest>(&frame);
             round_trip::<wire::LogReply>(&frame);
             round_trip::<wire::SnapshotRequest>(&frame);
             round_trip::<wire::SnapshotReply>(&frame);
@@ -85,7 +85,7 @@ fn reserved_key(data: &[u8]) {
         assert_eq!(Topology::parse(&topology.to_bytes()).ok(), Some(topology));
     }
     let revision = Revision::new(2);
-    meridian_mirror::promote::fuzz_record(value);
+    meridian_mirror::promote::fuzz_journal_entry(value);
     let _ = meridian_mirror::logical::Checkpoint::read(&Record::new(Fields {
         key: &key,
         value,

@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use meridian_keyspace::{Record, varint};
 use meridian_revlog::{
-    Batch, ChunkDecoder, ChunkEncoder, ChunkReader, Codec, Decoder, Encoder, EncoderConfig, Epoch,
-    FrameReader, GroupId, decode_changes, encode_changes,
+    Batch, BatchReader, ChunkDecoder, ChunkEncoder, ChunkReader, Codec, Decoder, Encoder,
+    EncoderConfig, Epoch, GroupId, decode_changes, encode_changes,
 };
 
 pub(crate) fn all(data: &[u8]) {
@@ -73,7 +73,7 @@ fn frames(data: &[u8]) {
 }
 
 fn stream(size: usize, stream: &[u8]) {
-    let (mut reader, mut decoder) = (FrameReader::default(), Decoder::new());
+    let (mut reader, mut decoder) = (BatchReader::default(), Decoder::new());
     for part in stream.chunks(size) {
         reader.push(Bytes::copy_from_slice(part));
         while let Ok(Some(batch)) = reader.next() {

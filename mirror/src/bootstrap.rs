@@ -1,8 +1,8 @@
 //! Creates a standby from a snapshot of the home.
 //!
-//! A bootstrap downloads the snapshot, adds the hold to its leases, and restores it with etcd's own
-//! tool. It can be killed at any point and run again. It never removes a file that it did not
-//! create, or a data directory that etcd has used.
+//! A bootstrap downloads the snapshot, extends the TTLs of its leases by the hold (see
+//! [`crate::leases`]), and restores it with etcd's own tool. It can be killed at any point and run
+//! again. It never removes a file that it did not create, or a data directory that etcd has used.
 
 mod bolt;
 pub(crate) mod check;
@@ -20,7 +20,7 @@ pub use download::{
     DirectSnapshots, Download, DownloadError, Progress, ResumePoint, SnapshotSource,
 };
 pub use error::{BootstrapError, MemberError};
-pub use plan::{Bootstrapped, Plan, SnapshotInfo};
+pub use plan::{BootstrapReport, Plan, SnapshotInfo};
 pub(crate) use restore::drill_restore_arguments;
 pub use restore::{BootstrapOptions, Commands, Fetch, LocalMembers, Member, shell_command};
 pub use snapshot::fuzz_database;

@@ -47,7 +47,7 @@ pub(crate) async fn track_compactions(tracker: StatusTracker, home: Cluster, sta
             }
         }
         let warning = compactions.warning(mirrored);
-        match (&status.hold.warning, &warning) {
+        match (&status.compaction.warning, &warning) {
             (None, Some(warning)) => tracing::warn!(mirror = %status.name, "{warning}"),
             (Some(_), None) => tracing::info!(mirror = %status.name, "compaction warning cleared"),
             _ => {}
@@ -68,12 +68,13 @@ struct Compactions {
     standby: i64,
     /// The home's current revision in the last sample.
     head: i64,
-    /// The home's revision at its last compaction. Kubernetes and etcd's periodic mode compact to it next.
+    /// The home's revision at the time of its last compaction. Kubernetes and etcd's periodic mode
+    /// compact up to it next time.
     head_at_compaction: Option<i64>,
-    /// The upper limit of `head_at_compaction` if the home had compacted before the first sample.
-    /// It applies from the second sample on, which gives a new mirror time to catch up.
+    /// The home's revision in the first sample, if it had already compacted. It substitutes for
+    /// `head_at_compaction` from the second sample on, which gives a new mirror time to catch up.
     first_head: Option<i64>,
-    /// etcd's revision mode retains a fixed number of revisions. This is the most seen so far.
+    /// etcd's revision mode retains a fixed number of revisions. This is the largest estimate so far.
     retained: Option<i64>,
 }
 

@@ -17,6 +17,7 @@ use meridian_home::{
 };
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::Trust;
+use meridian_runtime::unix_secs;
 use tokio::{fs::File, io::AsyncWriteExt};
 
 use crate::{
@@ -27,7 +28,6 @@ use crate::{
         record::{self as topology, with_timeout},
         state::StateFile,
     },
-    status::unix_now,
 };
 
 pub use record::{Record, Step};
@@ -69,7 +69,7 @@ pub async fn site_options(
     let mut options = PromoteOptions::default();
     // The drill may run on another machine, where the directory must not be created.
     if state_dir.is_dir() {
-        options.without_hold = StateFile::open(state_dir)?.unheld();
+        options.without_hold = StateFile::open(state_dir)?.leases_without_hold();
     }
     Ok(options)
 }
@@ -103,7 +103,7 @@ pub async fn run(
     let (revision, compared) = compare(standby, &copy).await?;
     finished("compare its hash with the standby's");
 
-    // Only these steps are part of a real failover.
+    // Only the following two steps are part of a real failover.
     let promoted = promote::run(&copy, &config.promote, &|_| {}).await?;
     let mut takeover_ms = finished("promote the copy");
     write(&copy).await?;
@@ -112,7 +112,7 @@ pub async fn run(
     etcd.stop().await;
     std::fs::remove_dir_all(&config.scratch).map_err(disk_error(&config.scratch))?;
     Ok(Record {
-        at_unix: unix_now(),
+        at_unix: unix_secs(),
         revision: revision.get(),
         bytes,
         compared,
@@ -143,7 +143,8 @@ async fn fetch(
     Ok(received)
 }
 
-/// Returns the copy's revision, and false if the standby has compacted since, which changes its hash.
+/// Fails if the hashes differ. Returns the copy's revision and whether they could be compared, which
+/// is impossible if the standby has compacted since the snapshot.
 async fn compare(standby: &Cluster, scratch: &Cluster) -> Result<(Revision, bool), DrillError> {
     let restored = scratch.hash_kv(Revision::ZERO).await;
     let restored = restored.map_err(|error| DrillError::Scratch(error.to_string()))?;

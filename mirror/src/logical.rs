@@ -101,13 +101,13 @@ async fn session<'a>(
         let copy_reason = match context.check_history(&writer.checkpoint, &home).await? {
             History::Intact => writer.checkpoint.copy_reason(max_age),
             History::NeedsCopy(reason) => Some(reason),
-            History::Lost(how) => {
-                // Store the finding, because a compaction can destroy the evidence.
+            History::Lost(change) => {
+                // Record the loss in the checkpoint, because a compaction can make it undetectable.
                 let mut next = writer.checkpoint.clone();
-                next.lost = Some(how.clone());
+                next.lost = Some(change.clone());
                 writer.start(Vec::new(), next);
                 writer.flush().await?;
-                return Err(context.home_changed(how).into());
+                return Err(context.home_changed(change).into());
             }
         };
         if let Some(reason) = interruption.as_deref().or(copy_reason) {
@@ -157,9 +157,9 @@ async fn follow(
         if writer.is_idle() && batcher.is_empty() {
             tracker.set_standby_revision(batcher.position.revision, writer.revision);
         }
-        let has_moved = batcher.position != writer.checkpoint.position();
+        let has_advanced = batcher.position != writer.checkpoint.position();
         let age = writer.committed_at.elapsed();
-        let is_due = age >= heartbeat || (has_moved && age >= CHECKPOINT_INTERVAL);
+        let is_due = age >= heartbeat || (has_advanced && age >= CHECKPOINT_INTERVAL);
         if writer.is_idle() && (is_due || !batcher.is_empty()) {
             let mut next = writer.checkpoint.clone();
             writer.start(batcher.take(&mut next), next);

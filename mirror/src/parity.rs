@@ -4,8 +4,8 @@
 //! revision ([`guard`]). A duplicate, late or reordered transaction therefore changes nothing.
 
 pub(crate) mod guard;
-mod intake;
 pub(crate) mod plan;
+mod prefetch;
 mod replay;
 mod start;
 
@@ -14,13 +14,13 @@ use std::{convert::Infallible, time::Instant};
 use tokio::time::sleep;
 
 use self::{
-    intake::Intake,
+    prefetch::Prefetcher,
     replay::Replay,
     start::{Stop, check_standby},
 };
 use crate::{
     leases::hold::is_promoted,
-    retry::{Retry, retried},
+    retry::{Retry, with_retries},
     status::tracker::{OPERATOR_POLL_INTERVAL, State},
 };
 
@@ -35,7 +35,7 @@ pub(crate) async fn run(context: Context) {
         let Err(mut stop) = session(&context).await;
         // A promotion writes to the standby, which looks like divergence.
         if matches!(stop, Stop::Diverged(_) | Stop::NeedsBootstrap(_)) {
-            let check = retried(|| is_promoted(&context.standby.cluster, None));
+            let check = with_retries(|| is_promoted(&context.standby.cluster, None));
             if let Ok(Ok(true)) = context.unless_draining(check).await {
                 leases.mark_diverged();
                 stop = Stop::promoted();
@@ -82,7 +82,7 @@ async fn session(context: &Context) -> Result<Infallible, Stop> {
         tracker.set_state(State::Starting, "");
     }
     tracker.set_standby_id(state.cluster_id);
-    context.leases.admit();
+    context.leases.mark_checked();
     let record = state
         .topology
         .as_ref()
@@ -90,7 +90,7 @@ async fn session(context: &Context) -> Result<Infallible, Stop> {
     let epoch = record.map(|record| record.epoch()).unwrap_or_default();
     tracker.set_standby_position(Some(epoch), state.revision, state.revision);
     let tasks = context.tasks.child("session");
-    let open = Intake::open(source, state.revision.next(), tracker.clone(), &tasks);
-    let intake = context.unless_draining(open).await??;
-    Replay::new(context, state, intake).await.run().await
+    let open = Prefetcher::open(source, state.revision.next(), tracker.clone(), &tasks);
+    let prefetcher = context.unless_draining(open).await??;
+    Replay::new(context, state, prefetcher).await.run().await
 }

@@ -17,8 +17,8 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use meridian_home::{
     CallError,
     cluster::{
-        self, Cluster, KeyCondition, LeaseChange, LeaseMove, LeaseState, MoveMarker, RangePage,
-        RangeRead, WriteOp, is_lease_missing, is_lease_present,
+        self, Cluster, KeyCondition, KeyLeaseChange, LeaseMove, LeaseState, MoveMarker, RangePage,
+        RangeRead, WriteOp, is_lease_id_taken, is_lease_missing,
     },
 };
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
@@ -40,19 +40,19 @@ use crate::{
         renew::{list_since, renew_all, renew_leases},
     },
     reserved::{self, GUARD, MARKER_CHECK, PROMOTION},
-    retry::{Failure, Retry, retried},
+    retry::{Failure, Retry, with_retries},
 };
 
 const CONCURRENT_READS: usize = 32;
 const CONCURRENT_GRANTS: usize = 16;
 
-/// A leader can list detached keys for some milliseconds, until it has applied its commits.
+/// A leader can report detached keys as attached for some milliseconds, until it applies the commit.
 const REGRANT_RETRY: Retry = Retry::with_delays(20, 1000).attempts(8);
 
 /// A short lease can expire between its grant and the reattachment of its keys.
 const ATTACH_ATTEMPTS: u32 = 8;
 
-/// etcd's minimum TTL is two seconds.
+/// A quarter of etcd's minimum TTL.
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Enough to renew about 100,000 leases.
@@ -67,7 +67,7 @@ pub struct PromoteOptions {
     pub without_hold: BTreeMap<LeaseId, i64>,
     /// Limits the promotion to the leases of one logical mirror.
     pub logical: Option<LogicalScope>,
-    /// Set by a site whose new topology record already blocks the mirror's late transactions.
+    /// Whether a site's new topology record already blocks the mirror's late transactions.
     pub is_fenced: bool,
     /// A promotion key that was written before this revision is not resumed.
     pub resume_from: Revision,
@@ -79,7 +79,7 @@ pub struct LogicalScope {
     /// The mirror's name.
     pub mirror: String,
     /// A lease is promoted only if all its keys are in these ranges.
-    pub within: Vec<KeyRange>,
+    pub ranges: Vec<KeyRange>,
 }
 
 /// The steps of a promotion.
@@ -106,7 +106,7 @@ pub struct Progress {
 
 /// What one run of a promotion changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Promoted {
+pub struct PromotionReport {
     /// Leases whose original TTL was restored.
     pub leases: u64,
     /// Keys reattached to them.
@@ -167,14 +167,17 @@ pub async fn run(
     standby: &Cluster,
     options: &PromoteOptions,
     progress: OnProgress<'_>,
-) -> Result<Promoted> {
+) -> Result<PromotionReport> {
     let promotion = Promotion::new(standby, options, progress);
     let only = options.logical.as_ref().map(|_| &promotion.restored);
     renew_during(standby, only, promotion.run()).await
 }
 
 /// Like [`run`], but without renewals. The caller retries it inside [`while_renewing`].
-pub(crate) async fn attempt(standby: &Cluster, options: &PromoteOptions) -> Result<Promoted> {
+pub(crate) async fn attempt(
+    standby: &Cluster,
+    options: &PromoteOptions,
+) -> Result<PromotionReport> {
     Promotion::new(standby, options, &|_| {}).run().await
 }
 
@@ -186,7 +189,7 @@ pub(crate) async fn while_renewing<T>(standby: &Cluster, work: impl Future<Outpu
 
 /// Deletes the state of a completed promotion, so that the cluster can be a standby again.
 pub async fn clear_completed(cluster: &Cluster) -> Result<()> {
-    let (state, written) = retried(|| read_promotion(cluster, PROMOTION)).await?;
+    let (state, written) = with_retries(|| read_promotion(cluster, PROMOTION)).await?;
     if state.is_some_and(|state| state.stage == Stage::Done) {
         delete_if_unchanged(cluster, PROMOTION, written).await?;
     }
@@ -195,7 +198,7 @@ pub async fn clear_completed(cluster: &Cluster) -> Result<()> {
 
 /// Decodes a journal entry, for `fuzz/`.
 #[doc(hidden)]
-pub fn fuzz_record(value: &[u8]) {
+pub fn fuzz_journal_entry(value: &[u8]) {
     let _ = JournalEntry::decode(value);
 }
 
@@ -255,8 +258,8 @@ impl<'a> Promotion<'a> {
         }
     }
 
-    async fn run(&self) -> Result<Promoted> {
-        let mut promoted = Promoted::default();
+    async fn run(&self) -> Result<PromotionReport> {
+        let mut promoted = PromotionReport::default();
         let (mut state, mut written) = self.start_or_resume().await?;
         if state.stage == Stage::Done {
             return Err(PromoteError::AlreadyPromoted);
@@ -276,7 +279,7 @@ impl<'a> Promotion<'a> {
         self.report(Step::Finishing, 0, 1);
         if is_standalone {
             // The record names the former home, so hubs at this cluster would reject all requests.
-            while let (_, Some(record)) = retried(|| self.standby.get(topology::KEY)).await? {
+            while let (_, Some(record)) = with_retries(|| self.standby.get(topology::KEY)).await? {
                 delete_if_unchanged(self.standby, topology::KEY, record.mod_revision()).await?;
                 promoted.topology_removed = true;
             }
@@ -290,23 +293,23 @@ impl<'a> Promotion<'a> {
     }
 
     async fn read_state(&self) -> Result<(Option<PromotionState>, Revision)> {
-        Ok(retried(|| read_promotion(self.standby, &self.key)).await?)
+        Ok(with_retries(|| read_promotion(self.standby, &self.key)).await?)
     }
 
-    /// Replaces the state written at revision `over`, and reads it back. The response may have been
+    /// Replaces the state written at revision `expected`, and reads it back. The response may have been
     /// lost, or a concurrent promotion may have won.
     async fn write_state(
         &self,
         state: PromotionState,
-        over: Revision,
+        expected: Revision,
     ) -> Result<(PromotionState, Revision)> {
         let (key, value) = (self.key.clone(), to_json(&state));
-        let marker = match over {
+        let marker = match expected {
             Revision::ZERO => MoveMarker::Put { key, value },
             written => MoveMarker::Replace {
                 key,
                 value,
-                written,
+                mod_revision: written,
             },
         };
         move_keys(self.standby, marker, Vec::new()).await?;
@@ -314,6 +317,7 @@ impl<'a> Promotion<'a> {
         Ok((state.ok_or(PromoteError::Removed)?, written))
     }
 
+    /// Stores the next stage.
     async fn advance(
         &self,
         state: PromotionState,
@@ -321,11 +325,11 @@ impl<'a> Promotion<'a> {
         stage: Stage,
     ) -> Result<(PromotionState, Revision)> {
         // Keys are detached by now, so continue even if someone has deleted or damaged the state.
-        let over = match self.read_state().await? {
+        let expected = match self.read_state().await? {
             (Some(_), _) => written,
             (None, current) => current,
         };
-        self.write_state(PromotionState { stage, ..state }, over)
+        self.write_state(PromotionState { stage, ..state }, expected)
             .await
     }
 
@@ -341,11 +345,11 @@ impl<'a> Promotion<'a> {
             reserved::report_ignored(&self.key, "this site did not start that promotion");
         }
         let hold = match self.options.logical {
-            None => retried(|| current_hold(self.standby)).await?,
-            Some(_) => retried(|| current_logical_hold(self.standby)).await?,
+            None => with_retries(|| current_hold(self.standby)).await?,
+            Some(_) => with_retries(|| current_logical_hold(self.standby)).await?,
         };
         let hold = hold.or(self.options.hold.map(Hold::of));
-        let (header, _) = retried(|| self.standby.get(&self.key)).await?;
+        let (header, _) = with_retries(|| self.standby.get(&self.key)).await?;
         let state = PromotionState {
             cluster_id: header.cluster_id,
             hold_s: hold.ok_or(PromoteError::NoMarker)?.seconds(),
@@ -366,10 +370,10 @@ impl<'a> Promotion<'a> {
         if page.records.is_empty() {
             return Ok(());
         }
-        let Some(hold) = retried(|| current_hold(self.standby)).await? else {
+        let Some(hold) = with_retries(|| current_hold(self.standby)).await? else {
             return Ok(());
         };
-        // The key of a home that was itself promoted is expected here.
+        // A home that was itself promoted has a promotion key. Do not report that one.
         if self.read_state().await?.0.is_some() || page.count > 1 {
             reserved::report_ignored(PROMOTION, "no promotion has started on this standby");
         }
@@ -384,14 +388,14 @@ impl<'a> Promotion<'a> {
                 end: end.into(),
             },
             put_op(PROMOTION, to_json(&state)),
-            // Fails the transaction if the marker is gone: reading a lease is not linearizable.
+            // Fails the transaction if the marker is gone. The read above was not linearizable.
             WriteOp::Put {
                 key: MARKER_CHECK.into(),
                 value: Bytes::new(),
                 lease: MARKER,
             },
         ];
-        match retried(|| self.standby.transact(&[], &ops)).await {
+        match with_retries(|| self.standby.transact(&[], &ops)).await {
             Err(error) if !is_lease_missing(&error) => Err(error.into()),
             _ => Ok(()),
         }
@@ -402,15 +406,15 @@ impl<'a> Promotion<'a> {
         if self.options.logical.is_some() {
             let prefix = reserved::checkpoint("");
             for checkpoint in self.list_keys(KeyRange::prefix(&prefix), 0).await?.records {
-                let key = reserved::promotion_of(&checkpoint.key()[prefix.len()..]);
-                let (state, _) = retried(|| read_promotion(self.standby, &key)).await?;
+                let key = reserved::logical_promotion(&checkpoint.key()[prefix.len()..]);
+                let (state, _) = with_retries(|| read_promotion(self.standby, &key)).await?;
                 if state.is_none() {
                     return Ok(());
                 }
             }
-            retried(|| self.standby.lease_revoke(LOGICAL_MARKER)).await?;
+            with_retries(|| self.standby.lease_revoke(LOGICAL_MARKER)).await?;
         }
-        retried(|| self.standby.lease_revoke(MARKER)).await?;
+        with_retries(|| self.standby.lease_revoke(MARKER)).await?;
         Ok(())
     }
 
@@ -418,13 +422,13 @@ impl<'a> Promotion<'a> {
     /// member can hold raft proposals for hours and forward them later (decision 0011).
     async fn fence_mirror(&self) -> Result<()> {
         loop {
-            let (_, guard) = retried(|| self.standby.get(GUARD)).await?;
+            let (_, guard) = with_retries(|| self.standby.get(GUARD)).await?;
             let guard = guard.as_ref().map(Record::fields).unwrap_or_default();
             let steps = [&cluster::Step {
                 expect: vec![modified_at(GUARD, guard.mod_revision)],
                 ops: vec![put_op(GUARD, guard.value.to_vec())],
             }];
-            if retried(|| self.standby.step(&steps))
+            if with_retries(|| self.standby.commit_step(&steps))
                 .await?
                 .committed_step
                 .is_some()
@@ -440,13 +444,13 @@ impl<'a> Promotion<'a> {
             limit,
             ..RangeRead::of(range)
         };
-        Ok(retried(|| self.standby.range(read.clone())).await?)
+        Ok(with_retries(|| self.standby.range(read.clone())).await?)
     }
 
     /// Moves the keys of all leases that have the hold into the journal. Returns how many leases it
     /// skipped.
     async fn detach_all(&self, hold: Hold, started: Revision) -> Result<u64> {
-        let mut ids = retried(|| list_since(started, || self.standby.leases())).await?;
+        let mut ids = with_retries(|| list_since(started, || self.standby.leases())).await?;
         // On a parity standby, the logical marker is an ordinary lease copied from the home.
         ids.retain(|id| *id != MARKER && (*id != LOGICAL_MARKER || self.options.logical.is_none()));
         let all: HashSet<LeaseId> = ids.iter().copied().collect();
@@ -464,7 +468,7 @@ impl<'a> Promotion<'a> {
                 continue;
             };
             match overridden.or(original_ttl(lease.granted_ttl, hold)) {
-                Some(ttl) if self.owns(id, &lease) => {
+                Some(ttl) if self.is_eligible(id, &lease) => {
                     overrides.extend(overridden.map(|_| override_id(id)));
                     let standby_ttl = overridden.map(|_| lease.granted_ttl);
                     for entry in builder.push(id, ttl, standby_ttl, lease.keys) {
@@ -479,7 +483,7 @@ impl<'a> Promotion<'a> {
             self.detach(&entry, &mut number).await?;
         }
         for id in overrides {
-            retried(|| self.standby.lease_revoke(id)).await?;
+            with_retries(|| self.standby.lease_revoke(id)).await?;
         }
         Ok(skipped)
     }
@@ -490,19 +494,21 @@ impl<'a> Promotion<'a> {
         id: LeaseId,
         all: &HashSet<LeaseId>,
     ) -> Result<Option<(LeaseId, LeaseState, Option<i64>)>> {
-        let lease = retried(|| self.standby.lease_time_to_live(id, true)).await?;
+        let lease = with_retries(|| self.standby.lease_time_to_live(id, true)).await?;
         let mut paired = None;
         if all.contains(&override_id(id)) {
-            paired = retried(|| self.standby.lease_time_to_live(override_id(id), false)).await?;
+            paired =
+                with_retries(|| self.standby.lease_time_to_live(override_id(id), false)).await?;
         }
         let stored_ttl = |lease: &LeaseState| override_ttl(lease.granted_ttl);
         let lease = lease.filter(|lease| paired.is_none() || stored_ttl(lease).is_none());
         Ok(lease.map(|lease| (id, lease, paired.as_ref().and_then(stored_ttl))))
     }
 
-    fn owns(&self, id: LeaseId, lease: &LeaseState) -> bool {
+    /// Returns whether this promotion must restore the lease's TTL.
+    fn is_eligible(&self, id: LeaseId, lease: &LeaseState) -> bool {
         let is_in_scope = self.options.logical.as_ref().is_none_or(|scope| {
-            let is_within = |key: &Vec<u8>| scope.within.iter().any(|range| range.contains(key));
+            let is_within = |key: &Vec<u8>| scope.ranges.iter().any(|range| range.contains(key));
             !lease.keys.is_empty() && lease.keys.iter().all(is_within)
         });
         is_in_scope && self.options.without_hold.get(&id) != Some(&lease.granted_ttl)
@@ -523,21 +529,21 @@ impl<'a> Promotion<'a> {
                 return Ok(());
             }
             // Either a response was lost, or a concurrent promotion has used the number.
-            let (_, stored) = retried(|| self.standby.get(&key)).await?;
+            let (_, stored) = with_retries(|| self.standby.get(&key)).await?;
             if stored.is_some_and(|stored| stored.fields().value == value) {
                 return Ok(());
             }
         }
     }
 
-    async fn attach_all(&self, hold: Hold, promoted: &mut Promoted) -> Result<()> {
+    async fn attach_all(&self, hold: Hold, promoted: &mut PromotionReport) -> Result<()> {
         let first = RangeRead {
             limit: 1,
             ..RangeRead::of(KeyRange::prefix(&self.journal_prefix))
         };
         let mut total = None;
         loop {
-            let page = retried(|| self.standby.range(first.clone())).await?;
+            let page = with_retries(|| self.standby.range(first.clone())).await?;
             let remaining = page.count.unsigned_abs();
             let total = *total.get_or_insert(remaining);
             self.report(Step::Granting, total.saturating_sub(remaining), total);
@@ -549,7 +555,12 @@ impl<'a> Promotion<'a> {
     }
 
     /// Restores an entry's leases, then reattaches its keys and deletes it in one transaction.
-    async fn attach(&self, stored: &Record, hold: Hold, promoted: &mut Promoted) -> Result<()> {
+    async fn attach(
+        &self,
+        stored: &Record,
+        hold: Hold,
+        promoted: &mut PromotionReport,
+    ) -> Result<()> {
         let entry = JournalEntry::decode(stored.fields().value).unwrap_or_else(|| {
             reserved::report_ignored(stored.key(), "it is not a promotion record");
             JournalEntry::default()
@@ -567,7 +578,16 @@ impl<'a> Promotion<'a> {
             let (key, written) = (stored.key().to_vec(), stored.mod_revision());
             let changes = entry.changes(|id| (KeyCondition::ModifiedAt(written), id));
             let keys = changes.len();
-            match move_keys(self.standby, MoveMarker::Remove { key, written }, changes).await {
+            match move_keys(
+                self.standby,
+                MoveMarker::Remove {
+                    key,
+                    mod_revision: written,
+                },
+                changes,
+            )
+            .await
+            {
                 Err(error) if is_lease_missing(&error) && attempt < ATTACH_ATTEMPTS => continue,
                 Err(error) => return Err(error.into()),
                 Ok(Some(attached)) => {
@@ -585,17 +605,17 @@ impl<'a> Promotion<'a> {
     /// Grants a lease again with its original TTL. Returns `false` if that was already done.
     async fn restore_ttl(&self, lease: &DetachedLease, hold: Hold) -> Result<bool> {
         let (standby, id) = (self.standby, lease.id);
-        let held_ttl = lease.standby_ttl.unwrap_or(standby_ttl(lease.ttl, hold));
+        let extended_ttl = lease.standby_ttl.unwrap_or(standby_ttl(lease.ttl, hold));
         let regrant = || async {
-            match retried(|| standby.lease_time_to_live(id, true)).await? {
-                Some(current) if current.granted_ttl != held_ttl => return Ok(false),
+            match with_retries(|| standby.lease_time_to_live(id, true)).await? {
+                Some(current) if current.granted_ttl != extended_ttl => return Ok(false),
                 Some(current) if !current.keys.is_empty() => return Err(PromoteError::Busy(id)),
-                Some(_) => _ = retried(|| standby.lease_revoke(id)).await?,
+                Some(_) => _ = with_retries(|| standby.lease_revoke(id)).await?,
                 None => {}
             }
-            match retried(|| standby.lease_grant(id, lease.ttl)).await {
+            match with_retries(|| standby.lease_grant(id, lease.ttl)).await {
                 Ok(_) => Ok(true),
-                Err(error) if is_lease_present(&error) => Err(PromoteError::Contested(id)),
+                Err(error) if is_lease_id_taken(&error) => Err(PromoteError::Contested(id)),
                 Err(error) => Err(error.into()),
             }
         };
@@ -611,20 +631,28 @@ impl<'a> Promotion<'a> {
     }
 }
 
-/// Returns the number of keys changed, or `None` if the marker's condition failed. That condition
-/// makes the call safe to repeat.
+/// Returns the number of keys changed, or `None` if the condition in `marker` failed. That
+/// condition makes the call safe to repeat.
 async fn move_keys(
     cluster: &Cluster,
     marker: MoveMarker,
-    changes: Vec<LeaseChange>,
+    changes: Vec<KeyLeaseChange>,
 ) -> Result<Option<usize>, CallError> {
     let request = LeaseMove { marker, changes };
-    let result = retried(|| cluster.move_leases(&request)).await?;
+    let result = with_retries(|| cluster.move_leases(&request)).await?;
     Ok(result.map(|result| result.keys))
 }
 
 async fn delete_if_unchanged(cluster: &Cluster, key: &[u8], written: Revision) -> Result<()> {
     let key = key.to_vec();
-    move_keys(cluster, MoveMarker::Remove { key, written }, Vec::new()).await?;
+    move_keys(
+        cluster,
+        MoveMarker::Remove {
+            key,
+            mod_revision: written,
+        },
+        Vec::new(),
+    )
+    .await?;
     Ok(())
 }

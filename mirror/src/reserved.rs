@@ -15,8 +15,8 @@ pub(crate) fn is_cluster_local(key: &[u8]) -> bool {
 /// a second mirror cannot apply a revision twice.
 pub const GUARD: &[u8] = b"meridian/v1/mirror/guard";
 
-/// Written on the home by `verify --hashkv`.
-pub const MARK: &[u8] = b"meridian/v1/mirror/mark";
+/// Written on the home by `verify --hashkv`, in each revision that deletes the guard.
+pub const VERIFY_MARK: &[u8] = b"meridian/v1/mirror/mark";
 
 /// Written on the temporary cluster of a drill.
 pub const DRILL: &[u8] = b"meridian/v1/mirror/drill";
@@ -27,8 +27,8 @@ pub const PROMOTION: &[u8] = b"meridian/v1/mirror/promotion";
 /// Attached to the marker lease by a promotion, to make a transaction depend on that lease.
 pub const MARKER_CHECK: &[u8] = b"meridian/v1/mirror/marker-check";
 
-/// Returns the key that has the role of [`PROMOTION`] for one logical mirror.
-pub fn promotion_of(name: &[u8]) -> Vec<u8> {
+/// Returns the equivalent of [`PROMOTION`] for one logical mirror.
+pub fn logical_promotion(name: &[u8]) -> Vec<u8> {
     [b"meridian/v1/mirror/promoted/", name].concat()
 }
 
@@ -38,7 +38,7 @@ pub fn checkpoint(name: &str) -> Vec<u8> {
 }
 
 /// Reports a reserved key or lease whose contents Meridian did not write. Logging is rate-limited,
-/// because the writer controls how often this happens.
+/// because any client can trigger it.
 pub(crate) fn report_ignored(key: &[u8], reason: &'static str) {
     static COUNT: AtomicU64 = AtomicU64::new(1);
     metrics::counter!(crate::metrics::KEYS_IGNORED).increment(1);

@@ -68,7 +68,7 @@ impl Retry {
 }
 
 /// Makes a call that is safe to repeat, and retries it for long enough to outlast an election.
-pub(crate) async fn retried<T, F>(call: impl FnMut() -> F) -> Result<T, CallError>
+pub(crate) async fn with_retries<T, F>(call: impl FnMut() -> F) -> Result<T, CallError>
 where
     F: Future<Output = Result<T, CallError>>,
 {

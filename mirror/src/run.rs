@@ -70,9 +70,10 @@ pub(crate) struct LeaseWriter {
 }
 
 impl LeaseWriter {
-    /// Returns whether the standby has committed a change that the home had made by `at`.
-    pub(crate) async fn store(&self, change: LeaseChange, at: Position) -> bool {
-        let storing = async {
+    /// Applies a change that the home made at or before `at`. A revocation first waits until the
+    /// standby has reached `at`. Returns whether the standby has committed the change.
+    pub(crate) async fn apply_change(&self, change: LeaseChange, at: Position) -> bool {
+        let apply = async {
             if change.ttl.is_none() {
                 let _ = self
                     .tracker
@@ -80,9 +81,10 @@ impl LeaseWriter {
                     .wait_for(|applied| *applied >= at.revision)
                     .await;
             }
-            self.tracker.stored().epoch == at.epoch && self.leases.store(change).await.is_ok()
+            self.tracker.standby_position().epoch == at.epoch
+                && self.leases.apply_change(change).await.is_ok()
         };
-        self.drain.run_until_cancelled(storing).await == Some(true) && !self.drain.is_cancelled()
+        self.drain.run_until_cancelled(apply).await == Some(true) && !self.drain.is_cancelled()
     }
 }
 
@@ -178,7 +180,7 @@ impl Mirror {
 
     /// Returns the current status.
     pub fn status(&self) -> MirrorStatus {
-        self.tracker.set_leases_held(self.leases.held());
+        self.tracker.set_leases_held(self.leases.lease_count());
         self.tracker.status()
     }
 
@@ -209,6 +211,6 @@ async fn probe(home: Cluster, leases: Arc<LeaseKeeper>, tracker: StatusTracker) 
             }
             Err(error) => tracker.set_home_reachable(error.is_auth_required()),
         }
-        tracker.set_leases_held(leases.held());
+        tracker.set_leases_held(leases.lease_count());
     }
 }

@@ -3,6 +3,9 @@
 //! `machine` decides the site's role, and `driver` performs its commands. `worker` runs the mirror on a
 //! standby and the promotion on a new home. `monitor` observes etcd and the other sites. A move passes
 //! `checks` before the driver starts it. See `docs/decisions/0010-moving-the-home.md`.
+//!
+//! A switchover writes two topology records at the old home. The *fence* pauses writes and can be rolled
+//! back. The *hand-over* names the new home and is final.
 
 mod arbiter;
 mod automatic;
@@ -11,7 +14,7 @@ mod context;
 mod drain;
 mod driver;
 mod election;
-mod fitness;
+mod health;
 mod lockout;
 mod loss;
 mod lost;
@@ -45,15 +48,15 @@ use crate::{
     Source, Standby, leases,
     status::{MirrorStatus, Mode, State, StatusTracker},
 };
-use context::{Context, Input, Snapshot, record_of};
-use progress::{Move, Refused};
+use context::{Context, DriverState, Input, record_of};
+use progress::{Move, Refusal};
 
 pub use arbiter::{FailoverConfig, FailoverStatus};
 pub use context::{Divergence, SiteConfig, SiteHub, WritePause};
 pub use election::{Candidacy, Election, ElectionRole};
-pub use fitness::Fitness;
+pub use health::SiteHealth;
 pub use lockout::DIRECT_ROLE;
-pub use loss::Loss;
+pub use loss::AcceptedLoss;
 pub use lost::{
     LostTail,
     history::{Blob, LostKey, LostRevision, LostTailError},
@@ -81,7 +84,7 @@ pub enum MoveRequest {
     /// Make this site the home.
     Failover {
         /// How much may be lost.
-        accept_loss: Option<Loss>,
+        accept_loss: Option<AcceptedLoss>,
         /// Proceed although the home responds.
         force: bool,
     },
@@ -137,7 +140,7 @@ impl SiteHandle {
     ) -> Result<Self, StateError> {
         let state = state::StateFile::open(&config.state_dir)?;
         state.verify(&config.trust);
-        // A hub leads by default.
+        // Without a role from the site, the hub would serve its cluster as the home.
         hub.set_role(&Role::Unknown);
         let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
         let policy_hub = hub.clone();
@@ -155,7 +158,7 @@ impl SiteHandle {
             lockout: lockout::Lockout::new(config.lockout.then(|| local.cluster.clone())),
             verification: verification::LastVerification::open(&config.state_dir),
             read_requests: Notify::new(),
-            snapshot: Mutex::new(Snapshot {
+            driver_state: Mutex::new(DriverState {
                 stage: Stage::Reading,
                 epoch: state.get().epoch,
                 record: None,
@@ -164,7 +167,7 @@ impl SiteHandle {
                 problem: None,
             }),
             mirror: Mutex::default(),
-            fitness: Mutex::default(),
+            health: Mutex::default(),
             home_auth: Mutex::default(),
             config,
             hub,
@@ -187,9 +190,9 @@ impl SiteHandle {
         Ok(Self { cx })
     }
 
-    /// Checks a move and, unless `dry_run` is set, starts it. The last line reports the outcome. The move
-    /// continues if the receiver is dropped.
-    pub fn begin(&self, request: MoveRequest, dry_run: bool) -> mpsc::Receiver<Progress> {
+    /// Checks a move and, unless `dry_run` is set, starts it. The last message reports the outcome. The
+    /// move continues if the receiver is dropped.
+    pub fn start_move(&self, request: MoveRequest, dry_run: bool) -> mpsc::Receiver<Progress> {
         let cx = self.cx.clone();
         let (mut report, progress) = match &request {
             MoveRequest::Switchover { to, .. } => Move::new(MoveKind::Switchover, to),
@@ -210,19 +213,19 @@ impl SiteHandle {
                     checks::failover(&cx, &mut report, accept_loss, force, dry_run).await
                 }
             };
-            if let Err(Refused { reason, fix }) = checked {
+            if let Err(Refusal { reason, fix }) = checked {
                 return report.fail(format!("refused: {reason}"), fix);
             }
             if dry_run {
                 return report.succeed(None);
             }
             if let Some(pause) = pause {
-                // If etcd does not respond, the fence fails and reports it.
+                // An error is ignored here: if etcd does not respond, writing the fence fails too.
                 let _ = record::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
                 cx.hub.announce_pause(pause);
             } else if cx.config.failover.home_lease.is_some() {
                 report.report_claim("waiting for the arbiter, and for the home's lease to expire");
-                if let Err(Refused { reason, fix }) =
+                if let Err(Refusal { reason, fix }) =
                     automatic::claim(&cx, &mut report, arbiter::Claim::Operator(epoch)).await
                 {
                     return report.fail(reason, fix);
@@ -257,35 +260,35 @@ impl SiteHandle {
     ///
     /// Also zero while the cluster cannot commit. An idle home would otherwise keep this standby in sync, and
     /// its lease grants, which create no revision, would wait for it forever.
-    pub fn stored(&self) -> Position {
-        if self.cx.fitness.lock().cannot_commit() {
+    pub fn stored_position(&self) -> Position {
+        if self.cx.health.lock().cannot_commit() {
             return Position::default();
         }
         self.cx
             .tracker()
-            .map(|tracker| tracker.stored())
+            .map(|tracker| tracker.standby_position())
             .unwrap_or_default()
     }
 
-    /// Repeats a lease change that the home had made by `at`. Returns whether the cluster has committed it.
-    /// The caller sets the timeout.
+    /// Applies a lease change that the home made at or before position `at`. Returns whether the cluster has
+    /// committed it. The caller sets the timeout.
     pub async fn store_lease(&self, change: LeaseChange, at: Position) -> bool {
         let Some(leases) = self.cx.mirror.lock().leases.clone() else {
             return false;
         };
-        leases.store(change, at).await
+        leases.apply_change(change, at).await
     }
 
     /// Returns the last observed health of the site's cluster.
-    pub fn fitness(&self) -> Fitness {
-        Fitness {
+    pub fn health(&self) -> SiteHealth {
+        SiteHealth {
             verified: self.cx.verification.last(),
-            ..self.cx.fitness.lock().clone()
+            ..self.cx.health.lock().clone()
         }
     }
 
     /// Returns the two sides of a verification and the tracker for its result, if a mirror is running.
-    pub fn verifiable(&self) -> Option<(Source, Standby, StatusTracker)> {
+    pub fn verification_inputs(&self) -> Option<(Source, Standby, StatusTracker)> {
         self.cx.tracker()?;
         let tracker = self.cx.verification.tracker.clone();
         Some((self.cx.hub.source(), self.cx.local.clone(), tracker))
@@ -294,15 +297,15 @@ impl SiteHandle {
     /// Returns the site's status, without I/O.
     pub fn status(&self) -> SiteStatus {
         let cx = &self.cx;
-        let snapshot = cx.snapshot.lock().clone();
-        let problem = snapshot.problem.or(cx.mirror.lock().problem.clone());
+        let driver_state = cx.driver_state.lock().clone();
+        let problem = driver_state.problem.or(cx.mirror.lock().problem.clone());
         let incomplete_for = cx.tracker().and_then(|mirror| mirror.incomplete_for());
         SiteStatus {
             region: cx.config.region.clone(),
-            stage: snapshot.stage,
-            home: record_of(&snapshot.role).map(|record| record.home.clone()),
-            epoch: snapshot.epoch,
-            record: snapshot.record,
+            stage: driver_state.stage,
+            home: record_of(&driver_state.role).map(|record| record.home.clone()),
+            epoch: driver_state.epoch,
+            record: driver_state.record,
             position: cx.position().get(),
             lag: cx.lag(),
             incomplete_seconds: incomplete_for.map(|time| time.as_secs_f64()),
@@ -311,7 +314,7 @@ impl SiteHandle {
                 ..mirror
             }),
             divergence: cx.divergence(),
-            moving: snapshot.last_move,
+            moving: driver_state.last_move,
             failover: cx.arbiter.status(),
             problem: problem.or(cx.lockout.problem()),
         }

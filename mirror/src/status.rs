@@ -4,5 +4,4 @@ pub(crate) mod tracker;
 
 pub use tracker::{
     CompactionStatus, MirrorStatus, Mode, State, StatusTracker, VerifySummary, VerifyVerdict,
-    unix_now,
 };

@@ -17,7 +17,7 @@ use std::{
 use futures_util::{StreamExt, stream};
 use meridian_home::{
     CallError,
-    cluster::{Cluster, KeyScan, is_future},
+    cluster::{Cluster, KeyScan, is_future_revision},
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::Backoff;
@@ -86,7 +86,7 @@ impl Options {
     }
 }
 
-/// Compares the standby with the home. An error means that nothing is known either way.
+/// Compares the standby with the home. An error means that the comparison did not finish.
 pub async fn run(
     home: &Cluster,
     standby: &Cluster,
@@ -229,8 +229,9 @@ fn scan<'a>(
 ) -> Pages<'a, VerifyError> {
     let ranges = rules.map_or(vec![KeyRange::all()], |rules| rules.ranges(side));
     // Also wait for a member that is overloaded or has not reached the revision.
-    let should_retry =
-        |e: &CallError| is_retryable(e) || e.code == Code::ResourceExhausted || is_future(e);
+    let should_retry = |e: &CallError| {
+        is_retryable(e) || e.code == Code::ResourceExhausted || is_future_revision(e)
+    };
     let next_page = move |scan: tokio::sync::Mutex<KeyScan>| async move {
         let read = || async { call_within(PAGE_TIMEOUT, scan.lock().await.next_page()).await };
         let page = Retry::OUTAGE

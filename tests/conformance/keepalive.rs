@@ -72,7 +72,7 @@ async fn half_close_delivers_pending_responses(ctx: CaseContext) -> Result<()> {
     }
     expect::same(
         "end",
-        stream.ends(TIMEOUT).await?,
+        stream.wait_for_end(TIMEOUT).await?,
         (Code::Ok, String::new()),
     )
 }
@@ -82,7 +82,7 @@ async fn half_close_without_requests(ctx: CaseContext) -> Result<()> {
     stream.half_close();
     expect::same(
         "end",
-        stream.ends(TIMEOUT).await?,
+        stream.wait_for_end(TIMEOUT).await?,
         (Code::Ok, String::new()),
     )
 }

@@ -212,7 +212,7 @@ async fn progress_reaches_a_write_elsewhere(ctx: CaseContext) -> Result<()> {
     let fresh = client.write("/registry-of-others/pod", "v").await?;
     // kube-apiserver requests progress until the stream has reached the revision.
     loop {
-        watch.progress();
+        watch.request_progress();
         let response = watch.next().await?;
         expect::same("events", response.events.len(), 0)?;
         if expect::revision(response.header.as_ref())? >= fresh {

@@ -67,14 +67,14 @@ async fn require_leader_fails_watches_and_calls(ctx: CaseContext) -> Result<()> 
     lose_quorum(&mut target)?;
     expect::same(
         "end",
-        watch.ends(NO_LEADER_TIMEOUT).await?,
+        watch.wait_for_end(NO_LEADER_TIMEOUT).await?,
         (Code::Unavailable, NO_LEADER.to_owned()),
     )?;
     let mut late = WatchStream::open(&client);
     late.create(watching::of_key("k"));
     expect::same(
         "a new one",
-        late.ends(NO_LEADER_TIMEOUT).await?,
+        late.wait_for_end(NO_LEADER_TIMEOUT).await?,
         (Code::Unavailable, NO_LEADER.to_owned()),
     )?;
     for serializable in [false, true] {
@@ -101,7 +101,7 @@ async fn plain_watch_survives_the_outage(ctx: CaseContext) -> Result<()> {
     .await?;
     let (mut requiring, _) = WatchStream::start(&strict, watching::of_key("k")).await?;
     lose_quorum(&mut target)?;
-    requiring.ends(NO_LEADER_TIMEOUT).await?;
+    requiring.wait_for_end(NO_LEADER_TIMEOUT).await?;
     restore_quorum(&mut target).await?;
     eventually(TIMEOUT, "writes are accepted again", || {
         client.put(request::put("k", "after"))

@@ -192,7 +192,7 @@ async fn snapshot_is_complete(ctx: CaseContext) -> Result<()> {
     }
     // A snapshot consists of whole pages, followed by their SHA-256.
     expect::same("checksum bytes", bytes % 512, 32)?;
-    expect::same("end", stream.ends(TIMEOUT).await?.0, Code::Ok)
+    expect::same("end", stream.wait_for_end(TIMEOUT).await?.0, Code::Ok)
 }
 
 async fn moving_the_leader_to_an_unknown_member_is_refused(ctx: CaseContext) -> Result<()> {

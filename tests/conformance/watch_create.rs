@@ -55,7 +55,9 @@ async fn created_comes_first_with_the_current_revision(ctx: CaseContext) -> Resu
 async fn ids_count_up_from_zero(ctx: CaseContext) -> Result<()> {
     let mut watch = WatchStream::open(&ctx.client()?);
     for expected in 0..5 {
-        let created = watch.created(watching::of_key(ctx.key("k"))).await?;
+        let created = watch
+            .create_and_confirm(watching::of_key(ctx.key("k")))
+            .await?;
         expect::same("id", created.watch_id, expected)?;
     }
     Ok(())
@@ -69,7 +71,11 @@ async fn chosen_id_is_kept(ctx: CaseContext) -> Result<()> {
             watch_id,
             ..watching::of_key(ctx.key(&watch_id.to_string()))
         };
-        expect::same("id", watch.created(request).await?.watch_id, watch_id)?;
+        expect::same(
+            "id",
+            watch.create_and_confirm(request).await?.watch_id,
+            watch_id,
+        )?;
         client.write(ctx.key(&watch_id.to_string()), "").await?;
         expect::same("id of an event", watch.batch().await?.watch_id, watch_id)?;
     }
@@ -83,7 +89,11 @@ async fn assigned_ids_skip_chosen_ones(ctx: CaseContext) -> Result<()> {
             watch_id,
             ..watching::of_key(ctx.key("k"))
         };
-        expect::same("id", watch.created(request).await?.watch_id, expected)?;
+        expect::same(
+            "id",
+            watch.create_and_confirm(request).await?.watch_id,
+            expected,
+        )?;
     }
     Ok(())
 }
@@ -143,11 +153,11 @@ async fn nothing_comes_after_the_acknowledgement(ctx: CaseContext) -> Result<()>
     let client = ctx.client()?;
     let mut watch = WatchStream::open(&client);
     let gone = watch
-        .created(watching::of_key(ctx.key("k")))
+        .create_and_confirm(watching::of_key(ctx.key("k")))
         .await?
         .watch_id;
     let stays = watch
-        .created(watching::of_key(ctx.key("k")))
+        .create_and_confirm(watching::of_key(ctx.key("k")))
         .await?
         .watch_id;
     watch.cancel(gone);
@@ -162,7 +172,7 @@ async fn nothing_comes_after_the_acknowledgement(ctx: CaseContext) -> Result<()>
 /// Creates another watch and checks that no response precedes its confirmation.
 async fn is_silent(ctx: &CaseContext, watch: &mut WatchStream) -> Result<()> {
     watch
-        .created(watching::of_key(ctx.key("marker")))
+        .create_and_confirm(watching::of_key(ctx.key("marker")))
         .await
         .map(drop)
 }
@@ -193,7 +203,7 @@ async fn cancelled_id_may_be_used_again(ctx: CaseContext) -> Result<()> {
             watch_id: 7,
             ..watching::of_key(ctx.key("k"))
         };
-        watch.created(request).await?;
+        watch.create_and_confirm(request).await?;
         watch.cancel(7);
         expect::same("acknowledged", watch.next().await?.canceled, true)?;
     }
@@ -267,7 +277,7 @@ async fn refusal_leaves_the_others_alone(ctx: CaseContext) -> Result<()> {
     expect::same(
         "next id",
         watch
-            .created(watching::of_key(ctx.key("k")))
+            .create_and_confirm(watching::of_key(ctx.key("k")))
             .await?
             .watch_id,
         created.watch_id + 1,

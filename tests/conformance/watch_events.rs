@@ -86,9 +86,11 @@ async fn prev_kv_is_sent_only_on_request(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     client.write(ctx.key("k"), "1").await?;
     let mut watch = WatchStream::open(&client);
-    watch.created(watching::of_key(ctx.key("k"))).await?;
     watch
-        .created(WatchCreateRequest {
+        .create_and_confirm(watching::of_key(ctx.key("k")))
+        .await?;
+    watch
+        .create_and_confirm(WatchCreateRequest {
             prev_kv: true,
             ..watching::of_key(ctx.key("k"))
         })
@@ -199,7 +201,9 @@ async fn each_watch_gets_its_own_events(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let mut watch = WatchStream::open(&client);
     for name in ["a", "b", "c"] {
-        watch.created(watching::of_key(ctx.key(name))).await?;
+        watch
+            .create_and_confirm(watching::of_key(ctx.key(name)))
+            .await?;
     }
     for (id, name) in ["a", "b", "c"].into_iter().enumerate() {
         client.write(ctx.key(name), "").await?;
@@ -382,14 +386,14 @@ async fn filtered(ctx: &CaseContext, filters: &[FilterType]) -> Result<Vec<(Even
     let filters = filters.iter().map(|filter| i32::from(*filter)).collect();
     let mut watch = WatchStream::open(&client);
     watch
-        .created(WatchCreateRequest {
+        .create_and_confirm(WatchCreateRequest {
             filters,
             ..watching::of_prefix(&ctx.key("k"))
         })
         .await?;
     // An event for a second watch on the same stream marks the end.
     let marker = watch
-        .created(watching::of_key(ctx.key("marker")))
+        .create_and_confirm(watching::of_key(ctx.key("marker")))
         .await?
         .watch_id;
     client.write(ctx.key("k"), "").await?;

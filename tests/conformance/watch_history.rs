@@ -165,7 +165,7 @@ async fn start_below_the_compaction_is_cancelled(ctx: CaseContext) -> Result<()>
         );
         // The stream stays usable.
         watch
-            .created(WatchCreateRequest {
+            .create_and_confirm(WatchCreateRequest {
                 watch_id: 0,
                 ..watching::of_key(ctx.key("k"))
             })

@@ -18,7 +18,7 @@ async fn progress_response_covers_the_stream(ctx: CaseContext) -> Result<()> {
     // A gateway may briefly lag behind the write.
     let mut reached = 0;
     while reached < now {
-        watch.progress();
+        watch.request_progress();
         let response = watch.next().await?;
         let shape = (
             response.watch_id,
@@ -46,7 +46,7 @@ async fn progress_never_overtakes_events(ctx: CaseContext) -> Result<()> {
     let mut last = delivered;
     for round in 0..60 {
         last = client.write(ctx.key("k"), round.to_string()).await?;
-        watch.progress();
+        watch.request_progress();
     }
     let mut responses = 0;
     while delivered < last || responses == 0 {
@@ -63,7 +63,7 @@ async fn progress_never_overtakes_events(ctx: CaseContext) -> Result<()> {
             delivered = event.kv.map_or(0, |kv| kv.mod_revision);
         }
         if delivered == last && responses == 0 {
-            watch.progress();
+            watch.request_progress();
         }
     }
     Ok(())
@@ -75,7 +75,7 @@ async fn progress_is_monotonic(ctx: CaseContext) -> Result<()> {
     let mut latest = 0;
     for _ in 0..10 {
         client.write(ctx.key("other"), "").await?;
-        watch.progress();
+        watch.request_progress();
         let revision = expect::revision(watch.next().await?.header.as_ref())?;
         ensure!(revision >= latest, "progress to {revision} after {latest}");
         latest = revision;
@@ -87,9 +87,11 @@ async fn request_gets_one_response_for_all_watches(ctx: CaseContext) -> Result<(
     let client = ctx.client()?;
     let mut watch = WatchStream::open(&client);
     for name in ["a", "b", "c"] {
-        watch.created(watching::of_key(ctx.key(name))).await?;
+        watch
+            .create_and_confirm(watching::of_key(ctx.key(name)))
+            .await?;
     }
-    watch.progress();
+    watch.request_progress();
     expect::same("progress", watch.next().await?.watch_id, -1)?;
     // The next response is the event, so there was no second progress response.
     client.write(ctx.key("b"), "").await?;
@@ -107,8 +109,10 @@ async fn idle_watch_gets_notifications(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let mut watch = WatchStream::open(&client);
     // A notification carries the id of the watch that requested it.
-    watch.created(watching::of_key(ctx.key("silent"))).await?;
-    let created = watch.created(notified(ctx.key("k"))).await?;
+    watch
+        .create_and_confirm(watching::of_key(ctx.key("silent")))
+        .await?;
+    let created = watch.create_and_confirm(notified(ctx.key("k"))).await?;
     expect::same("id", created.watch_id, 1)?;
     let mut latest = expect::revision(created.header.as_ref())?;
     for _ in 0..2 {

@@ -41,7 +41,7 @@ async fn broken_message_on_a_stream_ends_it(ctx: CaseContext) -> Result<()> {
     ] {
         let mut stream = client.stream_bytes(path);
         stream.send(Bytes::from_static(b"\x0a\xff"));
-        let (code, _) = stream.ends(TIMEOUT).await?;
+        let (code, _) = stream.wait_for_end(TIMEOUT).await?;
         expect::same(path, code, Code::Internal)?;
     }
     client.range(request::get(ctx.key("k"))).await?;

@@ -177,11 +177,11 @@ async fn frontend_behind_a_hub_uses_its_own_user() -> Result<()> {
         ..NodePlan::new("eu", "gw-0")
     };
     let mut node = Node::launch(&plan, &[hub.listen], &authority, directory.path())?;
-    node.machine.ready().await?;
+    node.process.ready().await?;
     let consul = Consul { address: http };
     exercise_api(consul).await.context("before")?;
     enable(&home).await?;
-    wait_for_auth(node.machine.admin).await?;
+    wait_for_auth(node.process.admin).await?;
     wait_until_readable(consul, "/v1/catalog/nodes").await?;
     exercise_api(consul).await.context("over the link")?;
     let without_user = node.connect()?.range(request::get("x")).await;

@@ -17,7 +17,7 @@ use meridian_tests::{
     plain_http,
     release::Release,
     wait::{TIMEOUT, eventually},
-    wan::Wan,
+    wan::TcpWan,
 };
 use serde_json::Value;
 use tokio::{
@@ -35,7 +35,7 @@ pub(crate) struct TwoRegions {
     pub(crate) us: Vec<ConsulGateway>,
     pub(crate) eu: ConsulGateway,
     /// The network between `us` and the home.
-    pub(crate) wan: Wan,
+    pub(crate) wan: TcpWan,
     /// The home.
     pub(crate) cluster: Cluster,
 }
@@ -43,7 +43,7 @@ pub(crate) struct TwoRegions {
 impl TwoRegions {
     pub(crate) async fn start() -> Result<Self> {
         let cluster = Cluster::single(Release::newest()?).await?;
-        let wan = Wan::start(cluster.address(0)).await?;
+        let wan = TcpWan::start(cluster.address(0)).await?;
         let mut us = Vec::new();
         for n in 1..=2 {
             us.push(ConsulGateway::start(&plan(&wan.endpoint(), "us", n), SAME_MACHINE).await?);

@@ -355,6 +355,46 @@ async fn oversized_transactions_are_refused_with_the_limit() -> Result<()> {
     expect::same("nothing is written", none.status, StatusCode::NOT_FOUND)
 }
 
+#[tokio::test]
+async fn transactions_can_read_and_write_where_they_have_deleted() -> Result<()> {
+    let (_cluster, gateway) = single().await?;
+    let consul = gateway.consul;
+    let node = |verb| json!({"Node": {"Verb": verb, "Node": {"Node": "n", "Address": "10.0.0.1"}}});
+    let service = |verb, id| json!({"Service": {"Verb": verb, "Node": "n", "Service": {"ID": id, "Service": "s"}}});
+    let delete_tree = || json!({"KV": {"Verb": "delete-tree", "Key": "txn/"}});
+    let key = |verb, n| op(verb, n, "");
+    let (applied, refused) = (StatusCode::OK, StatusCode::CONFLICT);
+    for (ops, expected) in [
+        (
+            vec![node("set"), service("set", "a"), service("set", "b")],
+            applied,
+        ),
+        (vec![node("delete"), service("get", "a")], refused),
+        (
+            vec![node("delete"), node("set"), service("set", "a")],
+            applied,
+        ),
+        (vec![service("get", "a")], applied),
+        (vec![service("get", "b")], refused),
+        (vec![service("set", "c"), node("delete")], applied),
+        (vec![service("get", "c")], refused),
+        ((0..100).map(|n| key("set", n)).collect(), applied),
+        (vec![delete_tree(), key("get", 1)], refused),
+        (vec![delete_tree(), key("set", 1)], applied),
+        (vec![key("get", 2)], refused),
+        ((2..130).map(|n| key("set", n)).collect(), applied),
+        (vec![key("set", 200), delete_tree()], applied),
+        (
+            vec![key("check-not-exists", 1), key("check-not-exists", 200)],
+            applied,
+        ),
+    ] {
+        let (status, text) = transact(consul, &ops).await?;
+        ensure!(status == expected, "{}: {status} {text}", json!(ops));
+    }
+    Ok(())
+}
+
 async fn get_encoded(consul: Consul, path: &str, encoding: &'static str) -> Result<HttpResponse> {
     let mut request = plain_http::request(consul.address, Method::GET, path, Bytes::new())?;
     let value = HeaderValue::from_static(encoding);

@@ -93,7 +93,7 @@ async fn both_kinds_of_token_get_the_verdicts_of_etcd_behind_a_hub() -> Result<(
         };
         let hub = Hub::start(&plan, &ca, dir.path()).await?;
         let mut node = Node::launch(&NodePlan::new("eu", "gw-0"), &[hub.listen], &ca, dir.path())?;
-        node.machine.ready().await?;
+        node.process.ready().await?;
         let anonymous = Caller {
             name: "no certificate".to_owned(),
             etcd: home.connect(0)?,
@@ -169,7 +169,7 @@ impl Sequence<'_> {
             let caller = self.caller().await?;
             // A gateway that has not checked the token yet forwards, and would prove nothing.
             if caller.etcd.range(request::get(PUBLIC)).await.is_ok() {
-                users::reads_locally(&caller.gateway, PUBLIC).await?;
+                users::wait_for_local_reads(&caller.gateway, PUBLIC).await?;
             }
             // Only etcd can decide about a range that ends before it starts, and that needs a token.
             if let Some(last) = self.with_token.last().cloned() {

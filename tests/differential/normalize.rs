@@ -221,7 +221,7 @@ pub(crate) async fn history(client: &Client) -> Result<History> {
         ..Default::default()
     };
     let mut watch = WatchStream::open(client);
-    watch.created(all.clone()).await?;
+    watch.create_and_confirm(all.clone()).await?;
     let mut response = watch.next().await?;
     let compacted = response.compact_revision;
     if response.canceled {
@@ -229,7 +229,7 @@ pub(crate) async fn history(client: &Client) -> Result<History> {
             start_revision: compacted,
             ..all
         };
-        watch.created(again).await?;
+        watch.create_and_confirm(again).await?;
         response = watch.next().await?;
     }
     let mut events = response.events;

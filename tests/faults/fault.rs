@@ -126,10 +126,10 @@ impl Fault {
 
     pub(crate) fn inject(&self, regions: &mut Regions) -> Result<()> {
         match *self {
-            Self::KillHub(hub) => regions.hubs[hub].machine.kill(),
-            Self::FreezeHub(hub) => regions.hubs[hub].machine.freeze()?,
-            Self::KillNode(node) => regions.nodes[node].machine.kill(),
-            Self::FreezeNode(node) => regions.nodes[node].machine.freeze()?,
+            Self::KillHub(hub) => regions.hubs[hub].process.kill(),
+            Self::FreezeHub(hub) => regions.hubs[hub].process.freeze()?,
+            Self::KillNode(node) => regions.nodes[node].process.kill(),
+            Self::FreezeNode(node) => regions.nodes[node].process.freeze()?,
             Self::CutNode(node) => regions.nodes[node].gate_wan(Gate::Cut),
             Self::CutPair(node, hub) => regions.nodes[node].wans[hub].gate(Gate::Cut),
             Self::Partition(node, other) => regions.partition(node, other),
@@ -147,17 +147,17 @@ impl Fault {
     pub(crate) async fn undo(&self, regions: &mut Regions) -> Result<()> {
         match *self {
             Self::KillHub(hub) => {
-                let machine = &mut regions.hubs[hub].machine;
-                machine.launch()?;
-                machine.ready().await?;
+                let process = &mut regions.hubs[hub].process;
+                process.launch()?;
+                process.ready().await?;
             }
-            Self::FreezeHub(hub) => regions.hubs[hub].machine.thaw()?,
+            Self::FreezeHub(hub) => regions.hubs[hub].process.thaw()?,
             Self::KillNode(node) => {
-                let machine = &mut regions.nodes[node].machine;
-                machine.launch()?;
-                machine.ready().await?;
+                let process = &mut regions.nodes[node].process;
+                process.launch()?;
+                process.ready().await?;
             }
-            Self::FreezeNode(node) => regions.nodes[node].machine.thaw()?,
+            Self::FreezeNode(node) => regions.nodes[node].process.thaw()?,
             Self::CutNode(node) => regions.nodes[node].gate_wan(Gate::Open),
             Self::CutPair(node, hub) => regions.nodes[node].wans[hub].gate(Gate::Open),
             Self::Partition(node, other) => regions.rejoin(node, other),

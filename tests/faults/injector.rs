@@ -165,7 +165,7 @@ impl<'a> Injector<'a> {
         self.hold_fault().await;
         fault.undo(self.regions).await?;
         other.undo(self.regions).await?;
-        let revision = Writers::mark(&self.regions.cluster.endpoints()).await?;
+        let revision = Writers::write_marker(&self.regions.cluster.endpoints()).await?;
         for watcher in self.watchers.iter() {
             watcher.wait_for(revision, TIMEOUT).await?;
         }
@@ -185,7 +185,7 @@ impl<'a> Injector<'a> {
         kind: &str,
         includes: impl Fn(usize) -> bool,
     ) -> Result<()> {
-        let revision = Writers::mark(&self.regions.cluster.endpoints()).await?;
+        let revision = Writers::write_marker(&self.regions.cluster.endpoints()).await?;
         let is_etcd_fault = kind.starts_with("etcd");
         let since = if is_etcd_fault { Instant::now() } else { since };
         let awaited = self

@@ -68,11 +68,11 @@ async fn run(campaign: Campaign) -> Result<()> {
     let started = Instant::now();
     let mut regions = Regions::start(&plan(campaign.seed)?).await?;
     let term = regions.cluster.term().await?;
-    let from = Writers::mark(&regions.cluster.endpoints()).await?;
+    let from = Writers::write_marker(&regions.cluster.endpoints()).await?;
     let watchers: Vec<Watcher> = regions
         .nodes
         .iter()
-        .map(|node| Watcher::start(&node.machine.name, &node.endpoint(), PREFIX, from))
+        .map(|node| Watcher::start(&node.process.name, &node.endpoint(), PREFIX, from))
         .collect();
     let watchers = Arc::new(watchers);
     let load = Writers::start(
@@ -122,7 +122,7 @@ async fn run(campaign: Campaign) -> Result<()> {
 
 /// Compares every watcher and replica with the home.
 async fn verify(regions: &Regions, watchers: Arc<Vec<Watcher>>, from: i64) -> Result<(usize, i64)> {
-    let until = Writers::mark(&regions.cluster.endpoints()).await?;
+    let until = Writers::write_marker(&regions.cluster.endpoints()).await?;
     for watcher in watchers.iter() {
         watcher.wait_for(until, TIMEOUT).await?;
     }

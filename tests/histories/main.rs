@@ -55,7 +55,8 @@ async fn run(campaign: Campaign) -> Result<()> {
     let registers = Registers::new(urls, campaign.seed, REGISTERS, CALL_TIMEOUT);
     let clients =
         [0, 1, 2, 3, 4, 5].map(|n| tokio::spawn(registers::run_client(registers.clone(), n)));
-    let readers = [0, 1].map(|n| tokio::spawn(registers::read_levels(registers.clone(), n)));
+    let readers =
+        [0, 1].map(|n| tokio::spawn(registers::check_monotonic_reads(registers.clone(), n)));
 
     let elections = inject_faults(campaign, &mut cluster, &mut gateways).await?;
     registers.stop();

@@ -42,7 +42,7 @@ async fn gateway(home: &Cluster, tables: &str) -> Result<Gateway> {
 
 async fn ann(gateway: &Gateway) -> Result<Client> {
     let ann = users::login(&gateway.connect()?, "ann").await?;
-    users::reads_locally(&ann, "a").await?;
+    users::wait_for_local_reads(&ann, "a").await?;
     Ok(ann)
 }
 
@@ -61,7 +61,7 @@ async fn revocation_ends_exactly_the_watches_that_needed_the_permission() -> Res
         let gateway = gateway(&home, "").await?;
         let mut stream = WatchStream::open(&ann(&gateway).await?);
         for key in ["a", "b", "c"] {
-            stream.created(watching::of_key(key)).await?;
+            stream.create_and_confirm(watching::of_key(key)).await?;
         }
         // Through the gateway: no later write is delivered.
         let admin = users::login(&gateway.connect()?, "root").await?;
@@ -90,7 +90,7 @@ async fn losing_the_operator_or_root_role_ends_access_to_reserved_keys() -> Resu
         let token = users::token(&home.connect(0)?, "bob").await?;
         let bob = gateway.connect()?.with("token", &token)?;
         bob.range(local(KEY)).await.context("with a new token")?;
-        users::reads_locally(&bob, KEY).await?;
+        users::wait_for_local_reads(&bob, KEY).await?;
         let (mut stream, _) = WatchStream::start(&bob, watching::of_key(KEY)).await?;
         root.write(KEY, "1").await?;
         stream.events(1).await?;
@@ -102,7 +102,11 @@ async fn losing_the_operator_or_root_role_ends_access_to_reserved_keys() -> Resu
         expect::refused(bob.range(local(KEY)).await, Code::PermissionDenied, DENIED)?;
         match role {
             // The gateway cannot distinguish the tokens of two root users that logged in elsewhere.
-            "root" => expect::same("end", stream.ends(TIMEOUT).await?.0, Code::Unavailable)?,
+            "root" => expect::same(
+                "end",
+                stream.wait_for_end(TIMEOUT).await?.0,
+                Code::Unavailable,
+            )?,
             _ => is_revoked(&mut stream, 0).await?,
         }
     }
@@ -131,7 +135,7 @@ async fn changes_made_directly_at_the_home_reach_the_gateway() -> Result<()> {
         let (mut stream, _) = WatchStream::start(&ann, watching::of_key("d")).await?;
         root.write("d", "1").await?;
         stream.events(1).await?;
-        users::reads_locally(&ann, "d").await?;
+        users::wait_for_local_reads(&ann, "d").await?;
         users::reset_password(&root, "ann").await?;
         eventually(TIMEOUT, "the token is invalid", || async {
             expect::refused_with(ann.range(local("a")).await, Code::Unauthenticated, |_| true)
@@ -187,7 +191,7 @@ async fn local_reads_stop_when_the_permissions_are_too_old() -> Result<()> {
     let read = ann.with("grpc-timeout", "500m")?.range(local("a")).await;
     ensure!(read.is_err(), "served with expired permissions");
     home.resume(0)?;
-    users::reads_locally(&ann, "a").await?;
+    users::wait_for_local_reads(&ann, "a").await?;
     root.write("a", "1").await?;
     stream.events(1).await.map(drop)
 }

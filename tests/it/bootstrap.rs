@@ -13,7 +13,7 @@ use meridian_tests::{
     release::Release,
     request,
     wait::{TIMEOUT, eventually},
-    wan::{Network, Wan},
+    wan::{Network, TcpWan},
     watching::{self, WatchStream},
 };
 use tonic::Code;
@@ -34,7 +34,7 @@ async fn fill(client: &Client) -> Result<()> {
 async fn partial_replica_is_never_served() -> Result<()> {
     let cluster = Cluster::single(Release::newest()?).await?;
     fill(&Client::connect(&cluster.endpoint(0))?).await?;
-    let wan = Wan::start(cluster.address(0)).await?;
+    let wan = TcpWan::start(cluster.address(0)).await?;
     // Loading 1.5 MB takes a few seconds at this rate.
     wan.set(Network::Slow(600_000));
     let gateway = Gateway::launch(&plan(&wan, ""))?;
@@ -81,7 +81,7 @@ async fn partial_replica_is_never_served() -> Result<()> {
 async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result<()> {
     let cluster = Cluster::single(Release::newest()?).await?;
     fill(&Client::connect(&cluster.endpoint(0))?).await?;
-    let wan = Wan::start(cluster.address(0)).await?;
+    let wan = TcpWan::start(cluster.address(0)).await?;
     // Loading 1.5 MB at this rate takes longer than the following calls.
     wan.set(Network::Slow(100_000));
     let gateway = Gateway::launch(&plan(&wan, ""))?;

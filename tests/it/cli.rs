@@ -231,7 +231,7 @@ fn error_names_a_busy_port() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let config = sites.site("eu").machine.file().display().to_string();
+    let config = sites.site("eu").process.file().display().to_string();
     let doctor = |env: &[(&str, &str)], exit: i32, expected: &[[&str; 3]]| {
         let (code, text) = run_cli(&["doctor", "--config", &config, "--output", "json"], env)?;
         let report: Value = serde_json::from_str(&text)?;
@@ -261,8 +261,8 @@ async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
     .map(|check| [check, "ok", "us/hub-0"]);
     eventually(TIMEOUT, "no errors", || async { doctor(&[], 0, &healthy) }).await?;
 
-    sites.site_mut("eu").machine.kill();
-    sites.site_mut("ap").machine.kill();
+    sites.site_mut("eu").process.kill();
+    sites.site_mut("ap").process.kill();
     let _taken = std::net::UdpSocket::bind(sites.site("eu").listen)?;
     let own_cluster = sites.site("eu").cluster.endpoints().join(",");
     let env = [("MERIDIAN__MOVE__ARBITER__ENDPOINTS", own_cluster.as_str())];

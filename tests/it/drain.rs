@@ -101,7 +101,7 @@ async fn sigterm_ends_watches_so_that_clients_resume_elsewhere() -> Result<()> {
     let (mut watch, _) = WatchStream::start(&client, watching::of_key("k")).await?;
     region.gateway.terminate()?;
     // clientv3 resumes a watch after these codes, and reports any other code to the application.
-    let (code, text) = watch.ends(TIMEOUT).await?;
+    let (code, text) = watch.wait_for_end(TIMEOUT).await?;
     ensure!(
         matches!(code, Code::Unavailable | Code::Internal | Code::Unknown),
         "{code:?} {text}"

@@ -12,7 +12,7 @@ use meridian_tests::{
     release::Release,
     request,
     wait::{TIMEOUT, eventually, within},
-    wan::{Network, Wan},
+    wan::{Network, TcpWan},
     watching::{self, WatchStream},
 };
 use tonic::{Code, Response, Status};
@@ -201,7 +201,7 @@ struct TwoGateways {
     near: Client,
     far: Client,
     _gateways: [Gateway; 2],
-    wan: Wan,
+    wan: TcpWan,
     _cluster: Cluster,
 }
 
@@ -210,7 +210,7 @@ const DELAY: Duration = Duration::from_millis(40);
 impl TwoGateways {
     async fn start() -> Result<Self> {
         let cluster = Cluster::single(Release::newest()?).await?;
-        let wan = Wan::start(cluster.address(0)).await?;
+        let wan = TcpWan::start(cluster.address(0)).await?;
         let near = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
         let far = GatewayPlan {
             node: "gw-2".to_owned(),

@@ -216,7 +216,7 @@ async fn each_protocol_reports_too_many_requests_to_the_client_over_its_limit() 
     watches.create(watching::of_key("k".repeat(2000)));
     assert_eq!(watches.next().await?.cancel_reason, TOO_MANY[2..]);
     for _ in 0..4 {
-        watches.created(watching::of_key("k")).await?;
+        watches.create_and_confirm(watching::of_key("k")).await?;
     }
     watches.create(watching::of_key("k"));
     assert_eq!(watches.next().await?.cancel_reason, TOO_MANY[2..]);

@@ -224,7 +224,7 @@ async fn members_are_the_gateways_of_the_region() -> Result<()> {
             eventually(TIMEOUT, "the leader has moved", moved).await?;
         }
     }
-    regions.nodes[eu[1]].machine.kill();
+    regions.nodes[eu[1]].process.kill();
     eventually(3 * TIMEOUT, "the dead gateway is removed", || {
         lists(0, &expected[..1])
     })

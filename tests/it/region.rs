@@ -10,12 +10,12 @@ use meridian_tests::{
     gateway::{Gateway, GatewayPlan},
     release::Release,
     request,
-    wan::Wan,
+    wan::TcpWan,
 };
 
 pub(crate) struct Region {
     pub(crate) gateway: Gateway,
-    pub(crate) wan: Wan,
+    pub(crate) wan: TcpWan,
     pub(crate) cluster: Cluster,
 }
 
@@ -27,7 +27,7 @@ impl Region {
 
     pub(crate) async fn start_with(replica: &str, env: &[(&str, &str)]) -> Result<Self> {
         let cluster = Cluster::single(Release::newest()?).await?;
-        let wan = Wan::start(cluster.address(0)).await?;
+        let wan = TcpWan::start(cluster.address(0)).await?;
         let env = env
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
@@ -48,7 +48,7 @@ impl Region {
     }
 }
 
-pub(crate) fn plan(wan: &Wan, replica: &str) -> GatewayPlan {
+pub(crate) fn plan(wan: &TcpWan, replica: &str) -> GatewayPlan {
     GatewayPlan {
         replica: replica.to_owned(),
         ..GatewayPlan::new(vec![wan.endpoint()])

@@ -35,7 +35,7 @@ fn survey(endpoints: &[String], extra_args: &[&str]) -> Result<(Value, Option<i3
     let report = serde_json::from_slice(&stdout);
     let report = report.with_context(|| String::from_utf8_lossy(&stderr).into_owned())?;
     Ok((
-        meridian_tests::expect::exact_numbers(report)?,
+        meridian_tests::expect::require_safe_integers(report)?,
         status.code(),
     ))
 }

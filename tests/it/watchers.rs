@@ -12,7 +12,7 @@ use meridian_tests::{
     gateway::Gateway,
     plain_http, request,
     wait::{TIMEOUT, eventually, within},
-    wan::{Network, Wan},
+    wan::{Network, TcpWan},
     watching::{self, WatchStream},
 };
 
@@ -63,8 +63,8 @@ async fn wait_until_stable(gateway: &Gateway) -> Result<u64> {
 
 /// Floods the gateway through a proxy that the test can cut. hyper does not reset a stream with unsent
 /// requests.
-async fn flood(gateway: &Gateway) -> Result<(WatchStream, Wan)> {
-    let proxy = Wan::start(gateway.client).await?;
+async fn flood(gateway: &Gateway) -> Result<(WatchStream, TcpWan)> {
+    let proxy = TcpWan::start(gateway.client).await?;
     let mut flood = WatchStream::open(&Client::connect(&proxy.endpoint())?);
     for n in 0..CREATIONS {
         flood.create(WatchCreateRequest {
@@ -214,7 +214,9 @@ async fn many_watchers_all_get_everything() -> Result<()> {
     for _ in 0..20 {
         let mut watch = WatchStream::open(&client);
         for n in 0..50 {
-            watch.created(watching::of_key(format!("k{n}"))).await?;
+            watch
+                .create_and_confirm(watching::of_key(format!("k{n}")))
+                .await?;
         }
         streams.push(watch);
     }

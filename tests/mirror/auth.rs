@@ -24,7 +24,7 @@ async fn mirror(
         ..MirrorPlan::new(name)
     };
     let mut mirror = Mirror::prepare(&plan, home, standby, dir).await?;
-    mirror.machine.launch()?;
+    mirror.process.launch()?;
     Ok(mirror)
 }
 
@@ -32,7 +32,7 @@ async fn mirror(
 async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
     let home = Cluster::start(&EtcdConfig::new(release()?, 1)).await?;
     home.connect(0)?.put(request::put("before", "x")).await?;
-    let standby = standby::restored(&home, &EtcdConfig::new(release()?, 1)).await?;
+    let standby = standby::start_from_snapshot(&home, &EtcdConfig::new(release()?, 1)).await?;
     let root = enable(&home).await?;
     let dir = tempfile::tempdir().context("create a directory")?;
     let anonymous = mirror((&home, &standby), ("anonymous", None), dir.path()).await?;

@@ -67,7 +67,7 @@ impl Campaign {
     /// Injects faults until the time or count limit is reached, then compares everything.
     pub(crate) async fn run(&mut self, options: Options, limit: u64) -> Result<Summary> {
         let started = Instant::now();
-        let first = self.fixture.mark().await?;
+        let first = self.fixture.write_marker().await?;
         self.compared = first;
         let mut faults = 0;
         while faults < limit && !options.is_over(started) {
@@ -83,7 +83,7 @@ impl Campaign {
         }
         if limit >= FAULTS {
             eventually(STALL_TIMEOUT, "enough revisions exist", || async {
-                let written = self.fixture.mark().await? - first;
+                let written = self.fixture.write_marker().await? - first;
                 ensure!(written > REVISIONS_MIN, "{written} revisions");
                 anyhow::Ok(())
             })
@@ -124,7 +124,7 @@ impl Campaign {
         println!("{number}: {fault:?} for {time:?}");
         fault.inject(&mut self.fixture, time, &mut self.rng).await?;
         let reverted = Instant::now();
-        let revision = self.fixture.mark().await?;
+        let revision = self.fixture.write_marker().await?;
         let caught_up = self
             .fixture
             .wait_for_revision(revision, STALL_TIMEOUT)
@@ -141,15 +141,15 @@ impl Campaign {
 
     /// Compares the revisions since the last comparison.
     async fn compare(&mut self) -> Result<()> {
-        let until = self.fixture.mark().await?;
+        let until = self.fixture.write_marker().await?;
         self.fixture.wait_for_revision(until, STALL_TIMEOUT).await?;
         let between = self.rng.i64(self.compared..=until);
         let output = compare::equal(&self.fixture, self.compared, between, until).await?;
         println!("   {output}");
         self.compared = until;
         for mirror in &mut self.fixture.mirrors {
-            ensure!(!mirror.machine.has_ended(), "a mirror exited");
-            let log = mirror.machine.log();
+            ensure!(!mirror.process.has_exited(), "a mirror exited");
+            let log = mirror.process.log();
             let error = log
                 .lines()
                 .find(|line| line.contains("ERROR") || line.contains("panicked"));

@@ -87,21 +87,21 @@ impl Fault {
         let [mirror, other] = &mut fixture.mirrors;
         match self {
             Self::KillMirror => {
-                mirror.machine.kill();
+                mirror.process.kill();
                 sleep(time).await;
-                mirror.machine.launch()?;
+                mirror.process.launch()?;
             }
             Self::KillMirrorRepeatedly => {
                 for _ in 0..KILLS {
-                    mirror.machine.kill();
-                    mirror.machine.launch()?;
+                    mirror.process.kill();
+                    mirror.process.launch()?;
                     sleep(Duration::from_millis(rng.u64(..KILLS_PAUSE_MS))).await;
                 }
             }
             Self::FreezeMirror => {
-                mirror.machine.freeze()?;
+                mirror.process.freeze()?;
                 sleep(time).await;
-                mirror.machine.thaw()?;
+                mirror.process.thaw()?;
             }
             Self::CutHome | Self::StallHome => {
                 mirror.gate_home(self.gate());
@@ -130,14 +130,14 @@ impl Fault {
             Self::MoveStandbyLeader => move_leader(&fixture.standby, rng).await?,
             Self::MoveHomeLeader => move_leader(&fixture.home, rng).await?,
             Self::TwoMirrors => {
-                other.machine.launch()?;
-                other.machine.ready().await?;
+                other.process.launch()?;
+                other.process.ready().await?;
                 sleep(time).await;
-                mirror.machine.kill();
+                mirror.process.kill();
                 sleep(time).await;
-                mirror.machine.launch()?;
-                other.machine.terminate()?;
-                other.machine.stopped().await?;
+                mirror.process.launch()?;
+                other.process.terminate()?;
+                other.process.wait_stopped().await?;
             }
         }
         Ok(())

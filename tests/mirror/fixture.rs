@@ -40,10 +40,10 @@ impl Fixture {
         let plan = EtcdConfig::new(release, members);
         let home = Cluster::start(&plan).await?;
         write_history(&home.connect(0)?).await?;
-        let standby = standby::restored(&home, &plan.flag(STANDBY_LIMIT_FLAG)).await?;
+        let standby = standby::start_from_snapshot(&home, &plan.flag(STANDBY_LIMIT_FLAG)).await?;
         let mut fixture = Self::between(home, standby, raft_proposals).await?;
-        fixture.mirrors[0].machine.launch()?;
-        fixture.mirrors[0].machine.ready().await?;
+        fixture.mirrors[0].process.launch()?;
+        fixture.mirrors[0].process.ready().await?;
         Ok(fixture)
     }
 
@@ -75,7 +75,7 @@ impl Fixture {
     }
 
     /// Writes a key through any member of the home, and returns the revision.
-    pub(crate) async fn mark(&self) -> Result<i64> {
+    pub(crate) async fn write_marker(&self) -> Result<i64> {
         eventually(TIMEOUT, "the home accepts a write", || async {
             let mut last_error = anyhow::anyhow!("it has no member");
             for member in 0..self.home.size() {
@@ -109,7 +109,7 @@ impl Fixture {
 
     /// Returns the last log lines of all processes.
     pub(crate) fn log_tails(&self) -> String {
-        let tails = self.mirrors.iter().map(|mirror| mirror.machine.log_tail());
+        let tails = self.mirrors.iter().map(|mirror| mirror.process.log_tail());
         tails.collect::<Vec<_>>().join("\n")
     }
 }

@@ -27,7 +27,7 @@ async fn pair(flags: &[&str]) -> Result<Fixture> {
     let home = Cluster::start(&plan).await?;
     write(&home.connect(0)?, "before", 50).await?;
     let plan = flags.iter().fold(plan, |plan, flag| plan.flag(flag));
-    let standby = standby::restored(&home, &plan).await?;
+    let standby = standby::start_from_snapshot(&home, &plan).await?;
     Fixture::between(home, standby, true).await
 }
 
@@ -70,8 +70,8 @@ fn assert_reason(status: &serde_json::Value, fragments: &[&str]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
     let mut fixture = pair(&[STANDBY_LIMIT_FLAG]).await?;
-    fixture.mirrors[0].machine.launch()?;
-    fixture.mirrors[0].machine.ready().await?;
+    fixture.mirrors[0].process.launch()?;
+    fixture.mirrors[0].process.ready().await?;
     let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
     let caught_up = write(&home, "a", 100).await?;
     fixture.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
@@ -90,8 +90,8 @@ async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
     }
     ensure!(written <= foreign + 1, "{written} after {foreign}");
     assert_stays_stopped(&fixture, "diverged").await?;
-    fixture.mirrors[0].machine.kill();
-    fixture.mirrors[0].machine.launch()?;
+    fixture.mirrors[0].process.kill();
+    fixture.mirrors[0].process.launch()?;
     let status = fixture.mirrors[0]
         .wait_for_state("diverged", STALL_TIMEOUT)
         .await?;
@@ -105,7 +105,7 @@ async fn unrelated_cluster_is_refused_as_a_standby() -> Result<()> {
     let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
     // The standby is ahead of the home.
     let ahead = write(&standby, "theirs", 3).await?;
-    fixture.mirrors[0].machine.launch()?;
+    fixture.mirrors[0].process.launch()?;
     let status = fixture.mirrors[0]
         .wait_for_state("needs-bootstrap", STALL_TIMEOUT)
         .await?;
@@ -175,8 +175,8 @@ const MISMATCHES: [(Puts, Puts); 3] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Result<()> {
     let mut fixture = pair(&[]).await?;
-    fixture.mirrors[0].machine.launch()?;
-    fixture.mirrors[0].machine.ready().await?;
+    fixture.mirrors[0].process.launch()?;
+    fixture.mirrors[0].process.ready().await?;
     let home = fixture.home.connect(0)?;
     let before = write(&home, "a", 10).await?;
     let largest = largest(&home).await?;

@@ -6,9 +6,8 @@ use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
     deployment::{
-        Deployment,
-        Part::{self, Arbiter, Etcd, Gateway},
-        Roles, has_diverged, poll,
+        Component::{self, Arbiter, Etcd, Gateway},
+        Deployment, Roles, has_diverged, poll,
     },
     expect, plain_http, request,
     sites::REGIONS,
@@ -19,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::permit;
 
-const HUB: Part = Part::Hub(0);
+const HUB: Component = Component::Hub(0);
 
 /// How long a test observes that something does not happen. Longer than a failover and `standby_timeout`.
 const OBSERVATION: Duration = Duration::from_secs(9);

@@ -65,7 +65,7 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
     println!("MERIDIAN_SEED={}", campaign.seed);
     let mut rng = fastrand::Rng::with_seed(campaign.seed);
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let from = sites.mark("us").await?;
+    let from = sites.write_marker("us").await?;
     let followers = start_watchers(&sites, from);
     let leases = leased(&sites).await?;
     let urls: Vec<String> = sites.nodes.iter().map(|node| node.endpoint()).collect();
@@ -103,7 +103,7 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
         home = now;
         for region in REGIONS {
             sites
-                .mark(region)
+                .write_marker(region)
                 .await
                 .with_context(|| sites.log_tails())?;
         }
@@ -172,7 +172,7 @@ async fn interrupted(
         Victim::HomeMember => restart_member(sites.site_mut(home)).await?,
         Victim::TargetMember => restart_member(sites.site_mut(to)).await?,
         Victim::Gateway => {
-            let node = &mut sites.nodes[0].machine;
+            let node = &mut sites.nodes[0].process;
             node.kill();
             node.launch()?;
         }
@@ -181,8 +181,8 @@ async fn interrupted(
 }
 
 fn restart_hub(site: &mut Site) -> Result<()> {
-    site.machine.kill();
-    site.machine.launch()
+    site.process.kill();
+    site.process.launch()
 }
 
 async fn restart_member(site: &mut Site) -> Result<()> {
@@ -223,7 +223,7 @@ async fn check_history(
     followers: Vec<Watcher>,
     all: &[WriteReport],
 ) -> Result<()> {
-    let until = sites.mark(home).await?;
+    let until = sites.write_marker(home).await?;
     sites.wait_for_revision(&REGIONS, until).await?;
     let client = sites.site(home).cluster.connect(0)?;
     for region in REGIONS {

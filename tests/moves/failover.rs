@@ -31,7 +31,7 @@ const AHEAD: i64 = 30;
 async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     let _permit = permit().await;
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let kept = sites.mark("us").await?;
+    let kept = sites.write_marker("us").await?;
     sites.wait_for_revision(&REGIONS, kept).await?;
     // The home is cut off, but still acknowledges writes.
     sites.site("us").gate(Gate::Blackhole);
@@ -47,7 +47,7 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     let revision = expect::revision(put.header.as_ref())?;
     lost.insert((revision, "mark".to_owned(), "at the old home".to_owned()));
     drop(home);
-    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").process.kill();
     sites.site_mut("us").cluster.kill(0);
 
     let eu = sites.site("eu");
@@ -78,7 +78,7 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
             .expect_success()
             .with_context(|| sites.log_tails())?
     );
-    let written = sites.mark("ap").await?;
+    let written = sites.write_marker("ap").await?;
     println!(
         "first write at another region {:?} after the command",
         took.elapsed()
@@ -93,7 +93,7 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     sites.site("us").gate(Gate::Open);
     sites.site_mut("us").cluster.restart(0)?;
     sites.site_mut("us").cluster.wait_healthy(0).await?;
-    sites.site_mut("us").machine.launch()?;
+    sites.site_mut("us").process.launch()?;
     sites
         .site("us")
         .wait_for_stage("following", STAGE_TIMEOUT)
@@ -163,7 +163,7 @@ async fn only_watches_that_saw_a_lost_revision_are_cancelled() -> Result<()> {
 }
 
 pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
-    let kept = sites.mark("us").await?;
+    let kept = sites.write_marker("us").await?;
     sites.wait_for_revision(&REGIONS, kept).await?;
     let gateway = sites.nodes[0].connect()?;
     let (mut saw, _) = WatchStream::start(&gateway, watching::of_prefix(&"lost/".into())).await?;
@@ -174,7 +174,7 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
     let lost = expect::revision(put.header.as_ref())?;
     let seen = saw.batch().await?;
     expect::same("events seen", seen.events.len(), 1)?;
-    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").process.kill();
     sites.site_mut("us").cluster.kill(0);
     let eu = sites.site("eu");
     let moved = eu
@@ -184,7 +184,10 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
         "{}",
         moved.expect_success().with_context(|| sites.log_tails())?
     );
-    let written = sites.mark("us").await.with_context(|| sites.log_tails())?;
+    let written = sites
+        .write_marker("us")
+        .await
+        .with_context(|| sites.log_tails())?;
 
     let cancelled = saw.stream.next_within(STAGE_TIMEOUT).await?;
     ensure!(
@@ -222,7 +225,7 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
 async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
     let _permit = permit().await;
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let kept = sites.mark("us").await?;
+    let kept = sites.write_marker("us").await?;
     sites.wait_for_revision(&REGIONS, kept).await?;
     cut_off(&sites, 2);
     let home = sites.site("us").cluster.connect(0)?;
@@ -231,7 +234,7 @@ async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
     }
     sites.wait_for_revision(&["eu"], kept + AHEAD).await?;
     drop(home);
-    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").process.kill();
     sites.site_mut("us").cluster.kill(0);
     let taken = ["eu", "ap"];
     for region in taken {
@@ -305,7 +308,7 @@ fn isolate_home(sites: &Sites) {
 /// Cuts `REGIONS[at]` off from the home.
 fn cut_off(sites: &Sites, at: usize) {
     let (site, node) = (&sites.sites[at], &sites.nodes[at]);
-    let addresses = [site.machine.udp_addresses(), node.machine.udp_addresses()];
+    let addresses = [site.process.udp_addresses(), node.process.udp_addresses()];
     for address in addresses.into_iter().flatten() {
         sites.site("us").wan.sever(address);
     }
@@ -317,18 +320,18 @@ fn cut_off(sites: &Sites, at: usize) {
 async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()> {
     let _permit = permit().await;
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let from = sites.mark("us").await?;
+    let from = sites.write_marker("us").await?;
     let writers: Vec<Writer> = (0..3)
         .zip(&sites.nodes)
         .chain((3..6).map(|writer| (writer, &sites.nodes[0])))
         .map(|(writer, node)| Writer::start(&format!("client-{writer}"), &node.endpoint()))
         .collect();
-    let kept = sites.mark("us").await? + 50;
+    let kept = sites.write_marker("us").await? + 50;
     sites.wait_for_revision(&REGIONS, kept).await?;
     isolate_home(&sites);
     let cut = cluster_revision(&sites.site("us").cluster).await?;
     sites.wait_for_revision(&["us"], cut + 50).await?;
-    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").process.kill();
     sites.site_mut("us").cluster.kill(0);
     let failover = ["failover", "--to", "eu", "--accept-loss", "any"];
     let moved = sites.site("eu").run_move(&failover).await?;
@@ -337,7 +340,7 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()> {
         moved.expect_success().with_context(|| sites.log_tails())?
     );
     for region in REGIONS {
-        let written = sites.mark(region).await;
+        let written = sites.write_marker(region).await;
         written.with_context(|| sites.log_tails())?;
     }
     let mut report = Vec::new();
@@ -346,7 +349,7 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()> {
     }
     sites.site_mut("us").cluster.restart(0)?;
     sites.site_mut("us").cluster.wait_healthy(0).await?;
-    sites.site_mut("us").machine.launch()?;
+    sites.site_mut("us").process.launch()?;
     sites
         .site("us")
         .wait_for_stage("following", STAGE_TIMEOUT)
@@ -355,7 +358,7 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()> {
     let mut reported = parse_tail(&tail.expect_success()?)?;
     reported.retain(|(_, key, _)| key.starts_with(PREFIX));
 
-    let until = sites.mark("eu").await?;
+    let until = sites.write_marker("eu").await?;
     let home = sites.site("eu").cluster.connect(0)?;
     let there = written_there(&home, from, until).await?;
     let of = |write: &Written| (write.revision, write.key.clone(), write.value.clone());

@@ -74,9 +74,9 @@ async fn a_start_logs_no_warning_and_idle_sites_log_nothing() -> Result<()> {
 
 async fn is_quiet(sites: &Sites) -> Result<()> {
     let logs = || -> String {
-        let hub_logs = sites.sites.iter().map(|site| site.machine.log());
+        let hub_logs = sites.sites.iter().map(|site| site.process.log());
         hub_logs
-            .chain(sites.nodes.iter().map(|node| node.machine.log()))
+            .chain(sites.nodes.iter().map(|node| node.process.log()))
             .collect()
     };
     let mut last_change = (0, std::time::Instant::now());

@@ -84,7 +84,7 @@ async fn assert_healthy(sites: &Sites, home: &str, epoch: u64) -> Result<()> {
     );
     for region in REGIONS {
         let revision = sites
-            .mark(region)
+            .write_marker(region)
             .await
             .with_context(|| sites.log_tails())?;
         sites.wait_for_revision(&REGIONS, revision).await?;
@@ -121,7 +121,7 @@ async fn forge_promotion(sites: &Sites, home: &Client, region: &str) -> Result<(
 }
 
 fn restart(sites: &mut Sites, region: &str) -> Result<()> {
-    let hub = &mut sites.site_mut(region).machine;
+    let hub = &mut sites.site_mut(region).process;
     hub.kill();
     hub.launch()
 }
@@ -155,14 +155,14 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
         us.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
     }
     assert_healthy(&sites, "us", 1).await?;
-    for machine in [&sites.site("us").machine, &sites.site("eu").machine] {
-        let status = machine.status().await?;
+    for process in [&sites.site("us").process, &sites.site("eu").process] {
+        let status = process.status().await?;
         ensure!(
             status["rejected_topology_records"]["count"].as_u64() > Some(0),
             "{status}"
         );
-        ensure!(machine.log().contains("topology record ignored"));
-        let metrics = plain_http::get(machine.admin, "/metrics").await?.body;
+        ensure!(process.log().contains("topology record ignored"));
+        let metrics = plain_http::get(process.admin, "/metrics").await?.body;
         let is_counted = |line: &str| {
             line.starts_with("meridian_topology_rejected_total{") && !line.ends_with(" 0")
         };
@@ -173,7 +173,7 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     ensure!(
         sites
             .site("eu")
-            .machine
+            .process
             .log()
             .contains("reserved key ignored")
     );
@@ -189,10 +189,10 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     assert_healthy(&sites, "eu", 2).await?;
 
     // The home's hub finds forged keys when it starts, and again when it becomes a standby.
-    sites.site_mut("eu").machine.kill();
+    sites.site_mut("eu").process.kill();
     eu.put(request::put(TOPOLOGY, handover)).await?;
     forge_promotion(&sites, &eu, "eu").await?;
-    sites.site_mut("eu").machine.launch()?;
+    sites.site_mut("eu").process.launch()?;
     assert_healthy(&sites, "eu", 2).await?;
     switch(&sites, "eu", "us").await?;
     assert_healthy(&sites, "us", 3).await?;
@@ -208,7 +208,7 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     // The home is lost, and a forged record is the last revision on both sides.
     let ap = etcd(&sites, "ap")?;
     for region in REGIONS {
-        sites.site_mut(region).machine.kill();
+        sites.site_mut(region).process.kill();
     }
     let forgery = [
         request::op_put(TOPOLOGY, "x"),
@@ -218,15 +218,15 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
         etcd.txn(request::txn(forgery.to_vec())).await?;
     }
     ap.put(request::put("only-at-ap", "x")).await?;
-    sites.site_mut("eu").machine.launch()?;
+    sites.site_mut("eu").process.launch()?;
     sites
         .site("eu")
         .wait_for_stage("following", STAGE_TIMEOUT)
         .await?;
     let args = ["failover", "--to", "eu", "--accept-loss", "any"];
     sites.site("eu").run_move(&args).await?.expect_success()?;
-    sites.mark("eu").await?;
-    sites.site_mut("ap").machine.launch()?;
+    sites.write_marker("eu").await?;
+    sites.site_mut("ap").process.launch()?;
     eventually(STAGE_TIMEOUT, "the lost write is listed", || async {
         let listed = sites
             .site("ap")
@@ -242,7 +242,7 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
 async fn repair(sites: &Sites, region: &str, home: &str) -> Result<()> {
     let output = tokio::process::Command::new(binary())
         .args(["move", "repair", "--yes", "--home", home, "--config"])
-        .arg(sites.site(region).machine.file())
+        .arg(sites.site(region).process.file())
         .output()
         .await?;
     ensure!(
@@ -281,9 +281,9 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
     let mut unsigned = signed_record(&eu).await?;
     unsigned["signature"].take();
     let absurd = forged(u64::MAX, &json!("open"));
-    sites.nodes.iter_mut().for_each(|node| node.machine.kill());
+    sites.nodes.iter_mut().for_each(|node| node.process.kill());
     for region in REGIONS {
-        sites.site_mut(region).machine.kill();
+        sites.site_mut(region).process.kill();
         let state = json!({"v": 1, "epoch": u64::MAX, "record": absurd});
         fs::write(state_file(&sites, region), state.to_string())?;
     }
@@ -292,21 +292,21 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
     for record in [unsigned, absurd] {
         eu.put(request::put(TOPOLOGY, record.to_string())).await?;
     }
-    sites.site_mut("eu").machine.launch()?;
+    sites.site_mut("eu").process.launch()?;
     eventually(STAGE_TIMEOUT, "the home asks for a repair", || async {
         let status = sites.site("eu").status().await?.to_string();
         ensure!(status.contains("meridian move repair"), "{status}");
         anyhow::Ok(())
     })
     .await?;
-    sites.site_mut("eu").machine.kill();
+    sites.site_mut("eu").process.kill();
     let refused = repair(&sites, "us", "us").await.unwrap_err().to_string();
     ensure!(refused.contains("makes eu the home"), "{refused}");
     repair(&sites, "eu", "eu").await?;
     repair(&sites, "ap", "eu").await?;
     for (site, node) in sites.sites.iter_mut().zip(&mut sites.nodes) {
-        site.machine.launch()?;
-        node.machine.launch()?;
+        site.process.launch()?;
+        node.process.launch()?;
     }
     assert_healthy(&sites, "eu", 2).await?;
 
@@ -333,15 +333,15 @@ async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_d
     let before = fs::read(state_file(&sites, "us"))?;
     switch(&sites, "us", "eu").await?;
     // No other node can report the new epoch.
-    sites.nodes.iter_mut().for_each(|node| node.machine.kill());
+    sites.nodes.iter_mut().for_each(|node| node.process.kill());
     for region in REGIONS {
-        sites.site_mut(region).machine.kill();
+        sites.site_mut(region).process.kill();
     }
     fs::write(state_file(&sites, "us"), before)?;
     etcd(&sites, "us")?
         .delete(request::delete(TOPOLOGY))
         .await?;
-    sites.site_mut("us").machine.launch()?;
+    sites.site_mut("us").process.launch()?;
     sites
         .site("us")
         .wait_for_stage("following", STAGE_TIMEOUT)

@@ -17,7 +17,7 @@ use meridian_tests::{
     ports, request,
     sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan, cluster_revision},
     wait::{TIMEOUT, eventually, within},
-    wan::Wan,
+    wan::TcpWan,
 };
 use tonic::Code;
 
@@ -34,7 +34,7 @@ async fn select_elected(site: &mut Site) -> Result<()> {
         "the hubs agree on the elected one",
         || async {
             let mut elections = Vec::new();
-            for hub in site.machines() {
+            for hub in site.processes() {
                 let status = hub.status().await?;
                 ensure!(
                     status["ready"] == true && status["election"]["hubs"][1].is_string(),
@@ -50,7 +50,7 @@ async fn select_elected(site: &mut Site) -> Result<()> {
             anyhow::Ok(own["role"] == "elected")
         },
     );
-    if !is_selected.await.with_context(|| site.machine.log_tail())? {
+    if !is_selected.await.with_context(|| site.process.log_tail())? {
         site.swap_hubs();
     }
     Ok(())
@@ -93,7 +93,7 @@ async fn end_writers(writers: Vec<Writer>, name: &str) -> Result<Vec<WriteReport
 
 async fn restart(hub: &mut NodeProcess) -> Result<()> {
     hub.terminate()?;
-    hub.stopped().await?;
+    hub.wait_stopped().await?;
     hub.launch()
 }
 
@@ -107,12 +107,12 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
         ..SitesPlan::new(1)
     })
     .await?;
-    let from = sites.mark("us").await?;
+    let from = sites.write_marker("us").await?;
     let (watchers, mut reports) = (start_watchers(&sites, from), Vec::new());
     let rounds: usize = env_number("MERIDIAN_ROUNDS").unwrap_or(1);
     for name in (0..2 * rounds).map(|round| format!("restart-{round}")) {
         let writers = start_writers(&mut sites, &name).await?;
-        restart(&mut sites.site_mut("us").machine).await?;
+        restart(&mut sites.site_mut("us").process).await?;
         select_elected(sites.site_mut("us")).await?;
         reports.extend(end_writers(writers, &name).await?);
     }
@@ -126,37 +126,37 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
     for name in (0..rounds).map(|round| format!("kill-{round}")) {
         let writers = start_writers(&mut sites, &name).await?;
         let killed = Instant::now();
-        sites.site_mut("us").machine.kill();
-        sites.mark("ap").await?;
+        sites.site_mut("us").process.kill();
+        sites.write_marker("ap").await?;
         println!("{name}: writes continued after {:?}", killed.elapsed());
         reports.extend(end_writers(writers, &name).await?);
-        sites.site_mut("us").machine.launch()?;
+        sites.site_mut("us").process.launch()?;
     }
 
     // The standby's other hub continues the mirror.
     let standby = sites.site_mut("eu");
     select_elected(standby).await?;
-    standby.machine.kill();
+    standby.process.kill();
     standby.swap_hubs();
     sites
-        .wait_for_revision(&REGIONS, sites.mark("us").await?)
+        .wait_for_revision(&REGIONS, sites.write_marker("us").await?)
         .await?;
     sites.site_mut("eu").swap_hubs();
-    sites.site_mut("eu").machine.launch()?;
+    sites.site_mut("eu").process.launch()?;
 
     // A hub that is frozen during a switchover must not write to the former home afterwards.
     select_elected(sites.site_mut("us")).await?;
     let client = Client::connect(&sites.site("us").endpoint())?;
     client.range(request::get("connect")).await?;
-    sites.site("us").machine.freeze()?;
+    sites.site("us").process.freeze()?;
     let late = tokio::spawn(async move { client.put(request::put("late", "x")).await });
     sites.site_mut("us").swap_hubs();
     sites
-        .wait_for_revision(&REGIONS, sites.mark("ap").await?)
+        .wait_for_revision(&REGIONS, sites.write_marker("ap").await?)
         .await?;
     switch_over(&sites, "us", "eu").await?;
     sites.site_mut("us").swap_hubs();
-    sites.site("us").machine.thaw()?;
+    sites.site("us").process.thaw()?;
     let is_acknowledged = within(TIMEOUT, "the late write ends", late).await??.is_ok();
     let found = sites
         .site("eu")
@@ -197,8 +197,8 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
         .connect(0)?
         .write("direct", "x")
         .await?;
-    sites.mark("us").await?;
-    for hub in sites.site("eu").machines() {
+    sites.write_marker("us").await?;
+    for hub in sites.site("eu").processes() {
         wait_for_status(hub, "mirror DIVERGED").await?;
     }
     Ok(())
@@ -214,21 +214,21 @@ async fn nodes_leave_an_elected_hub_that_cannot_reach_etcd() -> Result<()> {
     })
     .await?;
     let home = sites.site_mut("us");
-    let proxy = Wan::start(home.cluster.address(0)).await?;
-    let config = fs::read_to_string(home.machine.file())?;
+    let proxy = TcpWan::start(home.cluster.address(0)).await?;
+    let config = fs::read_to_string(home.process.file())?;
     fs::write(
-        home.machine.file(),
+        home.process.file(),
         config.replace(&home.cluster.endpoint(0), &proxy.endpoint()),
     )?;
-    restart(&mut home.machine).await?;
+    restart(&mut home.process).await?;
     home.swap_hubs();
-    home.machine.kill();
-    sites.mark("eu").await?;
-    sites.site_mut("us").machine.launch()?;
+    home.process.kill();
+    sites.write_marker("eu").await?;
+    sites.site_mut("us").process.launch()?;
     select_elected(sites.site_mut("us")).await?;
     drop(proxy);
     sites
-        .wait_for_revision(&REGIONS, sites.mark("eu").await?)
+        .wait_for_revision(&REGIONS, sites.write_marker("eu").await?)
         .await
 }
 
@@ -309,13 +309,13 @@ async fn the_election_survives_hostile_clients_an_unlisted_hub_and_a_full_etcd()
     }
 
     // While the hub is down, a direct client forges the lease and an unlisted hub gets elected.
-    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").process.kill();
     direct.lease_revoke(LeaseRevokeRequest { id }).await?;
     direct.lease_grant(forged).await?;
     let unlisted = start_unlisted_hub(&sites)?;
     wait_for_status(&unlisted, r#""role":"elected""#).await?;
-    sites.site_mut("us").machine.launch()?;
-    sites.mark("eu").await?;
+    sites.site_mut("us").process.launch()?;
+    sites.write_marker("eu").await?;
     wait_for_status(&unlisted, "omits this hub").await?;
     drop(unlisted);
 
@@ -333,11 +333,11 @@ async fn the_election_survives_hostile_clients_an_unlisted_hub_and_a_full_etcd()
         })
     };
     alarm(AlarmAction::Activate).await?;
-    restart(&mut sites.site_mut("us").machine).await?;
-    wait_for_status(&sites.site("us").machine, "serves without an election").await?;
+    restart(&mut sites.site_mut("us").process).await?;
+    wait_for_status(&sites.site("us").process, "serves without an election").await?;
     alarm(AlarmAction::Deactivate).await?;
     sites
-        .wait_for_revision(&REGIONS, sites.mark("eu").await?)
+        .wait_for_revision(&REGIONS, sites.write_marker("eu").await?)
         .await?;
     sites.wait_settled("us").await
 }
@@ -349,7 +349,7 @@ fn start_unlisted_hub(sites: &Sites) -> Result<NodeProcess> {
         .issue_node(&NodeCertificate::hub("us", "extra"))?;
     let addresses = ports::free::<4>()?;
     let (mut free, mut config) = (addresses.iter(), String::new());
-    for line in fs::read_to_string(sites.site("us").machine.file())?.lines() {
+    for line in fs::read_to_string(sites.site("us").process.file())?.lines() {
         config += &match line.split(" = ").next() {
             Some("listen") => format!("listen = \"{}\"\n", free.next().context("a port")?),
             Some("cert") => format!("cert = {:?}\n", identity.cert),

@@ -94,7 +94,7 @@ async fn run_without_faults(
 pub(crate) fn start_watchers(sites: &Sites, from: i64) -> Vec<Watcher> {
     let nodes = sites.nodes.iter();
     nodes
-        .map(|node| Watcher::start(&node.machine.name, &node.endpoint(), PREFIX, from))
+        .map(|node| Watcher::start(&node.process.name, &node.endpoint(), PREFIX, from))
         .collect()
 }
 

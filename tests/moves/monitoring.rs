@@ -57,13 +57,13 @@ async fn expect_series(
 }
 
 async fn restart_with(
-    machine: &mut NodeProcess,
+    process: &mut NodeProcess,
     settings: &[(&'static str, String)],
 ) -> Result<()> {
-    machine.kill();
-    machine.env.extend_from_slice(settings);
-    machine.launch()?;
-    machine.ready().await
+    process.kill();
+    process.env.extend_from_slice(settings);
+    process.launch()?;
+    process.ready().await
 }
 
 /// A hub in `us`, and two gateways in `eu`.
@@ -183,9 +183,9 @@ async fn traces_connect_client_gateway_delegate_and_hub() -> Result<()> {
     let mut collector = JoinSet::new();
     collector.spawn(collect(listener, Arc::clone(&spans)));
     let mut region = Region::start().await?;
-    restart_with(&mut region.hub.machine, &settings).await?;
+    restart_with(&mut region.hub.process, &settings).await?;
     for node in &mut region.nodes {
-        restart_with(&mut node.machine, &settings).await?;
+        restart_with(&mut node.process, &settings).await?;
     }
     let frontends = Frontends::enable(&mut region.nodes[0]).await?;
     let _clients = frontends.start_clients();

@@ -31,7 +31,7 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
     let _permit = permit().await;
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
     let gateway = sites.nodes.remove(1);
-    let gateway = &gateway.machine;
+    let gateway = &gateway.process;
     let html = String::from_utf8(get(gateway.admin, "/").await?.body.into())?;
     let files = Vec::from_iter(
         html.split('"')
@@ -45,7 +45,7 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
         );
     }
     ensure!(
-        post(sites.site("eu").machine.admin, "/drill", "")
+        post(sites.site("eu").process.admin, "/drill", "")
             .await?
             .status
             == 401
@@ -57,7 +57,7 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
     sites.site_mut("eu").cluster.kill(0);
     expect(gateway, json!({"/verdict/successor": "ap", "/regions/2/name": "eu", "/regions/2/level": "critical"})).await?;
 
-    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").process.kill();
     let command = "meridian move failover --to ap --accept-loss any --dry-run";
     expect(
         gateway,

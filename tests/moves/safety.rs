@@ -59,7 +59,7 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     let (gateway, direct) = (sites.nodes[1].connect()?, us.cluster.connect(0)?);
 
     // No kind of write through a gateway counts as direct, nor does the end of a lease.
-    sites.mark("eu").await?;
+    sites.write_marker("eu").await?;
     let lease = gateway.lease_grant(request::lease(600)).await?.id;
     let lock = LockRequest {
         name: "lock".into(),
@@ -100,17 +100,17 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     succeeds(us, &format!("{DRY_RUN} --allow-direct-writes")).await?;
 
     fails(eu, "failover --to eu --accept-loss any", "has a quorum").await?;
-    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").process.kill();
     direct.put(request::put("lost/first", "x")).await?;
     let base = cluster_revision(&sites.site("us").cluster).await?;
     let output = succeeds(sites.site("eu"), "failover --to eu --accept-loss any").await?;
     ensure!(output.contains("us does not respond"), "{output}");
-    sites.site_mut("us").machine.launch()?;
+    sites.site_mut("us").process.launch()?;
 
     // The saved tail grows with later writes, and outlives a compaction.
     let file = sites
         .site("us")
-        .machine
+        .process
         .file()
         .with_file_name(format!("us-state/lost-tail-{base}.jsonl"));
     let saved = async |lines: usize| {
@@ -140,10 +140,10 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     ensure!(output.contains("11 revisions are lost"), "{output}");
 
     // A list that has a gap, or whose end cannot be confirmed, is never presented as complete.
-    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").process.kill();
     write_ten().await?;
     compact(base + 15).await?;
-    sites.site_mut("us").machine.launch()?;
+    sites.site_mut("us").process.launch()?;
     saved(16).await?;
     fails(
         sites.site("us"),
@@ -154,7 +154,7 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     sites.site_mut("us").cluster.kill(0);
     let rebuild = format!(
         "rebuild --member a=http://127.0.0.1:1 --config {}",
-        sites.site("us").machine.file().display()
+        sites.site("us").process.file().display()
     );
     fails(sites.site("us"), &rebuild, "at least 16 revisions").await?;
     Ok(())
@@ -258,15 +258,15 @@ async fn a_duplicate_hub_exits_and_restarting_the_only_hub_leaves_no_write_in_do
         second_hub_is_refused(site).await?;
     }
 
-    let start = sites.mark("us").await?;
+    let start = sites.write_marker("us").await?;
     let endpoints = [sites.nodes[0].endpoint(), sites.site("eu").endpoint()];
     let writers: Vec<Writer> = (0..12)
         .map(|n| Writer::start(&n.to_string(), &endpoints[n % 2]))
         .collect();
     sites.wait_for_revision(&["us"], start + 50).await?;
-    let hub = &mut sites.site_mut("us").machine;
+    let hub = &mut sites.site_mut("us").process;
     hub.terminate()?;
-    hub.stopped().await?;
+    hub.wait_stopped().await?;
     hub.launch()?;
     let restarted = cluster_revision(&sites.site("us").cluster).await?;
     sites.wait_for_revision(&["us"], restarted + 50).await?;
@@ -292,14 +292,14 @@ async fn second_hub_is_refused(site: &Site) -> Result<()> {
     let addresses = ports::free::<4>()?;
     let mut free = addresses.iter();
     let mut config = String::new();
-    for line in fs::read_to_string(site.machine.file())?.lines() {
+    for line in fs::read_to_string(site.process.file())?.lines() {
         config += &match line.split_once(" = ") {
             Some(("listen", _)) => format!("listen = \"{}\"\n", free.next().context("a port")?),
             Some((key, _)) if key == site.region => format!("{key} = [\"{}\"]\n", addresses[0]),
             _ => line.replace("-state", "-second-state") + "\n",
         };
     }
-    let file = site.machine.file().with_file_name("second.toml");
+    let file = site.process.file().with_file_name("second.toml");
     fs::write(&file, config)?;
     let mut command = tokio::process::Command::new(binary());
     command

@@ -28,7 +28,7 @@ async fn repeated_switchovers_are_invisible_to_clients() -> Result<()> {
 }
 
 pub(crate) async fn switch_repeatedly(sites: &Sites, mut rng: fastrand::Rng) -> Result<()> {
-    let from = sites.mark("us").await?;
+    let from = sites.write_marker("us").await?;
     let followers = start_watchers(sites, from);
     let writers = sites
         .nodes
@@ -50,7 +50,7 @@ pub(crate) async fn switch_repeatedly(sites: &Sites, mut rng: fastrand::Rng) -> 
         home = to;
         // Every gateway must write at the new home before the next move.
         for region in REGIONS {
-            sites.mark(region).await?;
+            sites.write_marker(region).await?;
         }
         let before = std::mem::replace(&mut terms, raft_terms(sites).await?);
         ensure!(
@@ -116,7 +116,7 @@ pub(crate) async fn check_history(
     followers: Vec<Watcher>,
     all: &[WriteReport],
 ) -> Result<()> {
-    let until = sites.mark(home).await?;
+    let until = sites.write_marker(home).await?;
     sites.wait_for_revision(&REGIONS, until).await?;
     let client = sites.site(home).cluster.connect(0)?;
     for region in REGIONS {

@@ -52,7 +52,7 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
         .chain(sites.nodes.iter().map(|node| node.endpoint()))
         .collect();
     let (key, home) = (format!("{PREFIX}key"), Client::connect(&urls[0])?);
-    sites.mark("us").await?;
+    sites.write_marker("us").await?;
     let (lease, stored) = (
         home.grant(600).await?,
         home.write(key.clone(), "stored").await?,
@@ -82,8 +82,8 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
     );
 
     // A restarted hub loads its replica from etcd, which has the deletion.
-    sites.site_mut("us").machine.kill();
-    sites.site_mut("us").machine.launch()?;
+    sites.site_mut("us").process.kill();
+    sites.site_mut("us").process.launch()?;
     sites
         .site("us")
         .wait_for_stage("leading", STAGE_TIMEOUT)
@@ -99,15 +99,15 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
     );
 
     // One standby is enough, even if its mirror has to start while nothing is released.
-    sites.site_mut("eu").machine.kill();
+    sites.site_mut("eu").process.kill();
     sites.site("eu").cluster.resume(0)?;
-    sites.site_mut("eu").machine.launch()?;
-    sites.mark("us").await?;
+    sites.site_mut("eu").process.launch()?;
+    sites.write_marker("us").await?;
     let home = Client::connect(&urls[0])?;
     let granted = home.grant(600).await?;
     home.revoke(lease).await?;
     let last = home.write(key, "last").await?;
-    sites.site("us").machine.freeze()?;
+    sites.site("us").process.freeze()?;
 
     let failover = ["failover", "--to", "eu", "--accept-loss", "any"];
     sites
@@ -116,7 +116,10 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
         .await?
         .expect_success()?;
     sites.site("ap").cluster.resume(0)?;
-    sites.mark("ap").await.with_context(|| sites.log_tails())?;
+    sites
+        .write_marker("ap")
+        .await
+        .with_context(|| sites.log_tails())?;
     let eu = sites.site("eu").cluster.connect(0)?;
     ensure!(
         has_lease(&eu, granted).await? && !has_lease(&eu, lease).await?,
@@ -209,7 +212,7 @@ async fn single_write_waits_for_a_standby_on_request() -> Result<()> {
     let _permit = permit().await;
     let sites = Sites::start(&plan("home", Access::Open)).await?;
     sites
-        .wait_for_revision(&REGIONS, sites.mark("ap").await?)
+        .wait_for_revision(&REGIONS, sites.write_marker("ap").await?)
         .await?;
     for region in STANDBYS {
         sites.site(region).cluster.pause(0)?;
@@ -224,7 +227,10 @@ async fn single_write_waits_for_a_standby_on_request() -> Result<()> {
             "acknowledged without a standby"
         );
     }
-    sites.mark("ap").await.context("other writes do not wait")?;
+    sites
+        .write_marker("ap")
+        .await
+        .context("other writes do not wait")?;
     let refused = gateway
         .compact_at(2)
         .await

@@ -23,7 +23,7 @@ async fn rolling_upgrade_and_rollback_fail_no_write() -> Result<()> {
     let old = gateway::binary();
     let new = PathBuf::from(env::var("MERIDIAN_UPGRADE_BIN").context("MERIDIAN_UPGRADE_BIN")?);
     let sites = &mut Sites::start(&SitesPlan::new(1)).await?;
-    let from = sites.mark("us").await?;
+    let from = sites.write_marker("us").await?;
     let watchers = start_watchers(sites, from);
     let regions = sites.nodes.iter().zip(&sites.sites);
     let writers = Vec::from_iter(regions.map(|(node, site)| {
@@ -33,7 +33,7 @@ async fn rolling_upgrade_and_rollback_fail_no_write() -> Result<()> {
     // The same order in both directions puts old gateways behind new hubs, then new ones behind old hubs.
     for program in [&new, &old] {
         for region in ["eu", "ap", "us"] {
-            replace(&mut sites.site_mut(region).machine, program).await?;
+            replace(&mut sites.site_mut(region).process, program).await?;
             wait_for_writes(sites, "us").await?;
             if region == "eu" {
                 // Each release hands over to the other, and writes state that the other reads later.
@@ -42,7 +42,7 @@ async fn rolling_upgrade_and_rollback_fail_no_write() -> Result<()> {
             }
         }
         for node in 0..sites.nodes.len() {
-            replace(&mut sites.nodes[node].machine, program).await?;
+            replace(&mut sites.nodes[node].process, program).await?;
             wait_for_writes(sites, "us").await?;
         }
         sites.site("eu").run_verify().await?.expect_success()?;
@@ -66,7 +66,7 @@ async fn replace(node: &mut NodeProcess, program: &Path) -> Result<()> {
     let before = node.status().await?["version"].take();
     let start = Instant::now();
     node.terminate()?;
-    node.stopped().await?;
+    node.wait_stopped().await?;
     node.program = program.to_owned();
     node.launch()?;
     node.ready().await?;
@@ -95,7 +95,7 @@ async fn wait_for_writes(sites: &Sites, home: &str) -> Result<()> {
     sites.wait_settled(home).await?;
     let mut revision = 0;
     for region in REGIONS {
-        revision = sites.mark(region).await?;
+        revision = sites.write_marker(region).await?;
     }
     sites.wait_for_revision(&REGIONS, revision + 100).await
 }

@@ -39,7 +39,7 @@ async fn authenticated_watches_survive_switchovers() -> Result<()> {
 }
 
 async fn check_watches(sites: &Sites) -> Result<()> {
-    let from = sites.mark("us").await?;
+    let from = sites.write_marker("us").await?;
     let nodes = sites.nodes.iter();
     let followers = nodes
         .clone()
@@ -66,7 +66,7 @@ async fn check_watches(sites: &Sites) -> Result<()> {
         );
         sites.wait_settled(to).await?;
         for region in REGIONS {
-            sites.mark(region).await?;
+            sites.write_marker(region).await?;
         }
     }
     let (mut last, mut written) = (0, 0);
@@ -87,7 +87,7 @@ async fn check_watches(sites: &Sites) -> Result<()> {
         compare(&name, &all, &truth)?;
     }
     // The new home's permissions apply, also to a watch whose token it has never seen.
-    users::reads_locally(&users::login(&gateway, "ann").await?, "a").await?;
+    users::wait_for_local_reads(&users::login(&gateway, "ann").await?, "a").await?;
     home.put(request::put("a", "1")).await?;
     limited.events(1).await?;
     users::revoke(&home, "ann", "a", "").await?;
@@ -98,7 +98,7 @@ async fn check_watches(sites: &Sites) -> Result<()> {
     );
     // A new watch with the old token ends the stream with the error that makes clients log in again.
     old.create(quiet());
-    let (code, text) = old.ends(STAGE_TIMEOUT).await?;
+    let (code, text) = old.wait_for_end(STAGE_TIMEOUT).await?;
     ensure!(
         code == Code::Unavailable && text.contains("log in"),
         "{code:?} {text}"
@@ -127,7 +127,7 @@ async fn go_client_logs_in_again_and_keeps_its_watches() -> Result<()> {
 }
 
 async fn check_go_client(sites: &Sites) -> Result<()> {
-    let (node, from) = (&sites.nodes[1], sites.mark("us").await?);
+    let (node, from) = (&sites.nodes[1], sites.write_marker("us").await?);
     let mut go = Go::start(node)?;
     go.send(&format!("watch go/1 --rev={from}\n")).await?;
     node.connect()?.put(request::put("go/1", "before")).await?;

@@ -72,7 +72,7 @@ async fn check_one_copy(regions: &Regions) -> Result<()> {
 
 /// Writes `revisions` during one period. Returns the traffic to each region and the elapsed time.
 async fn measure(regions: &Regions, revisions: u64) -> Result<(Vec<Volume>, Duration)> {
-    let before: Vec<Volume> = ["eu", "ap", "sa"].map(|r| regions.wan_load(r).0).into();
+    let before: Vec<Volume> = ["eu", "ap", "sa"].map(|r| regions.wan_traffic(r).0).into();
     let (started, home, mut last) = (Instant::now(), regions.home()?, 0);
     let mut clock = tokio::time::interval(PERIOD / u32::try_from(revisions.max(1))?);
     for n in 0..revisions {
@@ -89,7 +89,7 @@ async fn measure(regions: &Regions, revisions: u64) -> Result<(Vec<Volume>, Dura
         regions.wait_for_revision(n, last, STALL_TIMEOUT).await?;
     }
     tokio::time::sleep_until((started + PERIOD + Duration::from_millis(500)).into()).await;
-    let after = ["eu", "ap", "sa"].map(|r| regions.wan_load(r).0);
+    let after = ["eu", "ap", "sa"].map(|r| regions.wan_traffic(r).0);
     let sent = after.into_iter().zip(before);
     let sent = sent.map(|(after, before)| after - before).collect();
     Ok((sent, started.elapsed()))

@@ -89,14 +89,14 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
             continue;
         }
         done += 1;
-        regions.hubs[0].machine.kill();
+        regions.hubs[0].process.kill();
         let killed = Instant::now();
         let status = call.await?.err().context("the put was acknowledged")?;
         println!("failed after {:?}: {status:?}", killed.elapsed());
         ensure!(is_unknown(&status), "{status:?}");
         restore_wan(&regions);
-        regions.hubs[0].machine.launch()?;
-        regions.hubs[0].machine.ready().await?;
+        regions.hubs[0].process.launch()?;
+        regions.hubs[0].process.ready().await?;
         regions.wait_settled("eu").await?;
         let found = home.range(request::get(key.clone())).await?;
         let version = found.kvs.first().context("the key")?.version;
@@ -112,9 +112,9 @@ fn restore_wan(regions: &Regions) {
 
 /// Kills the only hub and waits until `node` has noticed.
 async fn kill_hub(regions: &mut Regions, node: usize) -> Result<()> {
-    regions.hubs[0].machine.kill();
+    regions.hubs[0].process.kill();
     eventually(TIMEOUT, "the node notices", || async {
-        let link = regions.nodes[node].machine.link().await?;
+        let link = regions.nodes[node].process.link().await?;
         ensure!(link.at("hub").is_none(), "{link}");
         anyhow::Ok(())
     })
@@ -147,8 +147,8 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
     for left in (0..3).rev() {
         let (caller, key) = (client.clone(), format!("later/{left}"));
         let call = tokio::spawn(async move { caller.put(request::put(key, "x")).await });
-        regions.hubs[0].machine.launch()?;
-        regions.hubs[0].machine.ready().await?;
+        regions.hubs[0].process.launch()?;
+        regions.hubs[0].process.ready().await?;
         match call.await? {
             Ok(_) => break,
             Err(status) if left == 0 => return Err(status.into()),
@@ -252,7 +252,7 @@ async fn kept_alive(regions: &mut Regions, client: &Client) -> Result<()> {
         let passed = i64::try_from(sent.elapsed().as_secs())? + 2;
         ensure!(left + passed >= TTL, "{left} s are left at the home");
         if !killed && started.elapsed() > Duration::from_secs(2) {
-            regions.nodes[delegate].machine.kill();
+            regions.nodes[delegate].process.kill();
             killed = true;
         }
         tokio::time::sleep(Duration::from_millis(300)).await;

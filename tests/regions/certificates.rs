@@ -32,9 +32,9 @@ impl Fixture {
 
     /// Expects a log line at the hub that contains all `words`, and that the node does not become ready.
     async fn expect_rejection(&self, n: usize, fragments: &[&str]) -> Result<()> {
-        let hub = &self.regions.hubs[0].machine;
+        let hub = &self.regions.hubs[0].process;
         wait_for_log("the hub", || hub.log(), fragments).await?;
-        let ready = meridian_tests::plain_http::get(self.node(n).machine.admin, "/readyz").await?;
+        let ready = meridian_tests::plain_http::get(self.node(n).process.admin, "/readyz").await?;
         ensure!(!ready.status.is_success(), "the node is ready");
         Ok(())
     }
@@ -84,11 +84,11 @@ async fn a_node_cannot_claim_another_region() -> Result<()> {
     let identity = fixture.regions.authority.issue_node(&other)?;
     let node = fixture.add_node(identity)?;
     eventually(TIMEOUT, "the node exits", || {
-        let ended = fixture.regions.nodes[node].machine.has_ended();
+        let ended = fixture.regions.nodes[node].process.has_exited();
         std::future::ready(if ended { Ok(()) } else { Err("it runs") })
     })
     .await?;
-    let log = fixture.node(node).machine.log();
+    let log = fixture.node(node).process.log();
     ensure!(
         log.contains("ap/gw-0") && log.contains("eu/gw-0"),
         "the error does not contain both names: {log}"
@@ -100,7 +100,7 @@ async fn a_node_cannot_claim_another_region() -> Result<()> {
 async fn node_rejects_a_hub_from_another_authority() -> Result<()> {
     let mut fixture = Fixture::open().await?;
     let node = fixture.regions.add("eu")?;
-    fixture.regions.nodes[node].machine.ready().await?;
+    fixture.regions.nodes[node].process.ready().await?;
     // Replace the trusted authority.
     let ca = fixture.regions.authority.file();
     let trusted = std::fs::read(&ca)?;
@@ -109,11 +109,11 @@ async fn node_rejects_a_hub_from_another_authority() -> Result<()> {
     let late = fixture.regions.add("eu")?;
     wait_for_log(
         "the late node",
-        || fixture.node(late).machine.log(),
+        || fixture.node(late).process.log(),
         &["us/hub-0", "unknown authority"],
     )
     .await?;
     // The node reloads the file and connects without a restart.
     std::fs::write(&ca, trusted)?;
-    fixture.regions.nodes[late].machine.ready().await
+    fixture.regions.nodes[late].process.ready().await
 }

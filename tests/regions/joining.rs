@@ -39,7 +39,7 @@ async fn fill(regions: &Regions, prefix: &str, keys: usize) -> Result<i64> {
 async fn wait_for_snapshot(regions: &Regions, n: usize, share: f64) -> Result<(u64, u64)> {
     let what = format!("{share} of the snapshot has arrived");
     eventually(STALL_TIMEOUT, &what, || async {
-        let link = regions.nodes[n].machine.link().await?;
+        let link = regions.nodes[n].process.link().await?;
         let (done, total) = link.snapshot().context("no snapshot in progress")?;
         ensure!(done as f64 >= total as f64 * share, "{done} of {total}");
         anyhow::Ok((done, total))
@@ -64,29 +64,29 @@ async fn interrupted_snapshot_resumes() -> Result<()> {
     regions.nodes[node].gate_wan(Gate::Cut);
     let cut = Instant::now();
     eventually(STALL_TIMEOUT, "the node notices", || async {
-        let link = regions.nodes[node].machine.link().await?;
+        let link = regions.nodes[node].process.link().await?;
         ensure!(link.source()? == "none", "{}", link.source()?);
         anyhow::Ok(())
     })
     .await?;
     println!("the cut was noticed after {:?}", cut.elapsed());
-    let name = regions.nodes[node].machine.name.clone();
+    let name = regions.nodes[node].process.name.clone();
     eventually(STALL_TIMEOUT, "both ends close the link", || async {
-        for machine in [&regions.nodes[node].machine, &regions.hubs[0].machine] {
-            let link = machine.link().await?;
+        for process in [&regions.nodes[node].process, &regions.hubs[0].process] {
+            let link = process.link().await?;
             let peers = link.at("peers").and_then(serde_json::Value::as_array);
             let peers = peers.context("no list of peers")?;
             let ended = peers.iter().all(|peer| {
                 peer["peer"] != name.as_str()
-                    && peer["peer"] != regions.hubs[0].machine.name.as_str()
+                    && peer["peer"] != regions.hubs[0].process.name.as_str()
             });
-            ensure!(ended, "{} lists {peers:?}", machine.name);
+            ensure!(ended, "{} lists {peers:?}", process.name);
         }
         anyhow::Ok(())
     })
     .await?;
     println!("both ends closed the link after {:?}", cut.elapsed());
-    let carried = regions.nodes[node].wan_load().0;
+    let carried = regions.nodes[node].wan_traffic().0;
     regions.nodes[node].gate_wan(Gate::Open);
     let (after, _) = wait_for_snapshot(&regions, node, 0.0).await?;
     ensure!(
@@ -96,8 +96,8 @@ async fn interrupted_snapshot_resumes() -> Result<()> {
     regions
         .wait_for_revision(node, revision, STALL_TIMEOUT)
         .await?;
-    regions.nodes[node].machine.ready().await?;
-    let rest = regions.nodes[node].wan_load().0 - carried;
+    regions.nodes[node].process.ready().await?;
+    let rest = regions.nodes[node].wan_traffic().0 - carried;
     let all = (KEYS * VALUE_BYTES) as f64;
     println!(
         "{before} of {total} keys before the cut, {after} after it; {:.1} MB arrived before, {:.1} MB after, of {:.1} MB",
@@ -113,11 +113,11 @@ async fn interrupted_snapshot_resumes() -> Result<()> {
 }
 
 async fn log_advances_during_snapshot(regions: &Regions, node: usize) -> Result<bool> {
-    let machine = &regions.nodes[node].machine;
+    let process = &regions.nodes[node].process;
     let at = |link: &LinkStatus| link.at("position").and_then(serde_json::Value::as_i64);
     let is_loading = eventually(STALL_TIMEOUT, "a snapshot starts", || async {
-        let is_ready = plain_http::get(machine.admin, "/readyz").await?;
-        let link = machine.link().await?;
+        let is_ready = plain_http::get(process.admin, "/readyz").await?;
+        let link = process.link().await?;
         let is_loading = link.snapshot().is_some_and(|(done, _)| done > 0);
         ensure!(is_loading || is_ready.status.is_success(), "{link}");
         anyhow::Ok(is_loading)
@@ -127,7 +127,7 @@ async fn log_advances_during_snapshot(regions: &Regions, node: usize) -> Result<
     }
     let written = write_marker(regions).await?;
     eventually(STALL_TIMEOUT, "the log advances", || async {
-        let link = machine.link().await?;
+        let link = process.link().await?;
         ensure!(at(&link) >= Some(written), "{link}, and not {written}");
         anyhow::Ok(link.snapshot().is_some())
     })
@@ -149,10 +149,10 @@ async fn log_is_received_during_a_snapshot() -> Result<()> {
         // The snapshot may have ended before the test could observe it.
         ensure!(tries < 5, "the log never advanced during the snapshot");
         tries += 1;
-        regions.nodes[node].machine.kill();
-        regions.nodes[node].machine.launch()?;
+        regions.nodes[node].process.kill();
+        regions.nodes[node].process.launch()?;
     }
-    regions.nodes[node].machine.ready().await?;
+    regions.nodes[node].process.ready().await?;
     compare_replicas(&regions, STALL_TIMEOUT).await?;
     Ok(())
 }
@@ -167,10 +167,10 @@ async fn node_becomes_ready_over_a_lossy_wan() -> Result<()> {
     let node = regions.add_with(&plan)?;
     for _ in 0..STARTS {
         let started = Instant::now();
-        regions.nodes[node].machine.ready().await?;
+        regions.nodes[node].process.ready().await?;
         println!("ready after {:?}", started.elapsed());
-        regions.nodes[node].machine.kill();
-        regions.nodes[node].machine.launch()?;
+        regions.nodes[node].process.kill();
+        regions.nodes[node].process.launch()?;
     }
     Ok(())
 }
@@ -205,14 +205,14 @@ async fn a_node_behind_all_history_takes_a_snapshot() -> Result<()> {
         physical: false,
     };
     regions.home()?.compact(compact).await?;
-    regions.hubs[0].machine.kill();
-    regions.hubs[0].machine.launch()?;
-    regions.hubs[0].machine.ready().await?;
+    regions.hubs[0].process.kill();
+    regions.hubs[0].process.launch()?;
+    regions.hubs[0].process.ready().await?;
     regions.nodes[member].gate_wan(Gate::Open);
     regions
         .wait_for_revision(member, head, STALL_TIMEOUT)
         .await?;
-    let log = regions.nodes[member].machine.log();
+    let log = regions.nodes[member].process.log();
     ensure!(
         log.contains("rebuilding the replica from a snapshot"),
         "no rebuild was logged:\n{log}"
@@ -243,10 +243,10 @@ async fn watchers_resume_after_node_restart() -> Result<()> {
     let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 2)])?).await?;
     let (watchers, from) = watch_all(&regions).await?;
     for n in 0..2 {
-        regions.nodes[n].machine.kill();
+        regions.nodes[n].process.kill();
         fill(&regions, &format!("{PREFIX}{n}/"), 20).await?;
-        regions.nodes[n].machine.launch()?;
-        regions.nodes[n].machine.ready().await?;
+        regions.nodes[n].process.launch()?;
+        regions.nodes[n].process.ready().await?;
     }
     regions.wait_settled("eu").await?;
     verify_watchers(&regions, watchers, from).await?;

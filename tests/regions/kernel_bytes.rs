@@ -141,7 +141,7 @@ async fn region(
     ready: oneshot::Sender<()>,
     left: oneshot::Receiver<()>,
 ) -> Result<()> {
-    let authority = Authority::issued(&dir, "link-ca");
+    let authority = Authority::issued_files(&dir, "link-ca");
     let mut nodes = Vec::new();
     for n in 0..gateways {
         let name = format!("gw-{n}");
@@ -150,10 +150,15 @@ async fn region(
             direct: Some(address),
             ..NodePlan::new("eu", &name)
         };
-        nodes.push(Node::launch_trusting(&plan, &[hub], &authority.ca, &dir)?);
+        nodes.push(Node::launch_with_ca_file(
+            &plan,
+            &[hub],
+            &authority.ca,
+            &dir,
+        )?);
     }
     for node in &mut nodes {
-        node.machine.ready().await?;
+        node.process.ready().await?;
     }
     settled(&nodes).await?;
     ready.send(()).ok().context("the measurement has ended")?;
@@ -166,7 +171,7 @@ async fn settled(nodes: &[Node]) -> Result<()> {
     eventually(TIMEOUT, "one node reads the hub", || async {
         let mut reading = 0;
         for node in nodes {
-            let link = node.machine.link().await?;
+            let link = node.process.link().await?;
             link.delegate()?;
             reading += usize::from(link.source()? == "hub");
         }

@@ -24,7 +24,7 @@ pub(crate) async fn watch_all(regions: &Regions) -> Result<(Vec<Watcher>, i64)> 
     let watchers = regions
         .nodes
         .iter()
-        .map(|node| Watcher::start(&node.machine.name, &node.endpoint(), PREFIX, from));
+        .map(|node| Watcher::start(&node.process.name, &node.endpoint(), PREFIX, from));
     let watchers: Vec<Watcher> = watchers.collect();
     for watcher in &watchers {
         watcher.wait_for(from, STALL_TIMEOUT).await?;
@@ -34,7 +34,7 @@ pub(crate) async fn watch_all(regions: &Regions) -> Result<(Vec<Watcher>, i64)> 
 
 /// Writes to the home and returns the new revision.
 pub(crate) async fn write_marker(regions: &Regions) -> Result<i64> {
-    Writers::mark(&regions.cluster.endpoints()).await
+    Writers::write_marker(&regions.cluster.endpoints()).await
 }
 
 /// Checks that every watcher saw each event once and in order, and that every replica matches the home.

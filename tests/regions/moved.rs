@@ -51,7 +51,7 @@ async fn cluster_and_epoch(client: &Client, serializable: bool) -> Result<(u64, 
 }
 
 async fn hub_role(regions: &Regions) -> Result<Option<String>> {
-    let link = regions.hubs[0].machine.link().await?;
+    let link = regions.hubs[0].process.link().await?;
     let hub_role = link.at("hub_role").and_then(Value::as_str);
     Ok(hub_role.map(str::to_owned))
 }
@@ -60,13 +60,13 @@ async fn hub_role(regions: &Regions) -> Result<Option<String>> {
 async fn moved_home_keeps_the_first_cluster_id() -> Result<()> {
     let plan = RegionsPlan::new(&[])?;
     let mut regions = Regions::start_hubs(&plan).await?;
-    regions.hubs[0].machine.kill();
+    regions.hubs[0].process.kill();
     let moved = record("us", &[2, 3], FIRST_CLUSTER).to_string();
     regions
         .authority
         .put_topology(&regions.home()?, &moved)
         .await?;
-    regions.hubs[0].machine.launch()?;
+    regions.hubs[0].process.launch()?;
     let node = regions.add("eu")?;
     let client = regions.nodes[node].connect()?;
     let expected = (FIRST_CLUSTER, Some("2".to_owned()));
@@ -86,7 +86,7 @@ async fn moved_home_keeps_the_first_cluster_id() -> Result<()> {
     }
     put(&client, "key", "value").await?;
     assert_eq!(hub_role(&regions).await?.as_deref(), Some("leading"));
-    let log = regions.nodes[node].machine.log();
+    let log = regions.nodes[node].process.log();
     assert!(!log.contains("another cluster"), "{log}");
     Ok(())
 }

@@ -191,19 +191,19 @@ faults! {
 
     kill_delegate(regions) {
         let delegate = regions.delegate("eu").await?;
-        regions.nodes[delegate].machine.kill();
+        regions.nodes[delegate].process.kill();
         all_continue_except(delegate)
     }
 
     stop_delegate(regions) {
         let delegate = regions.delegate("eu").await?;
-        regions.nodes[delegate].machine.terminate()?;
+        regions.nodes[delegate].process.terminate()?;
         all_continue_except(delegate)
     }
 
     freeze_delegate(regions) {
         let delegate = regions.delegate("eu").await?;
-        regions.nodes[delegate].machine.freeze()?;
+        regions.nodes[delegate].process.freeze()?;
         all_continue_except(delegate)
     }
 
@@ -243,12 +243,12 @@ faults! {
 
     restart_stopped(regions) {
         for n in 0..regions.nodes.len() {
-            regions.nodes[n].machine.stopped().await?;
-            regions.nodes[n].machine.launch()?;
+            regions.nodes[n].process.wait_stopped().await?;
+            regions.nodes[n].process.launch()?;
         }
         for n in 0..regions.hubs.len() {
-            regions.hubs[n].machine.launch()?;
-            regions.hubs[n].machine.ready().await?;
+            regions.hubs[n].process.launch()?;
+            regions.hubs[n].process.ready().await?;
         }
         regions.ready().await?;
         from_now_on()
@@ -256,10 +256,10 @@ faults! {
 
     thaw(regions) {
         for node in &regions.nodes {
-            node.machine.thaw()?;
+            node.process.thaw()?;
         }
         for hub in &regions.hubs {
-            hub.machine.thaw()?;
+            hub.process.thaw()?;
         }
         all_continue()
     }
@@ -281,13 +281,13 @@ faults! {
 
     kill_hub(regions) {
         let hub = in_use(regions).await?;
-        regions.hubs[hub].machine.kill();
+        regions.hubs[hub].process.kill();
         all_continue()
     }
 
     freeze_hub(regions) {
         let hub = in_use(regions).await?;
-        regions.hubs[hub].machine.freeze()?;
+        regions.hubs[hub].process.freeze()?;
         all_continue()
     }
 
@@ -300,23 +300,23 @@ faults! {
     }
 
     restart_hub(regions) {
-        regions.hubs[0].machine.kill();
-        regions.hubs[0].machine.launch()?;
-        regions.hubs[0].machine.ready().await?;
+        regions.hubs[0].process.kill();
+        regions.hubs[0].process.launch()?;
+        regions.hubs[0].process.ready().await?;
         from_now_on()
     }
 
     pause_hub(regions) {
-        regions.hubs[0].machine.freeze()?;
+        regions.hubs[0].process.freeze()?;
         tokio::time::sleep(Duration::from_secs(1)).await;
-        regions.hubs[0].machine.thaw()?;
+        regions.hubs[0].process.thaw()?;
         from_now_on()
     }
 
     pause_hub_long(regions) {
-        regions.hubs[0].machine.freeze()?;
+        regions.hubs[0].process.freeze()?;
         tokio::time::sleep(Duration::from_secs(6)).await;
-        regions.hubs[0].machine.thaw()?;
+        regions.hubs[0].process.thaw()?;
         from_now_on()
     }
 
@@ -332,9 +332,9 @@ faults! {
 async fn in_use(regions: &Regions) -> Result<usize> {
     let lone = *regions.nodes_in("ap").first().context("a node of ap")?;
     eventually(TIMEOUT, "ap is linked to a hub", || async {
-        let link = regions.nodes[lone].machine.link().await?;
+        let link = regions.nodes[lone].process.link().await?;
         let hub = link.hub()?;
-        let found = regions.hubs.iter().position(|h| h.machine.name == hub);
+        let found = regions.hubs.iter().position(|h| h.process.name == hub);
         found.with_context(|| format!("{hub} is not a hub"))
     })
     .await
@@ -342,17 +342,17 @@ async fn in_use(regions: &Regions) -> Result<usize> {
 
 /// Waits until every node uses the hub `expected`.
 async fn all_at(regions: &Regions, expected: usize) -> Result<()> {
-    let name = &regions.hubs[expected].machine.name;
+    let name = &regions.hubs[expected].process.name;
     eventually(
         TIMEOUT,
         &format!("all nodes are linked to {name}"),
         || async {
             for node in &regions.nodes {
-                let link = node.machine.link().await?;
+                let link = node.process.link().await?;
                 ensure!(
                     link.hub()? == name,
                     "{}: {}",
-                    node.machine.name,
+                    node.process.name,
                     link.hub()?
                 );
             }
@@ -367,14 +367,14 @@ async fn nodes_use_the_first_reachable_hub() -> Result<()> {
     let plan = RegionsPlan::new(&[("eu", 2), ("ap", 1)])?.hubs(2);
     let mut regions = Regions::start(&plan).await?;
     all_at(&regions, 0).await?;
-    regions.hubs[0].machine.kill();
+    regions.hubs[0].process.kill();
     all_at(&regions, 1).await?;
     // A node that starts while the first hub is down also uses the second.
     let late = regions.add("ap")?;
-    regions.nodes[late].machine.ready().await?;
+    regions.nodes[late].process.ready().await?;
     all_at(&regions, 1).await?;
-    regions.hubs[0].machine.launch()?;
-    regions.hubs[0].machine.ready().await?;
+    regions.hubs[0].process.launch()?;
+    regions.hubs[0].process.ready().await?;
     regions
         .nodes
         .iter()

@@ -34,10 +34,10 @@ fn pki(dir: &Path, arguments: &str) -> Result<()> {
 async fn start() -> Result<Regions> {
     let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
     let dir = regions.dir().to_owned();
-    let hub = &mut regions.hubs[0].machine;
+    let hub = &mut regions.hubs[0].process;
     hub.kill();
     pki(&dir, "init --hub us/hub-0")?;
-    let issued = Authority::issued(&dir, "link-ca");
+    let issued = Authority::issued_files(&dir, "link-ca");
     let identity = issued.identity("us", "hub-0");
     fs::copy(dir.join("ca.crt"), issued.ca)?;
     fs::copy(dir.join("us/hub-0.crt"), identity.cert)?;
@@ -64,7 +64,7 @@ async fn add(regions: &mut Regions, flags: &str) -> Result<usize> {
         key: dir.join(format!("eu/{name}.key")),
     });
     let node = regions.add_with(&NodePlan { identity, ..plan })?;
-    regions.nodes[node].machine.ready().await?;
+    regions.nodes[node].process.ready().await?;
     Ok(node)
 }
 
@@ -87,7 +87,7 @@ async fn revocation_closes_open_links_and_rejects_new_ones() -> Result<()> {
     pki(regions.dir(), "revoke eu/unused.crt")?;
     for event in ["link closed: certificate revoked", "it is revoked"] {
         eventually(TIMEOUT, event, || async {
-            let log = regions.hubs[0].machine.log();
+            let log = regions.hubs[0].process.log();
             ensure!(
                 log.lines()
                     .any(|line| line.contains(event) && line.contains("eu/gw-1")),
@@ -133,7 +133,7 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
     let (eu, us) = (Bytes::from("eu/"), Bytes::from("us/"));
     for node in [delegate, member] {
         regions.wait_for_revision(node, last, STALL_TIMEOUT).await?;
-        let status = regions.nodes[node].machine.status().await?;
+        let status = regions.nodes[node].process.status().await?;
         same("keys in the replica", &status["keys"], 2)?;
         let client = regions.nodes[node].connect()?;
         same(
@@ -143,7 +143,7 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
         )?;
         let mut watch = WatchStream::open(&client);
         watch
-            .created(pb::WatchCreateRequest {
+            .create_and_confirm(pb::WatchCreateRequest {
                 start_revision: 2,
                 ..of_prefix(&eu)
             })

@@ -38,7 +38,7 @@ const DISK_BYTES: u64 = 2 << 30;
 
 /// A process of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
+pub enum Component {
     Arbiter,
     Etcd,
     Hub(usize),
@@ -106,7 +106,7 @@ impl Server {
 /// A running deployment.
 #[derive(Debug)]
 pub struct Deployment {
-    servers: BTreeMap<(usize, Part), Server>,
+    servers: BTreeMap<(usize, Component), Server>,
     /// The Consul HTTP address of each region's gateway.
     pub consul: Vec<SocketAddr>,
     /// How often [`Self::settle`] has rebuilt a site.
@@ -136,7 +136,7 @@ impl Deployment {
             .map(|region| member(region, &format!("{}-arbiter", REGIONS[region]), this.dir()))
             .collect::<Result<Vec<_>>>()?;
         for (region, member) in arbiter.iter().enumerate() {
-            this.add_etcd(region, Part::Arbiter, member, &arbiter)?;
+            this.add_etcd(region, Component::Arbiter, member, &arbiter)?;
         }
         for region in 0..REGIONS.len() {
             fs::create_dir(this.disk(region))?;
@@ -144,15 +144,15 @@ impl Deployment {
                 this.mount(region, &format!("size={DISK_BYTES}"))?;
             }
             let cluster = [member(region, "etcd", &this.disk(region))?];
-            this.add_etcd(region, Part::Etcd, &cluster[0], &cluster)?;
+            this.add_etcd(region, Component::Etcd, &cluster[0], &cluster)?;
             this.clusters.extend(cluster);
         }
-        for (region, part) in this.servers.keys() {
-            let client = this.connect(*region, *part)?;
+        for (region, component) in this.servers.keys() {
+            let client = this.connect(*region, *component)?;
             poll("etcd starts", || client.revision()).await?;
         }
         let arbiter: Vec<_> = (0..arbiter.len())
-            .map(|region| this.url(region, Part::Arbiter))
+            .map(|region| this.url(region, Component::Arbiter))
             .collect();
         this.add_nodes(&format!(
             "{move_lines}\n[move.arbiter]\nendpoints = {arbiter:?}"
@@ -164,29 +164,32 @@ impl Deployment {
     fn add_etcd(
         &mut self,
         region: usize,
-        part: Part,
+        component: Component,
         member: &MemberLayout,
         cluster: &[MemberLayout],
     ) -> Result<()> {
         let mut command = member.command(&Release::newest()?.etcd, cluster);
         command.args(["--max-request-bytes=1577000", "--pre-vote"]);
-        self.add(region, part, command, member.client, None)
+        self.add(region, component, command, member.client, None)
     }
 
     fn add_nodes(&mut self, move_lines: &str) -> Result<()> {
         let authority = Authority::new(self.dir(), "link-ca")?;
         let (mut hubs, mut sites) = (Vec::new(), String::new());
         for (region, name) in REGIONS.iter().enumerate() {
-            let addresses = (0..self.hubs).map(|_| Ok(free::<1>(region)?[0].to_string()));
+            let addresses = (0..self.hubs).map(|_| Ok(free_addresses::<1>(region)?[0].to_string()));
             hubs.push(addresses.collect::<Result<Vec<_>>>()?);
             sites += &format!("{name} = {:?}\n", hubs[region]);
         }
         for (region, region_name) in REGIONS.iter().enumerate() {
-            for part in self.hubs().chain([Part::Gateway]) {
-                let ([client, admin, link, consul], name) = (free(region)?, name(part));
-                let (certificate, role) = if let Part::Hub(n) = part {
-                    let (etcd, state) =
-                        (self.url(region, Part::Etcd), self.disk(region).join(&name));
+            for component in self.hubs().chain([Component::Gateway]) {
+                let ([client, admin, link, consul], name) =
+                    (free_addresses(region)?, name(component));
+                let (certificate, role) = if let Component::Hub(n) = component {
+                    let (etcd, state) = (
+                        self.url(region, Component::Etcd),
+                        self.disk(region).join(&name),
+                    );
                     let role = format!(
                         "[home]\nendpoints = [{etcd:?}]\n[hub]\nlisten = {:?}\n\
                          [move]\nfirst = {:?}\nstate_dir = {state:?}\nlisten = \"{link}\"\n{move_lines}\n\
@@ -204,7 +207,7 @@ impl Deployment {
                 };
                 let (identity, file) = (
                     authority.issue_node(&certificate)?,
-                    self.file(region, part, "toml"),
+                    self.file(region, component, "toml"),
                 );
                 let config = format!(
                     "[node]\nname = {name:?}\nregion = {region_name:?}\n[log]\nformat = \"text\"\n\
@@ -217,7 +220,7 @@ impl Deployment {
                 fs::write(&file, config)?;
                 let mut command = clean_command(&binary());
                 command.args(["run", "--config"]).arg(file);
-                self.add(region, part, command, client, Some(admin))?;
+                self.add(region, component, command, client, Some(admin))?;
             }
         }
         Ok(())
@@ -226,16 +229,19 @@ impl Deployment {
     fn add(
         &mut self,
         region: usize,
-        part: Part,
+        component: Component,
         command: Command,
         client: SocketAddr,
         admin: Option<SocketAddr>,
     ) -> Result<()> {
-        let (mut command, log) = (self.inside(region, command), self.file(region, part, "log"));
+        let (mut command, log) = (
+            self.in_namespace(region, command),
+            self.file(region, component, "log"),
+        );
         // Idle Go threads spin, which is a large part of the load of an almost idle etcd.
         command.env("GOMAXPROCS", "1");
         self.servers.insert(
-            (region, part),
+            (region, component),
             Server {
                 client,
                 command,
@@ -244,12 +250,12 @@ impl Deployment {
                 process: None,
             },
         );
-        self.server(region, part).start()
+        self.server(region, component).start()
     }
 
-    fn inside(&self, region: usize, command: Command) -> Command {
+    fn in_namespace(&self, region: usize, command: Command) -> Command {
         if self.is_isolated {
-            network::inside(region, &command)
+            network::in_namespace(region, &command)
         } else {
             command
         }
@@ -278,9 +284,12 @@ impl Deployment {
         )
     }
 
-    fn file(&self, region: usize, part: Part, extension: &str) -> PathBuf {
-        self.dir()
-            .join(format!("{}-{}.{extension}", REGIONS[region], name(part)))
+    fn file(&self, region: usize, component: Component, extension: &str) -> PathBuf {
+        self.dir().join(format!(
+            "{}-{}.{extension}",
+            REGIONS[region],
+            name(component)
+        ))
     }
 
     fn disk(&self, region: usize) -> PathBuf {
@@ -301,7 +310,7 @@ impl Deployment {
         ensure!(self.is_isolated, "the site has no file system of its own");
         // On tmpfs, a restarted etcd allocates the unused part of its database by mapping it. A disk would not.
         let (etcd, database) = (
-            &self.servers[&(region, Part::Etcd)],
+            &self.servers[&(region, Component::Etcd)],
             self.clusters[region].data_dir.join("member/snap/db"),
         );
         etcd.freeze()?;
@@ -337,22 +346,22 @@ impl Deployment {
     }
 
     /// Returns the hubs of any site.
-    pub fn hubs(&self) -> impl Iterator<Item = Part> + use<> {
-        (0..self.hubs).map(Part::Hub)
+    pub fn hubs(&self) -> impl Iterator<Item = Component> + use<> {
+        (0..self.hubs).map(Component::Hub)
     }
 
-    pub fn server(&mut self, region: usize, part: Part) -> &mut Server {
+    pub fn server(&mut self, region: usize, component: Component) -> &mut Server {
         self.servers
-            .get_mut(&(region, part))
+            .get_mut(&(region, component))
             .expect("the deployment has this process")
     }
 
-    pub fn url(&self, region: usize, part: Part) -> String {
-        format!("http://{}", self.servers[&(region, part)].client)
+    pub fn url(&self, region: usize, component: Component) -> String {
+        format!("http://{}", self.servers[&(region, component)].client)
     }
 
-    pub fn connect(&self, region: usize, part: Part) -> Result<Client> {
-        Client::connect(&self.url(region, part))
+    pub fn connect(&self, region: usize, component: Component) -> Result<Client> {
+        Client::connect(&self.url(region, component))
     }
 
     /// Repeats a write through the region's gateway until it succeeds, and returns its revision.
@@ -360,7 +369,7 @@ impl Deployment {
         poll(
             &format!("a write in {} succeeds", REGIONS[region]),
             || async {
-                let client = self.connect(region, Part::Gateway)?;
+                let client = self.connect(region, Component::Gateway)?;
                 within(
                     CALL_TIMEOUT,
                     "a write",
@@ -372,14 +381,14 @@ impl Deployment {
         .await
     }
 
-    pub fn admin(&self, region: usize, part: Part) -> SocketAddr {
-        self.servers[&(region, part)]
+    pub fn admin(&self, region: usize, component: Component) -> SocketAddr {
+        self.servers[&(region, component)]
             .admin
             .expect("a Meridian node")
     }
 
     /// Returns the elected hub of a site and its `/move.json`.
-    pub async fn status(&self, region: usize) -> Result<(Part, Value)> {
+    pub async fn status(&self, region: usize) -> Result<(Component, Value)> {
         for hub in self.hubs() {
             let status = plain_http::admin_json(self.admin(region, hub), "/move.json");
             if let Ok(Ok(status)) = within(CALL_TIMEOUT, "the status", status).await
@@ -397,7 +406,7 @@ impl Deployment {
         region: usize,
         what: &str,
         condition: impl Fn(&Value) -> bool,
-    ) -> Result<(Part, Value)> {
+    ) -> Result<(Component, Value)> {
         poll(what, || async {
             let (hub, status) = self.status(region).await?;
             ensure!(condition(&status), "{status}");
@@ -420,7 +429,7 @@ impl Deployment {
             .arg("move")
             .args(args)
             .arg(format!("--admin={}", self.admin(region, hub)));
-        let mut command = tokio::process::Command::from(self.inside(region, command));
+        let mut command = tokio::process::Command::from(self.in_namespace(region, command));
         command.kill_on_drop(true);
         Ok(command)
     }
@@ -508,17 +517,17 @@ impl Deployment {
             "--discard",
             &format!(
                 "--config={}",
-                self.file(region, Part::Hub(0), "toml").display()
+                self.file(region, Component::Hub(0), "toml").display()
             ),
             &format!("--member={}={}", member.name, member.peer_url),
             &format!("--data-dir={}", new.display()),
             &format!("--tool={}", Release::newest()?.restore_tool().display()),
         ];
         poll("the rebuild succeeds", || self.run_move(region, &args)).await?;
-        self.server(region, Part::Etcd).kill();
+        self.server(region, Component::Etcd).kill();
         fs::remove_dir_all(&member.data_dir)?;
         fs::rename(new, &member.data_dir)?;
-        self.server(region, Part::Etcd).start()?;
+        self.server(region, Component::Etcd).start()?;
         self.rebuilds += 1;
         let follows =
             |status: &Value| !has_diverged(status) && status["mirror"]["state"] == "following";
@@ -574,19 +583,21 @@ pub async fn poll<T, F: Future<Output = Result<T>>>(
     .await
 }
 
-fn name(part: Part) -> String {
-    match part {
-        Part::Hub(n) => format!("hub-{n}"),
-        Part::Arbiter | Part::Etcd | Part::Gateway => format!("{part:?}").to_lowercase(),
+fn name(component: Component) -> String {
+    match component {
+        Component::Hub(n) => format!("hub-{n}"),
+        Component::Arbiter | Component::Etcd | Component::Gateway => {
+            format!("{component:?}").to_lowercase()
+        }
     }
 }
 
-fn free<const N: usize>(region: usize) -> Result<[SocketAddr; N]> {
+fn free_addresses<const N: usize>(region: usize) -> Result<[SocketAddr; N]> {
     Ok(ports::free()?.map(|free| SocketAddr::new(network::address(region), free.port())))
 }
 
 fn member(region: usize, name: &str, dir: &Path) -> Result<MemberLayout> {
-    let (mut member, [client, peer]) = (MemberLayout::new(name, dir)?, free(region)?);
+    let (mut member, [client, peer]) = (MemberLayout::new(name, dir)?, free_addresses(region)?);
     (member.client, member.peer_url) = (client, format!("http://{peer}"));
     Ok(member)
 }

@@ -52,7 +52,7 @@ pub fn revision(response_header: Option<&ResponseHeader>) -> Result<i64> {
 }
 
 /// Returns `document` unless it contains an integer that jq or JavaScript would round.
-pub fn exact_numbers(document: serde_json::Value) -> Result<serde_json::Value> {
+pub fn require_safe_integers(document: serde_json::Value) -> Result<serde_json::Value> {
     let mut pending = vec![&document];
     while let Some(value) = pending.pop() {
         let magnitude = value.as_u64().or(value.as_i64().map(i64::unsigned_abs));

@@ -10,7 +10,10 @@ use std::{
 
 use anyhow::Result;
 use meridian_etcd_api::etcdserverpb::RangeRequest;
-use meridian_testkit::{ports, process::Process};
+use meridian_testkit::{
+    ports,
+    process::{Process, clean_command},
+};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -36,7 +39,7 @@ pub fn binary() -> PathBuf {
 
 /// Runs `meridian` and returns its exit code and its combined output. Blocks the thread.
 pub fn run_cli(args: &[&str], env: &[(&str, &str)]) -> Result<(Option<i32>, String)> {
-    let output = Command::new(binary())
+    let output = clean_command(&binary())
         .args(args)
         .envs(env.iter().copied())
         .output()?;
@@ -119,7 +122,7 @@ impl Gateway {
         let [client, admin] = ports::free()?;
         let file = dir.path().join("gateway.toml");
         fs::write(&file, plan.config(client, admin))?;
-        let mut command = Command::new(binary());
+        let mut command = clean_command(&binary());
         command
             .args(["run", "--config"])
             .arg(file)
@@ -188,7 +191,7 @@ impl Dev {
     pub async fn start_with(round_trip: Duration, flags: &[String]) -> Result<Self> {
         let dir = TempDir::with_prefix("meridian-dev-")?;
         let [us, eu] = ports::free()?;
-        let mut command = Command::new(binary());
+        let mut command = clean_command(&binary());
         command
             .args(["dev", "--dir"])
             .arg(dir.path().join("home"))

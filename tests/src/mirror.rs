@@ -4,7 +4,7 @@
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Stdio,
     time::Duration,
 };
 
@@ -16,8 +16,9 @@ use crate::{
     gateway::binary,
     link::NodeProcess,
     plain_http, ports,
+    process::clean_command,
     wait::eventually,
-    wan::{Conditions, Gate, Wan},
+    wan::{Conditions, Gate, TcpWan},
 };
 
 /// Configuration of a [`Mirror`] in parity mode.
@@ -60,10 +61,10 @@ impl MirrorPlan {
 
 #[derive(Debug)]
 pub struct Mirror {
-    pub machine: NodeProcess,
-    home: Vec<Wan>,
+    pub process: NodeProcess,
+    home: Vec<TcpWan>,
     /// Proxies for the client ports, and for the peer ports.
-    standby: [Vec<Wan>; 2],
+    standby: [Vec<TcpWan>; 2],
 }
 
 impl Mirror {
@@ -82,7 +83,8 @@ impl Mirror {
         let home = proxies(addresses(home)).await?;
         let standby = [proxies(addresses(standby)).await?, proxies(peers).await?];
         let [admin] = ports::free::<1>()?;
-        let urls = |proxies: &[Wan]| -> Vec<String> { proxies.iter().map(Wan::endpoint).collect() };
+        let urls =
+            |proxies: &[TcpWan]| -> Vec<String> { proxies.iter().map(TcpWan::endpoint).collect() };
         let mut config = plan.config(&urls(&home), &urls(&standby[0]), admin);
         if plan.raft_proposals {
             let peers = urls(&standby[1]);
@@ -91,7 +93,7 @@ impl Mirror {
             ));
         }
         Ok(Self {
-            machine: NodeProcess::prepare(("ap", &plan.name), admin, &config, dir)?,
+            process: NodeProcess::prepare(("ap", &plan.name), admin, &config, dir)?,
             home,
             standby,
         })
@@ -109,25 +111,25 @@ impl Mirror {
 
     /// Returns `/mirror.json`.
     pub async fn status(&self) -> Result<Value> {
-        plain_http::admin_json(self.machine.admin, "/mirror.json").await
+        plain_http::admin_json(self.process.admin, "/mirror.json").await
     }
 
     pub async fn wait_for_state(&self, state: &str, deadline: Duration) -> Result<Value> {
-        let what = format!("{} is {state}", self.machine.name);
+        let what = format!("{} is {state}", self.process.name);
         let reached = eventually(deadline, &what, || async {
             let status = self.status().await?;
             ensure!(status["state"] == state, "{status}");
             Ok(status)
         });
-        reached.await.with_context(|| self.machine.log_tail())
+        reached.await.with_context(|| self.process.log_tail())
     }
 
     /// Runs `meridian mirror verify` and returns its report. Fails unless both clusters are equal.
     pub async fn verify(&self, options: &[&str]) -> Result<Value> {
-        let mut command = Command::new(binary());
+        let mut command = clean_command(&binary());
         command
             .args(["mirror", "verify", "--json", "--admin"])
-            .arg(format!("http://{}", self.machine.admin))
+            .arg(format!("http://{}", self.process.admin))
             .args(options)
             .stdin(Stdio::null());
         let output =
@@ -145,18 +147,18 @@ fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 
 fn address(url: &str) -> Result<SocketAddr> {
     let address = url.trim_start_matches("http://").parse();
-    address.with_context(|| format!("an address in {url}"))
+    address.with_context(|| format!("invalid address in {url}"))
 }
 
-async fn proxies(targets: Vec<SocketAddr>) -> Result<Vec<Wan>> {
+async fn proxies(targets: Vec<SocketAddr>) -> Result<Vec<TcpWan>> {
     let mut proxies = Vec::new();
     for target in targets {
-        proxies.push(Wan::start(target).await?);
+        proxies.push(TcpWan::start(target).await?);
     }
     Ok(proxies)
 }
 
-fn set(proxies: &[Wan], gate: Gate) {
+fn set(proxies: &[TcpWan], gate: Gate) {
     for proxy in proxies {
         proxy.set(Conditions::default().with_gate(gate));
     }

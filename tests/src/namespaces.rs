@@ -14,7 +14,7 @@ use std::{
     thread,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Counters of an interface. Byte counts include the Ethernet, IP and UDP headers.
@@ -137,7 +137,8 @@ impl Namespace {
 
     pub fn stats(&self) -> Result<InterfaceStats> {
         let stats = self.ip(&["-s", "-j", "link", "show", "dev", &self.interface])?;
-        let stats: serde_json::Value = serde_json::from_str(&stats).context("JSON of ip")?;
+        let stats: serde_json::Value =
+            serde_json::from_str(&stats).context("invalid JSON from ip")?;
         let number = |direction: &str, what: &str| {
             let pointer = format!("/0/stats64/{direction}/{what}");
             stats
@@ -171,15 +172,7 @@ fn enter(name: &str) -> Result<tokio::runtime::Runtime> {
 }
 
 pub(crate) fn ip(args: &[&str]) -> Result<String> {
-    let out = Command::new("ip").args(args).output().context("run ip")?;
-    let stderr = String::from_utf8_lossy(&out.stderr);
-    ensure!(
-        out.status.success(),
-        "`ip {}`: {}",
-        args.join(" "),
-        stderr.trim()
-    );
-    Ok(String::from_utf8_lossy(&out.stdout).into_owned())
+    crate::process::stdout_of(Command::new("ip").args(args))
 }
 
 #[cfg(test)]
@@ -210,7 +203,7 @@ mod tests {
             let socket = UdpSocket::bind((far, 7_379))?;
             socket.set_read_timeout(Some(TIMEOUT))?;
             for _ in 0..5 {
-                ensure!(socket.recv(&mut [0; 2_000])? == 100, "another datagram");
+                ensure!(socket.recv(&mut [0; 2_000])? == 100, "unexpected length");
             }
             done.store(true, Ordering::Relaxed);
             Ok(())

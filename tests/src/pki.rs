@@ -115,7 +115,8 @@ impl Authority {
         Ok(authority)
     }
 
-    pub fn issued(dir: &Path, name: &str) -> IssuedFiles {
+    /// Returns the paths of the files that the authority `name` has written to `dir`.
+    pub fn issued_files(dir: &Path, name: &str) -> IssuedFiles {
         IssuedFiles {
             ca: dir.join(format!("{name}.crt")),
             stem: dir.join(name),
@@ -155,7 +156,7 @@ impl Authority {
         self.sign(name, params)
     }
 
-    /// Appends a list that revokes certificates from [`Self::issue_named`] to the returned file.
+    /// Revokes certificates from [`Self::issue_named`]. Appends a CRL to a file, and returns its path.
     pub fn revoke_named(&self, names: &[&str]) -> Result<PathBuf> {
         let path = self.file().with_extension("crl");
         let earlier = fs::read_to_string(&path).unwrap_or_default();

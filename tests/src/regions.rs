@@ -27,9 +27,9 @@ use crate::{
 pub use watcher::{EventDigest, Watcher, compare, home_events};
 pub use writers::{PREFIX, Writers};
 
-/// A node that lost its delegate repeatedly reads from the hub and retries after up to 16 s. One tick and a
-/// failed attempt add 0.65 s. This allows four such rounds, because attempts can fail on an overloaded
-/// machine.
+/// A node that keeps losing its delegate reads from the hub, and retries the delegate after up to 16 s. A
+/// timer tick and a failed attempt add 0.65 s. This allows four such rounds, because attempts can fail on an
+/// overloaded machine.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(67);
 
 /// Configuration of [`Regions`].
@@ -148,13 +148,13 @@ impl Regions {
 
     /// Returns the default plan for the next node of `region`.
     pub fn node_plan(&self, region: &str) -> NodePlan {
-        let taken = self.nodes.len();
+        let index = self.nodes.len();
         NodePlan {
             conditions: self.plan.conditions,
             window_bytes: self.plan.window_bytes,
             etcd: self.plan.etcd.clone(),
-            seed: self.plan.seed.wrapping_add(taken as u64 * 1_000),
-            ..NodePlan::new(region, &format!("gw-{taken}"))
+            seed: self.plan.seed.wrapping_add(index as u64 * 1_000),
+            ..NodePlan::new(region, &format!("gw-{index}"))
         }
     }
 
@@ -172,7 +172,7 @@ impl Regions {
 
     pub async fn ready(&mut self) -> Result<()> {
         for node in &mut self.nodes {
-            node.machine.ready().await?;
+            node.process.ready().await?;
         }
         Ok(())
     }
@@ -183,8 +183,8 @@ impl Regions {
     }
 
     pub fn nodes_in(&self, region: &str) -> Vec<usize> {
-        let mine = |n: &usize| self.nodes[*n].region == region;
-        (0..self.nodes.len()).filter(mine).collect()
+        let is_in_region = |n: &usize| self.nodes[*n].region == region;
+        (0..self.nodes.len()).filter(is_in_region).collect()
     }
 
     /// Waits until the node that most nodes of `region` report as their delegate reads from a hub. Returns
@@ -195,12 +195,12 @@ impl Regions {
             let votes = |node: &usize| {
                 reported_delegates
                     .iter()
-                    .filter(|reported_delegates| *reported_delegates == node)
+                    .filter(|reported| *reported == node)
                     .count()
             };
             let delegate = reported_delegates.iter().copied().max_by_key(votes);
             let delegate = delegate.context("no node reports a delegate")?;
-            let link = self.nodes[delegate].machine.link().await?;
+            let link = self.nodes[delegate].process.link().await?;
             ensure!(
                 link.source()? == "hub",
                 "the delegate does not read from a hub: {link}"
@@ -213,9 +213,9 @@ impl Regions {
     async fn reported_delegates(&self, region: &str) -> Result<Vec<usize>> {
         let mut reported_delegates = Vec::new();
         for n in self.nodes_in(region) {
-            if let Ok(link) = self.nodes[n].machine.link().await {
+            if let Ok(link) = self.nodes[n].process.link().await {
                 let name = link.delegate()?;
-                let found = self.nodes.iter().position(|node| node.machine.name == name);
+                let found = self.nodes.iter().position(|node| node.process.name == name);
                 reported_delegates.push(found.with_context(|| format!("unknown node {name}"))?);
             }
         }
@@ -230,7 +230,7 @@ impl Regions {
             || async {
                 let (mut copies, mut hubs) = (0, BTreeSet::new());
                 for n in self.nodes_in(region) {
-                    let link = self.nodes[n].machine.link().await?;
+                    let link = self.nodes[n].process.link().await?;
                     hubs.insert(link.hub()?.to_owned());
                     copies += usize::from(link.source()? == "hub");
                 }
@@ -264,17 +264,17 @@ impl Regions {
                 reported_delegates.iter().all(|n| *n == delegate),
                 "nodes disagree: {reported_delegates:?}"
             );
-            let link = self.nodes[delegate].machine.link().await?;
+            let link = self.nodes[delegate].process.link().await?;
             ensure!(
                 link.source()? == "hub",
                 "the delegate does not read from a hub: {link}"
             );
             for n in self.nodes_in(region).into_iter().filter(|n| *n != delegate) {
-                let link = self.nodes[n].machine.link().await?;
+                let link = self.nodes[n].process.link().await?;
                 ensure!(
                     link.source()?.starts_with("delegate"),
                     "{}: {link}",
-                    self.nodes[n].machine.name
+                    self.nodes[n].process.name
                 );
             }
             anyhow::Ok(delegate)
@@ -289,11 +289,13 @@ impl Regions {
         revision: i64,
         deadline: Duration,
     ) -> Result<()> {
-        let node = &self.nodes[n].machine;
+        let node = &self.nodes[n].process;
         let what = format!("{} reaches revision {revision}", node.name);
         eventually(deadline, &what, || async {
             let status = node.status().await?;
-            let at = status["revision"].as_i64().context("its revision")?;
+            let at = status["revision"]
+                .as_i64()
+                .context("the status has no revision")?;
             ensure!(at >= revision, "stuck at revision {at}");
             Ok(())
         })
@@ -303,10 +305,10 @@ impl Regions {
     /// Drops all traffic between two nodes.
     pub fn partition(&self, one: usize, other: usize) {
         let (one, other) = (&self.nodes[one], &self.nodes[other]);
-        for address in other.machine.udp_addresses() {
+        for address in other.process.udp_addresses() {
             one.lan.sever(address);
         }
-        for address in one.machine.udp_addresses() {
+        for address in one.process.udp_addresses() {
             other.lan.sever(address);
         }
     }
@@ -315,20 +317,20 @@ impl Regions {
     pub fn rejoin(&self, one: usize, other: usize) {
         let (one, other) = (&self.nodes[one], &self.nodes[other]);
         // A process that has restarted since then has a new outgoing port, which was never blocked.
-        for address in other.machine.udp_addresses() {
+        for address in other.process.udp_addresses() {
             one.lan.rejoin(address);
         }
-        for address in one.machine.udp_addresses() {
+        for address in one.process.udp_addresses() {
             other.lan.rejoin(address);
         }
     }
 
     /// Returns the region's WAN traffic so far: from the hubs, and to the hubs.
-    pub fn wan_load(&self, region: &str) -> (Volume, Volume) {
+    pub fn wan_traffic(&self, region: &str) -> (Volume, Volume) {
         let each = self
             .nodes_in(region)
             .into_iter()
-            .map(|n| self.nodes[n].wan_load());
+            .map(|n| self.nodes[n].wan_traffic());
         each.fold(<(Volume, Volume)>::default(), |(down, up), (d, u)| {
             (down + d, up + u)
         })
@@ -336,13 +338,13 @@ impl Regions {
 
     /// See [`crate::link::NodeProcess::has_lost_a_hub`].
     pub fn has_lost_a_hub(&self) -> bool {
-        let mut machines = self.nodes.iter().map(|node| &node.machine);
-        machines.any(crate::link::NodeProcess::has_lost_a_hub)
+        let mut processes = self.nodes.iter().map(|node| &node.process);
+        processes.any(crate::link::NodeProcess::has_lost_a_hub)
     }
 
     pub fn log_tails(&self) -> String {
-        let hubs = self.hubs.iter().map(|hub| hub.machine.log_tail());
-        let nodes = self.nodes.iter().map(|node| node.machine.log_tail());
+        let hubs = self.hubs.iter().map(|hub| hub.process.log_tail());
+        let nodes = self.nodes.iter().map(|node| node.process.log_tail());
         hubs.chain(nodes).collect::<Vec<_>>().join("\n")
     }
 }
@@ -385,9 +387,9 @@ async fn compare_nodes(
         ensure!(
             at == revision,
             "{} is at {at}, not {revision}",
-            node.machine.name
+            node.process.name
         );
-        same(&replica.kvs, &expected.kvs).with_context(|| node.machine.name.clone())?;
+        compare_kvs(&replica.kvs, &expected.kvs).with_context(|| node.process.name.clone())?;
     }
     Ok(())
 }
@@ -401,7 +403,7 @@ async fn read_all(client: &Client, request: RangeRequest) -> Result<RangeRespons
     Ok(client.range(request).await?)
 }
 
-fn same(replica: &[KeyValue], expected: &[KeyValue]) -> Result<()> {
+fn compare_kvs(replica: &[KeyValue], expected: &[KeyValue]) -> Result<()> {
     for (ours, theirs) in replica.iter().zip(expected) {
         if ours != theirs {
             bail!(

@@ -305,7 +305,7 @@ async fn perform(client: &Client, key: Bytes, intent: Action) -> Result<Action, 
 }
 
 /// Reads at random consistency levels, and checks that the revision never decreases on a connection.
-pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()> {
+pub async fn check_monotonic_reads(registers: Arc<Registers>, gateway: usize) -> Result<()> {
     let mut rng = fastrand::Rng::with_seed(registers.seed ^ (100 + u64::try_from(gateway)?));
     let mut pace = tokio::time::interval(OPERATION_INTERVAL);
     let mut client = Client::connect(&registers.urls[gateway])?;
@@ -316,12 +316,12 @@ pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()
             serializable: rng.bool(),
             ..request::list(&registers.prefix.clone().into())
         };
-        let levelled = match rng.u8(0..4) {
+        let reader = match rng.u8(0..4) {
             0 => client.with("meridian-min-revision", &last_revision.to_string())?,
             1 => client.with("meridian-max-staleness", "1s")?,
             _ => client.clone(),
         };
-        match tokio::time::timeout(registers.timeout, levelled.range(request.clone())).await {
+        match tokio::time::timeout(registers.timeout, reader.range(request.clone())).await {
             Ok(Ok(response)) => {
                 let revision = expect::revision(response.header.as_ref())?;
                 ensure!(

@@ -93,7 +93,7 @@ impl Sites {
         write_history(&home.connect(0)?).await?;
         let mut clusters = Vec::new();
         for _ in 1..REGIONS.len() {
-            clusters.push(standby::restored(&home, &cluster).await?);
+            clusters.push(standby::start_from_snapshot(&home, &cluster).await?);
         }
         clusters.insert(0, home);
         let mut dir = TempDir::with_prefix("meridian-moves-")?;
@@ -144,7 +144,7 @@ impl Sites {
         };
         deployment.wait_settled("us").await?;
         for node in &mut deployment.nodes {
-            node.machine.ready().await?;
+            node.process.ready().await?;
         }
         Ok(deployment)
     }
@@ -156,12 +156,12 @@ impl Sites {
 
     pub fn site(&self, region: &str) -> &Site {
         let found = self.sites.iter().find(|site| site.region == region);
-        found.expect("a region of the plan")
+        found.expect("the region is one of REGIONS")
     }
 
     pub fn site_mut(&mut self, region: &str) -> &mut Site {
         let found = self.sites.iter_mut().find(|site| site.region == region);
-        found.expect("a region of the plan")
+        found.expect("the region is one of REGIONS")
     }
 
     /// Waits until `home` leads and all other sites follow it.
@@ -184,9 +184,9 @@ impl Sites {
     }
 
     /// Writes a marker key through the gateway of `region`, and returns its revision.
-    pub async fn mark(&self, region: &str) -> Result<i64> {
+    pub async fn write_marker(&self, region: &str) -> Result<i64> {
         let node = self.nodes.iter().find(|node| node.region == region);
-        let node = node.context("a region of the plan")?;
+        let node = node.context("the region is one of REGIONS")?;
         eventually(STAGE_TIMEOUT, "a write succeeds", || async {
             let put = node.connect()?.put(request::put("mark", "x")).await?;
             expect::revision(put.header.as_ref())
@@ -211,18 +211,18 @@ impl Sites {
 
     /// See [`NodeProcess::has_lost_a_hub`].
     pub fn has_lost_a_hub(&self) -> bool {
-        let sites = self.sites.iter().flat_map(Site::machines);
-        let mut machines = sites.chain(self.nodes.iter().map(|node| &node.machine));
-        machines.any(NodeProcess::has_lost_a_hub)
+        let sites = self.sites.iter().flat_map(Site::processes);
+        let mut processes = sites.chain(self.nodes.iter().map(|node| &node.process));
+        processes.any(NodeProcess::has_lost_a_hub)
     }
 
     pub fn log_tails(&self) -> String {
         let sites = self
             .sites
             .iter()
-            .flat_map(Site::machines)
+            .flat_map(Site::processes)
             .map(NodeProcess::log_tail);
-        let nodes = self.nodes.iter().map(|node| node.machine.log_tail());
+        let nodes = self.nodes.iter().map(|node| node.process.log_tail());
         sites.chain(nodes).collect::<Vec<_>>().join("\n")
     }
 }
@@ -235,7 +235,7 @@ pub async fn cluster_revision(cluster: &Cluster) -> Result<i64> {
         match within(READ_TIMEOUT, "a read", client.range(request::get("any"))).await {
             Ok(Ok(response)) => return expect::revision(response.header.as_ref()),
             Ok(Err(status)) => error = status.into(),
-            Err(late) => error = late,
+            Err(timeout) => error = timeout,
         }
     }
     Err(error)

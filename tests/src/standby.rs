@@ -1,6 +1,6 @@
 //! Creates standby clusters with `meridian mirror bootstrap`.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context, Result};
 
@@ -8,13 +8,14 @@ use crate::{
     cluster::{Cluster, EtcdConfig},
     gateway::binary,
     mirror::MirrorPlan,
+    process::clean_command,
 };
 
 /// Gives the standby a cluster id that differs from the home's.
 const TOKEN: &str = "meridian-standby";
 
 /// Starts a cluster from a current snapshot of `home`.
-pub async fn restored(home: &Cluster, plan: &EtcdConfig) -> Result<Cluster> {
+pub async fn start_from_snapshot(home: &Cluster, plan: &EtcdConfig) -> Result<Cluster> {
     let mut standby = Cluster::prepare(plan)?;
     bootstrap(home, &standby).await?;
     standby.start_all().await?;
@@ -40,7 +41,7 @@ pub async fn bootstrap(home: &Cluster, standby: &Cluster) -> Result<()> {
         [(name, _)] => standby.dir().join(name),
         _ => standby.dir().to_owned(),
     };
-    let mut command = Command::new(binary());
+    let mut command = clean_command(&binary());
     command
         .args([
             "mirror",

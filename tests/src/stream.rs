@@ -96,7 +96,7 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> GrpcStream<Q, A> {
     }
 
     /// Waits for the end of the stream and returns its status. Fails if a response arrives first.
-    pub async fn ends(&mut self, timeout: Duration) -> Result<(Code, String)> {
+    pub async fn wait_for_end(&mut self, timeout: Duration) -> Result<(Code, String)> {
         match tokio::time::timeout(timeout, self.responses.recv()).await {
             Ok(None) => Ok((Code::Ok, String::new())),
             Ok(Some(Err(status))) => Ok((status.code(), status.message().to_owned())),

@@ -122,7 +122,7 @@ pub fn is_local<T>(response: &Response<T>) -> bool {
 }
 
 /// Waits until a gateway serves this client's linearizable reads of `key` from its replica.
-pub async fn reads_locally(client: &Client, key: &'static str) -> Result<()> {
+pub async fn wait_for_local_reads(client: &Client, key: &'static str) -> Result<()> {
     eventually(TIMEOUT, "the read is local", || async {
         let response: Response<()> = client
             .unary("/etcdserverpb.KV/Range", request::get(key))

@@ -10,5 +10,5 @@ mod udp;
 
 pub use counters::{Traffic, Volume};
 pub use model::{Conditions, Gate, Network};
-pub use tcp::Wan;
+pub use tcp::TcpWan;
 pub use udp::UdpWan;

@@ -35,7 +35,7 @@ impl WatchStream {
         request: WatchCreateRequest,
     ) -> Result<(Self, WatchResponse)> {
         let mut watching = Self::open(client);
-        let created = watching.created(request).await?;
+        let created = watching.create_and_confirm(request).await?;
         Ok((watching, created))
     }
 
@@ -47,7 +47,10 @@ impl WatchStream {
     }
 
     /// Creates a watch and returns the confirmation. Fails if the server rejects it.
-    pub async fn created(&mut self, request: WatchCreateRequest) -> Result<WatchResponse> {
+    pub async fn create_and_confirm(
+        &mut self,
+        request: WatchCreateRequest,
+    ) -> Result<WatchResponse> {
         self.create(request);
         let response = self.next().await?;
         ensure!(
@@ -64,8 +67,7 @@ impl WatchStream {
         });
     }
 
-    /// Sends a progress request.
-    pub fn progress(&mut self) {
+    pub fn request_progress(&mut self) {
         let progress = WatchProgressRequest {};
         self.stream.send(WatchRequest {
             request_union: Some(RequestUnion::ProgressRequest(progress)),
@@ -102,8 +104,8 @@ impl WatchStream {
     }
 
     /// Waits for the end of the stream and returns its status.
-    pub async fn ends(&mut self, timeout: Duration) -> Result<(Code, String)> {
-        self.stream.ends(timeout).await
+    pub async fn wait_for_end(&mut self, timeout: Duration) -> Result<(Code, String)> {
+        self.stream.wait_for_end(timeout).await
     }
 }
 

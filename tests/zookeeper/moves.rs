@@ -6,7 +6,7 @@ use anyhow::Result;
 use meridian_gateway_zookeeper::proto::{Error, EventType, Request, Stat, WatchLists};
 use meridian_testkit::ports;
 use meridian_tests::{
-    deployment::{Deployment, Part, Roles},
+    deployment::{Component, Deployment, Roles},
     link::{Node, NodePlan},
     sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
 };
@@ -34,16 +34,16 @@ async fn sessions_survive_moves_unless_they_saw_lost_writes() -> Result<()> {
         .expect_success()?;
     run(&mut holder, &[get("/kept"), create("/second", EPHEMERAL)]).await?;
     sites
-        .wait_for_revision(&REGIONS, sites.mark("eu").await?)
+        .wait_for_revision(&REGIONS, sites.write_marker("eu").await?)
         .await?;
 
     // No standby receives the next write.
-    sites.site_mut("us").machine.kill();
-    sites.site_mut("ap").machine.kill();
+    sites.site_mut("us").process.kill();
+    sites.site_mut("ap").process.kill();
     let mut loser = connect(address).await?;
     run(&mut loser, &[create("/lost", EPHEMERAL)]).await?;
-    sites.site_mut("eu").machine.kill();
-    sites.site_mut("ap").machine.launch()?;
+    sites.site_mut("eu").process.kill();
+    sites.site_mut("ap").process.launch()?;
     sites
         .site("ap")
         .wait_for_stage("following", STAGE_TIMEOUT)
@@ -95,7 +95,7 @@ async fn lock_holder_keeps_its_node_and_misses_no_event_in_an_automatic_failover
     let mut sites = Deployment::start(2, "durability = \"standby\"", None).await?;
     let Roles { home, in_sync, .. } = sites.settle().await?;
     let [address] = ports::free()?;
-    let gateway = sites.server(in_sync, Part::Gateway);
+    let gateway = sites.server(in_sync, Component::Gateway);
     gateway.command.envs([
         (
             "MERIDIAN__GATEWAY__ZOOKEEPER__LISTEN",
@@ -109,7 +109,7 @@ async fn lock_holder_keeps_its_node_and_misses_no_event_in_an_automatic_failover
     run(&mut holder, &[create("/lock", EPHEMERAL)]).await?;
     let session = holder.session.clone();
     drop(holder);
-    for part in sites.hubs().chain([Part::Etcd]) {
+    for part in sites.hubs().chain([Component::Etcd]) {
         sites.server(home, part).kill();
     }
 

@@ -88,13 +88,13 @@ async fn inject(sites: &mut Sites, request: &str) -> Result<()> {
     let (fault, target) = request.split_once(' ').context("no target")?;
     let gateway = target.parse::<usize>();
     match fault {
-        "kill" => sites.nodes[gateway?].machine.kill(),
-        "freeze" => sites.nodes[gateway?].machine.freeze()?,
-        "thaw" => sites.nodes[gateway?].machine.thaw()?,
+        "kill" => sites.nodes[gateway?].process.kill(),
+        "freeze" => sites.nodes[gateway?].process.freeze()?,
+        "thaw" => sites.nodes[gateway?].process.thaw()?,
         "start" => {
-            let machine = &mut sites.nodes[gateway?].machine;
-            machine.launch()?;
-            machine.ready().await?;
+            let process = &mut sites.nodes[gateway?].process;
+            process.launch()?;
+            process.ready().await?;
         }
         "switchover" => {
             let home = sites.site(if target == "us" { "eu" } else { "us" });
@@ -119,7 +119,7 @@ async fn inject(sites: &mut Sites, request: &str) -> Result<()> {
                 .await?;
             sites.site(target).gate(Gate::Blackhole);
         }
-        "kill-hub" => sites.site_mut(target).machine.kill(),
+        "kill-hub" => sites.site_mut(target).process.kill(),
         "failover" => {
             sites
                 .site(target)

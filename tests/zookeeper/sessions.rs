@@ -8,7 +8,7 @@ use meridian_gateway_zookeeper::proto::{
     ConnectRequest, Error, EventType, Request, Stat, WatchLists,
 };
 use meridian_testkit::wait::{POLL_INTERVAL, TIMEOUT, eventually};
-use meridian_tests::wan::{Conditions, Gate, Wan};
+use meridian_tests::wan::{Conditions, Gate, TcpWan};
 
 use crate::fixture::*;
 
@@ -177,7 +177,7 @@ async fn silent_sessions_empty_containers_and_ttl_nodes_expire() -> Result<()> {
 async fn cut_off_gateway_serves_readers_and_silences_a_lock_holder_before_it_expires() -> Result<()>
 {
     let etcd = start_etcd().await?;
-    let wan = Wan::start(etcd.address(0)).await?;
+    let wan = TcpWan::start(etcd.address(0)).await?;
     let ((_near, near), (_far, far)) = tokio::try_join!(
         start_gateway(etcd.endpoint(0), ""),
         start_gateway(wan.endpoint(), "")

@@ -1,4 +1,4 @@
-// Shows /overview.json and runs operator actions. The node draws all conclusions (src/overview).
+// Shows /overview.json and runs operator actions. The node computes everything shown (src/overview).
 //
 // Other nodes supply much of the text, so it enters the page only as text nodes. The content security
 // policy turns any use of innerHTML into an error.
@@ -44,7 +44,7 @@ function fill(parent, ...children) {
   while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
 }
 
-const prose = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
 const button = (label, action, value) => h("button", { type: "button", "data-action": action, value }, label);
 const command = (text) => h("span.command", h("code", text), button("Copy", "copy", text));
 const field = (label, value) => value != null && h("div", h("dt", label), h("dd", value));
@@ -73,7 +73,7 @@ function showVerdict({ level, title, detail }, facts = []) {
   document.title = `${title} · Meridian`;
   $("verdict").className = `card ${level}`;
   fill($("title"), title);
-  fill($("detail"), prose(detail));
+  fill($("detail"), withCode(detail));
   fill($("facts"), facts.map(({ level, label, value, detail }) =>
     h(`div.${level}`, h("dt", label), h("dd", h("strong", value), h("small.muted", detail)))));
 }
@@ -82,7 +82,7 @@ function findingItem({ level, text, nodes, command: line, run_on, help }) {
   const names = nodes.slice(0, 3).join(", ") + (nodes.length > 3 ? ` and ${nodes.length - 3} more` : "");
   const href = `docs/${help.file}#:~:text=${encodeURIComponent(`# ${help.section}`)}`;
   return h("li",
-    h(`p.status.${level}`, { title: level }, names && h("strong", `${names}: `), prose(text)),
+    h(`p.status.${level}`, { title: level }, names && h("strong", `${names}: `), withCode(text)),
     h("div.row", run_on && h("small.muted", `On ${run_on}`), line && command(line),
       h("a", { href, target: "_blank", rel: "noopener", "aria-label": `Help: ${help.section}` }, "Help")));
 }
@@ -97,7 +97,7 @@ function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, 
       standby && h("div.buttons",
         standby.can_drill && button("Drill…", "drill", name),
         standby.is_site && overview.home_hub && [button("Run checks", "check", name), button("Switch over…", "switchover", name)])),
-    h("p.status", prose(state)),
+    h("p.status", withCode(state)),
     h("dl",
       field("Hubs", count(nodes.filter((node) => node.is_hub))),
       field("Gateways", count(nodes.filter((node) => node.is_gateway))),
@@ -200,7 +200,7 @@ async function refresh() {
   }
 }
 
-/** A hidden tab causes no traffic between regions, and so it must not keep its last answer either. */
+/** A hidden tab stops polling, to avoid traffic between regions, and marks its data as outdated. */
 async function poll() {
   for (;;) {
     if (document.hidden) {
@@ -255,7 +255,7 @@ let isRunning = false;
 
 function showOutcome(level, text) {
   $("outcome").className = text && `status colored ${level}`;
-  fill($("outcome"), prose(text));
+  fill($("outcome"), withCode(text));
 }
 
 /** Opens the dialog of an operation that `node` has to run. Resolves to whether it can start here. */
@@ -276,7 +276,7 @@ async function openOperation(title, description, node, line) {
 }
 
 /** Offers a button that runs `path`. If `word` is given, the operator must type it first. */
-function offer(label, path, word = "") {
+function offerAction(label, path, word = "") {
   fill($("start"), label);
   fill($("confirm-label"), `Type ${word} to confirm`);
   $("confirmation").hidden = !word;
@@ -311,7 +311,7 @@ async function run(path) {
     for await (last of jsonLines(await request(path, { method: "POST" }))) {
       if (last.line !== "step") continue;
       const level = STEP_LEVELS.get(last.text.split(":")[0]) ?? "ok";
-      $("steps").append(h("li", h(`span.status.${level}`, prose(last.text)), h("small.muted", amount(last.elapsed_ms))));
+      $("steps").append(h("li", h(`span.status.${level}`, withCode(last.text)), h("small.muted", amount(last.elapsed_ms))));
       $("outcome").scrollIntoView({ block: "nearest" });
     }
   } catch (error) {
@@ -344,13 +344,13 @@ const ACTIONS = {
     const opened = openOperation(`Switch over from ${overview.home} to ${region}`,
       `Writes pause briefly in all regions, and none is lost. Region ${overview.home} becomes a standby.`,
       overview.home_hub, `meridian move switchover --to ${region}`);
-    if ((await opened) && (await run(`${switchoverPath(region)}&dry_run`))) offer(`Switch over to ${region}`, switchoverPath(region), region);
+    if ((await opened) && (await run(`${switchoverPath(region)}&dry_run`))) offerAction(`Switch over to ${region}`, switchoverPath(region), region);
   },
   async drill(region) {
     const opened = openOperation(`Drill a takeover by ${region}`,
       "A drill promotes a temporary copy of the standby, and changes neither the standby nor the home. The node needs etcd, etcdutl and temporary space for twice the database.",
       overview.regions.find(({ name }) => name === region).standby.node, "meridian move drill --config FILE");
-    if (await opened) offer("Start the drill", "drill");
+    if (await opened) offerAction("Start the drill", "drill");
   },
   async account() {
     if (!session.operator) return logIn();

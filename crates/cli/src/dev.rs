@@ -26,14 +26,14 @@ use crate::{
     wire::{self, COMPONENT_STOP_TIMEOUT, all_ended},
 };
 use links::Links;
-use live::Live;
-use region::{Region, RegionPlan, RegionPorts, open_home};
+use live::StatusDisplay;
+use region::{PortOptions, Region, RegionPlan, open_home};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const HOME_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(30);
-const PROGRESS_MIN: Duration = Duration::from_millis(100);
-const PROGRESS_MAX: Duration = Duration::from_secs(86_400);
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(86_400);
 
 #[derive(Args)]
 #[command(
@@ -82,7 +82,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = ["tour", "demo_services"])]
     failover: bool,
     #[command(flatten)]
-    ports: RegionPorts,
+    ports: PortOptions,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -101,19 +101,19 @@ fn round_trip(text: &str) -> Result<Duration, String> {
 
 fn progress_interval(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).ok();
-    time.filter(|time| (PROGRESS_MIN..=PROGRESS_MAX).contains(time))
+    time.filter(|time| (PROGRESS_INTERVAL_MIN..=PROGRESS_INTERVAL_MAX).contains(time))
         .ok_or_else(|| "expected a duration from 100ms to 1day".to_owned())
 }
 
 pub(crate) fn execute(options: Options) -> Result<Exit> {
-    let live = Live::open();
-    // The demonstrations cause failures on purpose, and explain them.
+    let display = StatusDisplay::open();
+    // The demonstrations cause failures on purpose, so their warnings would be noise.
     let level = if options.tour || options.failover {
         "error"
     } else {
         "warn"
     };
-    let writer = live.clone();
+    let writer = display.clone();
     logging::install_to(LogFormat::Text, level, move || writer.clone())?;
     block_on(async |_| match options.command {
         Some(Command::KillHome) => failover::request_kill(&options.dir).await,
@@ -125,15 +125,15 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
                 options.rtt,
                 ports,
                 options.progress_notify_interval,
-                &live,
+                &display,
             )
             .await
         }
-        None => run(options, live).await,
+        None => run(options, display).await,
     })
 }
 
-async fn run(options: Options, live: Live) -> Result<Exit> {
+async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     let Options { dir, rtt, .. } = options;
     let mut signals = Signals::listen()?;
     let [us, eu, ap] = options.ports.open()?;
@@ -146,14 +146,14 @@ async fn run(options: Options, live: Live) -> Result<Exit> {
     restore(&dir, &dir.join("standby")).context("cannot create the standby")?;
     let home = open_home(dir.clone(), vec![us.client_url()?], &upstream).await?;
     // Only the mirror uses the standby. The gateway in ap serves the home.
-    let copy = open_home(dir.join("standby"), Vec::new(), &upstream).await?;
+    let standby_home = open_home(dir.join("standby"), Vec::new(), &upstream).await?;
     let links = root.child("links");
     let builder = Links::new(&dir, links.clone())?;
-    let us_upstream = builder.hub("us", home)?;
-    let eu_upstream = builder.region("eu", &us_upstream, rtt).await?;
-    let ap_upstream = builder.region("ap", &us_upstream, rtt).await?;
-    let mirroring = root.child("mirror");
-    let mirror = standby::mirror(&ap_upstream, copy, &mirroring);
+    let us_upstream = builder.start_hub("us", home)?;
+    let eu_upstream = builder.start_region("eu", &us_upstream, rtt).await?;
+    let ap_upstream = builder.start_region("ap", &us_upstream, rtt).await?;
+    let mirror_tasks = root.child("mirror");
+    let mirror = standby::mirror(&ap_upstream, standby_home, &mirror_tasks);
     let plan = |name, ports, upstream, mirror| RegionPlan {
         name,
         ports,
@@ -170,15 +170,15 @@ async fn run(options: Options, live: Live) -> Result<Exit> {
             root.spawn("demo", async move { view.seed_demo(subnet).await });
         }
     }
-    live.print(&welcome(&dir, rtt, [&us, &eu, &ap]));
+    display.print(&welcome(&dir, rtt, [&us, &eu, &ap]));
 
     let failed = tokio::select! {
         _ = signals.next() => false,
-        failure = root.failed() => { live.print(&format!("stopping: {failure}")); true }
-        never = live.run([&us, &eu, &ap]) => match never {},
+        failure = root.failed() => { display.print(&format!("stopping: {failure}")); true }
+        never = display.run([&us, &eu, &ap]) => match never {},
     };
-    live.close();
-    live.print("shutting down; press Ctrl-C again to stop at once");
+    display.close();
+    display.print("shutting down; press Ctrl-C again to stop at once");
     let stopping = async {
         let (us, eu, ap) = tokio::join!(
             us.stop(DRAIN_TIMEOUT),
@@ -187,17 +187,17 @@ async fn run(options: Options, live: Live) -> Result<Exit> {
         );
         let (ended, admins): (Vec<bool>, Vec<_>) = [us, eu, ap].into_iter().unzip();
         let groups = [
-            ("mirror", mirroring, COMPONENT_STOP_TIMEOUT),
+            ("mirror", mirror_tasks, COMPONENT_STOP_TIMEOUT),
             ("links", links, COMPONENT_STOP_TIMEOUT),
             ("home", upstream, HOME_STOP_TIMEOUT),
             ("dev", root, COMPONENT_STOP_TIMEOUT),
         ];
-        let mut all = ended.into_iter().all(|ended| ended);
+        let mut is_clean = ended.into_iter().all(|ended| ended);
         for (what, group, deadline) in groups {
-            all &= all_ended(what, &group.stop(deadline).await);
+            is_clean &= all_ended(what, &group.stop(deadline).await);
         }
         wire::stop_admin(admins).await;
-        all
+        is_clean
     };
     tokio::select! {
         ended = stopping => Ok(if failed || !ended { Exit::Failure } else { Exit::Success }),

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 use meridian_conf::{Conf, LoadError};
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{TaskGroup, unix_ms};
 use serde_json::{Value, json};
 
 use crate::{
@@ -23,7 +23,6 @@ use crate::{
     wire,
 };
 use finding::{Check, Finding, Level};
-use host::unix_ms;
 use peers::{Peers, text};
 
 #[derive(Args)]
@@ -99,7 +98,7 @@ async fn check_remote(admin: &AdminClient) -> Vec<Finding> {
         )];
     }
     let mut findings = Vec::from_iter(query_peers(admin, &mut peers).await);
-    findings.push(Check::Ports.rated(
+    findings.push(Check::Ports.finding(
         Level::Skipped,
         "hubs, etcd and the arbiter were not probed",
         "Pass --config FILE.",
@@ -111,36 +110,36 @@ async fn check_remote(admin: &AdminClient) -> Vec<Finding> {
 async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec<Finding> {
     let name = format!("{}/{}", conf.node.region, conf.node.name);
     let (mut findings, mut peers, mut is_stopped) = (Vec::new(), Peers::default(), false);
-    let unknown = |error: anyhow::Error| {
+    let inconclusive = |error: anyhow::Error| {
         Check::Health.warning(
             format!("{error:#}"),
             "Run this as the node's user, or pass --admin and its credentials.",
         )
     };
     match admin.or_configured(&conf.admin) {
-        Err(error) => findings.push(unknown(error)),
+        Err(error) => findings.push(inconclusive(error)),
         Ok(admin) => match query_node(&admin, &mut peers).await {
             Ok(node) if node == name => findings.extend(query_peers(&admin, &mut peers).await),
-            Err(error) if fetch::is_inconclusive(&error) => findings.push(unknown(error)),
+            Err(error) if fetch::is_inconclusive(&error) => findings.push(inconclusive(error)),
             Ok(_) | Err(_) => {
                 (is_stopped, peers) = (true, Peers::default());
                 findings.push(Check::Health.warning(
                     "the node is not running",
                     "Start its service, or use `meridian run`.",
                 ));
-                findings.extend(host::free_ports(conf));
+                findings.extend(host::check_ports_free(conf));
             }
         },
     }
     let (hubs, clusters) = tokio::join!(
-        probes::hubs(conf, is_stopped, &mut peers, tasks),
-        probes::clusters(conf, tasks)
+        probes::probe_hubs(conf, is_stopped, &mut peers, tasks),
+        probes::probe_clusters(conf, tasks)
     );
     let own = findings
         .into_iter()
         .chain(hubs)
         .chain(clusters)
-        .map(|finding| finding.at(&name));
+        .map(|finding| finding.on_node(&name));
     own.chain(peers.evaluate(Some((name.clone(), host::inspect(conf)))))
         .collect()
 }
@@ -161,7 +160,7 @@ async fn query_peers(admin: &AdminClient, peers: &mut Peers) -> Option<Finding> 
         Ok(all) => all,
         Err(error) => {
             let message = format!("cannot list the other nodes: {}", error.root_cause());
-            return Some(Check::Health.rated(
+            return Some(Check::Health.finding(
                 Level::Skipped,
                 message,
                 "Run `meridian doctor` on a hub.",
@@ -237,7 +236,9 @@ mod tests {
     fn report_lists_problems_without_control_characters() {
         let findings = [
             Check::Disk.ok("free"),
-            Check::Disk.error("full\x1b[2J", "Free\nspace.").at("eu/a"),
+            Check::Disk
+                .error("full\x1b[2J", "Free\nspace.")
+                .on_node("eu/a"),
         ];
         let expected = "disk           1 of 2 passed\n  ERROR    eu/a: full [2J\n           Fix: Free space.\n";
         assert_eq!(render(&findings, false), expected);

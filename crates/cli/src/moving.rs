@@ -1,4 +1,4 @@
-//! `meridian move`: the subcommands, and those that run through a hub's admin port.
+//! `meridian move`: defines the subcommands, and implements those that use a hub's admin port.
 
 mod drill;
 pub(crate) mod protocol;
@@ -19,7 +19,7 @@ use meridian_runtime::TaskGroup;
 
 use crate::{
     command::{Exit, block_on, is_json, report, show_note, with_config},
-    mirror::bootstrap::{self, Target},
+    mirror::bootstrap::{self, TargetCluster},
     status::fetch::{self, AdminClient},
 };
 use protocol::{Failover, Line, Query, Switchover};
@@ -164,7 +164,7 @@ pub(crate) async fn request(
             serde_json::from_str(text).with_context(|| format!("invalid response {text}"))?;
         each(last.insert(line))
     };
-    fetch::lines(admin, &format!("/move?{query}"), &mut parse).await?;
+    fetch::stream_lines(admin, &format!("/move?{query}"), &mut parse).await?;
     match last {
         Some(line) if line.is_failure() => bail!("{line}"),
         Some(line) if line.is_last() => Ok(Exit::Success),
@@ -222,7 +222,7 @@ fn create_private(path: &Path) -> std::io::Result<File> {
 }
 
 async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
-    let (Some(_), Some(target)) = (conf.roles.moving(), Target::of(conf)) else {
+    let (Some(_), Some(target)) = (conf.roles.moving(), TargetCluster::from_conf(conf)) else {
         bail!("--config has no [move]. Use the configuration of a site's hub");
     };
     let admin = options.admin.or_configured(&conf.admin)?;

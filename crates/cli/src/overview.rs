@@ -1,23 +1,24 @@
 //! The overview of an installation, which the status page and `meridian top` show.
 //!
-//! Every node keeps its own `history` and adds it to the `report` that it sends to other nodes. The node that
-//! an operator queries derives the `situation` from all reports, and from that the `model`. There is no I/O here.
+//! Each node sends a status `report`, including its `history`, to other nodes on request. The node that an
+//! operator queries combines the reports into the state of the `installation`, and builds the `model` from it.
+//! There is no I/O here.
 
 mod attention;
 pub(crate) mod history;
+mod installation;
 pub(crate) mod model;
 mod regions;
 pub(crate) mod report;
-mod situation;
 mod verdict;
 
+use installation::InstallationState;
 use model::Overview;
 use report::Observation;
-use situation::InstallationState;
 
 /// Builds the overview from the collected reports.
 pub(crate) fn assess(observation: &Observation) -> Overview {
-    let situation = InstallationState::new(observation);
+    let installation = InstallationState::new(observation);
     let histories = observation
         .nodes
         .values()
@@ -25,14 +26,14 @@ pub(crate) fn assess(observation: &Observation) -> Overview {
     Overview {
         generated_unix: observation.now_unix,
         node: observation.observer.clone(),
-        home: situation.home.map(str::to_owned),
-        home_hub: situation.home_hub.map(|hub| hub.name.clone()),
-        epoch: situation.epoch,
-        revision: situation.revision,
-        verdict: verdict::verdict(&situation),
-        facts: verdict::facts(&situation),
-        attention: attention::findings(&situation),
-        regions: regions::regions(&situation),
+        home: installation.home.map(str::to_owned),
+        home_hub: installation.home_hub.map(|hub| hub.name.clone()),
+        epoch: installation.epoch,
+        revision: installation.revision,
+        verdict: verdict::verdict(&installation),
+        key_figures: verdict::key_figures(&installation),
+        attention: attention::findings(&installation),
+        regions: regions::regions(&installation),
         moves: regions::moves(observation),
         history: history::charts(histories.collect(), observation.now_unix),
     }

@@ -14,7 +14,7 @@ use meridian_delegate::NodeName;
 use serde_json::{Value, json};
 
 pub(crate) use authority::{Privilege, Subject};
-pub(crate) use directory::{CaDirectory, Existing, NodeFiles};
+pub(crate) use directory::{CaDirectory, IfExists, NodeFiles};
 
 use crate::command::{Exit, report, show_warning};
 
@@ -139,10 +139,10 @@ fn init(options: Init) -> Result<(String, Value)> {
         true => Vec::new(),
         false => subjects(options.nodes, options.hubs),
     };
-    let existing = Existing::from_force(options.force);
+    let if_exists = IfExists::from_force(options.force);
     let dir = absolute(&options.dir).context("invalid --dir")?;
-    CaDirectory::check_free(&dir, &subjects, existing)?;
-    let ca = CaDirectory::create(&dir, existing)?;
+    CaDirectory::check_no_overwrite(&dir, &subjects, if_exists)?;
+    let ca = CaDirectory::create(&dir, if_exists)?;
     let mut output = format!(
         "wrote {}   CA certificate, for every node\n\
          wrote {}   CA key; do not copy it to the nodes\n",
@@ -151,7 +151,7 @@ fn init(options: Init) -> Result<(String, Value)> {
     );
     let (mut snippets, mut nodes) = (String::new(), Vec::new());
     for subject in &subjects {
-        let files = ca.issue(subject, existing)?;
+        let files = ca.issue(subject, if_exists)?;
         output += &describe_files(subject, &files);
         snippets += &config_snippet(subject, &files);
         nodes.push(files_to_json(subject, &files));
@@ -198,7 +198,7 @@ fn issue(options: Issue) -> Result<(String, Value)> {
     let dir = absolute(&options.dir).context("invalid --dir")?;
     let ca = CaDirectory::open(&dir)?;
     let widens = ca.would_widen(&subject);
-    let files = ca.issue(&subject, Existing::from_force(options.force))?;
+    let files = ca.issue(&subject, IfExists::from_force(options.force))?;
     if widens {
         show_warning(&format!(
             "the previous certificate of {} was restricted to key prefixes, and the new one allows more \

@@ -20,10 +20,10 @@ pub(crate) fn printable_lines(text: &str) -> String {
 }
 
 /// Parses JSON and makes every string in it safe to display.
-pub(crate) fn parse<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
+pub(crate) fn parse_printable<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
     fn clean(value: &mut Value) {
         match value {
-            Value::String(text) => *text = printable(text),
+            Value::String(text) => *text = printable_truncated(text),
             Value::Array(items) => items.iter_mut().for_each(clean),
             Value::Object(fields) => fields.values_mut().for_each(clean),
             _ => {}
@@ -35,6 +35,6 @@ pub(crate) fn parse<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
 }
 
 /// Shortens text and makes it safe to display.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn printable_truncated(text: &str) -> String {
     printable_line(&String::from_iter(text.chars().take(TEXT_CHARS_MAX)))
 }

@@ -10,7 +10,7 @@ use meridian_runtime::{TaskGroup, telemetry::Metrics};
 use crate::{
     command::{Exit, Signals, with_config},
     logging,
-    mirror::dry_run::show_start,
+    mirror::dry_run::show_startup_plan,
     systemd,
     wire::{self, Ports},
 };
@@ -34,7 +34,7 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     with_config(&options.config, async |conf, tasks| {
         logging::install(conf.log.format, &conf.log.level)?;
         match options.dry_run {
-            true => show_start(conf, tasks).await,
+            true => show_startup_plan(conf, tasks).await,
             false => run(conf).await,
         }
     })

@@ -9,7 +9,7 @@ use clap::Args;
 
 use crate::{
     command::{Exit, is_json, show, show_formatted},
-    printable::parse,
+    printable::parse_printable,
 };
 
 #[derive(Args)]
@@ -38,7 +38,7 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
         show_formatted(document.trim_end());
         return Ok(Exit::Success);
     }
-    let status = parse(&document).unwrap_or_default();
+    let status = parse_printable(&document).unwrap_or_default();
     let text = match options.all {
         true => render::table(&status),
         false => render::page(&status),

@@ -13,7 +13,7 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-/// After this time the start counts as complete even if the node is not ready. Otherwise systemd would kill
+/// After this time startup counts as complete even if the node is not ready. Otherwise systemd would kill
 /// a node that starts while the home is down, which is when a failover needs it.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -24,7 +24,7 @@ const STATUS_CHARS_MAX: usize = 500;
 
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
-/// Reports the end of the start, and every change of readiness. Does nothing outside systemd.
+/// Reports when startup is complete, and every change of readiness. Does nothing outside systemd.
 pub(crate) async fn report_readiness(not_ready: impl Fn() -> Option<String>) -> Infallible {
     let Some(socket) = env::var_os(SOCKET_VARIABLE) else {
         return std::future::pending().await;
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn start_ends_when_the_node_is_ready_or_after_the_timeout() {
+    fn startup_completes_when_the_node_is_ready_or_after_the_timeout() {
         let ends = |reason, uptime| {
             readiness_message(reason, uptime)
                 .lines()

@@ -9,7 +9,7 @@ use console::{Alignment, Style, Term, measure_text_width, pad_str, style, trunca
 use crate::{
     command::{Exit, Signals, is_json, show_formatted},
     overview::model::{Chart, Level, Overview, Unit, ago, duration},
-    printable::{parse, printable},
+    printable::{parse_printable, printable_truncated},
     status::fetch::{self, AdminClient},
 };
 
@@ -62,7 +62,7 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
 }
 
 async fn load(admin: &AdminClient) -> Result<Overview> {
-    parse(&fetch::get(admin, "/overview.json").await?)
+    parse_printable(&fetch::get(admin, "/overview.json").await?)
         .with_context(|| format!("{admin} sent an invalid overview"))
 }
 
@@ -81,9 +81,9 @@ impl Screen {
         let mut lines = match overview {
             Ok(overview) => render(overview, width),
             Err(error) => wrap(
-                &mark(
+                &with_symbol(
                     Level::Critical,
-                    &printable(&format!("{error:#}. Retrying.")),
+                    &printable_truncated(&format!("{error:#}. Retrying.")),
                 ),
                 width,
             ),
@@ -126,19 +126,19 @@ fn render(overview: &Overview, width: usize) -> Vec<String> {
         .dim()
         .to_string(),
     ];
-    lines.push(mark(
+    lines.push(with_symbol(
         verdict.level,
         &style(&verdict.title).bold().to_string(),
     ));
     lines.extend(wrap(&format!("  {}", verdict.detail), width));
-    let facts = overview.facts.iter().map(|fact| {
+    let key_figures = overview.key_figures.iter().map(|figure| {
         [
-            fact.label.clone(),
-            mark(fact.level, &fact.value),
-            fact.detail.clone(),
+            figure.label.clone(),
+            with_symbol(figure.level, &figure.value),
+            figure.detail.clone(),
         ]
     });
-    lines.extend(table([""; 3], facts));
+    lines.extend(table([""; 3], key_figures));
     let rows = regions.iter().map(|region| {
         let link = region.link.as_ref().map(|link| match link.level {
             Level::Critical => "down".to_owned(),
@@ -149,7 +149,7 @@ fn render(overview: &Overview, width: usize) -> Vec<String> {
             region.role.clone(),
             cell(link),
             cell(region.if_lost.as_ref()),
-            mark(region.level, &region.state),
+            with_symbol(region.level, &region.state),
         ]
     });
     lines.extend(table(["REGION", "ROLE", "LINK", "IF LOST", "STATE"], rows));
@@ -159,19 +159,19 @@ fn render(overview: &Overview, width: usize) -> Vec<String> {
         } else {
             finding.nodes.join(", ") + ": "
         };
-        let place = finding.run_on.as_ref().map(|node| format!("on {node}: "));
+        let run_on_prefix = finding.run_on.as_ref().map(|node| format!("on {node}: "));
         let command = finding
             .command
             .as_ref()
             .map(|command| format!("{}  ", style(command).cyan()));
         let help = format!(
             "  {}{}(docs/{})",
-            place.unwrap_or_default(),
+            run_on_prefix.unwrap_or_default(),
             command.unwrap_or_default(),
             finding.help.file
         );
         [
-            wrap(&mark(finding.level, &(nodes + &finding.text)), width),
+            wrap(&with_symbol(finding.level, &(nodes + &finding.text)), width),
             wrap(&help, width),
         ]
         .concat()
@@ -193,7 +193,7 @@ fn render(overview: &Overview, width: usize) -> Vec<String> {
     let moves = overview.moves.iter().take(MOVES_SHOWN).map(|one| {
         let time = cell(one.at_unix.map(|time| ago(time, overview.generated_unix)));
         [
-            mark(one.level, &one.kind),
+            with_symbol(one.level, &one.kind),
             cell(one.from.as_ref()),
             one.to.clone(),
             time,
@@ -205,7 +205,7 @@ fn render(overview: &Overview, width: usize) -> Vec<String> {
         let staleness = amount(node.staleness_ms.map(|ms| ms as f64), Unit::Milliseconds);
         [
             node.name.clone(),
-            mark(node.level, &node.state),
+            with_symbol(node.level, &node.state),
             cell(node.revision),
             staleness,
             cell(node.version.as_ref()),
@@ -267,7 +267,7 @@ fn cell(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())
 }
 
-fn mark(level: Level, text: &str) -> String {
+fn with_symbol(level: Level, text: &str) -> String {
     let (symbol, color) = match level {
         Level::Ok => ('✓', Style::new().green()),
         Level::Notice => ('i', Style::new().blue()),

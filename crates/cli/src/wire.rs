@@ -46,13 +46,13 @@ pub(crate) use config::{home_login, trust};
 pub(crate) use consul::{ConsulPlan, ConsulPorts};
 pub(crate) use gateway::{EtcdPlan, Gateway, GatewayPlan, GatewayView};
 pub(crate) use home_client::{HomeClient, peer_client};
-pub(crate) use listener::named;
+pub(crate) use listener::label_bind_error;
 pub(crate) use metrics::describe_metrics;
 pub(crate) use mirror::{MirrorPlan, MirrorView, mirror_config};
-pub(crate) use moves::{MoveView, NO_HASHKV};
+pub(crate) use moves::{NO_HASHKV, SiteView};
 pub(crate) use site::{drill_record, site_config};
 pub(crate) use standby::{
-    MirrorEnds, embedded_standby, logical_scope, site_cluster, source, standby,
+    MirrorEnds, connect_cluster, embedded_standby, logical_scope, site_cluster, source,
 };
 pub(crate) use status::all_ended;
 pub(crate) use upstream::Upstream;
@@ -62,8 +62,8 @@ pub(crate) use zookeeper::ZooKeeperPlan;
 /// Maximum time for a component to stop after the frontends have drained.
 pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The readiness threshold of a node without `[gateway]`.
-const READY_STALENESS: Duration = Duration::from_secs(10);
+/// The readiness threshold of a node without `[gateway]`, and in `meridian dev`.
+pub(crate) const READY_STALENESS: Duration = Duration::from_secs(10);
 
 /// A node's bound listeners.
 pub(crate) struct Ports {
@@ -79,7 +79,9 @@ impl Ports {
         let etcd = conf
             .roles
             .gateway()
-            .map(|gateway| named("gateway.etcd.listen", accept::bind(gateway.etcd.listen)))
+            .map(|gateway| {
+                label_bind_error("gateway.etcd.listen", accept::bind(gateway.etcd.listen))
+            })
             .transpose();
         let admin = listener::bind_admin(&conf.admin.listen);
         let consul = conf
@@ -119,22 +121,22 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let server = listener::problems(conf);
     let link = key_scope(conf).err().map(|error| format!("link: {error}"));
     let home = roles.home().and_then(|home| {
-        let error = client_problem(home)?;
+        let error = client_tls_problem(home)?;
         Some(format!("home.tls: {error}"))
     });
     let standby = roles.mirror().and_then(|mirror| {
-        let error = client_problem(&mirror.standby)?;
+        let error = client_tls_problem(&mirror.standby)?;
         Some(format!("mirror.standby.tls: {error}"))
     });
     let login = roles
         .home()
         .and_then(|home| config::login_problem("home", home.login.as_ref()));
-    let of_consul = roles
+    let consul_login = roles
         .gateway()
         .and_then(|gateway| gateway.consul.as_ref())
         .and_then(|consul| config::login_problem("gateway.consul", consul.login.as_ref()));
     let home = home.or_else(|| config::certificate_problem(conf));
-    let home = home.into_iter().chain(login).chain(of_consul);
+    let home = home.into_iter().chain(login).chain(consul_login);
     let home = home.chain(config::consul_login_problem(conf));
     let tracing = conf
         .tracing
@@ -149,7 +151,7 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
         .chain(tracing);
     let arbiter = roles.moving().and_then(|moving| moving.arbiter.as_ref());
     let files = files.chain(arbiter.and_then(|arbiter| {
-        let tls = client_problem(arbiter).map(|error| format!("move.arbiter.tls: {error}"));
+        let tls = client_tls_problem(arbiter).map(|error| format!("move.arbiter.tls: {error}"));
         tls.or_else(|| config::login_problem("move.arbiter", arbiter.login.as_ref()))
     }));
     let mirror = roles.mirror().map(standby::problems).unwrap_or_default();
@@ -163,15 +165,15 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
 }
 
 /// Checks a cluster's TLS files, if it uses `https`.
-fn client_problem(cluster: &Cluster) -> Option<TlsError> {
-    let of = |endpoints: &[meridian_conf::Endpoint], tls: Option<&ClientTls>| {
+fn client_tls_problem(cluster: &Cluster) -> Option<TlsError> {
+    let check = |endpoints: &[meridian_conf::Endpoint], tls: Option<&ClientTls>| {
         let uses_tls = (endpoints.iter()).any(|endpoint| endpoint.scheme() == Scheme::Https);
         let RemoteTls { ca, identity } = tls.map(remote_tls).unwrap_or_default();
         uses_tls.then(|| tls::client_config(ca.as_deref(), identity).err())?
     };
-    of(&cluster.endpoints, cluster.tls.as_ref()).or_else(|| {
+    check(&cluster.endpoints, cluster.tls.as_ref()).or_else(|| {
         let peers = cluster.peers.as_ref()?;
-        of(&peers.endpoints, peers.tls.as_ref())
+        check(&peers.endpoints, peers.tls.as_ref())
     })
 }
 
@@ -220,7 +222,7 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc
                 Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?,
             );
             hub_role::set_initial_role(&hub, &conf.node.region, cluster, record, tasks);
-            Upstream::of_hub(hub)
+            Upstream::from_hub(hub)
         }
         Roles::Region { link, uplink, .. } => {
             let config = NodeConfig {
@@ -231,7 +233,7 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc
                 link: link_config(link),
                 window_bytes: to_usize(link.window.bytes),
             };
-            Upstream::of_node(
+            Upstream::from_node(
                 meridian_delegate::Node::start(config, tasks).context("cannot open [link]")?,
             )
         }
@@ -284,7 +286,7 @@ pub(crate) async fn start_node(
         anyhow::Ok(MirrorView::start(plan, &mirror_tasks))
     });
     let moving = site.map(|site| {
-        MoveView::new(
+        SiteView::new(
             site,
             conf.roles.moving().map(drill_record).unwrap_or_default(),
             &mirror_tasks,
@@ -302,8 +304,8 @@ pub(crate) async fn start_node(
         etcd: frontend,
         zookeeper,
         consul: conf.roles.gateway().and_then(|gateway| {
-            ConsulPlan::of(gateway.consul.as_deref()?, &conf.node.name, consul?)
-                .map(|plan| plan.protecting(&conf.roles))
+            ConsulPlan::new(gateway.consul.as_deref()?, &conf.node.name, consul?)
+                .map(|plan| plan.with_protected_addresses(&conf.roles))
         }),
         mirror: mirror.transpose()?,
         limits: config::client_limits(conf),
@@ -316,11 +318,11 @@ pub(crate) async fn start_node(
     let gateway = Gateway::start(plan, upstream, root)?;
     gateway.view().host.start(conf, root);
     let access = listener::admin_access(&conf.admin)?;
-    // Last, so that its first check covers all certificates.
+    // Started last, so that its first expiry check covers all certificates.
     metrics.start_upkeep(root);
     let page = page::start(gateway.view(), Some(conf), &mirror_tasks);
     let admin = admin::serve(admin, access, gateway.view().routes(metrics, page))
-        .context("cannot start admin port")?;
+        .context("cannot start the admin port")?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         region = conf.node.region,

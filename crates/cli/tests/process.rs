@@ -48,7 +48,7 @@ fn config_without_home(dir: &TempDir, etcd: &str, admin: &str) -> std::path::Pat
 }
 
 #[test]
-fn a_wrong_configuration_is_exit_code_2_with_every_problem() {
+fn invalid_configuration_exits_with_2_and_lists_every_problem() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("gateway.toml");
     fs::write(&file, "[node]\nregion = 5\n[gatway]\n").unwrap();
@@ -83,12 +83,12 @@ fn certificates_are_validated_before_binding() {
     check(
         &output,
         2,
-        &["gateway.etcd.tls: ", "has no certificate in it"],
+        &["gateway.etcd.tls: ", "contains no certificate"],
     );
 }
 
 #[test]
-fn a_busy_port_is_exit_code_1_and_one_line() {
+fn busy_port_exits_with_1_and_prints_one_line() {
     let dir = TempDir::new().unwrap();
     let holder = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = holder.local_addr().unwrap().to_string();

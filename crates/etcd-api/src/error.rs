@@ -1,6 +1,6 @@
 //! etcd's errors. Go clients match on the text and others on the code, so both must be exact.
 //!
-//! The table is that of 3.6 and 3.7. Earlier releases use `UNAVAILABLE` for `NOT_CAPABLE`,
+//! The table matches etcd 3.6 and 3.7. Earlier releases use `UNAVAILABLE` for `NOT_CAPABLE`,
 //! `NOT_SUPPORTED_FOR_LEARNER` and `CLUSTER_VERSION_UNAVAILABLE`.
 
 use tonic::{Code, Status};

@@ -26,7 +26,7 @@ pub enum Value<'a> {
 pub struct MalformedField;
 
 impl<'a> Value<'a> {
-    /// Returns the number of a varint field.
+    /// Returns the value of a varint field.
     pub fn varint(self) -> Option<u64> {
         match self {
             Self::Varint(number) => Some(number),

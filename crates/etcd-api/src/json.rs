@@ -2,7 +2,7 @@
 //!
 //! Known differences:
 //! - Unknown enum numbers are rejected; etcd passes them on.
-//! - `<`, `>` and `&` are not escaped as in 3.4, and the texts of parse errors differ.
+//! - etcd 3.4 escapes `<`, `>` and `&`; this module does not. The texts of parse errors differ.
 //! - etcd 3.6 also accepts `1e1` and `1.0` as integers, and rejects duplicate fields and `null` in lists.
 
 use base64::{

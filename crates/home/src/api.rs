@@ -22,6 +22,7 @@ pub trait Home: Send + Sync + 'static {
     }
 
     /// Counts reconnections after the loss of all connections. The cluster may have been replaced meanwhile.
+    /// A `Home` that wraps another must forward this.
     fn generation(&self) -> u64 {
         0
     }
@@ -151,7 +152,7 @@ pub struct AuthPolicy {
     /// Identifies this copy. If the caller has it already, `users` and `roles` are left out.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// Whether a password change also changes `version`. etcd 3.4 has no auth revision to show it.
+    /// Whether etcd reports an auth revision (3.4 does not). If so, a password change also changes `version`.
     #[prost(bool, tag = "2")]
     pub has_revision: bool,
     /// A lower bound on etcd's `--auth-token-ttl`.

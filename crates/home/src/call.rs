@@ -53,7 +53,7 @@ pub struct StreamCall {
     pub method: Method,
     /// The client's metadata.
     pub metadata: MetadataMap,
-    /// The encoded request messages; their end half-closes the call.
+    /// The encoded request messages. The end of this stream half-closes the call.
     pub requests: BoxStream<'static, Bytes>,
 }
 
@@ -70,7 +70,7 @@ pub struct Reply {
 pub struct Replies {
     /// The home's initial metadata.
     pub metadata: MetadataMap,
-    /// Encoded response messages; an error is the last item, a plain end is status OK.
+    /// The encoded response messages. An error ends the stream. An end without an error means status OK.
     pub messages: BoxStream<'static, Result<Bytes, CallError>>,
 }
 
@@ -225,8 +225,8 @@ impl CallError {
         matches!(self.code, Code::Unavailable | Code::DeadlineExceeded)
     }
 
-    /// Whether the call is over at the home, so that it cannot take effect later. It may have taken
-    /// effect already: etcd applies the write that exceeds its quota and then returns an error.
+    /// Whether the call can no longer take effect. It may have taken effect already: etcd applies the write
+    /// that exceeds its quota and then returns an error.
     pub const fn is_final(&self) -> bool {
         match self.outcome {
             Outcome::NotSent => true,

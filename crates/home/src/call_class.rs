@@ -17,8 +17,8 @@ pub enum CallClass {
     /// It has no side effects.
     Reads,
     /// It reads the TTLs of leases, which a standby needs even while other calls are paused.
-    Leases,
-    /// It may write a revision, a lease or an authorization.
+    LeaseReads,
+    /// It may change keys, leases, users or roles, or issue a token.
     Writes,
     /// It waits for a lock or an election, possibly forever, so a switchover cancels and repeats it.
     /// etcd deletes the key of a cancelled call. If the call has no lease, etcd grants one for 60 seconds.
@@ -33,7 +33,7 @@ impl CallClass {
     pub fn of(call: &Call) -> Self {
         let txn = || TxnRequest::decode(call.message.clone());
         match call.method {
-            Method::KvTxn if txn().is_ok_and(|txn| reads(&txn, DEPTH_MAX)) => Self::Reads,
+            Method::KvTxn if txn().is_ok_and(|txn| is_read_only(&txn, DEPTH_MAX)) => Self::Reads,
             method if method.latency() == Latency::Blocking => Self::Waits,
             method => Self::of_method(method),
         }
@@ -43,20 +43,20 @@ impl CallClass {
     pub fn of_method(method: Method) -> Self {
         match (method.service(), method.effect()) {
             (Service::Cluster | Service::Maintenance, Effect::Write) => Self::Maintenance,
-            (Service::Lease, Effect::Read) => Self::Leases,
+            (Service::Lease, Effect::Read) => Self::LeaseReads,
             (_, Effect::Read) => Self::Reads,
             (_, Effect::Write | Effect::Token) => Self::Writes,
         }
     }
 }
 
-fn reads(txn: &TxnRequest, depth: u32) -> bool {
-    let reads = |op: &RequestOp| match &op.request {
+fn is_read_only(txn: &TxnRequest, depth: u32) -> bool {
+    let is_read = |op: &RequestOp| match &op.request {
         Some(Request::RequestRange(_)) => true,
-        Some(Request::RequestTxn(txn)) => depth > 0 && self::reads(txn, depth - 1),
+        Some(Request::RequestTxn(txn)) => depth > 0 && is_read_only(txn, depth - 1),
         Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => false,
     };
-    txn.success.iter().chain(&txn.failure).all(reads)
+    txn.success.iter().chain(&txn.failure).all(is_read)
 }
 
 #[cfg(test)]
@@ -140,7 +140,7 @@ mod tests {
     fn no_method_that_may_write_a_revision_counts_as_a_read() {
         for method in Method::ALL {
             let class = CallClass::of_method(*method);
-            let reads = matches!(class, CallClass::Reads | CallClass::Leases);
+            let reads = matches!(class, CallClass::Reads | CallClass::LeaseReads);
             assert_eq!(reads, method.is_repeatable(), "{method:?}");
         }
         for method in [

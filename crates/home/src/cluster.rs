@@ -70,7 +70,7 @@ impl Cluster {
         Self::new(home, login.map(|login| login.credentials.clone()))
     }
 
-    /// Creates a client whose calls are checked against `tenure`. Raft proposals are not checked.
+    /// Creates a client whose calls fail once `tenure` is lost. Raft proposals are not checked.
     pub fn guarded_by(&self, tenure: &Tenure) -> Self {
         Self {
             home: tenure.guard(self.home.clone()),
@@ -127,12 +127,14 @@ impl Cluster {
     {
         let message = Bytes::from(request.encode_to_vec());
         match self.send(method, message.clone()).await {
-            Err(error) if self.refresh_token(&error) => decode(self.send(method, message).await?),
+            Err(error) if self.discard_rejected_token(&error) => {
+                decode(self.send(method, message).await?)
+            }
             response => decode(response?),
         }
     }
 
-    fn refresh_token(&self, error: &CallError) -> bool {
+    fn discard_rejected_token(&self, error: &CallError) -> bool {
         self.login
             .as_ref()
             .is_some_and(|login| login.discard_rejected_token(error))

@@ -1,4 +1,5 @@
-//! The request metadata of synchronous mode, and the revisions and lease changes in etcd's responses.
+//! Support for synchronous mode: its request metadata, and helpers that find out which revision or lease change
+//! a standby must store before a response is released.
 
 use std::{
     sync::Arc,
@@ -23,7 +24,7 @@ use crate::{
     release::Durability,
 };
 
-/// The request metadata that selects a write's [`Durability`]. Gateways forward it only for `standby`.
+/// The request metadata that selects a write's [`Durability`]. Gateways forward only the value `standby`.
 /// The hub that waits for the standby removes it.
 pub const DURABILITY: &str = "meridian-durability";
 
@@ -57,7 +58,8 @@ impl Call {
         self.metadata.contains_key(DURABILITY)
     }
 
-    /// Lets a read or login see unreleased revisions. Its response must not reach a client.
+    /// Asks the hub not to hold back the response to a read or login. The response may then show unreleased
+    /// revisions, so it must not reach a client.
     #[must_use]
     pub fn ungated(mut self) -> Self {
         self.metadata.remove(DURABILITY);
@@ -70,10 +72,13 @@ impl Call {
     pub fn is_ungated(&self) -> bool {
         self.metadata.contains_key(UNGATED)
             && (self.method == Method::AuthAuthenticate
-                || matches!(CallClass::of(self), CallClass::Reads | CallClass::Leases))
+                || matches!(
+                    CallClass::of(self),
+                    CallClass::Reads | CallClass::LeaseReads
+                ))
     }
 
-    /// Fails if the call still requests a standby. A hub that waits for one removes that request.
+    /// Fails if the call still has the [`DURABILITY`] metadata, which means that no hub waits for a standby.
     pub(crate) fn check_durability(&self) -> Result<(), CallError> {
         if self.needs_standby() {
             let text = "meridian: meridian-durability is standby, but the home has no standby site. Configure [move] and connect this gateway to its hubs, or omit the option";
@@ -106,7 +111,7 @@ pub fn revealed_revision(method: Method, response: &[u8]) -> Option<Revision> {
     }
 }
 
-/// The start or end of a lease. The log contains neither.
+/// The grant or revocation of a lease. The log contains neither.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseChange {
     /// The lease.
@@ -132,11 +137,16 @@ impl LeaseChange {
     }
 }
 
-/// Adds [`UNGATED`] to unary calls and read indexes. Otherwise a mirror's calls would wait for that mirror.
-pub struct MirrorHome(pub Arc<dyn Home>);
+/// The home of a site's mirror: adds [`UNGATED`] to unary calls and read indexes. Otherwise the hub would hold
+/// back the responses until that same mirror has stored their revisions.
+pub struct UngatedHome(pub Arc<dyn Home>);
 
 #[async_trait]
-impl Home for MirrorHome {
+impl Home for UngatedHome {
+    fn generation(&self) -> u64 {
+        self.0.generation()
+    }
+
     fn describe(&self) -> HomeStatus {
         self.0.describe()
     }

@@ -22,7 +22,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use meridian_etcd_api::EtcdError;
 use meridian_keyspace::{
-    KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, WindowLimits, lease::Leases,
+    HistoryLimits, KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, lease::Leases,
 };
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
@@ -183,7 +183,7 @@ fn load(disk: &Disk) -> Result<[Keyspace; 2], redb::Error> {
     let mut records = Vec::new();
     disk.base_records(&mut |_, record| records.push(record))?;
     let restore =
-        |records| Keyspace::restore(WindowLimits::UNLIMITED, Revision::new(disk.base), records);
+        |records| Keyspace::restore(HistoryLimits::UNLIMITED, Revision::new(disk.base), records);
     let mut keyspaces = [records.clone(), records].map(restore);
     let mut gap = None;
     disk.log_commits(&mut |commit| {

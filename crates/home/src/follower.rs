@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Commits, Continuity, Epoch, Log, LogError, Verdict};
+use meridian_revlog::{Commits, Continuity, Epoch, Log, LogError, RevisionOrder};
 use tokio::time::timeout;
 
 /// A stream of commits with consecutive revisions.
@@ -59,8 +59,8 @@ impl Follower {
             batch.retain(|commit| {
                 let verdict = self.continuity.admit(commit.revision);
                 match verdict {
-                    Ok(Verdict::Next) => {}
-                    Ok(Verdict::Duplicate) => (self.on_anomaly)(Anomaly::Duplicate),
+                    Ok(RevisionOrder::Next) => {}
+                    Ok(RevisionOrder::Duplicate) => (self.on_anomaly)(Anomaly::Duplicate),
                     // The commits before the gap are delivered first.
                     Err(gap) => {
                         let on_anomaly = self.on_anomaly;
@@ -68,7 +68,7 @@ impl Follower {
                         self.commits = error.inspect(move |_| on_anomaly(Anomaly::Gap)).boxed();
                     }
                 }
-                verdict == Ok(Verdict::Next)
+                verdict == Ok(RevisionOrder::Next)
             });
             if !batch.is_empty() {
                 return Ok(batch);

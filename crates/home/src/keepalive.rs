@@ -15,19 +15,19 @@ pub struct Renewal {
     pub lease: LeaseId,
     /// The new TTL in seconds, or zero if the lease does not exist.
     pub ttl: i64,
-    /// etcd fills in the header before it renews the lease.
+    /// The response header. etcd fills it in before it renews the lease.
     pub header: ResponseHeader,
 }
 
 /// Encodes a request.
-pub fn request(lease: LeaseId) -> Bytes {
+pub fn encode_request(lease: LeaseId) -> Bytes {
     LeaseKeepAliveRequest { id: lease.get() }
         .encode_to_vec()
         .into()
 }
 
 /// Decodes a request.
-pub fn lease_of(message: &[u8]) -> Result<LeaseId, CallError> {
+pub fn decode_request(message: &[u8]) -> Result<LeaseId, CallError> {
     let invalid = |error| {
         CallError::new(
             Code::InvalidArgument,
@@ -41,7 +41,7 @@ pub fn lease_of(message: &[u8]) -> Result<LeaseId, CallError> {
 }
 
 /// Encodes a response.
-pub fn response(&Renewal { lease, ttl, header }: &Renewal) -> Bytes {
+pub fn encode_response(&Renewal { lease, ttl, header }: &Renewal) -> Bytes {
     LeaseKeepAliveResponse {
         header: header.to_etcd(),
         id: lease.get(),
@@ -52,7 +52,7 @@ pub fn response(&Renewal { lease, ttl, header }: &Renewal) -> Bytes {
 }
 
 /// Decodes a response.
-pub fn renewal(message: &[u8]) -> Result<Renewal, CallError> {
+pub fn decode_response(message: &[u8]) -> Result<Renewal, CallError> {
     let invalid = |error| {
         CallError::new(
             Code::Internal,

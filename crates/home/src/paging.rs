@@ -9,7 +9,7 @@ use meridian_keyspace::{KeyRange, KeySpan, Record, SpanEnd, prefix_end};
 /// The first page is small because the record size is unknown: it can be 1.5 MiB.
 const FIRST_PAGE_KEYS: i64 = 100;
 
-/// A range with more pages is narrowed. Counting four pages costs etcd less than sending one.
+/// A range with more pages than this is narrowed. Counting four pages costs etcd less than sending one.
 const PAGES_PER_RANGE_MAX: i64 = 4;
 
 pub(crate) struct PageCursor {
@@ -18,7 +18,7 @@ pub(crate) struct PageCursor {
     /// The exclusive ends of the next range and of the scan. `None` is the end of the keyspace.
     end: Option<Vec<u8>>,
     scan_end: Option<Vec<u8>>,
-    /// The length of the prefix that `end` follows.
+    /// The length of the key prefix from which `end` was computed.
     depth: usize,
     /// How many bytes to remove from the prefix after a small page.
     widening: usize,

@@ -51,7 +51,7 @@ pub enum RequiredStandbys {
 
 impl RequiredStandbys {
     /// Returns the highest revision that may be released, given each connected standby's position.
-    pub fn stored<'a>(
+    pub fn releasable_revision<'a>(
         &self,
         positions: impl Iterator<Item = (&'a str, Revision)> + Clone,
     ) -> Revision {

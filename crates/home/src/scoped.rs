@@ -27,7 +27,7 @@ pub fn restrict(home: Arc<dyn Home>, scope: &KeyScope) -> Arc<dyn Home> {
         return home;
     }
     let scope = scope.clone();
-    Arc::new(Scoped { home, scope })
+    Arc::new(ScopedHome { home, scope })
 }
 
 /// Returns the request to send to etcd, or `None` if it reaches outside a restricted `scope`.
@@ -38,39 +38,43 @@ pub fn restrict(home: Arc<dyn Home>, scope: &KeyScope) -> Arc<dyn Home> {
 pub fn confine(scope: &KeyScope, method: Method, message: Bytes) -> Option<Bytes> {
     let covers = |key: &[u8], end: &[u8]| scope.covers(KeySpan::from_wire(key, end));
     // Locks and elections create their keys under `NAME/`.
-    let named = |name: &[u8]| scope.contains(&[name, b"/"].concat());
-    let leads = |leader: &Option<election::LeaderKey>| {
-        (leader.iter()).all(|leader| named(&leader.name) && scope.contains(&leader.key))
+    let covers_name = |name: &[u8]| scope.contains(&[name, b"/"].concat());
+    let covers_leader = |leader: &Option<election::LeaderKey>| {
+        (leader.iter()).all(|leader| covers_name(&leader.name) && scope.contains(&leader.key))
     };
     match method {
         Method::KvRange | Method::KvRangeStream => {
-            checked(message, |r: &pb::RangeRequest| covers(&r.key, &r.range_end))
+            reencode_if(message, |r: &pb::RangeRequest| covers(&r.key, &r.range_end))
         }
-        Method::KvPut => checked(message, |r: &pb::PutRequest| scope.contains(&r.key)),
-        Method::KvDeleteRange => checked(message, |r: &pb::DeleteRangeRequest| {
+        Method::KvPut => reencode_if(message, |r: &pb::PutRequest| scope.contains(&r.key)),
+        Method::KvDeleteRange => reencode_if(message, |r: &pb::DeleteRangeRequest| {
             covers(&r.key, &r.range_end)
         }),
-        Method::KvTxn => checked(message, |txn| {
+        Method::KvTxn => reencode_if(message, |txn| {
             is_permission_check(txn) || covers_txn(scope, txn)
         }),
-        Method::Watch => checked(message, |r: &pb::WatchRequest| match &r.request_union {
+        Method::Watch => reencode_if(message, |r: &pb::WatchRequest| match &r.request_union {
             Some(RequestUnion::CreateRequest(r)) => covers(&r.key, &r.range_end),
             Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => true,
         }),
-        Method::LockLock => checked(message, |r: &lock::LockRequest| named(&r.name)),
-        Method::LockUnlock => checked(message, |r: &lock::UnlockRequest| scope.contains(&r.key)),
-        Method::ElectionCampaign => {
-            checked(message, |r: &election::CampaignRequest| named(&r.name))
+        Method::LockLock => reencode_if(message, |r: &lock::LockRequest| covers_name(&r.name)),
+        Method::LockUnlock => {
+            reencode_if(message, |r: &lock::UnlockRequest| scope.contains(&r.key))
         }
+        Method::ElectionCampaign => reencode_if(message, |r: &election::CampaignRequest| {
+            covers_name(&r.name)
+        }),
         Method::ElectionLeader | Method::ElectionObserve => {
-            checked(message, |r: &election::LeaderRequest| named(&r.name))
+            reencode_if(message, |r: &election::LeaderRequest| covers_name(&r.name))
         }
-        Method::ElectionProclaim => {
-            checked(message, |r: &election::ProclaimRequest| leads(&r.leader))
-        }
-        Method::ElectionResign => checked(message, |r: &election::ResignRequest| leads(&r.leader)),
+        Method::ElectionProclaim => reencode_if(message, |r: &election::ProclaimRequest| {
+            covers_leader(&r.leader)
+        }),
+        Method::ElectionResign => reencode_if(message, |r: &election::ResignRequest| {
+            covers_leader(&r.leader)
+        }),
         // `etcdctl endpoint health` lists alarms.
-        Method::MaintenanceAlarm => checked(message, |r: &pb::AlarmRequest| {
+        Method::MaintenanceAlarm => reencode_if(message, |r: &pb::AlarmRequest| {
             r.action == pb::alarm_request::AlarmAction::Get as i32
         }),
         Method::MaintenanceSnapshot | Method::MaintenanceHash | Method::MaintenanceHashKv => None,
@@ -83,7 +87,10 @@ pub fn confine(scope: &KeyScope, method: Method, message: Bytes) -> Option<Bytes
     }
 }
 
-fn checked<M: Message + Default>(message: Bytes, permits: impl Fn(&M) -> bool) -> Option<Bytes> {
+fn reencode_if<M: Message + Default>(
+    message: Bytes,
+    permits: impl Fn(&M) -> bool,
+) -> Option<Bytes> {
     let request = M::decode(message).ok().filter(permits)?;
     Some(request.encode_to_vec().into())
 }
@@ -112,12 +119,12 @@ fn denied() -> CallError {
     EtcdError::PERMISSION_DENIED.into()
 }
 
-struct Scoped {
+struct ScopedHome {
     home: Arc<dyn Home>,
     scope: KeyScope,
 }
 
-impl Scoped {
+impl ScopedHome {
     /// Revoking a lease deletes its keys, so they must all be in the scope.
     async fn check_revoke(&self, call: &Call) -> Result<(), CallError> {
         let pb::LeaseRevokeRequest { id } = decode(call.message.clone())?;
@@ -136,7 +143,11 @@ impl Scoped {
 }
 
 #[async_trait]
-impl Home for Scoped {
+impl Home for ScopedHome {
+    fn generation(&self) -> u64 {
+        self.home.generation()
+    }
+
     fn describe(&self) -> HomeStatus {
         self.home.describe()
     }

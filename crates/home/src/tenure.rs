@@ -53,7 +53,7 @@ impl Tenure {
         }
     }
 
-    /// Wraps the site's cluster.
+    /// Wraps the site's cluster, so that each use of it confirms this tenure.
     pub fn guard<H: ?Sized>(&self, home: Arc<H>) -> Arc<GuardedHome<H>> {
         Arc::new(GuardedHome {
             home,
@@ -88,7 +88,8 @@ impl Validity {
             .is_some_and(|until| *until.borrow() <= Instant::now())
     }
 
-    /// Waits for proof that no other hub was elected up to now.
+    /// Waits until the tenure is known to extend past the current time. Returns false if it ends or the wait
+    /// times out.
     async fn confirm(&mut self) -> bool {
         let (now, Some(until)) = (Instant::now(), &mut self.0) else {
             return true;
@@ -111,7 +112,7 @@ impl Validity {
     }
 }
 
-/// A cluster that is checked against a [`Tenure`].
+/// A cluster whose calls and log fail unless the [`Tenure`] is confirmed.
 pub struct GuardedHome<H: ?Sized> {
     home: Arc<H>,
     tenure: Tenure,

@@ -59,7 +59,7 @@ pub struct VirtualCluster {
 
 /// Where a response has its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HeaderAt {
+pub(crate) enum HeaderLocation {
     /// In field 1.
     Top,
     /// In field 1 of field 1, as in `RangeStream`.
@@ -124,15 +124,15 @@ impl VirtualCluster {
     }
 }
 
-fn header_at(method: Method) -> HeaderAt {
+fn header_location(method: Method) -> HeaderLocation {
     if method == Method::KvRangeStream {
-        HeaderAt::Wrapped
+        HeaderLocation::Wrapped
     } else {
-        HeaderAt::Top
+        HeaderLocation::Top
     }
 }
 
-fn rewrite_response(message: Bytes, id: &AtomicU64, term_offset: u64, at: HeaderAt) -> Bytes {
+fn rewrite_response(message: Bytes, id: &AtomicU64, term_offset: u64, at: HeaderLocation) -> Bytes {
     let message = match term_offset {
         0 => message,
         offset => with_term_offset(&message, offset, at).unwrap_or(message),
@@ -145,12 +145,16 @@ fn rewrite_response(message: Bytes, id: &AtomicU64, term_offset: u64, at: Header
 
 #[async_trait]
 impl Home for VirtualCluster {
+    fn generation(&self) -> u64 {
+        self.home.generation()
+    }
+
     fn describe(&self) -> HomeStatus {
         self.home.describe()
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        let at = header_at(call.method);
+        let at = header_location(call.method);
         let write = self.audit.begin(call.method);
         let outcome = self.home.unary(call).await;
         if let Some(write) = write {
@@ -166,7 +170,7 @@ impl Home for VirtualCluster {
     }
 
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
-        let at = header_at(call.method);
+        let at = header_location(call.method);
         let replies = self.home.stream(call).await?;
         let id = Arc::clone(&self.id);
         let term_offset = self.term_offset();
@@ -229,19 +233,19 @@ impl Log for VirtualCluster {
 
 /// Rewrites the header of an arbitrary message, for `fuzz/`.
 pub(crate) fn fuzz_header(message: &Bytes) {
-    for at in [HeaderAt::Top, HeaderAt::Wrapped] {
+    for at in [HeaderLocation::Top, HeaderLocation::Wrapped] {
         let _ = with_cluster_id(message, u64::MAX, at);
         let _ = with_term_offset(message, 1 << 40, at);
     }
 }
 
 /// Sets the cluster id. Returns `None` if that changes nothing or there is no header.
-pub(super) fn with_cluster_id(message: &Bytes, id: u64, at: HeaderAt) -> Option<Bytes> {
+pub(super) fn with_cluster_id(message: &Bytes, id: u64, at: HeaderLocation) -> Option<Bytes> {
     patch_response(message, at, CLUSTER_ID, |_| id).map(Bytes::from)
 }
 
 /// Adds `offset` to the raft term. Returns `None` if that changes nothing.
-pub(super) fn with_term_offset(message: &Bytes, offset: u64, at: HeaderAt) -> Option<Bytes> {
+pub(super) fn with_term_offset(message: &Bytes, offset: u64, at: HeaderLocation) -> Option<Bytes> {
     patch_response(message, at, RAFT_TERM, |term| match term {
         0 => 0,
         term => term.saturating_add(offset),
@@ -251,14 +255,14 @@ pub(super) fn with_term_offset(message: &Bytes, offset: u64, at: HeaderAt) -> Op
 
 fn patch_response(
     message: &[u8],
-    at: HeaderAt,
+    at: HeaderLocation,
     number: u32,
     change: impl FnOnce(u64) -> u64,
 ) -> Option<Vec<u8>> {
     let (range, inner) = locate(message, 1, Value::bytes)?;
     let inner = match at {
-        HeaderAt::Top => patch_header(inner, number, change)?,
-        HeaderAt::Wrapped => patch_response(inner, HeaderAt::Top, number, change)?,
+        HeaderLocation::Top => patch_header(inner, number, change)?,
+        HeaderLocation::Wrapped => patch_response(inner, HeaderLocation::Top, number, change)?,
     };
     let len = encoding::bytes::encoded_len(1, &inner);
     Some(splice(message, range, len, |out| {

@@ -5,7 +5,7 @@
 
 use crate::{KeySpan, Keyspace, RangeQuery, Record, Revision};
 
-/// The longest key that is used: a fingerprint must fit into a small message.
+/// Longer keys are not fingerprinted, because a fingerprint must fit into a small message.
 const KEY_BYTES_MAX: usize = 1024;
 
 /// A digest of one key's record at one revision.

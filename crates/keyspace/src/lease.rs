@@ -34,7 +34,7 @@ pub struct LeaseExists(pub LeaseId);
 /// The lease does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("lease {0} not found")]
-pub struct LeaseMissing(pub LeaseId);
+pub struct LeaseNotFound(pub LeaseId);
 
 impl Leases {
     /// Creates an empty table.
@@ -84,9 +84,9 @@ impl Leases {
     }
 
     /// Moves `key` to the lease `id`. Changes nothing on error.
-    pub fn attach(&mut self, key: &[u8], id: LeaseId) -> Result<(), LeaseMissing> {
+    pub fn attach(&mut self, key: &[u8], id: LeaseId) -> Result<(), LeaseNotFound> {
         if !self.exists(id) {
-            return Err(LeaseMissing(id));
+            return Err(LeaseNotFound(id));
         }
         if self.lease_of(key) == Some(id) {
             return Ok(());
@@ -160,7 +160,7 @@ impl Leases {
 }
 
 fn seconds(duration: Duration) -> i64 {
-    i64::try_from(duration.as_secs()).expect("made from an i64 of seconds")
+    i64::try_from(duration.as_secs()).expect("the TTL was converted from an i64")
 }
 
 #[cfg(test)]
@@ -253,7 +253,7 @@ mod tests {
                     assert_eq!(leases.attach(&[key], id), Ok(()));
                     model.keys.insert(key, number);
                 } else {
-                    assert_eq!(leases.attach(&[key], id), Err(LeaseMissing(id)));
+                    assert_eq!(leases.attach(&[key], id), Err(LeaseNotFound(id)));
                 }
             }
             Step::Detach(key) => {

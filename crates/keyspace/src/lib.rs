@@ -23,4 +23,4 @@ pub use record::{Change, Commit, Event, Record, RecordError};
 pub use revision::{LeaseId, Revision};
 pub use shared::SharedKeyspace;
 pub use span::{KeyRange, KeyScope, KeySpan, SpanEnd, prefix_end};
-pub use store::{ApplyError, Keyspace, RewindError, WindowLimits};
+pub use store::{ApplyError, HistoryLimits, Keyspace, RewindError};

@@ -25,7 +25,7 @@ pub(crate) struct Model {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Failed;
+pub(crate) struct TxnFailed;
 
 impl Model {
     pub(crate) fn new() -> Self {
@@ -66,10 +66,10 @@ impl Model {
         range_in(self.state(at), query, Revision::new(self.revision()))
     }
 
-    /// Runs a transaction; `floor` is the lowest revision that ranges in it may name.
-    pub(crate) fn transact(&mut self, txn: &Txn, floor: i64) -> Result<TxnResult, Failed> {
+    /// Runs a transaction; `floor` is the lowest revision that its ranges may read.
+    pub(crate) fn transact(&mut self, txn: &Txn, floor: i64) -> Result<TxnResult, TxnFailed> {
         let base = self.revision();
-        let mut run = Run {
+        let mut run = TxnRun {
             model: self,
             base,
             floor,
@@ -77,7 +77,7 @@ impl Model {
             written: Vec::new(),
         };
         let result = run.txn(txn)?;
-        let Run { state, written, .. } = run;
+        let TxnRun { state, written, .. } = run;
         if !written.is_empty() {
             self.states.push(state);
             self.written.push(written);
@@ -86,7 +86,7 @@ impl Model {
     }
 }
 
-struct Run<'m> {
+struct TxnRun<'m> {
     model: &'m Model,
     base: i64,
     floor: i64,
@@ -94,12 +94,12 @@ struct Run<'m> {
     written: Vec<Record>,
 }
 
-impl Run<'_> {
-    fn now(&self) -> Revision {
+impl TxnRun<'_> {
+    fn revision(&self) -> Revision {
         Revision::new(self.base + i64::from(!self.written.is_empty()))
     }
 
-    fn txn(&mut self, txn: &Txn) -> Result<TxnResult, Failed> {
+    fn txn(&mut self, txn: &Txn) -> Result<TxnResult, TxnFailed> {
         let before = self.model.state(self.base);
         let succeeded = txn.compare.iter().all(|compare| {
             let mut keys = before
@@ -109,9 +109,9 @@ impl Run<'_> {
             match keys.peek() {
                 None => {
                     !matches!(compare.target, CompareTarget::Value(_))
-                        && holds(&Fields::default(), compare)
+                        && satisfies(&Fields::default(), compare)
                 }
-                Some(_) => keys.all(|record| holds(&record.fields(), compare)),
+                Some(_) => keys.all(|record| satisfies(&record.fields(), compare)),
             }
         });
         let ops = if succeeded {
@@ -123,31 +123,31 @@ impl Run<'_> {
         Ok(TxnResult { succeeded, results })
     }
 
-    fn op(&mut self, op: &Op) -> Result<OpResult, Failed> {
+    fn op(&mut self, op: &Op) -> Result<OpResult, TxnFailed> {
         match op {
             Op::Range(op) => self.range(op),
             Op::Put(op) => self.put(op),
             Op::Delete(op) => Ok(self.delete(op)),
             Op::Txn(txn) => self.txn(txn).map(OpResult::Txn),
-            Op::Invalid(_) => Err(Failed),
+            Op::Invalid(_) => Err(TxnFailed),
         }
     }
 
-    fn range(&self, op: &RangeOp) -> Result<OpResult, Failed> {
+    fn range(&self, op: &RangeOp) -> Result<OpResult, TxnFailed> {
         let state = match op.revision.map(Revision::get) {
             None => &self.state,
-            Some(at) if at < self.floor || at > self.base => return Err(Failed),
+            Some(at) if at < self.floor || at > self.base => return Err(TxnFailed),
             Some(at) => self.model.state(at),
         };
-        let (records, summary) = range_in(state, &op.query(), self.now());
+        let (records, summary) = range_in(state, &op.query(), self.revision());
         Ok(OpResult::Range { records, summary })
     }
 
-    fn put(&mut self, op: &PutOp) -> Result<OpResult, Failed> {
+    fn put(&mut self, op: &PutOp) -> Result<OpResult, TxnFailed> {
         let before = self.model.state(self.base).get(&op.key[..]);
         let old = self.state.get(&op.key[..]).cloned();
         if (op.ignore_value || op.ignore_lease) && (before.is_none() || old.is_none()) {
-            return Err(Failed);
+            return Err(TxnFailed);
         }
         let new = {
             let old = old.as_ref().map(Record::fields);
@@ -172,7 +172,7 @@ impl Run<'_> {
         self.state.insert(op.key.to_vec(), new.clone());
         self.written.push(new);
         Ok(OpResult::Put {
-            revision: self.now(),
+            revision: self.revision(),
             previous: old.filter(|_| op.prev_kv),
         })
     }
@@ -193,14 +193,14 @@ impl Run<'_> {
         }
         let deleted = removed.len() as i64;
         OpResult::Delete {
-            revision: self.now(),
+            revision: self.revision(),
             deleted,
             previous: if op.prev_kv { removed } else { Vec::new() },
         }
     }
 }
 
-fn holds(fields: &Fields<'_>, compare: &Compare) -> bool {
+fn satisfies(fields: &Fields<'_>, compare: &Compare) -> bool {
     let order = match &compare.target {
         CompareTarget::Version(n) => fields.version.cmp(n),
         CompareTarget::Create(n) => fields.create_revision.get().cmp(n),
@@ -303,7 +303,7 @@ pub(crate) fn key_range() -> impl Strategy<Value = KeyRange> {
     ]
 }
 
-pub(crate) fn range_op(back: i64) -> impl Strategy<Value = RangeOp> {
+pub(crate) fn range_op(revision_max: i64) -> impl Strategy<Value = RangeOp> {
     let order = prop::sample::select(vec![
         SortOrder::None,
         SortOrder::None,
@@ -327,7 +327,7 @@ pub(crate) fn range_op(back: i64) -> impl Strategy<Value = RangeOp> {
             max_create,
         },
     );
-    let revision = prop::option::of((1..=back).prop_map(Revision::new));
+    let revision = prop::option::of((1..=revision_max).prop_map(Revision::new));
     let limit = prop_oneof![Just(0), 1..6usize, Just(usize::MAX)];
     (
         key_range(),
@@ -392,11 +392,11 @@ fn compare() -> impl Strategy<Value = Compare> {
 }
 
 /// Generates arbitrary transactions, many of them invalid.
-pub(crate) fn txn(back: i64) -> impl Strategy<Value = Txn> {
+pub(crate) fn txn(revision_max: i64) -> impl Strategy<Value = Txn> {
     let op = prop_oneof![
         5 => put_op().prop_map(Op::Put),
         1 => (key_range(), any::<bool>()).prop_map(|(range, prev_kv)| Op::Delete(DeleteOp { range, prev_kv })),
-        1 => range_op(back).prop_map(Op::Range),
+        1 => range_op(revision_max).prop_map(Op::Range),
     ];
     let of = |op: BoxedStrategy<Op>| {
         let ops = |most| prop::collection::vec(op.clone(), 0..most);

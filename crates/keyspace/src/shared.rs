@@ -113,7 +113,7 @@ impl SharedKeyspace {
         Ok(Scan {
             shared: Arc::clone(self),
             pinned,
-            stage: Stage::Walking(scan),
+            stage: Stage::Scanning(scan),
         })
     }
 
@@ -133,7 +133,7 @@ pub struct Scan<'q> {
 
 #[derive(Debug)]
 enum Stage<'q> {
-    Walking(RangeScan<'q>),
+    Scanning(RangeScan<'q>),
     /// Returns the sorted records, without holding the lock.
     Emitting(RangeSummary, std::vec::IntoIter<Record>),
 }
@@ -151,7 +151,7 @@ impl<'q> Scan<'q> {
     /// Reads a range as if the keys in `excluded` did not exist. Call it before the first step. It
     /// has no effect on a read of a single key.
     pub fn exclude(&mut self, excluded: Option<KeySpan<'q>>) {
-        if let Stage::Walking(scan) = &mut self.stage {
+        if let Stage::Scanning(scan) = &mut self.stage {
             scan.excluded = excluded;
         }
     }
@@ -167,7 +167,7 @@ impl<'q> Scan<'q> {
             visits: CHUNK_KEYS,
             bytes: CHUNK_BYTES,
         };
-        if let Stage::Walking(scan) = &mut self.stage {
+        if let Stage::Scanning(scan) = &mut self.stage {
             let done = self.shared.keyspace.read().advance(scan, &mut budget, sink);
             if !done {
                 return Step::More;
@@ -176,7 +176,7 @@ impl<'q> Scan<'q> {
             self.stage = Stage::Emitting(summary, sorted.into_iter());
         }
         match &mut self.stage {
-            Stage::Walking(_) => Step::More,
+            Stage::Scanning(_) => Step::More,
             Stage::Emitting(summary, records) => emit(*summary, records, budget, sink),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Every revision from [`Keyspace::floor`] to [`Keyspace::revision`] is readable. The history
 //! drives garbage collection: once no read below revision `r` is possible, the versions that `r`
-//! replaced are freed. Nothing has to be scanned for that.
+//! replaced are freed. This needs no scan of the index.
 
 mod block;
 mod entry;
@@ -23,7 +23,7 @@ use crate::{
     Change, Commit, Event, KeySpan, RangeQuery, RangeSummary, ReadError, Record, Revision,
 };
 
-pub use history::WindowLimits;
+pub use history::HistoryLimits;
 
 /// Each commit frees more old events than it adds, so that a backlog shrinks.
 const RECLAIM_EVENTS_MIN: usize = 64;
@@ -34,9 +34,9 @@ const RECLAIM_EVENTS_PER_EVENT: usize = 2;
 pub struct Keyspace {
     index: Index,
     history: History,
-    limits: WindowLimits,
+    limits: HistoryLimits,
     revision: Revision,
-    /// The highest client compaction.
+    /// The highest revision that a client has compacted.
     compacted: Revision,
     /// The versions replaced at or before this revision have been freed.
     reclaimed: Revision,
@@ -68,14 +68,14 @@ pub enum RewindError {
 
 impl Keyspace {
     /// Creates an empty keyspace at revision 1, like a new etcd cluster.
-    pub fn new(limits: WindowLimits) -> Self {
+    pub fn new(limits: HistoryLimits) -> Self {
         Self::restore(limits, Revision::new(1), [])
     }
 
     /// Creates a keyspace from a snapshot, without history. Sorted records load fastest. If a key
     /// occurs twice, the later record wins.
     pub fn restore(
-        limits: WindowLimits,
+        limits: HistoryLimits,
         revision: Revision,
         records: impl IntoIterator<Item = Record>,
     ) -> Self {
@@ -184,15 +184,15 @@ impl Keyspace {
             .copied()
             .unwrap_or(self.revision);
         while let Some(front) = self.history.front() {
-            let over = self.history.exceeds(&self.limits);
+            let over_limit = self.history.exceeds(&self.limits);
             if front.revision <= self.reclaimed {
-                if !over && front.revision >= self.compacted {
+                if !over_limit && front.revision >= self.compacted {
                     return false;
                 }
-                self.history.pop();
+                self.history.pop_front();
                 continue;
             }
-            if (!over && front.revision > self.compacted) || front.revision > pinned {
+            if (!over_limit && front.revision > self.compacted) || front.revision > pinned {
                 return false;
             }
             if left == 0 {
@@ -248,7 +248,7 @@ impl Keyspace {
     }
 
     /// Returns whether all records in `span` satisfy `condition`, or `None` if there are none.
-    pub(crate) fn all(
+    pub(crate) fn all_match(
         &self,
         span: &KeySpan<'_>,
         condition: impl Fn(&Record) -> bool,
@@ -272,7 +272,7 @@ impl Keyspace {
 
     /// Returns the available changes from revision `from` on.
     pub fn changes(&self, from: Revision) -> impl Iterator<Item = &Arc<Change>> {
-        self.history.from(from.max(self.first_change()))
+        self.history.iter_from(from.max(self.first_change()))
     }
 
     /// Returns the change at `revision`, if it is still available.

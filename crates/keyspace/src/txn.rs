@@ -9,5 +9,5 @@ mod evaluate;
 mod tests;
 mod types;
 
-pub use check::check;
+pub use check::{TXN_OPS_MAX, check};
 pub use types::*;

@@ -62,9 +62,9 @@ impl<Id: Copy + Ord + Hash> WatchIndex<Id> {
     /// come first, then ranges in order. Within one range, ids are in ascending order.
     pub fn matches(&self, key: &[u8], found: &mut dyn FnMut(Id)) {
         if let Some(ids) = self.keys.get(key) {
-            ids.each(found);
+            ids.for_each(found);
         }
-        self.ranges.stab(key, found);
+        self.ranges.find_containing(key, found);
     }
 
     /// Returns the number of (range, id) pairs.

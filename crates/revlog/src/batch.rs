@@ -19,7 +19,7 @@ use crate::{
 /// Maximum size of an uncompressed payload. A reader needs a snapshot to get past a larger revision.
 pub const RAW_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES_MAX;
 
-/// Prefix 14, five varints of 10, group 8, checksum 4, rounded up.
+/// The frame prefix (14 bytes), five varints (10 each), the group id (8) and the checksum (4), rounded up.
 const HEADER_BYTES_MAX: usize = 128;
 
 const FLAG_START: u8 = 0b100;
@@ -37,7 +37,7 @@ pub struct Batch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GroupMembership {
     Start(GroupId),
-    /// Holds the group's [`GroupId::tag`].
+    /// The batch continues the group with this [`GroupId::tag`].
     Continues(u32),
 }
 
@@ -64,9 +64,9 @@ pub(crate) struct BatchHeader {
 impl Batch {
     /// Parses a complete frame.
     pub fn parse(frame: Bytes) -> Result<Self, DecodeError> {
-        let opened = frame::open(Kind::BATCH, &frame)?;
-        let (head, head_bytes) = BatchHeader::parse(opened.flags, opened.body)?;
-        let payload_at = opened.body_at + head_bytes;
+        let parts = frame::parse(Kind::BATCH, &frame)?;
+        let (head, head_bytes) = BatchHeader::parse(parts.flags, parts.body)?;
+        let payload_at = parts.body_at + head_bytes;
         Ok(Self {
             head,
             payload_at,
@@ -74,10 +74,10 @@ impl Batch {
         })
     }
 
-    pub(crate) fn seal(head: BatchHeader, payload: &[u8], scratch: &mut Vec<u8>) -> Self {
+    pub(crate) fn build(head: BatchHeader, payload: &[u8], scratch: &mut Vec<u8>) -> Self {
         scratch.clear();
         head.put(scratch);
-        let frame = frame::seal(Kind::BATCH, head.flags(), scratch, payload);
+        let frame = frame::build(Kind::BATCH, head.flags(), scratch, payload);
         let payload_at = frame.len() - frame::CHECKSUM_BYTES - payload.len();
         Self {
             head,
@@ -272,7 +272,7 @@ mod tests {
     use crate::sample::{commits, encoder, group};
 
     /// Parses a frame built from a raw header and a payload.
-    fn parsed(
+    fn parse_error(
         flags: u8,
         numbers: [u64; 4],
         member: &[u8],
@@ -285,7 +285,7 @@ mod tests {
         }
         head.extend_from_slice(member);
         varint::put(&mut head, raw_len);
-        Batch::parse(frame::seal(Kind::BATCH, flags, &head, payload)).unwrap_err()
+        Batch::parse(frame::build(Kind::BATCH, flags, &head, payload)).unwrap_err()
     }
 
     const START: [u8; 8] = [7; 8];
@@ -314,11 +314,11 @@ mod tests {
             ),
         ];
         for (flags, numbers, raw_len, reason) in wrong {
-            let error = parsed(flags, numbers, &START, raw_len, b"payload");
+            let error = parse_error(flags, numbers, &START, raw_len, b"payload");
             assert_eq!(error, Malformed(reason));
         }
         for flags in [0, 1] {
-            let error = parsed(flags, [0, 5, 0, 1], &START[..4], 7, b"payload");
+            let error = parse_error(flags, [0, 5, 0, 1], &START[..4], 7, b"payload");
             let reason = "this codec cannot continue a group";
             assert_eq!(error, Malformed(reason));
         }

@@ -13,11 +13,11 @@ use crate::{
     payload::{self, EVENT_BYTES_MIN},
 };
 
-/// A revision, a count, and one event with its flag.
+/// The smallest encoded change: a revision delta, an event count, and one event with its flag.
 const CHANGE_BYTES_MIN: usize = 3 + EVENT_BYTES_MIN;
 
-/// Encodes all changes of a range up to `complete_to`. Panics unless their revisions increase within that
-/// limit.
+/// Encodes all changes of a range up to `complete_to`. Panics unless their revisions increase and do
+/// not exceed it.
 pub fn encode_changes(changes: &[Change], complete_to: Revision) -> Bytes {
     let mut body = Vec::with_capacity(changes.iter().map(|c| 16 + c.bytes()).sum::<usize>() + 20);
     varint::put(&mut body, complete_to.get().max(0) as u64);
@@ -41,12 +41,12 @@ pub fn encode_changes(changes: &[Change], complete_to: Revision) -> Bytes {
         before <= complete_to.max(Revision::ZERO),
         "a change is after complete_to"
     );
-    frame::seal(Kind::CHANGES, 0, &body, &[])
+    frame::build(Kind::CHANGES, 0, &body, &[])
 }
 
 /// Decodes the result of [`encode_changes`].
 pub fn decode_changes(frame: &[u8]) -> Result<(Vec<Change>, Revision), DecodeError> {
-    let reader = &mut frame::open(Kind::CHANGES, frame)?.without_flags()?;
+    let reader = &mut frame::parse(Kind::CHANGES, frame)?.without_flags()?;
     let complete_to = revision_after(reader, Revision::ZERO)?;
     let count = reader.count(CHANGE_BYTES_MIN)?;
     let mut changes = Vec::with_capacity(count);
@@ -99,7 +99,7 @@ mod tests {
         for number in numbers {
             varint::put(&mut body, *number);
         }
-        decode_changes(&frame::seal(Kind::CHANGES, 0, &body, &[]))
+        decode_changes(&frame::build(Kind::CHANGES, 0, &body, &[]))
     }
 
     #[test]

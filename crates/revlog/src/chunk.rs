@@ -24,7 +24,7 @@ const LEVEL: i32 = 1;
 const SCRATCH_BYTES_MAX: usize = 2 * CHUNK_RAW_BYTES;
 
 /// Returns how many of `records` fit into [`CHUNK_RAW_BYTES`], but at least one.
-pub fn chunk_records(records: &[Record]) -> usize {
+pub fn next_chunk_len(records: &[Record]) -> usize {
     let mut bytes = 0;
     let fits = records.iter().take_while(|record| {
         bytes += payload::record_bytes(record);
@@ -50,7 +50,7 @@ impl ChunkEncoder {
         }
     }
 
-    /// Encodes one chunk, which may be empty. See [`chunk_records`].
+    /// Encodes one chunk, which may be empty. See [`next_chunk_len`].
     pub fn encode(&mut self, records: &[Record]) -> Bytes {
         self.raw.clear();
         self.raw.reserve(payload::records_bytes(records));
@@ -63,7 +63,7 @@ impl ChunkEncoder {
         let mut head = Vec::new();
         varint::put(&mut head, records.len() as u64);
         varint::put(&mut head, self.raw.len() as u64);
-        let frame = frame::seal(Kind::CHUNK, 0, &head, &self.compressed);
+        let frame = frame::build(Kind::CHUNK, 0, &head, &self.compressed);
         for buffer in [&mut self.raw, &mut self.compressed] {
             buffer.clear();
             buffer.shrink_to(SCRATCH_BYTES_MAX);
@@ -95,7 +95,7 @@ impl ChunkDecoder {
 
     /// Decodes a complete frame. The decoder remains usable after an error.
     pub fn decode(&mut self, frame: &[u8]) -> Result<Vec<Record>, DecodeError> {
-        let mut body = frame::open(Kind::CHUNK, frame)?.without_flags()?;
+        let mut body = frame::parse(Kind::CHUNK, frame)?.without_flags()?;
         let (count, raw_len) = (body.varint()?, body.varint()?);
         if raw_len > CHUNK_BYTES_MAX as u64 {
             return Err(Malformed("payload too large"));
@@ -138,11 +138,11 @@ mod tests {
         zstandard,
     };
 
-    fn sealed(count: u64, raw_len: u64, compressed: &[u8]) -> Bytes {
+    fn chunk_frame(count: u64, raw_len: u64, compressed: &[u8]) -> Bytes {
         let mut head = Vec::new();
         varint::put(&mut head, count);
         varint::put(&mut head, raw_len);
-        frame::seal(Kind::CHUNK, 0, &head, compressed)
+        frame::build(Kind::CHUNK, 0, &head, compressed)
     }
 
     #[test]
@@ -150,7 +150,7 @@ mod tests {
         let mut decoder = ChunkDecoder::new();
         for (count, raw_len) in [(u64::MAX, 600), (101, 600), (1, u64::MAX), (0, 64 << 20)] {
             decoder
-                .decode(&sealed(count, raw_len, b"what"))
+                .decode(&chunk_frame(count, raw_len, b"what"))
                 .unwrap_err();
             assert!(decoder.raw.capacity() <= 128 << 10);
         }
@@ -163,7 +163,7 @@ mod tests {
         let good = encoder.encode(&records);
         let mut cut = Vec::new();
         zstandard::Compressor::new(1, 0).compress(b"abc", End::Flush, &mut cut);
-        let wrong = sealed(1, 7, &cut);
+        let wrong = chunk_frame(1, 7, &cut);
         assert!(matches!(
             decoder.decode(&wrong),
             Err(DecodeError::Compression(_))
@@ -176,10 +176,10 @@ mod tests {
         let big = put(b"big", &vec![1; CHUNK_RAW_BYTES], rev(2));
         let small = put(b"small", b"v", rev(2));
         assert_eq!(
-            chunk_records(&[small.clone(), small.clone(), big.clone()]),
+            next_chunk_len(&[small.clone(), small.clone(), big.clone()]),
             2
         );
-        assert_eq!(chunk_records(&[big.clone(), small]), 1);
+        assert_eq!(next_chunk_len(&[big.clone(), small]), 1);
         let frame = ChunkEncoder::new().encode(std::slice::from_ref(&big));
         assert_eq!(ChunkDecoder::new().decode(&frame).unwrap(), [big]);
     }

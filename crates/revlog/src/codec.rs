@@ -19,7 +19,7 @@ const WINDOW_LOG_MIN: u32 = 19;
 const SCRATCH_BYTES_MAX: usize = 2 * BATCH_RAW_BYTES;
 
 /// Returns how many of `commits` fit into [`BATCH_RAW_BYTES`], but at least one.
-pub fn batch_commits(commits: &[Commit]) -> usize {
+pub fn next_batch_len(commits: &[Commit]) -> usize {
     let mut bytes = 0;
     let fits = commits.iter().take_while(|commit| {
         bytes += payload::commit_bytes(commit);
@@ -103,31 +103,31 @@ impl Encoder {
         self.group = None;
     }
 
-    /// Encodes one batch. See [`batch_commits`]. Panics unless the commits are non-empty and consecutive.
+    /// Encodes one batch. See [`next_batch_len`]. Panics unless the commits are non-empty and consecutive.
     pub fn encode(&mut self, commits: &[Commit]) -> Batch {
-        check(commits);
+        assert_consecutive(commits);
         self.raw.clear();
         self.raw
             .reserve(commits.iter().map(payload::commit_bytes).sum());
         for commit in commits {
             payload::put_commit(&mut self.raw, commit);
         }
-        let member = self.enter_group();
+        let membership = self.enter_group();
         let head = BatchHeader {
             epoch: self.config.epoch,
             first: commits[0].revision,
             last: commits[commits.len() - 1].revision,
             events: commits.iter().map(|c| c.records.len() as u32).sum(),
             codec: self.config.codec,
-            membership: member,
+            membership,
             raw_len: self.raw.len() as u64,
         };
-        self.compress(member);
+        self.compress(membership);
         let payload = match self.config.codec {
             Codec::None => &self.raw,
             Codec::Zstd | Codec::Continuous => &self.compressed,
         };
-        let batch = Batch::seal(head, payload, &mut self.head);
+        let batch = Batch::build(head, payload, &mut self.head);
         for buffer in [&mut self.raw, &mut self.compressed] {
             buffer.clear();
             buffer.shrink_to(SCRATCH_BYTES_MAX);
@@ -135,11 +135,11 @@ impl Encoder {
         batch
     }
 
-    fn compress(&mut self, member: GroupMembership) {
+    fn compress(&mut self, membership: GroupMembership) {
         let Some(compressor) = &mut self.compressor else {
             return;
         };
-        match member {
+        match membership {
             GroupMembership::Start(_) => compressor.reset(),
             GroupMembership::Continues(_) => {}
         }
@@ -173,7 +173,7 @@ fn window_log(group_raw_bytes: usize) -> u32 {
         .clamp(WINDOW_LOG_MIN, WINDOW_LOG_MAX)
 }
 
-fn check(commits: &[Commit]) {
+fn assert_consecutive(commits: &[Commit]) {
     assert!(!commits.is_empty(), "empty batch");
     for commit in commits {
         assert!(!commit.records.is_empty(), "empty commit");
@@ -209,8 +209,8 @@ impl Decoder {
     /// Decodes a batch.
     ///
     /// # Errors
-    /// [`DecodeError::NotAligned`] leaves the decoder unchanged. After any other error, the next batch must
-    /// start a group.
+    /// [`DecodeError::MissingContext`] leaves the decoder unchanged. After any other error, the next batch
+    /// must start a group.
     pub fn decode(&mut self, batch: &Batch) -> Result<Vec<Commit>, DecodeError> {
         let tag = batch.membership().tag();
         if batch.start().is_none()
@@ -221,7 +221,7 @@ impl Decoder {
                     first: batch.first(),
                 })
         {
-            return Err(DecodeError::NotAligned);
+            return Err(DecodeError::MissingContext);
         }
         self.next = None;
         let mut raw = batch.payload();
@@ -287,12 +287,12 @@ mod tests {
     #[test]
     fn batches_respect_the_target_size_and_are_never_empty() {
         let mut log = commits(1..=3);
-        assert_eq!(batch_commits(&log), 3);
+        assert_eq!(next_batch_len(&log), 3);
         let big = vec![0; BATCH_RAW_BYTES];
         log[1].records[0] = crate::sample::put(b"k", &big, log[1].revision);
-        assert_eq!(batch_commits(&log), 1);
-        assert_eq!(batch_commits(&log[1..]), 1);
-        assert_eq!(batch_commits(&[]), 0);
+        assert_eq!(next_batch_len(&log), 1);
+        assert_eq!(next_batch_len(&log[1..]), 1);
+        assert_eq!(next_batch_len(&[]), 0);
     }
 
     #[test]
@@ -322,7 +322,7 @@ mod tests {
             membership: GroupMembership::Start(GroupId::new(1)),
             raw_len,
         };
-        let batch = Batch::seal(head, payload, &mut Vec::new());
+        let batch = Batch::build(head, payload, &mut Vec::new());
         Batch::parse(batch.frame().clone()).unwrap()
     }
 
@@ -330,13 +330,16 @@ mod tests {
     fn unaligned_batch_leaves_the_decoder_unchanged() {
         let (batches, other) = (group(1, 1..=4, 1), group(2, 1..=4, 1));
         let mut decoder = Decoder::new();
-        assert_eq!(decoder.decode(&batches[1]), Err(DecodeError::NotAligned));
+        assert_eq!(
+            decoder.decode(&batches[1]),
+            Err(DecodeError::MissingContext)
+        );
         for batch in &batches[..2] {
             decoder.decode(batch).unwrap();
         }
         // A gap, a duplicate, and the expected revision from another group.
         for wrong in [&batches[3], &batches[1], &other[2]] {
-            assert_eq!(decoder.decode(wrong), Err(DecodeError::NotAligned));
+            assert_eq!(decoder.decode(wrong), Err(DecodeError::MissingContext));
         }
         assert_eq!(decoder.decode(&batches[2]), Ok(commits(3..=3)));
         assert_eq!(decoder.decode(&batches[3]), Ok(commits(4..=4)));
@@ -352,7 +355,10 @@ mod tests {
             decoder.decode(&wrong),
             Err(DecodeError::Compression(_))
         ));
-        assert_eq!(decoder.decode(&batches[1]), Err(DecodeError::NotAligned));
+        assert_eq!(
+            decoder.decode(&batches[1]),
+            Err(DecodeError::MissingContext)
+        );
         assert_eq!(decoder.decode(&batches[0]), Ok(commits(1..=1)));
         assert_eq!(decoder.decode(&batches[1]), Ok(commits(2..=2)));
     }

@@ -74,7 +74,8 @@ pub struct EpochStart {
 }
 
 impl EpochStart {
-    /// Links the epochs of one log, given in ascending order with their first revisions.
+    /// Makes each epoch the parent of the next. `bases` lists one log's epochs in ascending order, with their
+    /// first revisions.
     pub fn succession(
         bases: impl IntoIterator<Item = (Epoch, Revision)>,
     ) -> impl Iterator<Item = Self> {
@@ -137,7 +138,7 @@ impl Epochs {
             } else {
                 &mut theirs
             };
-            // The minimum ends the loop even if a parent is invalid.
+            // Step back by at least one epoch, so that the loop ends even if a parent is invalid.
             *later = start.parent.min(later.previous());
         }
         lowest

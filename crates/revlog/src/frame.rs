@@ -57,7 +57,7 @@ pub enum DecodeError {
     Version(u8),
     /// The batch continues a group whose earlier batches were not decoded.
     #[error("the earlier batches of the compression group are missing")]
-    NotAligned,
+    MissingContext,
     /// The payload does not decompress to its declared length.
     #[error("cannot decompress the frame: {0}")]
     Compression(&'static str),
@@ -67,7 +67,7 @@ pub enum DecodeError {
 }
 
 /// Builds a frame whose body is `head` followed by `payload`, with one allocation.
-pub(crate) fn seal(kind: Kind, flags: u8, head: &[u8], payload: &[u8]) -> Bytes {
+pub(crate) fn build(kind: Kind, flags: u8, head: &[u8], payload: &[u8]) -> Bytes {
     let rest = head.len() + payload.len() + CHECKSUM_BYTES;
     let mut frame = Vec::with_capacity(FIXED_BYTES + varint::len(rest as u64) + rest);
     frame.extend_from_slice(&kind.magic);
@@ -119,7 +119,7 @@ impl<'a> FrameParts<'a> {
 }
 
 /// Verifies a complete frame's length and checksum.
-pub(crate) fn open(kind: Kind, frame: &[u8]) -> Result<FrameParts<'_>, DecodeError> {
+pub(crate) fn parse(kind: Kind, frame: &[u8]) -> Result<FrameParts<'_>, DecodeError> {
     let total = length(kind, frame)?.ok_or(DecodeError::Truncated)?;
     let mut reader = Reader::new(frame);
     reader.bytes(FIXED_BYTES)?;
@@ -200,8 +200,8 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    /// Reads length-prefixed bytes.
-    pub(crate) fn string(&mut self) -> Result<&'a [u8], DecodeError> {
+    /// Reads a varint length, then that many bytes.
+    pub(crate) fn length_prefixed(&mut self) -> Result<&'a [u8], DecodeError> {
         let count = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
         self.bytes(count)
     }
@@ -234,16 +234,16 @@ mod tests {
         for rest in 0..CHECKSUM_BYTES as u8 {
             let mut bytes = vec![b'm', b'B', 1, 0, rest];
             bytes.resize(5 + usize::from(rest), 0);
-            let error = open(Kind::BATCH, &bytes).unwrap_err();
+            let error = parse(Kind::BATCH, &bytes).unwrap_err();
             assert_eq!(error, DecodeError::Truncated);
         }
     }
 
     #[test]
     fn unknown_version_is_reported() {
-        let mut bytes = seal(Kind::BATCH, 0, b"head", b"payload").to_vec();
+        let mut bytes = build(Kind::BATCH, 0, b"head", b"payload").to_vec();
         bytes[2] = 9;
-        let error = open(Kind::BATCH, &bytes).unwrap_err();
+        let error = parse(Kind::BATCH, &bytes).unwrap_err();
         assert_eq!(error, DecodeError::Version(9));
     }
 
@@ -256,21 +256,21 @@ mod tests {
             flip: prop::sample::Index,
             bit in 0..8_u8,
         ) {
-            let frame = seal(Kind::BATCH, flags, &head, &payload);
-            let opened = open(Kind::BATCH, &frame).unwrap();
-            prop_assert_eq!(opened.flags, flags);
-            prop_assert_eq!(opened.body, [head, payload].concat());
+            let frame = build(Kind::BATCH, flags, &head, &payload);
+            let parts = parse(Kind::BATCH, &frame).unwrap();
+            prop_assert_eq!(parts.flags, flags);
+            prop_assert_eq!(parts.body, [head, payload].concat());
             prop_assert_eq!(length(Kind::BATCH, &frame), Ok(Some(frame.len())));
-            prop_assert!(open(Kind::CHUNK, &frame).is_err());
+            prop_assert!(parse(Kind::CHUNK, &frame).is_err());
             for end in 0..frame.len() {
-                prop_assert!(open(Kind::BATCH, &frame[..end]).is_err());
+                prop_assert!(parse(Kind::BATCH, &frame[..end]).is_err());
             }
             let mut longer = frame.to_vec();
             longer.push(0);
-            prop_assert!(open(Kind::BATCH, &longer).is_err());
+            prop_assert!(parse(Kind::BATCH, &longer).is_err());
             let mut flipped = frame.to_vec();
             flipped[flip.index(frame.len())] ^= 1 << bit;
-            prop_assert!(open(Kind::BATCH, &flipped).is_err());
+            prop_assert!(parse(Kind::BATCH, &flipped).is_err());
         }
     }
 
@@ -308,8 +308,14 @@ mod tests {
     fn a_claimed_length_beyond_the_bytes_is_refused() {
         let mut bytes = encoded(u64::MAX);
         bytes.push(1);
-        assert_eq!(Reader::new(&bytes).string(), Err(DecodeError::Truncated));
-        assert_eq!(Reader::new(&[2, 1]).string(), Err(DecodeError::Truncated));
+        assert_eq!(
+            Reader::new(&bytes).length_prefixed(),
+            Err(DecodeError::Truncated)
+        );
+        assert_eq!(
+            Reader::new(&[2, 1]).length_prefixed(),
+            Err(DecodeError::Truncated)
+        );
     }
 
     proptest! {

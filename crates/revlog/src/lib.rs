@@ -20,10 +20,10 @@ mod zstandard;
 
 pub use batch::{Batch, Codec, GroupId, RAW_BYTES_MAX};
 pub use changes::{decode_changes, encode_changes};
-pub use chunk::{CHUNK_RAW_BYTES, ChunkDecoder, ChunkEncoder, chunk_records};
-pub use codec::{BATCH_RAW_BYTES, Decoder, Encoder, EncoderConfig, batch_commits};
+pub use chunk::{CHUNK_RAW_BYTES, ChunkDecoder, ChunkEncoder, next_chunk_len};
+pub use codec::{BATCH_RAW_BYTES, Decoder, Encoder, EncoderConfig, next_batch_len};
 pub use epoch::{EPOCHS_MAX, Epoch, EpochStart, Epochs, Position};
 pub use frame::{CHUNK_BYTES_MAX, DecodeError, FRAME_BYTES_MAX};
-pub use log::{Commits, Continuity, Gap, Log, LogError, LogSnapshot, SnapshotPages, Verdict};
-pub use reader::{ChunkReader, FrameReader};
-pub use window::{Cursor, CursorEvicted, PushError, Pushed, SeekError, Window};
+pub use log::{Commits, Continuity, Gap, Log, LogError, LogSnapshot, RevisionOrder, SnapshotPages};
+pub use reader::{BatchReader, ChunkReader};
+pub use window::{Cursor, CursorEvicted, PushError, PushOutcome, SeekError, Window};

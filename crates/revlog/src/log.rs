@@ -21,7 +21,7 @@ pub trait Log: Send + Sync + 'static {
     /// Whether the source no longer has a write that it once delivered, as after a restore from a backup.
     /// Returns false if that cannot be determined, for example because the revision is compacted.
     ///
-    /// A reader calls this before it resumes. The default suits a source that checks whenever it reconnects.
+    /// A reader calls this before it resumes. The default is for sources that check on every reconnect.
     async fn has_lost(&self, _write: &Fingerprint) -> Result<bool, LogError> {
         Ok(false)
     }
@@ -70,7 +70,7 @@ pub enum LogError {
 
 /// The result of [`Continuity::admit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RevisionOrder {
     /// The revision is the expected one.
     Next,
     /// The revision was admitted before.
@@ -105,15 +105,15 @@ impl Continuity {
     }
 
     /// Checks a revision, and advances if it is the expected one.
-    pub fn admit(&mut self, arrived: Revision) -> Result<Verdict, Gap> {
+    pub fn admit(&mut self, arrived: Revision) -> Result<RevisionOrder, Gap> {
         let expected = self.expected();
         if arrived < expected {
-            return Ok(Verdict::Duplicate);
+            return Ok(RevisionOrder::Duplicate);
         }
         if arrived > expected {
             return Err(Gap { expected, arrived });
         }
         self.applied = arrived;
-        Ok(Verdict::Next)
+        Ok(RevisionOrder::Next)
     }
 }

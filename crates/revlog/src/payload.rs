@@ -8,7 +8,7 @@ use crate::{
     frame::Reader,
 };
 
-/// A length (1 byte) and a tombstone with a one-byte key (3) at a small revision (2).
+/// The smallest event, a tombstone: its length (1 byte), a one-byte key (3) and a small revision (2).
 pub(crate) const EVENT_BYTES_MIN: usize = 6;
 
 pub(crate) fn records_bytes(records: &[Record]) -> usize {
@@ -77,7 +77,7 @@ pub(crate) fn parse_events<T>(
 }
 
 pub(crate) fn parse_record(reader: &mut Reader<'_>) -> Result<Record, DecodeError> {
-    Record::from_encoded(reader.string()?).map_err(|_| Malformed("invalid record"))
+    Record::from_encoded(reader.length_prefixed()?).map_err(|_| Malformed("invalid record"))
 }
 
 pub(crate) fn parse_record_at(

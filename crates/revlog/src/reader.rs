@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Splits a log stream into batches.
-pub type FrameReader = Splitter<Batch>;
+pub type BatchReader = Splitter<Batch>;
 
 /// Splits a snapshot stream into frames for a [`ChunkDecoder`](crate::ChunkDecoder).
 pub type ChunkReader = Splitter<Bytes>;
@@ -26,7 +26,7 @@ pub struct Splitter<T> {
     failed: Option<DecodeError>,
 }
 
-impl Default for FrameReader {
+impl Default for BatchReader {
     fn default() -> Self {
         Self::new(Kind::BATCH, Batch::parse)
     }
@@ -153,7 +153,7 @@ mod tests {
         let batches = group(1, 1..=3, 1);
         let stream: Vec<u8> = batches.iter().flat_map(|b| b.frame().to_vec()).collect();
         let stream = Bytes::from(stream);
-        let mut reader = FrameReader::default();
+        let mut reader = BatchReader::default();
         reader.push(stream.clone());
         for batch in &batches {
             let read = reader.next().unwrap().unwrap();
@@ -168,7 +168,7 @@ mod tests {
     fn a_claimed_length_allocates_as_bytes_arrive() {
         let mut head = b"mB\x01\x00".to_vec();
         varint::put(&mut head, 200 << 20);
-        let mut reader = FrameReader::default();
+        let mut reader = BatchReader::default();
         reader.push(head.into());
         for _ in 0..4 {
             reader.push(Bytes::from_static(&[0; 1000]));
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn errors_are_permanent() {
-        let mut reader = FrameReader::default();
+        let mut reader = BatchReader::default();
         reader.push(Bytes::from_static(b"mX\x01\x00\x05"));
         let error = reader.next().unwrap_err();
         assert_eq!(error, DecodeError::Malformed("wrong magic number"));
@@ -199,7 +199,7 @@ mod tests {
             let mut encoder = encoder(codec, 3);
             let batches: Vec<Batch> = log.chunks(2).map(|c| encoder.encode(c)).collect();
             let stream: Vec<u8> = batches.iter().flat_map(|b| b.frame().to_vec()).collect();
-            let (mut reader, mut read, mut rest) = (FrameReader::default(), Vec::new(), &stream[..]);
+            let (mut reader, mut read, mut rest) = (BatchReader::default(), Vec::new(), &stream[..]);
             for cut in cuts.iter().cycle() {
                 let (now, later) = rest.split_at((*cut).min(rest.len()));
                 reader.push(Bytes::copy_from_slice(now));

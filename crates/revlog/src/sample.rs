@@ -60,9 +60,9 @@ pub(crate) fn codecs() -> impl Strategy<Value = Codec> {
 }
 
 /// A key and its value, or `None` for a tombstone.
-pub(crate) type Written = (Vec<u8>, Option<Vec<u8>>);
+pub(crate) type KeyWrite = (Vec<u8>, Option<Vec<u8>>);
 
-fn written() -> impl Strategy<Value = Written> {
+fn written() -> impl Strategy<Value = KeyWrite> {
     let value = prop_oneof![
         proptest::collection::vec(any::<u8>(), 0..40),
         ("[a-c]{0,6}", 0..200_usize).prop_map(|(part, times)| part.repeat(times).into_bytes()),
@@ -75,7 +75,7 @@ pub(crate) fn any_commits(max: usize) -> impl Strategy<Value = Vec<Commit>> {
     let events = proptest::collection::vec(written(), 1..5);
     let log = proptest::collection::vec(events, 1..max);
     (1..1_i64 << 40, log).prop_map(|(first, log)| {
-        let commit = |(revision, written): (i64, Vec<Written>)| Commit {
+        let commit = |(revision, written): (i64, Vec<KeyWrite>)| Commit {
             revision: rev(revision),
             records: written.iter().map(|w| record(w, rev(revision))).collect(),
         };
@@ -83,7 +83,7 @@ pub(crate) fn any_commits(max: usize) -> impl Strategy<Value = Vec<Commit>> {
     })
 }
 
-pub(crate) fn record((key, value): &Written, revision: Revision) -> Record {
+pub(crate) fn record((key, value): &KeyWrite, revision: Revision) -> Record {
     match value {
         Some(value) => put(key, value, revision),
         None => Record::tombstone(key, revision),

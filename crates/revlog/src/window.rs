@@ -14,9 +14,9 @@ use crate::{Batch, Codec, Epoch, EpochStart, Epochs, GroupId, Position, batch::G
 
 /// The result of [`Window::push`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pushed {
+pub enum PushOutcome {
     /// The batch was stored.
-    Next,
+    Stored,
     /// The batch was dropped: it has no new revision and is not needed as context.
     Duplicate,
 }
@@ -24,7 +24,7 @@ pub enum Pushed {
 /// An error from [`Window::push`]. The window is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
-    /// [`Window::position`] has not been called.
+    /// [`Window::reset_to`] has not been called.
     #[error("the window was not positioned")]
     Unpositioned,
     /// The batch has revisions that were lost in a failover.
@@ -53,13 +53,13 @@ pub enum PushError {
     },
     /// The batch does not continue the newest group. Resume from the window's position.
     #[error("the earlier batches of the compression group are missing")]
-    NotAligned,
+    MissingContext,
 }
 
 /// An error from [`Window::seek`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SeekError {
-    /// [`Window::position`] has not been called.
+    /// [`Window::reset_to`] has not been called.
     #[error("the window was not positioned")]
     Unpositioned,
     /// The revision is older than the window.
@@ -93,7 +93,7 @@ pub struct Cursor {
 pub struct Window {
     limit_bytes: usize,
     bytes: usize,
-    at: Option<Position>,
+    position: Option<Position>,
     epochs: Epochs,
     groups: VecDeque<Group>,
     /// The serial number of the next group.
@@ -103,12 +103,12 @@ pub struct Window {
 }
 
 impl Window {
-    /// Creates an unpositioned window. Above `limit_bytes` it evicts the oldest groups, but never the newest.
+    /// Creates a window without a position. Above `limit_bytes` it evicts the oldest groups, never the newest.
     pub const fn new(limit_bytes: usize) -> Self {
         Self {
             limit_bytes,
             bytes: 0,
-            at: None,
+            position: None,
             epochs: Epochs::new(),
             groups: VecDeque::new(),
             serial: 1,
@@ -120,10 +120,10 @@ impl Window {
     }
 
     /// Clears the window, which then continues after `position`. Invalidates all cursors.
-    pub fn position(&mut self, position: Position) {
+    pub fn reset_to(&mut self, position: Position) {
         self.groups.clear();
         self.bytes = 0;
-        self.at = Some(position);
+        self.position = Some(position);
         self.origin = Cursor {
             serial: self.next_serial(),
             index: 0,
@@ -131,9 +131,9 @@ impl Window {
     }
 
     /// Clears the window and its position, but keeps the epochs. Invalidates all cursors.
-    pub fn unposition(&mut self) {
-        self.position(Position::default());
-        self.at = None;
+    pub fn clear(&mut self) {
+        self.reset_to(Position::default());
+        self.position = None;
     }
 
     /// Records where an epoch began.
@@ -149,11 +149,13 @@ impl Window {
     /// Continues the log in a later epoch. If the two diverge, returns the first differing revision and
     /// changes nothing.
     pub fn begin_epoch(&mut self, epoch: Epoch) -> Result<(), Revision> {
-        let Some(at) = self.at else { return Ok(()) };
+        let Some(at) = self.position else {
+            return Ok(());
+        };
         match self.epochs.divergence(at, epoch) {
             Some(base) => Err(base),
             None => {
-                self.at = Some(Position {
+                self.position = Some(Position {
                     epoch: at.epoch.max(epoch),
                     ..at
                 });
@@ -163,13 +165,13 @@ impl Window {
     }
 
     /// The position after the newest revision.
-    pub const fn at(&self) -> Option<Position> {
-        self.at
+    pub const fn position(&self) -> Option<Position> {
+        self.position
     }
 
     /// The oldest revision, or the next one if the window is empty.
     pub fn first(&self) -> Option<Revision> {
-        let expected = self.at?.revision.next();
+        let expected = self.position?.revision.next();
         let first = self.groups.iter().map(Group::first).min();
         Some(first.unwrap_or(expected))
     }
@@ -188,9 +190,9 @@ impl Window {
     /// Appends a batch.
     ///
     /// A new group may start with revisions that the window already has. They are kept as decompression
-    /// context. If yet another group starts before it has caught up, it is evicted.
-    pub fn push(&mut self, batch: Batch) -> Result<Pushed, PushError> {
-        let at = self.at.ok_or(PushError::Unpositioned)?;
+    /// context. Such a group is evicted if another one starts before it has reached the window's position.
+    pub fn push(&mut self, batch: Batch) -> Result<PushOutcome, PushError> {
+        let at = self.position.ok_or(PushError::Unpositioned)?;
         let at = self.admit_epoch(at, &batch)?;
         let (expected, first) = (at.revision.next(), batch.first());
         if first > expected {
@@ -221,7 +223,7 @@ impl Window {
         })
     }
 
-    fn push_start(&mut self, id: GroupId, at: Position, batch: Batch) -> Pushed {
+    fn push_start(&mut self, id: GroupId, at: Position, batch: Batch) -> PushOutcome {
         let known = batch.last() <= at.revision;
         let needed = match batch.codec() {
             Codec::None | Codec::Zstd => !known,
@@ -229,16 +231,16 @@ impl Window {
             Codec::Continuous => self.groups.back().is_none_or(|newest| newest.id != id),
         };
         if !needed {
-            return Pushed::Duplicate;
+            return PushOutcome::Duplicate;
         }
-        let left_behind = |group: &mut Group| group.last() < at.revision;
-        if let Some(group) = self.groups.pop_back_if(left_behind) {
+        let is_behind = |group: &mut Group| group.last() < at.revision;
+        if let Some(group) = self.groups.pop_back_if(is_behind) {
             self.bytes -= group.bytes;
         }
         let serial = self.next_serial();
         self.groups.push_back(Group::new(serial, id, batch.clone()));
         self.advance(&batch, at);
-        Pushed::Next
+        PushOutcome::Stored
     }
 
     fn push_continuing(
@@ -246,25 +248,25 @@ impl Window {
         tag: u32,
         at: Position,
         batch: Batch,
-    ) -> Result<Pushed, PushError> {
+    ) -> Result<PushOutcome, PushError> {
         match self.groups.back_mut() {
             Some(newest) if newest.continued_by(tag, &batch) => {
                 newest.push(batch.clone());
                 self.advance(&batch, at);
-                Ok(Pushed::Next)
+                Ok(PushOutcome::Stored)
             }
             // A repeated batch of the newest group, or one of an abandoned group.
             Some(newest) if newest.id.tag() != tag || batch.last() <= newest.last() => {
                 drop_duplicate(&batch, at)
             }
             None => drop_duplicate(&batch, at),
-            Some(_) => Err(PushError::NotAligned),
+            Some(_) => Err(PushError::MissingContext),
         }
     }
 
     fn advance(&mut self, batch: &Batch, at: Position) {
         self.bytes += memory_bytes(batch);
-        self.at = Some(Position {
+        self.position = Some(Position {
             revision: at.revision.max(batch.last()),
             ..at
         });
@@ -277,15 +279,15 @@ impl Window {
         }
     }
 
-    /// Returns a cursor from which revision `from` can be decoded. That is usually the start of a group,
-    /// unless `have`, the reader's own [`Window::tail`], lets it continue within one.
-    pub fn seek(&self, from: Revision, have: Option<(GroupId, u32)>) -> Result<Cursor, SeekError> {
-        let at = self.at.ok_or(SeekError::Unpositioned)?;
+    /// Returns a cursor from which revision `from` can be decoded: usually the start of a group. A reader
+    /// that passes its own [`Window::tail`] can continue in the middle of that group.
+    pub fn seek(&self, from: Revision, tail: Option<(GroupId, u32)>) -> Result<Cursor, SeekError> {
+        let at = self.position.ok_or(SeekError::Unpositioned)?;
         let expected = at.revision.next();
         if from > expected {
             return Err(SeekError::Ahead { expected });
         }
-        if let Some(cursor) = have.and_then(|have| self.resume(from, have)) {
+        if let Some(cursor) = tail.and_then(|tail| self.resume(from, tail)) {
             return Ok(cursor);
         }
         let Some(newest) = self.groups.back() else {
@@ -299,7 +301,7 @@ impl Window {
             return Ok(group.beginning());
         }
         // The newest group will reach the revision later.
-        if from == expected && newest.complete() {
+        if from == expected && newest.is_complete() {
             return Ok(newest.end());
         }
         if newest.first() <= from {
@@ -316,10 +318,10 @@ impl Window {
         let newest = self.groups.back()?.serial;
         let group = self.groups.iter().rev().find(|group| {
             let reaches = group.serial == newest || from <= group.last();
-            let had = index
+            let last_received = index
                 .checked_sub(1)
                 .and_then(|last| group.batches.get(last));
-            group.id == id && reaches && had.is_some_and(|had| had.last() < from)
+            group.id == id && reaches && last_received.is_some_and(|batch| batch.last() < from)
         })?;
         Some(Cursor {
             serial: group.serial,
@@ -376,15 +378,15 @@ impl Window {
     }
 }
 
-fn drop_duplicate(batch: &Batch, at: Position) -> Result<Pushed, PushError> {
+fn drop_duplicate(batch: &Batch, at: Position) -> Result<PushOutcome, PushError> {
     if batch.last() <= at.revision {
-        Ok(Pushed::Duplicate)
+        Ok(PushOutcome::Duplicate)
     } else {
-        Err(PushError::NotAligned)
+        Err(PushError::MissingContext)
     }
 }
 
-/// Includes the struct, which is about as large as a small frame.
+/// The memory that a batch uses, including its struct, which is about as large as a small frame.
 fn memory_bytes(batch: &Batch) -> usize {
     size_of::<Batch>() + batch.frame().len()
 }
@@ -418,7 +420,7 @@ impl Group {
     }
 
     /// Whether no batch can continue it.
-    fn complete(&self) -> bool {
+    fn is_complete(&self) -> bool {
         match self.batches[0].codec() {
             Codec::None | Codec::Zstd => true,
             Codec::Continuous => false,
@@ -426,7 +428,7 @@ impl Group {
     }
 
     fn continued_by(&self, tag: u32, batch: &Batch) -> bool {
-        !self.complete() && self.id.tag() == tag && batch.first() == self.last().next()
+        !self.is_complete() && self.id.tag() == tag && batch.first() == self.last().next()
     }
 
     fn push(&mut self, batch: Batch) {

@@ -53,11 +53,11 @@ impl BindError {
     }
 }
 
-static BOUND: parking_lot::Mutex<Vec<SocketAddr>> = parking_lot::Mutex::new(Vec::new());
+static BOUND_ADDRESSES: parking_lot::Mutex<Vec<SocketAddr>> = parking_lot::Mutex::new(Vec::new());
 
 /// Returns every address that this process has opened with [`bind`]. Health checks must not connect to them.
 pub fn bound_addresses() -> Vec<SocketAddr> {
-    BOUND.lock().clone()
+    BOUND_ADDRESSES.lock().clone()
 }
 
 /// Opens a listening port. Must be called within a Tokio runtime.
@@ -72,7 +72,7 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
         // Accepted sockets inherit this. It frees the connections of machines that have disappeared.
         socket.set_keepalive(true)?;
         socket.bind(address)?;
-        BOUND.lock().push(socket.local_addr()?);
+        BOUND_ADDRESSES.lock().push(socket.local_addr()?);
         socket.listen(BACKLOG)
     };
     open().map_err(|error| BindError::new(address, error))
@@ -103,7 +103,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Creates a server without ports. It stops with `parent` at the latest.
+    /// Creates a server without ports. It stops when it is drained or `parent` stops.
     pub fn new(name: &str, parent: &TaskGroup) -> Self {
         let tasks = parent.child(name);
         let listeners = tasks.child("tcp");

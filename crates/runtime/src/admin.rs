@@ -52,7 +52,7 @@ const STATUS_ALL_MAX: usize = 2;
 const ROUTES: &str = "routes: / /healthz /readyz /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
 
 /// The routes that anyone may read, besides the status page's files.
-const PUBLIC: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/session.json"];
+const PUBLIC_ROUTES: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/session.json"];
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
@@ -103,7 +103,7 @@ pub struct MoveRoutes {
     /// `/move.json`: a JSON document.
     pub status: Box<dyn Fn() -> String + Send + Sync>,
     /// `POST /move?QUERY`.
-    pub act: Action,
+    pub action: Action,
 }
 
 /// Starts an operator action from a query string. Returns its output, or why the query is invalid.
@@ -250,7 +250,7 @@ async fn run(
 }
 
 /// The other end of a connection.
-struct Client {
+struct Caller {
     /// Whether it connected through loopback or the Unix socket.
     is_local: bool,
     common_name: Option<String>,
@@ -268,7 +268,7 @@ async fn serve_connection<S>(
     let (state, streaming) = (&*state, &streaming);
     let tls = peer.and(state.access.tls.as_deref());
     let serving = tls::serve(tls, stream, |stream, common_name| async move {
-        let client = &Client {
+        let client = &Caller {
             is_local: peer.is_none_or(|peer| peer.is_loopback()),
             common_name,
         };
@@ -276,7 +276,7 @@ async fn serve_connection<S>(
             let (mut request, _body) = request.into_parts();
             page::accept_own_origin(&mut request.headers);
             Ok::<_, Infallible>(match state.access.browsers.check(&request) {
-                Verdict::Allow(cors) => cors.apply(page::protect(
+                Verdict::Allow(cors) => cors.apply(page::add_security_headers(
                     respond(&request, client, state, streaming.clone()).await,
                 )),
                 Verdict::Respond(response) => response.map(|body| Full::new(body).boxed_unsync()),
@@ -292,28 +292,28 @@ async fn serve_connection<S>(
     });
     tokio::select! {
         () = serving => {}
-        () = timed_out(streaming) => {}
+        () = wait_for_timeout(streaming) => {}
     }
 }
 
-async fn timed_out(streaming: &Streaming) {
+async fn wait_for_timeout(streaming: &Streaming) {
     loop {
         tokio::time::sleep(CONNECTION_TIMEOUT).await;
-        if !streaming.get() {
+        if !streaming.is_set() {
             return;
         }
     }
 }
 
-/// Everything needs an operator, except reading the public routes and reading on this machine.
-fn needs_operator(request: &Parts, client: &Client) -> bool {
+/// Every request needs an operator's credential, except reads of public routes and reads from this machine.
+fn needs_operator(request: &Parts, client: &Caller) -> bool {
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
-    !(is_read && (client.is_local || PUBLIC.contains(&request.uri.path())))
+    !(is_read && (client.is_local || PUBLIC_ROUTES.contains(&request.uri.path())))
 }
 
 async fn respond(
     request: &Parts,
-    client: &Client,
+    client: &Caller,
     state: &State,
     streaming: Streaming,
 ) -> AdminResponse {
@@ -359,11 +359,11 @@ async fn respond(
             "a verification is in progress; retry when it has ended",
         ),
         ("/move", _, Some(moving), _) => (
-            &moving.act,
+            &moving.action,
             &state.moves,
             "a move is in progress (see /move.json); retry when it has ended",
         ),
-        _ => return read(request, state).await,
+        _ => return respond_to_read(request, state).await,
     };
     if request.method != Method::POST {
         return method_not_allowed("POST");
@@ -384,7 +384,7 @@ async fn respond(
     }
 }
 
-async fn read(request: &Parts, state: &State) -> AdminResponse {
+async fn respond_to_read(request: &Parts, state: &State) -> AdminResponse {
     if !matches!(request.method, Method::GET | Method::HEAD) {
         return method_not_allowed("GET, HEAD");
     }

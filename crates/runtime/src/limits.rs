@@ -36,10 +36,12 @@ const LIGHT_FRACTION: usize = 64;
 /// File descriptors kept for the admin port, the home, health checks, DNS forwarding and files.
 const RESERVED_DESCRIPTORS: usize = 4096;
 
-/// Watches of one client that read history from the home at once: half of a gateway's.
+/// Maximum number of one client's watches that read history from the home concurrently: half of the
+/// gateway's limit.
 const HISTORY_READS_MAX: usize = 32;
 
-/// Calls of one client at the home with tokens that it has not accepted yet: 1/16 of a link's streams.
+/// Maximum number of one client's concurrent calls with a token that the home has not verified yet: 1/16 of a
+/// link's streams.
 const UNVERIFIED_CALLS_MAX: usize = 512;
 
 /// Minimum time between two warnings in the log.
@@ -112,7 +114,7 @@ const DEFAULTS: [(&str, usize, usize); RESOURCES] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientLimits {
     limits: [Limit; RESOURCES],
-    /// Amplifying UDP responses per second to one network; zero for no limit.
+    /// Rate limit per network for UDP responses that could amplify an attack; zero for no limit.
     pub dns_responses_per_second: u64,
 }
 
@@ -256,14 +258,15 @@ struct Client {
     limiter: Arc<Limiter>,
     address: IpAddr,
     used: [AtomicUsize; RESOURCES],
-    /// Lets one response at a time count towards the total only.
+    /// Exempts one response at a time from the per-client limit. It still counts towards the total.
     oversize_slot: Arc<Semaphore>,
     history_reads: Semaphore,
     unverified_calls: Semaphore,
 }
 
 impl Client {
-    /// Checks usage figures against `quarters`/4 of the client's limit, and against the total.
+    /// Checks the client's usage `own` against `quarters`/4 of its limit (`None` skips that), and the usage of
+    /// all clients against the total limit.
     fn check(
         &self,
         resource: Resource,

@@ -91,7 +91,7 @@ struct Task {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+enum TaskKind {
     Transient,
     Permanent,
 }
@@ -129,7 +129,7 @@ impl TaskGroup {
         name: impl Into<Cow<'static, str>>,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.start(&name.into(), Kind::Transient, task);
+        self.start(&name.into(), TaskKind::Transient, task);
     }
 
     /// Starts a task that must run until the group's token is cancelled. Ending earlier is a [`Failure`].
@@ -138,13 +138,13 @@ impl TaskGroup {
         name: impl Into<Cow<'static, str>>,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.start(&name.into(), Kind::Permanent, task);
+        self.start(&name.into(), TaskKind::Permanent, task);
     }
 
     /// Starts a permanent task that needs no cleanup. It is dropped when the group's token is cancelled.
     pub fn spawn_until_stopped(&self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
         let token = self.token();
-        self.start(name, Kind::Permanent, async move {
+        self.start(name, TaskKind::Permanent, async move {
             token.run_until_cancelled(task).await;
         });
     }
@@ -154,8 +154,8 @@ impl TaskGroup {
         *self.group.task_count.borrow()
     }
 
-    /// Waits for the first failure in the tree. The caller must then stop the groups. If no task is waiting,
-    /// a failure cancels the whole tree at once. Cancel-safe.
+    /// Waits for the first failure in the tree. The caller must then stop the groups. If no task is waiting
+    /// here, a failure cancels the whole tree at once. Cancel-safe.
     pub async fn failed(&self) -> Failure {
         let _ = self
             .group
@@ -191,7 +191,7 @@ impl TaskGroup {
         StopReport { aborted, stuck }
     }
 
-    fn start(&self, name: &str, kind: Kind, task: impl Future<Output = ()> + Send + 'static) {
+    fn start(&self, name: &str, kind: TaskKind, task: impl Future<Output = ()> + Send + 'static) {
         let path = format!("{}/{name}", self.group.path);
         if self
             .group
@@ -208,7 +208,7 @@ impl TaskGroup {
             // Declared first, so that the task is unregistered only after it is dropped.
             let guard = guard;
             task.await;
-            if kind == Kind::Permanent && !guard.group.token.is_cancelled() {
+            if kind == TaskKind::Permanent && !guard.group.token.is_cancelled() {
                 guard.fail(FailureKind::Ended);
             }
         };

@@ -112,14 +112,14 @@ fn read_client(ca: &Path, identity: Option<&Identity>) -> Result<ClientConfig, T
             let key = pem::private_key(&identity.key)?;
             builder
                 .with_client_auth_cert(chain, key)
-                .map_err(|e| mismatch(identity, e))?
+                .map_err(|e| key_error(identity, e))?
         }
     };
     config.alpn_protocols = vec!["h2".into()];
     Ok(config)
 }
 
-fn mismatch(identity: &Identity, error: rustls::Error) -> TlsError {
+fn key_error(identity: &Identity, error: rustls::Error) -> TlsError {
     let problem = match error {
         rustls::Error::InconsistentKeys(_) => {
             format!(
@@ -157,7 +157,7 @@ fn system_authorities() -> Result<PathBuf, TlsError> {
         .map(Path::new)
         .find(|path| path.is_file());
     found.map(Path::to_owned).ok_or_else(|| {
-        let remedy = "install the package ca-certificates or name a CA file";
+        let remedy = "install the package ca-certificates or configure a CA file";
         TlsError::new(
             Path::new(SYSTEM_AUTHORITIES[0]),
             "system CA bundle not found",

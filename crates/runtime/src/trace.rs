@@ -182,16 +182,16 @@ impl Span {
         }
     }
 
-    /// Runs `work` with this span as the parent of new spans. The span fails if `work` does not complete.
+    /// Runs `work` with this span as the parent of new spans. Marks the span as failed if `work` is dropped early.
     ///
     /// The caller pins `work`, so that it is not stored twice.
     pub fn scope<F: Future>(&mut self, mut work: Pin<&mut F>) -> impl Future<Output = F::Output> {
         self.fail("canceled");
-        poll_fn(move |waker| {
+        poll_fn(move |cx| {
             let Some(data) = &mut self.0 else {
-                return work.as_mut().poll(waker);
+                return work.as_mut().poll(cx);
             };
-            let result = CURRENT.sync_scope(data.context, || work.as_mut().poll(waker));
+            let result = CURRENT.sync_scope(data.context, || work.as_mut().poll(cx));
             if result.is_ready() {
                 data.error = None;
             }

@@ -45,7 +45,7 @@ pub(crate) enum Campaign {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Run the deterministic simulation of automatic failover, and search for its planted bugs.
+    /// Run the deterministic simulation of automatic failover, and check that it finds deliberate bugs.
     FailoverSim {
         /// Number of seeds.
         #[arg(long, default_value_t = 100_000)]
@@ -74,7 +74,7 @@ pub(crate) enum Campaign {
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Options {
-    /// How long to run. The last round is completed.
+    /// How long to run. The last round always runs to its end.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     minutes: u64,
     /// First seed. Each round uses the next one.

@@ -42,8 +42,8 @@ enum Command {
     Dist(dist::Options),
     /// Install and run what `dist` has built. Needs root.
     TestDist(dist::test::DistOptions),
-    /// Upgrade three running regions from the previous release and back, under writes.
-    TestUpgrade(dist::test::Previous),
+    /// Upgrade three running regions from the previous release and roll back, while clients write.
+    TestUpgrade(dist::test::PreviousRelease),
     /// Check dependencies between components, import cycles and source conventions.
     Tidy,
     /// Check dependencies for security advisories, licences and sources.

@@ -37,7 +37,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_mins(20);
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Install only one etcd of any version.
+    /// Install only etcd, and only if no version is available.
     #[arg(long)]
     pub(crate) required_only: bool,
 }
@@ -97,7 +97,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let has_etcd = || ETCD_RELEASES.iter().any(|tool| (tool.is_installed)(&tools));
     for tool in &ETCD_RELEASES {
         if !options.required_only || !has_etcd() {
-            tool.provide(&tools);
+            tool.ensure_installed(&tools);
         }
     }
     ensure!(
@@ -105,13 +105,15 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         "cannot install etcd. Put etcd and etcdctl on PATH, or install Go, and run `cargo xtask setup` again."
     );
     if !options.required_only {
-        OPTIONAL_TOOLS.iter().for_each(|tool| tool.provide(&tools));
+        OPTIONAL_TOOLS
+            .iter()
+            .for_each(|tool| tool.ensure_installed(&tools));
     }
     Ok(())
 }
 
 impl Tool {
-    fn provide(&self, tools: &Path) {
+    fn ensure_installed(&self, tools: &Path) {
         let name = self.name;
         if !(self.is_installed)(tools) {
             println!("setup: {name}: installing");

@@ -31,7 +31,9 @@ use super::{
 use crate::{
     link::{
         FrameBuffer, Link, RecvStream, SendStream, StreamError, StreamKind,
-        wire::{CallHead, CallResponse, FollowHead, HomeDescription, HomeEndpoint, ResponseBody},
+        wire::{
+            CallHead, CallResponse, HomeDescription, HomeEndpoint, ResponseBody, WatchRangeHead,
+        },
     },
     task,
 };
@@ -54,8 +56,8 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
     /// Waits for an open link to a hub.
     async fn hub(&self) -> Link;
 
-    /// Waits until no link is expected, because this process's own hub leads.
-    async fn unused(&self) {
+    /// Waits until this process's own hub leads. There is then no other hub to connect to.
+    async fn wait_until_own_hub_leads(&self) {
         std::future::pending().await
     }
 
@@ -72,7 +74,7 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
 #[derive(Default)]
 pub(crate) struct CurrentLinks {
     pub(crate) hub: watch::Sender<Option<Link>>,
-    pub(crate) is_unused: watch::Sender<bool>,
+    pub(crate) own_hub_leads: watch::Sender<bool>,
     pub(crate) delegate: Mutex<Option<Link>>,
 }
 
@@ -89,8 +91,8 @@ impl LinkProvider for CurrentLinks {
         }
     }
 
-    async fn unused(&self) {
-        let _ = self.is_unused.subscribe().wait_for(|is| *is).await;
+    async fn wait_until_own_hub_leads(&self) {
+        let _ = self.own_hub_leads.subscribe().wait_for(|is| *is).await;
     }
 
     fn is_current(&self, link: &Link) -> bool {
@@ -122,7 +124,7 @@ impl LinkHome {
             let client = prober.clone();
             async move { client.read_index(StreamKind::ReadIndex).await }.boxed()
         };
-        let unreached = HomeDescription {
+        let initial_status = HomeDescription {
             kind: "etcd".to_owned(),
             endpoints: vec![HomeEndpoint {
                 url: "hub".to_owned(),
@@ -134,7 +136,7 @@ impl LinkHome {
         let home = Arc::new(Self {
             client,
             region_index: ReadIndexBatcher::for_region(Box::new(probe), &tasks),
-            status: Mutex::new(unreached.into()),
+            status: Mutex::new(initial_status.into()),
             tasks,
         });
         task::spawn_permanent(&home.tasks, "home status", home.clone().refresh_status());
@@ -159,7 +161,7 @@ impl LinkHome {
                 }
             }
             let is_healthy = self.status.lock().endpoints.iter().all(|e| e.healthy);
-            // After a timeout, the next query starts at once, so the error ends as soon as a hub is connected.
+            // After a timeout, the next query starts at once, so the error clears as soon as a hub is connected.
             let interval = DESCRIBE_INTERVAL / if is_healthy { 1 } else { 3 };
             sleep(interval.saturating_sub(started.elapsed())).await;
         }
@@ -171,7 +173,7 @@ impl LinkHome {
             let request =
                 async { receive(delegate.query(StreamKind::RegionReadIndex).await?).await };
             match timeout(READ_INDEX_TIMEOUT + REGION_PROBE_INTERVAL, request).await {
-                Ok(Ok(response)) => return header(response?.0),
+                Ok(Ok(response)) => return into_header(response?.0),
                 Ok(Err(_)) => {}
                 Err(_) => return Err(CallError::etcd(EtcdError::TIMEOUT, Outcome::Unknown)),
             }
@@ -201,7 +203,7 @@ impl Home for LinkHome {
             .await?
         {
             (ResponseBody::Success(success), Some(message)) => Ok(Reply {
-                metadata: convert::metadata(success.metadata).unwrap_or_default(),
+                metadata: convert::decode_metadata(success.metadata).unwrap_or_default(),
                 message,
             }),
             _ => Err(CallError::connection_lost()),
@@ -214,7 +216,7 @@ impl Home for LinkHome {
         let (success, messages) =
             duplex::call(send, recv, &head, call.requests, &self.tasks).await?;
         Ok(Replies {
-            metadata: convert::metadata(success.metadata).unwrap_or_default(),
+            metadata: convert::decode_metadata(success.metadata).unwrap_or_default(),
             messages: messages.map(|message| Ok(message?)).boxed(),
         })
     }
@@ -222,7 +224,7 @@ impl Home for LinkHome {
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         match kind {
             ReadIndex::Anonymous => self.client.read_index(StreamKind::ReadIndex).await,
-            ReadIndex::Node => self.client.read_index(StreamKind::OwnReadIndex).await,
+            ReadIndex::Node => self.client.read_index(StreamKind::NodeReadIndex).await,
             ReadIndex::Shared => self.region_read_index().await,
         }
     }
@@ -232,9 +234,9 @@ impl Home for LinkHome {
         range: KeyRange,
         from: Revision,
     ) -> Result<RangeChanges, WatchError> {
-        let (_, send, recv) = self.client.open(StreamKind::FollowRange, None).await?;
+        let (_, send, recv) = self.client.open(StreamKind::WatchRange, None).await?;
         let (key, range_end) = range.to_wire();
-        let head = FollowHead {
+        let head = WatchRangeHead {
             key: Bytes::copy_from_slice(key),
             range_end: Bytes::copy_from_slice(range_end),
             from: from.get(),
@@ -289,7 +291,7 @@ impl Client {
                 let link = tokio::select! {
                     biased;
                     link = self.0.hub() => link,
-                    () = async { self.0.unused().await } => return Err(CallError::no_connection()),
+                    () = async { self.0.wait_until_own_hub_leads().await } => return Err(CallError::no_connection()),
                 };
                 // Fails only if the link has just closed.
                 if let Ok((send, recv)) = link.open(kind).await {
@@ -350,11 +352,11 @@ impl Client {
     }
 
     async fn read_index(&self, kind: StreamKind) -> Result<ResponseHeader, CallError> {
-        header(self.query(kind, READ_INDEX_TIMEOUT).await?)
+        into_header(self.query(kind, READ_INDEX_TIMEOUT).await?)
     }
 }
 
-/// Waits up to `limit`, or until the call's `deadline`, for something that an unsent call needs.
+/// Waits for `ready`, up to `limit` or the call's `deadline`. On timeout, the call fails as not sent.
 pub(crate) async fn wait_before_sending<T>(
     limit: Duration,
     deadline: Option<Instant>,
@@ -380,7 +382,7 @@ async fn receive(mut recv: RecvStream) -> Result<UnaryResult, StreamError> {
     Ok(result)
 }
 
-fn header(body: ResponseBody) -> Result<ResponseHeader, CallError> {
+fn into_header(body: ResponseBody) -> Result<ResponseHeader, CallError> {
     match body {
         ResponseBody::Header(header) => Ok(header.into()),
         _ => Err(CallError::connection_lost()),

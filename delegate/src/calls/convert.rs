@@ -29,7 +29,7 @@ const DURABLE_SUFFIX: &str = " with meridian-durability";
 /// A response, with the payload frame that follows [`ResponseBody::Success`].
 pub(super) type UnaryResult = Result<(ResponseBody, Option<Bytes>), CallError>;
 
-pub(crate) fn entries(metadata: &MetadataMap) -> Vec<MetadataEntry> {
+pub(crate) fn encode_metadata(metadata: &MetadataMap) -> Vec<MetadataEntry> {
     let entry = |(key, value): (&HeaderName, &HeaderValue)| MetadataEntry {
         key: key.as_str().to_owned(),
         value: Bytes::copy_from_slice(value.as_bytes()),
@@ -38,7 +38,7 @@ pub(crate) fn entries(metadata: &MetadataMap) -> Vec<MetadataEntry> {
 }
 
 /// Returns `None` if the entries are not valid HTTP headers.
-pub(crate) fn metadata(entries: Vec<MetadataEntry>) -> Option<MetadataMap> {
+pub(crate) fn decode_metadata(entries: Vec<MetadataEntry>) -> Option<MetadataMap> {
     let mut headers = HeaderMap::try_with_capacity(entries.len()).ok()?;
     for MetadataEntry { key, value } in entries {
         let key = HeaderName::from_bytes(key.as_bytes()).ok()?;
@@ -62,7 +62,7 @@ impl CallHead {
         };
         Self {
             method: [method.path(), suffix].concat(),
-            metadata: entries(metadata),
+            metadata: encode_metadata(metadata),
             timeout_ms,
         }
     }
@@ -77,7 +77,7 @@ impl CallHead {
         let remaining = self.timeout_ms.map(Duration::from_millis);
         Ok(Call {
             method,
-            metadata: metadata(self.metadata).ok_or_else(invalid)?,
+            metadata: decode_metadata(self.metadata).ok_or_else(invalid)?,
             message,
             deadline: remaining.and_then(|remaining| Instant::now().checked_add(remaining)),
         })
@@ -89,7 +89,7 @@ impl From<CallError> for Failure {
         Self {
             code: error.code as i32,
             message: error.message,
-            metadata: entries(&error.metadata),
+            metadata: encode_metadata(&error.metadata),
             outcome: match error.outcome {
                 Outcome::NotSent => NOT_SENT,
                 Outcome::Rejected => REJECTED,
@@ -105,7 +105,7 @@ impl From<Failure> for CallError {
         Self {
             code: Code::from_i32(failure.code),
             message: failure.message,
-            metadata: metadata(failure.metadata).unwrap_or_default(),
+            metadata: decode_metadata(failure.metadata).unwrap_or_default(),
             outcome: match failure.outcome {
                 NOT_SENT => Outcome::NotSent,
                 REJECTED => Outcome::Rejected,
@@ -139,7 +139,7 @@ impl From<Failure> for WatchError {
 impl From<QuotaExceeded> for Failure {
     /// Clients retry after `Unavailable`.
     fn from(_: QuotaExceeded) -> Self {
-        let text = "meridian: this gateway has too many or unread streams at its hub; retry later";
+        let text = "meridian: this gateway has exceeded its hub's limit on open streams or unread data; retry later";
         CallError::new(Code::Unavailable, text, Outcome::Rejected).into()
     }
 }

@@ -45,14 +45,14 @@ pub(super) async fn call(
     requests: BoxStream<'static, Bytes>,
     tasks: &TaskGroup,
 ) -> Result<(Success, Responses), Failure> {
-    send.message(head).await.map_err(lost)?;
+    send.message(head).await.map_err(connection_lost)?;
     let flow = Arc::new(FlowControl::new());
     let (inbox, messages) = inbox(flow.clone());
     let (respond, response) = oneshot::channel::<CallResponse>();
     let (mut finish, finished) = oneshot::channel();
     task::spawn(tasks, "call", async move {
         let reading = async {
-            let _ = respond.send(recv.message().await.map_err(lost)?);
+            let _ = respond.send(recv.message().await.map_err(connection_lost)?);
             read(recv, &flow, inbox).await
         };
         let writing = async {
@@ -66,12 +66,13 @@ pub(super) async fn call(
             () = finish.closed() => {}
         }
     });
-    let failure = finished.map(|result| stream::iter(result.map_err(lost).and_then(|r| r).err()));
+    let failure =
+        finished.map(|result| stream::iter(result.map_err(connection_lost).and_then(|r| r).err()));
     let responses = messages.map(Ok).chain(failure.flatten_stream().map(Err));
-    match response.await.map_err(lost)?.body {
+    match response.await.map_err(connection_lost)?.body {
         Some(ResponseBody::Success(success)) => Ok((success, responses.fuse().boxed())),
         Some(ResponseBody::Failure(failure)) => Err(failure),
-        other => Err(lost(other)),
+        other => Err(connection_lost(other)),
     }
 }
 
@@ -103,11 +104,11 @@ pub(super) async fn serve<F>(
     }
 }
 
-fn lost<E>(_cause: E) -> Failure {
+fn connection_lost<E>(_cause: E) -> Failure {
     CallError::connection_lost().into()
 }
 
-/// Returns a queue for received messages. Credit bounds it.
+/// Returns a queue for received messages. Flow control limits its size.
 fn inbox(flow: Arc<FlowControl>) -> (mpsc::UnboundedSender<Bytes>, BoxStream<'static, Bytes>) {
     let (sender, mut receiver) = mpsc::unbounded_channel::<Bytes>();
     let messages = stream::poll_fn(move |context| receiver.poll_recv(context));
@@ -122,17 +123,18 @@ async fn read(
     inbox: mpsc::UnboundedSender<Bytes>,
 ) -> Result<(), Failure> {
     let mut inbox = Some(inbox);
-    while let Some(mut frame) = recv.frame().await.map_err(lost)? {
-        match frame.try_get_u8().map_err(lost)? {
+    while let Some(mut frame) = recv.frame().await.map_err(connection_lost)? {
+        match frame.try_get_u8().map_err(connection_lost)? {
             MESSAGE => {
-                flow.on_received(frame.len()).map_err(lost)?;
+                flow.on_received(frame.len()).map_err(connection_lost)?;
                 if let Some(inbox) = &inbox {
                     let _ = inbox.send(frame);
                 }
             }
             END => inbox = None,
-            FAILURE => return Err(Failure::decode(frame).unwrap_or_else(lost)),
-            CREDIT => flow.add_credit(prost::encoding::decode_varint(&mut frame).map_err(lost)?),
+            FAILURE => return Err(Failure::decode(frame).unwrap_or_else(connection_lost)),
+            CREDIT => flow
+                .add_credit(prost::encoding::decode_varint(&mut frame).map_err(connection_lost)?),
             // A tag from a later release.
             _ => {}
         }
@@ -198,7 +200,7 @@ struct FlowControl {
 
 /// The peer has exceeded its credit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Overrun;
+struct CreditExceeded;
 
 impl FlowControl {
     fn new() -> Self {
@@ -228,9 +230,9 @@ impl FlowControl {
         self.wake.notify_one();
     }
 
-    fn on_received(&self, len: usize) -> Result<(), Overrun> {
+    fn on_received(&self, len: usize) -> Result<(), CreditExceeded> {
         match self.unread.fetch_add(cost(len), Ordering::Relaxed) >= CREDIT_BYTES {
-            true => Err(Overrun),
+            true => Err(CreditExceeded),
             false => Ok(()),
         }
     }

@@ -1,4 +1,4 @@
-//! Combines concurrent read index requests into few probes.
+//! Batches concurrent read index requests, so that they share one upstream request (a *probe*).
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::task;
 /// The minimum time between the probes of a region.
 pub(super) const REGION_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// With two probes in flight, a request waits at most half a probe longer than it would alone.
+/// With two probes in flight, batching adds at most half a probe's duration to a request.
 const HUB_IN_FLIGHT_MAX: usize = 2;
 
 /// The hub's limit in synchronous mode, where a probe can take a round trip to the standby.
@@ -76,15 +76,15 @@ impl ReadIndexBatcher {
     /// Cancel-safe: the probe continues for the other requests.
     pub(super) async fn read_index(self: &Arc<Self>) -> ProbeResult {
         let (waiter, response) = oneshot::channel();
-        let starts = {
+        let needs_task = {
             let mut state = self.state.lock();
             // If others are waiting, a running task will pick up this request with theirs.
-            let starts = state.waiting.is_empty() && state.in_flight < state.in_flight_max;
+            let needs_task = state.waiting.is_empty() && state.in_flight < state.in_flight_max;
             state.waiting.push(waiter);
-            state.in_flight += usize::from(starts);
-            starts
+            state.in_flight += usize::from(needs_task);
+            needs_task
         };
-        if starts {
+        if needs_task {
             task::spawn(&self.tasks, "read index", self.clone().run());
         }
         response.await.map_err(|_| CallError::no_connection())?

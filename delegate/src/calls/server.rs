@@ -19,25 +19,26 @@ use super::{
     read_index::ReadIndexBatcher,
 };
 use crate::link::{
-    Accepted, FrameBuffer, Quota, RecvStream, Reservation, SendStream, StreamError, StreamKind,
-    wire::{AuthStatus, CallHead, CallResponse, Failure, FollowHead, ResponseBody, Success},
+    AcceptedStream, FrameBuffer, Quota, RecvStream, Reservation, SendStream, StreamError,
+    StreamKind,
+    wire::{AuthStatus, CallHead, CallResponse, Failure, ResponseBody, Success, WatchRangeHead},
 };
 
 const POLICY_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A message that waits for the peer, with its share of the backlog quota.
-type Queued = (Result<Bytes, Failure>, Reservation);
+/// A message that the peer has not read yet, with its share of the backlog quota.
+type QueuedMessage = (Result<Bytes, Failure>, Reservation);
 
 /// Serves one call from `home`, or a read index from `index`. Other kinds of streams are reset.
 pub(crate) async fn serve_call(
-    (kind, send, mut recv): Accepted,
+    (kind, send, mut recv): AcceptedStream,
     home: &dyn Home,
     index: &Arc<ReadIndexBatcher>,
     peer_is_hub: bool,
 ) -> Result<(), StreamError> {
     match kind {
         StreamKind::StreamingCall => serve_stream(home, send, recv).await,
-        StreamKind::FollowRange => serve_watch(home, send, recv).await,
+        StreamKind::WatchRange => serve_watch(home, send, recv).await,
         StreamKind::UnaryCall => {
             let head: CallHead = recv.message().await?;
             let message = recv.frame().await?.ok_or(StreamError::Ended)?;
@@ -51,7 +52,7 @@ pub(crate) async fn serve_call(
                 let reply = span.scope(pin!(home.unary(call))).await;
                 let reply =
                     reply.inspect_err(|error| span.fail(format_args!("{:?}", error.code)))?;
-                let metadata = convert::entries(&reply.metadata);
+                let metadata = convert::encode_metadata(&reply.metadata);
                 Ok((
                     ResponseBody::Success(Success { metadata }),
                     Some(reply.message),
@@ -67,7 +68,7 @@ pub(crate) async fn serve_call(
             };
             respond(send, recv, result).await
         }
-        StreamKind::ReadIndex | StreamKind::RegionReadIndex | StreamKind::OwnReadIndex => {
+        StreamKind::ReadIndex | StreamKind::RegionReadIndex | StreamKind::NodeReadIndex => {
             let result =
                 async { Ok((ResponseBody::Header(index.read_index().await?.into()), None)) };
             respond(send, recv, result).await
@@ -112,7 +113,7 @@ async fn serve_watch(
     send: SendStream,
     mut recv: RecvStream,
 ) -> Result<(), StreamError> {
-    let head: FollowHead = recv.message().await?;
+    let head: WatchRangeHead = recv.message().await?;
     let slot = recv.quotas().history_watches.reserve_one();
     let open = async |_requests| {
         slot.as_ref().map_err(|error| *error)?;
@@ -137,7 +138,7 @@ async fn serve_stream(
     let quotas = &recv.quotas();
     let (start, started) = oneshot::channel::<Responses>();
     // The backlog quota bounds the queue.
-    let (queue, queued) = mpsc::channel::<Queued>(Semaphore::MAX_PERMITS);
+    let (queue, queued) = mpsc::channel::<QueuedMessage>(Semaphore::MAX_PERMITS);
     let open = async move |requests| {
         let call = head.into_call(Bytes::new())?;
         let download = admit(call.method, &quotas.downloads)?;
@@ -157,7 +158,7 @@ async fn serve_stream(
             let _ = start.send(messages);
             messages = ReceiverStream::new(queued).map(|queued| queued.0).boxed();
         }
-        let metadata = convert::entries(&replies.metadata);
+        let metadata = convert::encode_metadata(&replies.metadata);
         Ok((Success { metadata }, messages))
     };
     let reading = async {
@@ -172,7 +173,7 @@ async fn serve_stream(
     }
 }
 
-/// Checks a streaming call. Returns a reservation if it gets its own connection to etcd.
+/// Checks that `method` is a streaming method. Returns a reservation if it needs its own connection to etcd.
 fn admit(method: Method, downloads: &Quota) -> Result<Option<Reservation>, Failure> {
     match method {
         Method::MaintenanceSnapshot | Method::KvRangeStream => Ok(Some(downloads.reserve_one()?)),
@@ -187,10 +188,10 @@ fn admit(method: Method, downloads: &Quota) -> Result<Option<Reservation>, Failu
 
 /// Reads `messages` whether or not the peer does. Unread, they would fill the receive window of a shared
 /// connection to etcd and block the calls of all nodes.
-async fn read_ahead(mut messages: Responses, queue: mpsc::Sender<Queued>, backlog: &Quota) {
+async fn read_ahead(mut messages: Responses, queue: mpsc::Sender<QueuedMessage>, backlog: &Quota) {
     while let Some(mut message) = messages.next().await {
         let mut reservation = backlog.reservation();
-        let bytes = size_of::<Queued>() + message.as_ref().map_or(0, Bytes::len);
+        let bytes = size_of::<QueuedMessage>() + message.as_ref().map_or(0, Bytes::len);
         // A stream that keeps up does not fail because of the peer's other streams.
         let is_behind = queue.capacity() < queue.max_capacity();
         if let (Err(error), true) = (reservation.grow(bytes), is_behind) {

@@ -321,7 +321,7 @@ async fn mutated_calls_do_not_affect_other_calls() {
     let fixture = Fixture::new().await;
     let head = CallHead {
         method: Method::Watch.path().to_owned(),
-        metadata: convert::entries(&metadata()),
+        metadata: convert::encode_metadata(&metadata()),
         timeout_ms: Some(5_000),
     };
     let frames = |tag: &[u8]| -> Vec<u8> {
@@ -347,7 +347,7 @@ async fn mutated_calls_do_not_affect_other_calls() {
         let kind = [
             StreamKind::UnaryCall,
             StreamKind::StreamingCall,
-            StreamKind::FollowRange,
+            StreamKind::WatchRange,
         ][number % 3];
         let (mut send, recv) = fixture.raw(kind).await;
         let _ = send.chunks(&mut [bytes]).await;

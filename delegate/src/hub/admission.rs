@@ -22,7 +22,7 @@ use tokio::{
     time::{sleep, timeout, timeout_at},
 };
 
-use crate::{calls::client::wait_before_sending, metrics, serve::Gate, task};
+use crate::{calls::client::wait_before_sending, metrics, serve::LogAccess, task};
 
 /// Ten seconds at 1,000 writes per second.
 const WAITING_MAX: usize = 10_000;
@@ -50,7 +50,7 @@ const REJECTION_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) struct Admission {
     state: watch::Sender<State>,
-    gate: watch::Sender<Gate>,
+    log_access: watch::Sender<LogAccess>,
     uplink: OnceLock<Uplink>,
     waiting: AtomicUsize,
     waiting_bytes: AtomicUsize,
@@ -71,7 +71,7 @@ struct State {
     newest_epoch: Epoch,
     /// The number of [`WritePause`] guards.
     pauses: usize,
-    /// A pause has seen all writes finish. The next epoch may begin at any time, so reads wait too.
+    /// All writes have finished during a pause. The next epoch may begin at any time, so reads wait too.
     is_drained: bool,
     /// Writes in flight.
     writes: usize,
@@ -110,6 +110,7 @@ impl State {
         self.newest_epoch > self.epoch && self.mode != Mode::Unknown && !self.is_unelected
     }
 
+    /// Whether this is the elected hub of the home, and no newer epoch is known.
     fn serves(&self) -> bool {
         match self.mode {
             Mode::Leading | Mode::Paused | Mode::HandedOver => {
@@ -126,7 +127,7 @@ impl State {
             Mode::Unknown => Decision::Wait,
             Mode::Standby => Decision::Forward,
             // A switchover waits for the mirror, which needs lease lookups.
-            _ if class == CallClass::Leases => Decision::Local,
+            _ if class == CallClass::LeaseReads => Decision::Local,
             Mode::HandedOver => Decision::Wait,
             _ if self.is_drained || (is_write(class) && self.pauses_writes()) => Decision::Wait,
             Mode::Leading | Mode::Paused => Decision::Local,
@@ -137,7 +138,8 @@ impl State {
         self.is_stopping || self.pauses > 0 || self.mode != Mode::Leading
     }
 
-    /// A pause also cancels lock requests, because they could block it indefinitely.
+    /// Whether open calls of `class` must be cancelled. A pause cancels lock requests, because they could block
+    /// it indefinitely.
     fn revokes(&self, class: CallClass) -> bool {
         !self.serves() || (class == CallClass::Waits && self.pauses_writes())
     }
@@ -161,11 +163,11 @@ pub(super) struct Permit {
 }
 
 impl Admission {
-    /// Starts as the leader of epoch zero. Keeps `gate` open exactly while the hub serves.
-    pub(super) fn new(gate: watch::Sender<Gate>) -> Arc<Self> {
+    /// Starts as the leader of epoch zero. Keeps `log_access` open if and only if the hub serves.
+    pub(super) fn new(log_access: watch::Sender<LogAccess>) -> Arc<Self> {
         Arc::new(Self {
             state: watch::Sender::default(),
-            gate,
+            log_access,
             uplink: OnceLock::new(),
             waiting: AtomicUsize::new(0),
             waiting_bytes: AtomicUsize::new(0),
@@ -173,11 +175,11 @@ impl Admission {
     }
 
     pub(super) fn set_uplink(&self, home: Arc<dyn Home>, is_connected: watch::Receiver<bool>) {
-        self.change(|_| drop(self.uplink.set(Uplink { home, is_connected })));
+        self.update(|_| drop(self.uplink.set(Uplink { home, is_connected })));
     }
 
     pub(super) fn set_role(&self, role: &Role) {
-        self.change(|state| {
+        self.update(|state| {
             state.mode = match role {
                 Role::Leading(_) => Mode::Leading,
                 Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => {
@@ -200,32 +202,31 @@ impl Admission {
     }
 
     pub(super) fn set_elected(&self, is_elected: bool) {
-        self.change(|state| {
+        self.update(|state| {
             state.is_unelected = !is_elected;
             (state.mode, state.is_confirmed) = (Mode::Unknown, false);
         });
     }
 
     pub(super) fn expect_pause(&self, pause: Duration) {
-        self.change(|state| state.expected_pause = pause);
+        self.update(|state| state.expected_pause = pause);
     }
 
     /// Rejects new calls from now on.
     pub(super) fn stop(&self) {
-        self.change(|state| state.is_stopping = true);
+        self.update(|state| state.is_stopping = true);
     }
 
     pub(super) fn is_stopping(&self) -> bool {
         self.state.borrow().is_stopping
     }
 
-    /// Waits until [`Admission::stop`] has been called.
-    pub(super) async fn stopping(&self) {
-        self.until(|state| state.is_stopping).await;
+    pub(super) async fn wait_until_stopping(&self) {
+        self.wait_until(|state| state.is_stopping).await;
     }
 
     pub(super) fn observe_epoch(&self, epoch: Epoch) {
-        self.change(|state| {
+        self.update(|state| {
             let served = state.serves();
             state.newest_epoch = state.newest_epoch.max(epoch);
             // After a hand-over the next epoch is expected.
@@ -236,7 +237,7 @@ impl Admission {
     }
 
     pub(super) fn confirm(&self) {
-        self.change(|state| state.is_confirmed = true);
+        self.update(|state| state.is_confirmed = true);
     }
 
     pub(super) fn is_confirmed(&self) -> bool {
@@ -244,7 +245,7 @@ impl Admission {
         state.is_confirmed && !state.is_unelected
     }
 
-    /// Whether this hub's cluster is the home.
+    /// See [`State::serves`].
     pub(super) fn serves(&self) -> bool {
         self.state.borrow().serves()
     }
@@ -272,24 +273,31 @@ impl Admission {
         })
     }
 
-    pub(super) async fn stopped_serving(&self) {
-        self.until(|state| !state.serves()).await;
+    pub(super) async fn wait_until_not_serving(&self) {
+        self.wait_until(|state| !state.serves()).await;
     }
 
-    pub(super) async fn serving(&self) {
-        self.until(State::serves).await;
+    pub(super) async fn wait_until_serving(&self) {
+        self.wait_until(State::serves).await;
     }
 
-    async fn until(&self, condition: impl FnMut(&State) -> bool) {
+    async fn wait_until(&self, condition: impl FnMut(&State) -> bool) {
         let _ = self.state.subscribe().wait_for(condition).await;
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn update(&self, change: impl FnOnce(&mut State)) {
         self.state.send_modify(|state| {
             change(state);
-            // Updated under the state's lock, so that the gate is never out of date.
+            // Updated under the state's lock, so that it is never out of date.
             let serves = state.serves();
-            task::publish(&self.gate, if serves { Gate::Open } else { Gate::Closed });
+            task::publish(
+                &self.log_access,
+                if serves {
+                    LogAccess::Open
+                } else {
+                    LogAccess::Closed
+                },
+            );
             gauge!(metrics::HUB_SERVING).set(f64::from(serves));
         });
     }
@@ -319,7 +327,7 @@ impl Admission {
         let _waiting = WaitGuard::begin(self, bytes)?;
         tokio::select! {
             () = ready => {}
-            () = self.until(|state| !state.serves() || state.is_stopping) => {}
+            () = self.wait_until(|state| !state.serves() || state.is_stopping) => {}
         }
         Ok(())
     }
@@ -339,8 +347,8 @@ impl Admission {
             if is_forwarded(&changes.borrow()) {
                 // The call waits here and not in the uplink, because this hub may be promoted first.
                 tokio::select! {
-                    Some(()) = self.uplink_connected() => {}
-                    () = self.until(|state| !is_forwarded(state)) => {}
+                    Some(()) = self.wait_for_uplink() => {}
+                    () = self.wait_until(|state| !is_forwarded(state)) => {}
                     () = sleep(UPLINK_TIMEOUT) => return None,
                 }
             } else if changes.borrow().is_superseded() {
@@ -351,8 +359,8 @@ impl Admission {
         }
     }
 
-    async fn uplink_connected(&self) -> Option<()> {
-        self.until(|_| self.uplink.get().is_some()).await;
+    async fn wait_for_uplink(&self) -> Option<()> {
+        self.wait_until(|_| self.uplink.get().is_some()).await;
         let mut is_connected = self.uplink.get()?.is_connected.clone();
         is_connected.wait_for(|is| *is).await.ok().map(drop)
     }
@@ -384,10 +392,10 @@ impl Admission {
 
     /// Returns the uplink while calls are forwarded to it.
     pub(super) fn uplink(&self) -> Option<&Arc<dyn Home>> {
-        self.uplink_in(&self.state.borrow())
+        self.uplink_if_forwarding(&self.state.borrow())
     }
 
-    fn uplink_in(&self, state: &State) -> Option<&Arc<dyn Home>> {
+    fn uplink_if_forwarding(&self, state: &State) -> Option<&Arc<dyn Home>> {
         let forwards = state.decision(CallClass::Reads) == Decision::Forward;
         forwards.then_some(&self.uplink.get()?.home)
     }
@@ -396,12 +404,13 @@ impl Admission {
         self.uplink().is_some()
     }
 
-    pub(super) async fn forwarding(&self) {
-        self.until(|state| self.uplink_in(state).is_some()).await;
+    pub(super) async fn wait_until_forwarding(&self) {
+        self.wait_until(|state| self.uplink_if_forwarding(state).is_some())
+            .await;
     }
 
     pub(super) fn pause_writes(self: &Arc<Self>) -> WritePause {
-        self.change(|state| {
+        self.update(|state| {
             if state.pauses == 0 {
                 state.cancelled_lock = false;
             }
@@ -434,7 +443,7 @@ impl WritePause {
             return false;
         }
         self.admission
-            .change(|state| state.is_drained = state.writes == 0);
+            .update(|state| state.is_drained = state.writes == 0);
         changes.borrow().is_drained
     }
 
@@ -451,7 +460,7 @@ impl WritePause {
 
 impl Drop for WritePause {
     fn drop(&mut self) {
-        self.admission.change(|state| {
+        self.admission.update(|state| {
             state.pauses -= 1;
             state.is_drained &= state.pauses > 0;
         });

@@ -18,7 +18,7 @@ use tonic::Code;
 
 use super::release::{Condition, ReleaseGate};
 
-/// Maximum wait before a call is sent, and again before its response is released. Long enough for a failover,
+/// Maximum time that a call waits to be sent, and that its response is held back. Long enough for a failover,
 /// or for the site to replace a lost standby.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -73,6 +73,7 @@ impl GatedHome {
         )
     }
 
+    /// Waits up to `limit` until a response of `bytes` bytes may be released.
     async fn hold(
         &self,
         condition: Condition,
@@ -119,9 +120,9 @@ impl GatedHome {
             }
             // A failover renews all leases, so only a response that reports an expired lease has to wait.
             Method::LeaseKeepAlive => {
-                let mut renewal = keepalive::renewal(&message)?;
+                let mut renewal = keepalive::decode_response(&message)?;
                 renewal.header.revision = renewal.header.revision.min(self.release.released());
-                message = keepalive::response(&renewal);
+                message = keepalive::encode_response(&renewal);
                 (renewal.ttl > 0).then_some(Revision::ZERO)
             }
             _ => revealed_revision(method, &message),
@@ -139,6 +140,10 @@ impl GatedHome {
 
 #[async_trait]
 impl Home for GatedHome {
+    fn generation(&self) -> u64 {
+        self.cluster.generation()
+    }
+
     fn describe(&self) -> HomeStatus {
         self.cluster.describe()
     }

@@ -89,9 +89,12 @@ impl KeepAliveProxy {
                 if self.tokens.may_be_from_former_home(&self.metadata) {
                     self.tokens.check(&*self.home, &self.metadata).await?;
                 }
-                (self.home.clone(), self.admission.stopped_serving().boxed())
+                (
+                    self.home.clone(),
+                    self.admission.wait_until_not_serving().boxed(),
+                )
             }
-            Route::Forward(home) => (home, self.admission.serving().boxed()),
+            Route::Forward(home) => (home, self.admission.wait_until_serving().boxed()),
         };
         let (sender, requests) = mpsc::channel(IN_FLIGHT_MAX);
         for request in &self.in_flight {

@@ -8,7 +8,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use meridian_home::{Follower, Home, ReadIndex, ResponseHeader, Watchdog};
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Encoder, Epoch, Log, LogError, Position, PushError, batch_commits};
+use meridian_revlog::{Encoder, Epoch, Log, LogError, Position, PushError, next_batch_len};
 use meridian_runtime::Backoff;
 use tokio::{
     sync::{Notify, watch},
@@ -19,7 +19,7 @@ use crate::{
     metrics,
     relay::{ClusterId, READABLE_BYTES_MAX, Relay, new_encoder, unavailable},
     replica::ReplicaSlot,
-    serve::{Gate, LogServer},
+    serve::{LogAccess, LogServer},
 };
 
 const MIN_BACKOFF: Duration = Duration::from_millis(25);
@@ -28,7 +28,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Longer than the home's own timeouts of 3 s and 10 s, so that its error is the one reported.
 const HOME_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Range of the [`Watchdog`]'s interval.
+/// Bounds of the interval at which the [`Watchdog`] checks for a stalled watch.
 const MIN_STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2000 });
 const MAX_STALL_INTERVAL: Duration = Duration::from_secs(32);
 
@@ -41,8 +41,8 @@ pub(super) struct Pump<H> {
     encoder: Encoder,
     watchdog: Watchdog,
     replica: Arc<ReplicaSlot>,
-    /// Open while the hub leads. Otherwise the replica and the pump follow different clusters.
-    gate: watch::Receiver<Gate>,
+    /// Open while the hub leads. At other times, the replica and the pump follow different clusters.
+    log_access: watch::Receiver<LogAccess>,
 }
 
 enum Interruption {
@@ -69,7 +69,7 @@ impl<H: Home + Log> Pump<H> {
             encoder: new_encoder(Epoch::ZERO),
             watchdog: Watchdog::new(MIN_STALL_INTERVAL, MAX_STALL_INTERVAL),
             replica: server.replica.clone(),
-            gate: server.gate.subscribe(),
+            log_access: server.log_access.subscribe(),
         }
     }
 
@@ -123,7 +123,7 @@ impl<H: Home + Log> Pump<H> {
 
     /// Checks that the home was not restored from a backup while the watch was down.
     async fn check_history(&self) -> Result<(), Interruption> {
-        let leads = *self.gate.borrow() == Gate::Open;
+        let leads = *self.log_access.borrow() == LogAccess::Open;
         if leads
             && let Some(write) = self.replica.last_write(self.relay.epoch())
             && self.home.has_lost(&write).await.map_err(unavailable)?
@@ -143,16 +143,16 @@ impl<H: Home + Log> Pump<H> {
         let header = read_index(&*self.home).await?;
         let (revision, without_record) =
             (header.revision, (ClusterId(header.cluster_id), Epoch::ZERO));
-        let (cluster_id, epoch) = self.relay.leading().unwrap_or(without_record);
+        let (cluster_id, epoch) = self.relay.hub_identity().unwrap_or(without_record);
         self.relay
-            .position(cluster_id, Position { epoch, revision });
+            .reset_to(cluster_id, Position { epoch, revision });
         tracing::info!(%revision, cluster = format!("{:x}", cluster_id.0), "log started");
         Ok(revision.next())
     }
 
     fn push(&mut self, mut commits: &[Commit]) -> Result<(), Interruption> {
         while !commits.is_empty() {
-            let (next, rest) = commits.split_at(batch_commits(commits));
+            let (next, rest) = commits.split_at(next_batch_len(commits));
             let epoch = self.relay.epoch();
             if epoch != self.encoder.config().epoch {
                 self.encoder = new_encoder(epoch);
@@ -171,8 +171,8 @@ impl<H: Home + Log> Pump<H> {
             counters.encoded_events.increment(batch.events().into());
             counters.raw_bytes.increment(bytes);
             counters.encoded_bytes.increment(batch.frame().len() as u64);
-            let _span =
-                (*self.gate.borrow() == Gate::Open).then(|| metrics::batch_span(&batch, None));
+            let _span = (*self.log_access.borrow() == LogAccess::Open)
+                .then(|| metrics::batch_span(&batch, None));
             match self.relay.push(batch, Some(next.into())) {
                 Ok(_) => commits = rest,
                 // The epoch has just changed. Encode the commits again.

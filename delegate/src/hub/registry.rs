@@ -23,20 +23,20 @@ use crate::{
     task,
 };
 
-/// How long a mirror's position counts without a heartbeat. The link itself times out much later.
+/// How long a mirror's position stays valid without a heartbeat. The link itself times out much later.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tracks sessions and drives the [`Assigner`].
 pub(super) struct Registry {
     assigner: Assigner,
     started: Instant,
-    members: BTreeMap<NodeName, Member>,
+    sessions: BTreeMap<NodeName, Session>,
     site_mirrors: BTreeMap<String, watch::Sender<Option<Revision>>>,
     last_logged_term: Term,
 }
 
 /// A node's newest session.
-struct Member {
+struct Session {
     id: LinkId,
     link: Link,
     assignment: watch::Sender<Option<Assignment>>,
@@ -60,7 +60,7 @@ impl Registry {
         Self {
             assigner: Assigner::new(Term::new(first_term as u64)),
             started: Instant::now(),
-            members: BTreeMap::new(),
+            sessions: BTreeMap::new(),
             site_mirrors: BTreeMap::new(),
             last_logged_term: Term::default(),
         }
@@ -76,28 +76,29 @@ impl Registry {
         let node = link.peer().clone();
         let (assignment, receiver) = watch::channel(None);
         let position = Revision::new(hello.at.unwrap_or_default().revision);
-        let member = Member {
+        let session = Session {
             id,
             link: link.clone(),
             assignment,
             position,
-            mirror: self.members.get(&node).and_then(|old| old.mirror),
+            mirror: self.sessions.get(&node).and_then(|old| old.mirror),
         };
-        self.members.insert(node.clone(), member);
+        self.sessions.insert(node.clone(), session);
         self.handle(Event::Joined {
             node: node.clone(),
             link: id,
             relay: hello.relay,
             position,
-            follows: hello.follows,
+            current_delegate: hello.current_delegate,
         });
-        // A site's mirror should not depend on a hub that is not elected.
+        // A joining hub becomes the delegate, unless the region's elected hub is connected: the site's mirror
+        // runs there and should not depend on another hub.
         let mut others = self
-            .members
+            .sessions
             .iter()
             .filter(|(other, _)| other.region == node.region && **other != node);
         let has_elected =
-            others.any(|(_, member)| member.mirror.is_some_and(|report| report.is_site));
+            others.any(|(_, session)| session.mirror.is_some_and(|report| report.is_site));
         if link.peer_is_hub() && !has_elected {
             self.handle(Event::Preferred { node });
         }
@@ -107,27 +108,31 @@ impl Registry {
     /// Removes a node, unless it has joined again on a newer link.
     pub(super) fn leave(&mut self, node: NodeName, link: LinkId) {
         if self
-            .members
+            .sessions
             .get(&node)
-            .is_some_and(|member| member.id == link)
+            .is_some_and(|session| session.id == link)
         {
             tracing::info!(%node, "node left");
-            self.members.remove(&node);
+            self.sessions.remove(&node);
             self.publish_site_mirrors();
             self.handle(Event::Left { node, link });
         }
     }
 
-    pub(super) fn heartbeat(&mut self, node: NodeName, id: LinkId, heartbeat: &Heartbeat) {
-        let Some(member) = self.members.get_mut(&node).filter(|member| member.id == id) else {
+    pub(super) fn record_heartbeat(&mut self, node: NodeName, id: LinkId, heartbeat: &Heartbeat) {
+        let Some(session) = self
+            .sessions
+            .get_mut(&node)
+            .filter(|session| session.id == id)
+        else {
             return;
         };
         let position = heartbeat.revision();
         // A switchover relies on a site's position, so only a hub may report it.
-        let is_site = heartbeat.is_site_mirror && member.link.peer_is_hub();
-        let is_newly_elected = is_site && member.mirror.is_none() && heartbeat.mirrored.is_some();
-        member.position = position;
-        member.mirror = heartbeat.mirrored.map(|revision| MirrorReport {
+        let is_site = heartbeat.is_site_mirror && session.link.peer_is_hub();
+        let is_newly_elected = is_site && session.mirror.is_none() && heartbeat.mirrored.is_some();
+        session.position = position;
+        session.mirror = heartbeat.mirrored.map(|revision| MirrorReport {
             revision: Revision::new(revision),
             is_site,
             received: Instant::now(),
@@ -141,13 +146,13 @@ impl Registry {
         self.handle(Event::Heartbeat { node, position });
     }
 
-    pub(super) fn complaint(&mut self, node: NodeName, term: Term) {
+    pub(super) fn record_complaint(&mut self, node: NodeName, term: Term) {
         self.handle(Event::Complained { node, term });
     }
 
     pub(super) fn tick(&mut self, head: Revision) {
-        for member in self.members.values_mut() {
-            member
+        for session in self.sessions.values_mut() {
+            session
                 .mirror
                 .take_if(|report| report.received.elapsed() > POSITION_TIMEOUT);
         }
@@ -157,9 +162,9 @@ impl Registry {
     }
 
     pub(super) fn links(&self) -> Vec<Link> {
-        self.members
+        self.sessions
             .values()
-            .map(|member| member.link.clone())
+            .map(|session| session.link.clone())
             .collect()
     }
 
@@ -174,7 +179,7 @@ impl Registry {
 
     pub(super) fn regions(&self) -> Vec<RegionStatus> {
         let mut regions = BTreeMap::new();
-        for (NodeName { region, name }, member) in &self.members {
+        for (NodeName { region, name }, session) in &self.sessions {
             let assignment = self.assigner.assignment(region);
             let delegate = assignment.and_then(Assignment::delegate_name);
             let status = regions.entry(region).or_insert_with(|| RegionStatus {
@@ -185,8 +190,8 @@ impl Registry {
             });
             status.nodes.push(MemberStatus {
                 name: name.clone(),
-                position: member.position.get(),
-                mirrored: member.mirror.map(|report| report.revision.get()),
+                position: session.position.get(),
+                mirrored: session.mirror.map(|report| report.revision.get()),
             });
         }
         regions.into_values().collect()
@@ -195,8 +200,8 @@ impl Registry {
     /// All site mirrors of a region write to the same cluster, so the highest position counts.
     fn publish_site_mirrors(&self) {
         for (region, sender) in &self.site_mirrors {
-            let positions = self.members.iter().filter_map(|(node, member)| {
-                let report = member.mirror?;
+            let positions = self.sessions.iter().filter_map(|(node, session)| {
+                let report = session.mirror?;
                 (report.is_site && node.region == *region).then_some(report.revision)
             });
             task::publish(sender, positions.max());
@@ -211,8 +216,8 @@ impl Registry {
                 tracing::info!(region = node.region, delegate, term = %assignment.term, "delegate assigned");
                 metrics::count(metrics::ASSIGNMENTS);
             }
-            if let Some(member) = self.members.get(&node) {
-                member.assignment.send_replace(Some(assignment));
+            if let Some(session) = self.sessions.get(&node) {
+                session.assignment.send_replace(Some(assignment));
             }
         }
     }
@@ -224,11 +229,11 @@ const URLS_MAX: usize = 4;
 const URL_BYTES_MAX: usize = 300;
 
 /// Each gateway's URLs, and the link that advertised them (`None` for the hub's own gateway).
-type Entries = BTreeMap<NodeName, (Option<LinkId>, Vec<String>)>;
+type GatewayUrls = BTreeMap<NodeName, (Option<LinkId>, Vec<String>)>;
 
 /// The client URLs of the connected gateways, for etcd's member list.
 #[derive(Default)]
-pub(super) struct GatewayDirectory(watch::Sender<Entries>);
+pub(super) struct GatewayDirectory(watch::Sender<GatewayUrls>);
 
 impl GatewayDirectory {
     pub(super) fn insert(&self, node: &NodeName, link: Option<LinkId>, urls: &[String]) {
@@ -249,7 +254,7 @@ impl GatewayDirectory {
         });
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<Entries> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<GatewayUrls> {
         self.0.subscribe()
     }
 
@@ -286,7 +291,7 @@ mod tests {
                 is_site_mirror: true,
                 ..Heartbeat::default()
             };
-            registry.heartbeat(name, id, &heartbeat);
+            registry.record_heartbeat(name, id, &heartbeat);
         }
         assert_eq!((*ap.borrow(), *eu.borrow()), (Some(Revision::new(7)), None));
         registry.leave(node("ap", "a"), LinkId(1));

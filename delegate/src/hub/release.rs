@@ -28,8 +28,8 @@ const POSITION_TIMEOUT: Duration = Duration::from_secs(3);
 /// required standby.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Every standby that reports a position has this revision.
-const FIRST: Revision = Revision::new(1);
+/// Every standby has this revision, so waiting for it means waiting until a standby is connected.
+const FIRST_REVISION: Revision = Revision::new(1);
 
 /// What a call waits for, in addition to the home's lease.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +46,7 @@ impl Condition {
     /// Only the home's lease.
     pub(super) const LEASE: Self = Self::Released(Revision::ZERO);
     /// A standby that can satisfy [`Condition::Durable`] is connected.
-    pub(super) const STANDBY: Self = Self::Durable(FIRST);
+    pub(super) const STANDBY: Self = Self::Durable(FIRST_REVISION);
 }
 
 pub(super) struct ReleaseGate {
@@ -62,15 +62,16 @@ struct State {
     policy: ReleasePolicy,
     /// The epoch in which this hub's cluster is the home.
     epoch: Option<Epoch>,
+    /// A switchover is in progress.
     is_moving: bool,
-    reports: BTreeMap<String, Report>,
-    marks: Watermarks,
+    reports: BTreeMap<String, StandbyReport>,
+    watermarks: Watermarks,
     stalled_since: Option<Instant>,
     /// Dropping a sender wakes the calls that wait for its revision.
     waiters: BTreeMap<Revision, watch::Sender<()>>,
 }
 
-struct Report {
+struct StandbyReport {
     revision: Revision,
     link: Link,
     received: Instant,
@@ -102,11 +103,11 @@ impl State {
             stored,
             durable,
             log,
-        } = self.marks;
+        } = self.watermarks;
         let is_met = match condition {
             Condition::Released(revision) => !self.is_synchronous || revision <= stored.max(log),
             Condition::Durable(revision) => revision <= durable,
-            Condition::Writable => !self.is_synchronous || FIRST <= stored,
+            Condition::Writable => !self.is_synchronous || FIRST_REVISION <= stored,
         };
         is_met && self.policy.lease.is_valid(Instant::now())
     }
@@ -137,7 +138,7 @@ impl ReleaseGate {
     }
 
     pub(super) fn released(&self) -> Revision {
-        self.state.lock().marks.log
+        self.state.lock().watermarks.log
     }
 
     pub(super) fn set_policy(&self, policy: ReleasePolicy) {
@@ -156,13 +157,13 @@ impl ReleaseGate {
             state.is_moving = is_moving;
             if std::mem::replace(&mut state.epoch, epoch) != epoch {
                 state.reports.clear();
-                state.marks.log = Revision::ZERO;
+                state.watermarks.log = Revision::ZERO;
                 self.relay.withhold_all();
             }
         });
     }
 
-    /// Records the position of the peer's site. Positions of other epochs may belong to another history.
+    /// Records the position of the peer's site. Ignores other epochs, which may have a different history.
     pub(super) fn report(&self, link: &Link, position: Position) {
         let region = &link.peer().region;
         self.update(|state| {
@@ -170,7 +171,7 @@ impl ReleaseGate {
                 && state.standbys.contains(region)
                 && state.epoch == Some(position.epoch)
             {
-                let report = Report {
+                let report = StandbyReport {
                     revision: position.revision,
                     link: link.clone(),
                     received: Instant::now(),
@@ -180,7 +181,7 @@ impl ReleaseGate {
         });
     }
 
-    /// Updates the marks when the log grows, and drops outdated positions. Never returns.
+    /// Updates the watermarks when the log grows, and drops outdated positions. Never returns.
     pub(super) async fn run(self: Arc<Self>) {
         let (mut ticks, mut log) = (task::ticker(CHECK_INTERVAL), self.relay.changes());
         loop {
@@ -199,15 +200,18 @@ impl ReleaseGate {
     fn update(&self, change: impl FnOnce(&mut State)) {
         let state = &mut *self.state.lock();
         change(state);
-        let (before, head, now) = (state.marks, self.relay.revision(), Instant::now());
+        let (before, head, now) = (state.watermarks, self.relay.revision(), Instant::now());
         let positions = state
             .reports
             .iter()
             .map(|(region, report)| (region.as_str(), report.revision));
         // A standby that is ahead of the home has another history, as after a restore of the home.
         let positions = positions.filter(|(_, revision)| *revision <= head);
-        let [stored, durable] = [false, true]
-            .map(|needs_standby| state.required(needs_standby).stored(positions.clone()));
+        let [stored, durable] = [false, true].map(|needs_standby| {
+            state
+                .required(needs_standby)
+                .releasable_revision(positions.clone())
+        });
         let advances =
             state.is_synchronous && state.epoch.is_some() && state.policy.lease.is_valid(now);
         let log = head.min(if advances {
@@ -215,7 +219,7 @@ impl ReleaseGate {
         } else {
             before.log
         });
-        state.marks = Watermarks {
+        state.watermarks = Watermarks {
             stored,
             durable,
             log,
@@ -237,7 +241,7 @@ impl ReleaseGate {
                 revision: log,
             });
         }
-        if state.marks != before {
+        if state.watermarks != before {
             while let Some(first) = state.waiters.first_entry()
                 && *first.key() <= stored.max(log)
             {
@@ -263,14 +267,14 @@ impl ReleaseGate {
             return None;
         }
         // Calls time out roughly in the order of their revisions.
-        while let Some((&oldest, waiters)) = state.waiters.range(FIRST.next()..).next()
+        while let Some((&oldest, waiters)) = state.waiters.range(FIRST_REVISION.next()..).next()
             && waiters.is_closed()
         {
             state.waiters.remove(&oldest);
         }
         let revision = match condition {
             Condition::Released(revision) | Condition::Durable(revision) => revision,
-            Condition::Writable => FIRST,
+            Condition::Writable => FIRST_REVISION,
         };
         Some(state.waiters.entry(revision).or_default().subscribe())
     }
@@ -297,8 +301,14 @@ impl ReleaseGate {
     }
 
     fn satisfies_policy(&self, regions: &[String], needs_standby: bool) -> bool {
-        let positions = regions.iter().map(|region| (region.as_str(), FIRST));
-        self.state.lock().required(needs_standby).stored(positions) >= FIRST
+        let positions = regions
+            .iter()
+            .map(|region| (region.as_str(), FIRST_REVISION));
+        self.state
+            .lock()
+            .required(needs_standby)
+            .releasable_revision(positions)
+            >= FIRST_REVISION
     }
 
     async fn store_lease_at(

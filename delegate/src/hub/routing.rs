@@ -33,7 +33,7 @@ use super::{
 /// Maximum wait for requests without a deadline. Shorter than the 4 s that a node waits for a read index.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(3500);
 
-/// Each attempt waits seconds for a connection to etcd, so this outlasts the callers' timeouts.
+/// Each attempt waits several seconds for a connection to etcd, so two retries outlast the callers' timeouts.
 const UNSENT_RETRIES_MAX: usize = 2;
 
 pub(super) struct RoutedHome {
@@ -89,6 +89,10 @@ impl RoutedHome {
 
 #[async_trait]
 impl Home for RoutedHome {
+    fn generation(&self) -> u64 {
+        self.home.generation()
+    }
+
     fn describe(&self) -> HomeStatus {
         self.admission.uplink().unwrap_or(&self.home).describe()
     }
@@ -132,10 +136,10 @@ impl Home for RoutedHome {
                 Route::Local(permit)
                     if !is_checked
                         && class == CallClass::Writes
-                        && self.tokens.may_block_first_move(&call.metadata) =>
+                        && self.tokens.may_block_at_first_home(&call.metadata) =>
                 {
                     drop(permit);
-                    self.tokens.wait_for(&*self.home, &call).await?;
+                    self.tokens.check_before_write(&*self.home, &call).await?;
                     is_checked = true;
                 }
                 Route::Local(permit) => match (
@@ -143,7 +147,7 @@ impl Home for RoutedHome {
                     class,
                 ) {
                     (Some(response), _) => return response,
-                    (None, CallClass::Reads | CallClass::Leases | CallClass::Waits) => {}
+                    (None, CallClass::Reads | CallClass::LeaseReads | CallClass::Waits) => {}
                     (None, CallClass::Writes | CallClass::Maintenance) => {
                         return Err(CallError::connection_lost());
                     }
@@ -211,7 +215,7 @@ impl Home for RoutedHome {
         let policy = self
             .query(|home| async move { home.auth_policy(request).await })
             .await?;
-        // `move.lockout` revokes permissions during the pause. That must not cancel any watch.
+        // `move.lockout` revokes permissions during the pause. A gateway that saw this would cancel watches.
         match self.admission.pauses_reads() {
             true => Err(home_moving()),
             false => Ok(policy),

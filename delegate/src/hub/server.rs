@@ -26,8 +26,10 @@ use crate::{
     calls::{read_index::ReadIndexBatcher, server::serve_call},
     control::{ControlEvent, ControlStream},
     link::{
-        Accepted, Link, LinkSlots, StreamError, StreamKind,
-        wire::{Complaint, Control, ControlBody, GatewayList, Heartbeat, Hello, Moved, PROTOCOL},
+        AcceptedStream, Link, LinkSlots, StreamError, StreamKind,
+        wire::{
+            Complaint, Control, ControlBody, GatewayList, Heartbeat, Hello, MoveNotice, PROTOCOL,
+        },
     },
     local::{LocalNode, next_home},
     machine::{Assignment, TICK, Term, assign::LinkId},
@@ -37,19 +39,19 @@ use crate::{
     task,
 };
 
-/// How long a hub that is about to lead delays a hello. Promotion takes tens of milliseconds, and a node abandons
-/// its dial after 800 ms.
+/// How long a hub that is about to lead delays its reply to a hello. Promotion takes tens of milliseconds, and
+/// a node abandons its dial after 800 ms.
 const PROMOTION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Time for a redirected node to read the notice and disconnect.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest `host:port` of a delegate. The hub repeats it to the region, and an oversized message would
+/// The longest `host:port` of a delegate. The hub forwards it to the region, and an oversized message would
 /// end the session of every node there.
 const ADDRESS_BYTES_MAX: usize = 300;
 
-/// The hub is drained when no call was open for this many round trips plus [`QUIET_MIN`]. That covers
-/// requests and responses on the wire, with a retransmission.
+/// The hub is drained when no call has been open for this many round trips plus [`QUIET_MIN`]. That is long
+/// enough for requests and responses in transit, with one retransmission.
 const QUIET_ROUND_TRIPS: u32 = 4;
 const QUIET_MIN: Duration = Duration::from_millis(200);
 
@@ -95,7 +97,7 @@ impl HubServer {
         self: Arc<Self>,
         link: Link,
         id: LinkId,
-        accepted: Accepted,
+        accepted: AcceptedStream,
     ) -> Result<(), StreamError> {
         let (kind, mut send, recv) = accepted;
         match kind {
@@ -122,7 +124,7 @@ impl HubServer {
             _ => {
                 let home = scoped::restrict(self.home.clone(), &link.peer_identity().scope);
                 let index = match kind {
-                    StreamKind::OwnReadIndex => &self.node_index,
+                    StreamKind::NodeReadIndex => &self.node_index,
                     _ => &self.anonymous_index,
                 };
                 let _open = (kind == StreamKind::UnaryCall).then(|| self.open_calls.track());
@@ -154,7 +156,7 @@ impl HubServer {
         let region = &self.local.me.region;
         if self.local.topology.borrow().as_ref().map(next_home) == Some(region) {
             // Waiting for the promotion is faster than the node's next dial.
-            let _ = timeout(PROMOTION_TIMEOUT, self.admission.serving()).await;
+            let _ = timeout(PROMOTION_TIMEOUT, self.admission.wait_until_serving()).await;
         }
         if !self.admission.serves() {
             return self.redirect(control).await;
@@ -164,8 +166,10 @@ impl HubServer {
             return Ok(());
         }
         tracing::info!(%node, %address, "node joined");
-        // This hub may have been its region's delegate. It never joins itself, so the role must not be reserved for it.
-        hello.follows.take_if(|delegate| *delegate == self.local.me);
+        // The node's previous delegate may be this hub. A hub never joins itself, so do not reserve the role for it.
+        hello
+            .current_delegate
+            .take_if(|delegate| *delegate == self.local.me);
         let assignments = self.registry.lock().join(link, id, hello);
         self.run_session(control, id, assignments).await
     }
@@ -177,11 +181,11 @@ impl HubServer {
     }
 
     async fn redirect(&self, mut control: ControlStream<'_>) -> Result<(), StreamError> {
-        control.send(self.moved()).await?;
+        control.send(self.move_notice()).await?;
         // A gateway disconnects. The home site keeps the link and repeats its hello, to detect a failover.
         while let Ok(ControlBody::Hello(hello)) = control.recv(LINGER_TIMEOUT).await {
             self.observe_hello(&mut control, &hello);
-            control.send(self.moved()).await?;
+            control.send(self.move_notice()).await?;
             if self.admission.serves() {
                 break;
             }
@@ -220,17 +224,17 @@ impl HubServer {
                         }
                     }
                 },
-                () = self.admission.stopping() => break,
-                () = self.admission.stopped_serving(), if leads => {
+                () = self.admission.wait_until_stopping() => break,
+                () = self.admission.wait_until_not_serving(), if leads => {
                     (leads, forwards) = (false, self.admission.forwards());
-                    control.send(self.moved()).await?;
+                    control.send(self.move_notice()).await?;
                 }
-                () = self.admission.forwarding(), if !leads && !forwards => {
+                () = self.admission.wait_until_forwarding(), if !leads && !forwards => {
                     forwards = true;
-                    control.send(self.moved()).await?;
+                    control.send(self.move_notice()).await?;
                 }
                 // The node starts a new session in the new epoch.
-                () = self.admission.serving(), if !leads => return Ok(()),
+                () = self.admission.wait_until_serving(), if !leads => return Ok(()),
                 changed = assignments.changed() => {
                     let (Ok(()), Some(assignment)) = (changed, assignments.borrow_and_update().clone()) else {
                         // The node has a newer link, perhaps to another address of this hub.
@@ -244,7 +248,7 @@ impl HubServer {
         // The node sends no more calls here, and keeps the link for the open ones.
         control
             .send
-            .finish_with(&Control::from(self.moved()))
+            .finish_with(&Control::from(self.move_notice()))
             .await?;
         // Dropping the receiving half now could end the node's session before it reads the notice.
         let _ = control.recv(LINGER_TIMEOUT).await;
@@ -264,12 +268,12 @@ impl HubServer {
                 beat.mirrored = Some(0);
             }
         } else if beat.is_site_mirror && self.release.is_synchronous() {
-            // A position without an epoch releases nothing, so it must not keep the standby in sync either.
+            // A position without an epoch releases nothing, so the standby must not count as in sync either.
             beat.mirrored = beat.mirrored.map(|_| 0);
         }
         self.registry
             .lock()
-            .heartbeat(link.peer().clone(), id, &beat);
+            .record_heartbeat(link.peer().clone(), id, &beat);
     }
 
     fn handle_message(&self, node: &NodeName, id: LinkId, body: ControlBody) {
@@ -279,14 +283,14 @@ impl HubServer {
                 tracing::info!(%node, term, "member reported a failing delegate");
                 self.registry
                     .lock()
-                    .complaint(node.clone(), Term::new(term));
+                    .record_complaint(node.clone(), Term::new(term));
             }
             _ => {}
         }
     }
 
-    fn moved(&self) -> ControlBody {
-        ControlBody::Moved(Moved {
+    fn move_notice(&self) -> ControlBody {
+        ControlBody::Moved(MoveNotice {
             // Read before the record, which is stored before it is confirmed.
             is_confirmed: self.admission.is_confirmed(),
             topology: self.local.topology_bytes(),
@@ -294,7 +298,7 @@ impl HubServer {
         })
     }
 
-    /// Returns documents that were requested after this call started. Concurrent callers share a collection.
+    /// Collects the status of all nodes. Concurrent callers share a collection, if it started after their call.
     pub(super) async fn status_all(&self) -> Vec<NodeDocument> {
         let called = Some(Instant::now());
         let mut last = self.last_status.lock().await;

@@ -54,7 +54,7 @@ pub(super) struct Spool {
     tasks: TaskGroup,
 }
 
-/// Only [`Spool::current`] and the readers hold references to this.
+/// A spooled snapshot. Only [`Spool::current`] and readers may hold references: `has_readers` counts them.
 struct SpoolFile {
     id: u64,
     size: u64,
@@ -115,8 +115,8 @@ impl Spool {
         id: u64,
         credentials: Vec<MetadataEntry>,
     ) -> Result<Arc<SpoolFile>, SpoolRejection> {
-        let credentials =
-            convert::metadata(credentials).ok_or_else(|| rejection("malformed credentials"))?;
+        let credentials = convert::decode_metadata(credentials)
+            .ok_or_else(|| rejection("malformed credentials"))?;
         self.authorize(&credentials).await?;
         // Locked while the snapshot starts, so that concurrent requests share it.
         let mut current = self.current.lock().await;

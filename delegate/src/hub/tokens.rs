@@ -54,15 +54,19 @@ impl TokenChecker {
             .is_some_and(|index| self.admission.epoch() > Epoch::new(1) && !self.is_applied(index))
     }
 
-    /// Whether the token could block a write at the first home. A client can invent such a token.
-    pub(super) fn may_block_first_move(&self, metadata: &MetadataMap) -> bool {
+    /// Whether the home has never moved and etcd could block on the token. A client can forge such a token.
+    pub(super) fn may_block_at_first_home(&self, metadata: &MetadataMap) -> bool {
         index_of(metadata)
             .is_some_and(|index| self.admission.epoch() == Epoch::new(1) && !self.is_applied(index))
     }
 
-    /// Sends a read with the write's token first. If etcd blocks on the token, a read does not delay a switchover.
+    /// Tries the write's token on a read first, because a blocked write would delay a switchover.
     /// On error, the write must not be sent.
-    pub(super) async fn wait_for(&self, home: &dyn Home, write: &Call) -> Result<(), CallError> {
+    pub(super) async fn check_before_write(
+        &self,
+        home: &dyn Home,
+        write: &Call,
+    ) -> Result<(), CallError> {
         let read = Call {
             method: Method::KvTxn,
             message: Bytes::new(),

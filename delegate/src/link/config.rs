@@ -39,7 +39,7 @@ pub enum Congestion {
 /// The default stream window: 1 Gbit/s × 250 ms.
 pub const WINDOW_BYTES: u64 = 31_250_000;
 
-/// The log and a snapshot can each leave one window unread. Two more remain for all other streams.
+/// The log and a snapshot can each fill one window with unread data. Two more remain for all other streams.
 const WINDOWS_PER_LINK: u64 = 4;
 
 /// Concurrent streams per link. Quinn reserves about 40 bytes for each, 0.3 MiB in total.

@@ -46,12 +46,12 @@ struct Inner {
     peer: NodeIdentity,
     quotas: Arc<Quotas>,
     _slot: Option<Reservation>,
-    pending: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<Accepted>>>>,
+    pending: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<AcceptedStream>>>>,
     _closed: CountOnDrop,
 }
 
 /// A stream that the peer has opened.
-pub(crate) type Accepted = (StreamKind, SendStream, RecvStream);
+pub(crate) type AcceptedStream = (StreamKind, SendStream, RecvStream);
 
 impl Link {
     pub(super) fn new(
@@ -147,11 +147,11 @@ impl Link {
                 }
                 stream = self.inner.connection.accept_bi(), if has_capacity => {
                     let (send, recv) = stream.ok()?;
-                    let mut begin = read_kind(send, recv, Arc::clone(&self.inner.quotas)).boxed();
-                    match (&mut begin).now_or_never() {
+                    let mut reading_kind = read_kind(send, recv, Arc::clone(&self.inner.quotas)).boxed();
+                    match (&mut reading_kind).now_or_never() {
                         Some(Some(accepted)) => return Some(accepted),
                         Some(None) => {}
-                        None => pending.push(begin),
+                        None => pending.push(reading_kind),
                     }
                 }
             }
@@ -204,7 +204,7 @@ async fn read_kind(
     mut send: quinn::SendStream,
     mut recv: quinn::RecvStream,
     quotas: Arc<Quotas>,
-) -> Option<Accepted> {
+) -> Option<AcceptedStream> {
     let mut chunk = recv.read_chunk(usize::MAX, true).await.ok()??.bytes;
     if chunk.is_empty() {
         return None;

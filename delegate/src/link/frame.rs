@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn mutated_streams_never_panic_and_yield_no_more_than_they_hold() {
+    fn mutated_input_never_panics_or_decodes_to_more_bytes() {
         let seeds = [
             stream(&[vec![1; 10], vec![2; 300], vec![]]),
             stream(&[noise(4, 2_000)]),

@@ -33,7 +33,7 @@ pub(super) struct Peers {
 struct OpenLink {
     link: WeakLink,
     chain: Vec<CertificateDer<'static>>,
-    /// The chain is checked as of this time. Otherwise its expiry would hide its revocation.
+    /// The chain is checked as of this time. Otherwise an expiry error would hide a revocation.
     opened: UnixTime,
     checked_with: Weak<TlsConfig>,
 }

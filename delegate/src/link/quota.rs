@@ -1,4 +1,4 @@
-//! Limits what one peer can occupy on this node, summed over all links with its certificate name.
+//! Limits the resources that one peer can use on this node, summed over all links with its certificate name.
 
 use std::sync::{
     Arc,
@@ -13,7 +13,7 @@ pub(super) const LINKS_MAX: usize = 16;
 /// Log subscriptions per peer. Each can hold a compression context of several MiB.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 32;
 
-/// Snapshots per peer: a quarter of those that a node serves at once.
+/// Snapshots per peer: a quarter of the limit for all peers.
 pub(super) const SNAPSHOTS_MAX: usize = 4;
 
 /// Streams per peer that have their own connection to etcd: database snapshots and range streams. A

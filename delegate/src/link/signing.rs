@@ -253,14 +253,14 @@ mod tests {
             adjusted.signature.as_mut().unwrap().key = key;
             assert_eq!(trust.read_key(&stored(&adjusted, key)), None);
         }
-        // A record from the lost revisions fits a key version that the new home uses again.
+        // The new home reuses key versions, so a record from the lost tail can match one.
         assert!(trust.read_own_key(&stored(&record, WRITE), "eu").is_some());
         trust.read_state(sign(&eu, first().successor("eu", Revision::new(10), true)));
         assert_eq!(trust.read_own_key(&stored(&record, WRITE), "eu"), None);
     }
 
     #[test]
-    fn an_expired_signer_only_counts_for_a_sites_own_past() {
+    fn expired_signer_is_accepted_only_for_own_state_and_earlier_epochs() {
         let authority = Authority::new();
         let expired = authority.issue_expired(&node("us", "hub"), CertKind::Hub);
         let eu = authority.issue(&node("eu", "hub"), CertKind::Hub);

@@ -45,7 +45,7 @@ pub enum StreamKind {
     /// A read index that the delegate shares within its region.
     RegionReadIndex = 7,
     /// A watch on a key range.
-    FollowRange = 8,
+    WatchRange = 8,
     /// The home's version and endpoints.
     Describe = 9,
     /// Whether the home has authentication enabled.
@@ -61,10 +61,10 @@ pub enum StreamKind {
     /// A request from another hub of the same site.
     Sibling = 31,
     /// A read index that is requested with the hub's login.
-    OwnReadIndex = 20,
+    NodeReadIndex = 20,
     /// The home's users and their read permissions.
     AuthPolicy = 21,
-    /// A heartbeat or a lease, from the home's hub to a standby site.
+    /// A heartbeat or a lease change, from the home's hub to a standby site.
     Site = 22,
 }
 
@@ -75,9 +75,9 @@ impl StreamKind {
             Self::Control
             | Self::Site
             | Self::ReadIndex
-            | Self::OwnReadIndex
+            | Self::NodeReadIndex
             | Self::RegionReadIndex => 3,
-            Self::Log | Self::FollowRange | Self::Snapshot => 1,
+            Self::Log | Self::WatchRange | Self::Snapshot => 1,
             Self::Spool => 0,
             _ => 2,
         }
@@ -86,7 +86,7 @@ impl StreamKind {
     /// The size limit for protocol messages. Some requests contain keys, which can reach 1.5 MiB.
     fn message_bytes_max(self) -> usize {
         match self {
-            Self::Snapshot | Self::FollowRange => 4 << 20,
+            Self::Snapshot | Self::WatchRange => 4 << 20,
             Self::Site => UNMETERED_BYTES,
             _ => 256 << 10,
         }
@@ -95,7 +95,7 @@ impl StreamKind {
     /// The size limit for opaque payloads. etcd's Go client accepts responses of up to 2 GiB.
     fn frame_bytes_max(self) -> usize {
         match self {
-            Self::UnaryCall | Self::StreamingCall | Self::FollowRange => i32::MAX as usize,
+            Self::UnaryCall | Self::StreamingCall | Self::WatchRange => i32::MAX as usize,
             Self::AuthPolicy | Self::StatusAll | Self::Sibling => 16 << 20,
             Self::Status => 1 << 20,
             _ => self.message_bytes_max(),
@@ -184,7 +184,7 @@ pub struct SendStream {
     /// Sent with the first write, which saves a packet.
     opening: Option<StreamKind>,
     finished: bool,
-    /// The response being written, if the peer opened the stream.
+    /// The quota used by the response that is being written, if the peer opened the stream.
     unsent: Option<Reservation>,
 }
 
@@ -298,7 +298,7 @@ pub struct RecvStream {
     stream: quinn::RecvStream,
     kind: StreamKind,
     frames: FrameDecoder,
-    /// The incomplete request, if the peer opened the stream.
+    /// The quota used by a partly received request, if the peer opened the stream.
     incomplete: Option<Reservation>,
     _slot: Option<Reservation>,
     quotas: Option<Arc<Quotas>>,
@@ -337,7 +337,7 @@ impl RecvStream {
         })
     }
 
-    /// The quotas of the peer that opened the stream. A stream that this node opened has its own.
+    /// The quotas of the peer that opened the stream. Returns fresh quotas if this node opened it.
     pub(crate) fn quotas(&self) -> Arc<Quotas> {
         self.quotas.clone().unwrap_or_default()
     }

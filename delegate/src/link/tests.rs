@@ -271,7 +271,7 @@ async fn dropped_stream_is_reset() {
 }
 
 #[tokio::test]
-async fn a_frame_larger_than_its_kind_allows_is_refused() {
+async fn oversized_frame_is_rejected() {
     let pair = LinkPair::new().await;
     let (mut send, _recv) = pair.link.open(StreamKind::Control).await.unwrap();
     send.frame(Bytes::from(vec![0; 300 << 10])).await.unwrap();
@@ -295,7 +295,7 @@ async fn message_within_times_out() {
 }
 
 #[tokio::test]
-async fn both_ends_learn_why_a_link_was_closed() {
+async fn both_ends_report_the_close_reason() {
     let pair = LinkPair::new().await;
     pair.accepted.close("replaced");
     let closed = timeout(TIMEOUT, pair.link.closed()).await.unwrap();

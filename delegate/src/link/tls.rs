@@ -47,7 +47,7 @@ pub(super) fn reloading(
     let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
     files.extend(config.crl.clone());
     let (config, me) = (config.clone(), me.clone());
-    // The replica holds the keys of the first certificate, so the scope cannot change.
+    // The replica contains only the key prefixes that the first certificate allowed, so they cannot change.
     let first_scope = OnceLock::new();
     Reloading::new(files, move || {
         let tls = read(&config, &me, &transport)?;

@@ -71,7 +71,7 @@ pub struct Hello {
     pub term: u64,
     /// The sender's current delegate. `None` after a restart.
     #[prost(message, optional, tag = "8")]
-    pub follows: Option<NodeName>,
+    pub current_delegate: Option<NodeName>,
     /// The sender's newest topology record, or empty.
     #[prost(bytes = "bytes", tag = "9")]
     pub topology: Bytes,
@@ -132,7 +132,7 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// The position of the sender's site, if it names an epoch.
+    /// The position of the sender's site, if the heartbeat includes its epoch.
     pub(crate) fn site_position(&self) -> Option<Position> {
         let position = LogPosition {
             epoch: self.mirrored_epoch,
@@ -176,7 +176,7 @@ pub struct SiteReply {
 
 /// An `Assignment` on the wire.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Assigned {
+pub struct WireAssignment {
     #[prost(uint64, tag = "1")]
     pub term: u64,
     #[prost(message, optional, tag = "2")]
@@ -185,7 +185,7 @@ pub struct Assigned {
     pub relay: String,
 }
 
-impl From<&Assignment> for Assigned {
+impl From<&Assignment> for WireAssignment {
     fn from(assignment: &Assignment) -> Self {
         let (delegate, relay) = assignment.delegate.clone().unzip();
         Self {
@@ -196,8 +196,8 @@ impl From<&Assignment> for Assigned {
     }
 }
 
-impl From<Assigned> for Assignment {
-    fn from(assigned: Assigned) -> Self {
+impl From<WireAssignment> for Assignment {
+    fn from(assigned: WireAssignment) -> Self {
         Self {
             term: Term::new(assigned.term),
             delegate: assigned.delegate.map(|name| (name, assigned.relay)),
@@ -216,7 +216,7 @@ pub struct Complaint {
 
 /// Reports that the hub does not lead. Sent instead of a [`Welcome`] or at any time after it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Moved {
+pub struct MoveNotice {
     #[prost(bytes = "bytes", tag = "1")]
     pub topology: Bytes,
     /// Whether the hub forwards calls to the leading hub.
@@ -267,11 +267,11 @@ pub enum ControlBody {
     #[prost(message, tag = "3")]
     Heartbeat(Heartbeat),
     #[prost(message, tag = "4")]
-    Assigned(Assigned),
+    Assigned(WireAssignment),
     #[prost(message, tag = "5")]
     Complaint(Complaint),
     #[prost(message, tag = "6")]
-    Moved(Moved),
+    Moved(MoveNotice),
     #[prost(message, tag = "7")]
     TopologyUpdate(TopologyUpdate),
     /// From a node to its hub: the node's client URLs.
@@ -299,7 +299,7 @@ pub struct GroupProgress {
 
 /// Requests the log, starting at revision `from`. Batches follow the reply.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Subscribe {
+pub struct SubscribeRequest {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     #[prost(fixed64, tag = "2")]
@@ -316,7 +316,7 @@ pub struct Subscribe {
     /// The subscriber's latest write. A source that lacks it replies [`RejectReason::OtherCluster`].
     #[prost(message, optional, tag = "7")]
     pub last_write: Option<LastWrite>,
-    /// The subscriber can keep unreleased revisions from its clients. Ignored without a hub certificate.
+    /// The subscriber can hide unreleased revisions from its clients. Ignored without a hub certificate.
     #[prost(bool, tag = "15")]
     pub accepts_unreleased: bool,
 }
@@ -352,8 +352,9 @@ impl From<LastWrite> for Fingerprint {
     }
 }
 
+/// Accepts a [`SubscribeRequest`].
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Subscribed {
+pub struct SubscriptionHead {
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
     #[prost(uint64, tag = "2")]
@@ -365,6 +366,7 @@ pub struct Subscribed {
     pub is_gated: bool,
 }
 
+/// A part of a log stream that may contain unreleased revisions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct GatedChunk {
     /// The next bytes of the batches. May be empty.
@@ -459,7 +461,7 @@ macro_rules! reply {
     };
 }
 
-reply!(LogReply, Subscribed, Rejection);
+reply!(LogReply, SubscriptionHead, Rejection);
 reply!(SnapshotReply, SnapshotHead, Rejection);
 reply!(SpoolReply, SpoolHead, SpoolRejection);
 
@@ -471,12 +473,12 @@ pub struct SnapshotRequest {
     #[prost(uint64, tag = "2")]
     pub term: u64,
     #[prost(message, optional, tag = "3")]
-    pub resume: Option<Resume>,
+    pub resume: Option<ResumePoint>,
 }
 
 /// Where an interrupted snapshot continues.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Resume {
+pub struct ResumePoint {
     #[prost(int64, tag = "1")]
     pub revision: i64,
     #[prost(bytes = "bytes", tag = "2")]
@@ -641,7 +643,7 @@ pub enum ResponseBody {
 
 /// Starts a watch on a key range.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct FollowHead {
+pub struct WatchRangeHead {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]

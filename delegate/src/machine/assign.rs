@@ -1,7 +1,7 @@
 //! Chooses one delegate per region, at the hub.
 //!
-//! A delegate is replaced only by a hub, or if it fails and a better candidate exists. Every change has a new term and is
-//! sent to all nodes of the region.
+//! A delegate keeps its role unless it fails and a better candidate exists, or a node with a hub certificate
+//! joins. Every change has a new term and is sent to all nodes of the region.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -46,7 +46,7 @@ pub(crate) enum Event {
         relay: Option<String>,
         position: Revision,
         /// The node's current delegate. `None` after a restart.
-        follows: Option<NodeName>,
+        current_delegate: Option<NodeName>,
     },
     /// A node with a hub certificate has joined. It does not accept the log from a gateway, so it
     /// becomes the delegate; otherwise the log would cross the WAN twice.
@@ -112,9 +112,9 @@ impl Assigner {
                 link,
                 relay,
                 position,
-                follows,
+                current_delegate,
             } => {
-                let joined = Node {
+                let joined = NodeEntry {
                     link,
                     relay,
                     position,
@@ -125,7 +125,7 @@ impl Assigner {
                 };
                 self.regions.entry(node.region.clone()).or_default();
                 let changes = self.update(now, &node, |region| {
-                    region.join(now, &node, joined, follows)
+                    region.join(now, &node, joined, current_delegate)
                 });
                 match self.assignment(&node.region) {
                     Some(current) if changes.is_empty() => vec![(node, current.clone())],
@@ -137,7 +137,7 @@ impl Assigner {
                     node.is_preferred = true;
                 }
                 if region.can_serve(&node) {
-                    region.slot = Slot::Taken(node.clone());
+                    region.slot = DelegateSlot::Taken(node.clone());
                 }
             }),
             Event::Left { node, link } => {
@@ -195,8 +195,8 @@ impl Assigner {
 
 #[derive(Debug, Default)]
 struct Region {
-    nodes: BTreeMap<NodeName, Node>,
-    slot: Slot,
+    nodes: BTreeMap<NodeName, NodeEntry>,
+    slot: DelegateSlot,
     /// The last assignment that was announced.
     assignment: Option<Assignment>,
     penalties: BTreeMap<NodeName, Penalty>,
@@ -204,7 +204,7 @@ struct Region {
 
 /// Who holds a region's delegate role.
 #[derive(Debug, Default)]
-enum Slot {
+enum DelegateSlot {
     #[default]
     Vacant,
     /// Kept for the region's previous delegate, which has not joined this hub yet.
@@ -222,19 +222,25 @@ struct Penalty {
 }
 
 impl Region {
-    fn join(&mut self, now: Duration, name: &NodeName, node: Node, follows: Option<NodeName>) {
-        let restarted = follows.as_ref() != Some(name);
+    fn join(
+        &mut self,
+        now: Duration,
+        name: &NodeName,
+        node: NodeEntry,
+        current_delegate: Option<NodeName>,
+    ) {
+        let restarted = current_delegate.as_ref() != Some(name);
         if self.delegate() == Some(name) && (restarted || node.relay.is_none()) {
             self.vacate(now);
         }
         self.nodes.insert(name.clone(), node);
-        if let (Slot::Vacant, Some(node)) = (&self.slot, follows)
+        if let (DelegateSlot::Vacant, Some(node)) = (&self.slot, current_delegate)
             && node.region == name.region
             && !self.nodes.contains_key(&node)
             && !self.is_penalised(now, &node)
         {
             let until = now + RESERVATION_TIMEOUT;
-            self.slot = Slot::Reserved { node, until };
+            self.slot = DelegateSlot::Reserved { node, until };
         }
     }
 
@@ -261,14 +267,16 @@ impl Region {
         self.penalties
             .retain(|_, penalty| now < penalty.until + PENALTY_MAX);
         let next = match &self.slot {
-            Slot::Reserved { node, .. } if self.can_serve(node) => Some(node.clone()),
-            Slot::Reserved { until, .. } if now < *until => None,
-            Slot::Vacant | Slot::Reserved { .. } => self.best(now, |_, _| true),
-            Slot::Taken(delegate) => self.successor(now, old_head, delegate),
+            DelegateSlot::Reserved { node, .. } if self.can_serve(node) => Some(node.clone()),
+            DelegateSlot::Reserved { until, .. } if now < *until => None,
+            DelegateSlot::Vacant | DelegateSlot::Reserved { .. } => {
+                self.best_candidate(now, |_, _| true)
+            }
+            DelegateSlot::Taken(delegate) => self.successor(now, old_head, delegate),
         };
         if let Some(next) = next {
             self.vacate(now);
-            self.slot = Slot::Taken(next);
+            self.slot = DelegateSlot::Taken(next);
         }
         self.announce(term)
     }
@@ -281,27 +289,28 @@ impl Region {
     ) -> Option<NodeName> {
         let current = self.nodes.get(delegate)?;
         if !current.is_alive(now) {
-            return self.best(now, |_, _| true);
+            return self.best_candidate(now, |_, _| true);
         }
         let is_eligible = |name: &NodeName| name != delegate && !self.is_penalised(now, name);
         if !current.is_preferred
-            && let Some(hub) = self.best(now, |name, node| node.is_preferred && is_eligible(name))
+            && let Some(hub) =
+                self.best_candidate(now, |name, node| node.is_preferred && is_eligible(name))
         {
             return Some(hub);
         }
-        let is_ahead = |name: &NodeName, node: &Node| {
+        let is_ahead = |name: &NodeName, node: &NodeEntry| {
             is_eligible(name)
                 && node.position > current.position
                 && node.last_contact <= current.last_contact
         };
         let lags = old_head.is_some_and(|head| current.position < head);
-        if lags && let Some(ahead) = self.best(now, is_ahead) {
+        if lags && let Some(ahead) = self.best_candidate(now, is_ahead) {
             return Some(ahead);
         }
-        // Members cannot overtake their delegate, so only a trial shows whether another node is faster.
-        let has_complaints = self.nodes.values().any(|node| node.complains(now));
+        // Members cannot be ahead of their delegate, so the only way to find a faster node is to try one.
+        let has_complaints = self.nodes.values().any(|node| node.has_complaint(now));
         if has_complaints && (lags || self.majority_complains(now, delegate)) {
-            return self.best(now, |name, _| is_eligible(name));
+            return self.best_candidate(now, |name, _| is_eligible(name));
         }
         None
     }
@@ -309,7 +318,7 @@ impl Region {
     fn majority_complains(&self, now: Duration, delegate: &NodeName) -> bool {
         let nodes = self.nodes.iter();
         let members = nodes.filter(|(name, node)| *name != delegate && node.is_alive(now));
-        let mut complaining = members.clone().filter(|(_, node)| node.complains(now));
+        let mut complaining = members.clone().filter(|(_, node)| node.has_complaint(now));
         match members.count() {
             1 => complaining.any(|(_, node)| node.complained_twice),
             count => complaining.count() > count / 2,
@@ -317,7 +326,11 @@ impl Region {
     }
 
     /// Returns the live candidate with the highest revision, preferring nodes without a penalty, and then hubs.
-    fn best(&self, now: Duration, filter: impl Fn(&NodeName, &Node) -> bool) -> Option<NodeName> {
+    fn best_candidate(
+        &self,
+        now: Duration,
+        filter: impl Fn(&NodeName, &NodeEntry) -> bool,
+    ) -> Option<NodeName> {
         self.nodes
             .iter()
             .filter(|(name, node)| node.relay.is_some() && node.is_alive(now) && filter(name, node))
@@ -333,8 +346,8 @@ impl Region {
 
     fn delegate(&self) -> Option<&NodeName> {
         match &self.slot {
-            Slot::Taken(name) => Some(name),
-            Slot::Vacant | Slot::Reserved { .. } => None,
+            DelegateSlot::Taken(name) => Some(name),
+            DelegateSlot::Vacant | DelegateSlot::Reserved { .. } => None,
         }
     }
 
@@ -356,7 +369,7 @@ impl Region {
 
     /// Removes and penalises the delegate.
     fn vacate(&mut self, now: Duration) {
-        if let Slot::Taken(delegate) = std::mem::take(&mut self.slot) {
+        if let DelegateSlot::Taken(delegate) = std::mem::take(&mut self.slot) {
             let penalty = self.penalties.entry(delegate).or_default();
             penalty.length = (penalty.length * 2).clamp(PENALTY_MIN, PENALTY_MAX);
             penalty.until = now + penalty.length;
@@ -386,7 +399,7 @@ impl Region {
 }
 
 #[derive(Debug)]
-struct Node {
+struct NodeEntry {
     link: LinkId,
     relay: Option<String>,
     position: Revision,
@@ -397,7 +410,7 @@ struct Node {
     is_preferred: bool,
 }
 
-impl Node {
+impl NodeEntry {
     fn is_alive(&self, now: Duration) -> bool {
         now < self.last_contact + HEARTBEAT_TIMEOUT
     }
@@ -407,12 +420,12 @@ impl Node {
             .complained_at
             .is_none_or(|at| now >= at + COMPLAINT_INTERVAL)
         {
-            self.complained_twice = self.complains(now);
+            self.complained_twice = self.has_complaint(now);
             self.complained_at = Some(now);
         }
     }
 
-    fn complains(&self, now: Duration) -> bool {
+    fn has_complaint(&self, now: Duration) -> bool {
         self.complained_at
             .is_some_and(|at| now < at + COMPLAINT_TTL)
     }

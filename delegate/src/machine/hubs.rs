@@ -13,11 +13,11 @@ pub(crate) const STAGGER_DELAY: Duration = Duration::from_millis(250);
 
 pub(crate) const REDIAL_DELAY: Duration = Duration::from_millis(200);
 
-/// Backoff after a rejected certificate or protocol version. Both need an operator to fix them.
+/// Backoff after a rejected certificate or protocol version. Only an operator can fix either.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
-/// Interval at which preferred hubs are retried. A region split over two hubs has two delegates.
+/// Interval at which preferred hubs are retried. Until all its nodes use one hub, a region has two delegates.
 pub(crate) const FAILBACK_DELAY: Duration = Duration::from_secs(10);
 
 /// The failback delay doubles when a hub fails sooner than this.
@@ -28,7 +28,8 @@ pub(crate) const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(160);
 /// A standby's hub is polled because it may be promoted.
 pub(crate) const STANDBY_REDIAL_DELAY: Duration = Duration::from_millis(400);
 
-/// A hub of the home that is not elected delays its response, so this keeps a hello waiting there.
+/// For a hub of the home that is not elected. It delays its reply in case it is elected, so a short delay
+/// ensures that a hello is almost always pending there.
 const ELECTION_REDIAL_DELAY: Duration = Duration::from_millis(10);
 
 /// A hub's position in the list of known hubs.
@@ -126,21 +127,21 @@ impl HubChooser {
     pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Command> {
         let mut commands = Vec::new();
         match event {
-            Event::Up(hub) => self.up(now, hub, &mut commands),
-            Event::Down(hub) => self.down(now, hub, REDIAL_DELAY),
+            Event::Up(hub) => self.on_up(now, hub, &mut commands),
+            Event::Down(hub) => self.on_down(now, hub, REDIAL_DELAY),
             Event::Rejected(hub) => {
                 let backoff = self.backoffs.entry(hub).or_default();
                 let delay = (*backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
                 *backoff = delay;
-                self.down(now, hub, delay);
+                self.on_down(now, hub, delay);
             }
             Event::NotHome(hub)
                 if self.leaders > 1 && self.order[..self.leaders].contains(&hub) =>
             {
-                self.down(now, hub, ELECTION_REDIAL_DELAY)
+                self.on_down(now, hub, ELECTION_REDIAL_DELAY)
             }
-            Event::NotHome(hub) => self.down(now, hub, STANDBY_REDIAL_DELAY),
-            Event::Moved(hub) => self.moved(now, hub),
+            Event::NotHome(hub) => self.on_down(now, hub, STANDBY_REDIAL_DELAY),
+            Event::Moved(hub) => self.on_moved(now, hub),
             Event::Recovered(recovered) => {
                 if let State::Using { hub, has_moved, .. } = &mut self.state {
                     *has_moved &= *hub != recovered;
@@ -151,13 +152,13 @@ impl HubChooser {
                 self.set_leaders(now, leaders);
                 self.dial_leaders_now(now);
             }
-            Event::Tick => self.expire(now, &mut commands),
+            Event::Tick => self.expire_dials(now, &mut commands),
         }
         self.dial(now, &mut commands);
         commands
     }
 
-    fn up(&mut self, now: Duration, hub: HubIndex, commands: &mut Vec<Command>) {
+    fn on_up(&mut self, now: Duration, hub: HubIndex, commands: &mut Vec<Command>) {
         self.backoffs.remove(&hub);
         let former = self.in_use();
         let is_pending = self.dials.get_mut(hub.0).is_some_and(|dial| {
@@ -204,7 +205,7 @@ impl HubChooser {
         rank.expect("every hub is in the order")
     }
 
-    fn down(&mut self, now: Duration, hub: HubIndex, delay: Duration) {
+    fn on_down(&mut self, now: Duration, hub: HubIndex, delay: Duration) {
         match self.state {
             State::Using {
                 hub: in_use,
@@ -230,7 +231,7 @@ impl HubChooser {
         }
     }
 
-    fn moved(&mut self, now: Duration, hub: HubIndex) {
+    fn on_moved(&mut self, now: Duration, hub: HubIndex) {
         let State::Using {
             hub: in_use,
             has_moved,
@@ -274,7 +275,7 @@ impl HubChooser {
         }
     }
 
-    fn expire(&mut self, now: Duration, commands: &mut Vec<Command>) {
+    fn expire_dials(&mut self, now: Duration, commands: &mut Vec<Command>) {
         for (index, dial) in self.dials.iter_mut().enumerate() {
             if let Dial::Pending { since } = *dial
                 && now.saturating_sub(since) >= DIAL_TIMEOUT

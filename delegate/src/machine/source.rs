@@ -28,7 +28,7 @@ const LAG_TIMEOUT: Duration = Duration::from_millis(800);
 /// A lagging stream is stalled after this long without data.
 const STALL_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// The same for a hub. On a lossy WAN, a snapshot can wait seconds for a missing packet.
+/// The stall timeout for a hub. On a lossy WAN, a snapshot can wait seconds for a missing packet.
 const HUB_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between complaints about a slow delegate.
@@ -127,12 +127,12 @@ pub(crate) enum Command {
 pub(crate) struct SourceChooser {
     me: NodeName,
     pauses: PauseDetector,
-    hub: Option<Hub>,
+    hub: Option<HubState>,
     /// The assigned delegate, if it is another node.
-    delegate: Option<Delegate>,
+    delegate: Option<DelegateState>,
     /// Whether a link to any delegate, current or former, may be open.
     has_delegate_link: bool,
-    stream: Stream,
+    stream: StreamState,
     position: Revision,
     head: HeadHistory,
     assignment: Option<Assignment>,
@@ -143,7 +143,7 @@ pub(crate) struct SourceChooser {
 }
 
 #[derive(Debug, Default)]
-struct Hub {
+struct HubState {
     connected_at: Duration,
     last_contact: Duration,
     retry_at: Duration,
@@ -154,7 +154,7 @@ struct Hub {
 }
 
 #[derive(Debug, Default)]
-struct Delegate {
+struct DelegateState {
     name: NodeName,
     link: LinkState,
     /// When this node started to wait for a stream from it.
@@ -184,15 +184,16 @@ enum LinkState {
 
 /// The current log stream and the attempt to replace it.
 #[derive(Debug, Default)]
-struct Stream {
+struct StreamState {
     source: Source,
     opened_at: Duration,
     /// An unanswered subscription and when it was sent.
     pending: Option<(Source, Duration)>,
     last_contact: Duration,
     last_progress: Duration,
-    /// Until then, lag is explained by a huge revision that the delegate is still receiving.
+    /// Lag is not reported before this time, because the delegate is still receiving a huge revision.
     busy_until: Duration,
+    /// Since when the node has had no stream.
     missing_since: Option<Duration>,
 }
 
@@ -204,7 +205,7 @@ impl SourceChooser {
             hub: None,
             delegate: None,
             has_delegate_link: false,
-            stream: Stream::default(),
+            stream: StreamState::default(),
             position: Revision::ZERO,
             head: HeadHistory::new(LAG_TIMEOUT),
             assignment: None,
@@ -220,27 +221,27 @@ impl SourceChooser {
         }
         match event {
             Event::HubUp => {
-                self.hub = Some(Hub {
+                self.hub = Some(HubState {
                     connected_at: now,
                     last_contact: now,
-                    ..Hub::default()
+                    ..HubState::default()
                 });
             }
-            Event::HubDown => self.hub_down(now),
-            Event::Assigned(assignment) => self.assigned(now, assignment),
-            Event::Gossip(assignment) => self.gossiped(now, assignment),
+            Event::HubDown => self.on_hub_down(now),
+            Event::Assigned(assignment) => self.on_assigned(now, assignment),
+            Event::Gossip(assignment) => self.on_gossip(now, assignment),
             Event::DelegateUp(name) => {
-                if let Some(delegate) = self.delegate_at(&Source::Delegate(name))
+                if let Some(delegate) = self.delegate_for(&Source::Delegate(name))
                     && delegate.link == LinkState::Connecting
                 {
                     delegate.link = LinkState::Up;
                     delegate.last_contact = now;
                 }
             }
-            Event::DelegateDown(name) => self.delegate_down(now, &Source::Delegate(name)),
-            Event::Rejected(source) => self.rejected(now, &source),
-            Event::StreamUp(source) => self.stream_up(now, source),
-            Event::StreamDown(source) => self.stream_down(now, &source),
+            Event::DelegateDown(name) => self.on_delegate_down(now, &Source::Delegate(name)),
+            Event::Rejected(source) => self.on_rejected(now, &source),
+            Event::StreamUp(source) => self.on_stream_up(now, source),
+            Event::StreamDown(source) => self.on_stream_down(now, &source),
             Event::HubHeartbeat { head } => {
                 self.note_contact(now, &Source::Hub);
                 self.head.record(now, head);
@@ -249,7 +250,7 @@ impl SourceChooser {
                 delegate,
                 position,
                 received,
-            } => self.delegate_heartbeat(now, &Source::Delegate(delegate), position, received),
+            } => self.on_delegate_heartbeat(now, &Source::Delegate(delegate), position, received),
             Event::Received => self.note_progress(now),
             Event::Advanced { revision } => {
                 self.note_progress(now);
@@ -279,7 +280,7 @@ impl SourceChooser {
     }
 
     /// The term in which this node is the delegate. If `None`, the driver must end its members' subscriptions.
-    pub(crate) fn serving(&self) -> Option<Term> {
+    pub(crate) fn delegate_term(&self) -> Option<Term> {
         let assignment = self.assignment()?;
         (assignment.delegate_name() == Some(&self.me)).then_some(assignment.term)
     }
@@ -288,16 +289,16 @@ impl SourceChooser {
         self.assignment().map(|assignment| assignment.term)
     }
 
-    fn hub_at(&mut self, source: &Source) -> Option<&mut Hub> {
+    fn hub_for(&mut self, source: &Source) -> Option<&mut HubState> {
         self.hub.as_mut().filter(|_| *source == Source::Hub)
     }
 
-    fn delegate_at(&mut self, source: &Source) -> Option<&mut Delegate> {
+    fn delegate_for(&mut self, source: &Source) -> Option<&mut DelegateState> {
         let delegate = self.delegate.as_mut()?;
         matches!(source, Source::Delegate(name) if *name == delegate.name).then_some(delegate)
     }
 
-    fn assigned(&mut self, now: Duration, assignment: Assignment) {
+    fn on_assigned(&mut self, now: Duration, assignment: Assignment) {
         let is_older = Some(assignment.term) < self.term();
         if let Some(hub) = &mut self.hub {
             if hub.has_assigned && is_older {
@@ -308,7 +309,7 @@ impl SourceChooser {
         self.adopt(now, assignment);
     }
 
-    fn gossiped(&mut self, now: Duration, assignment: Assignment) {
+    fn on_gossip(&mut self, now: Duration, assignment: Assignment) {
         if Some(assignment.term) > self.term() {
             match self.hub {
                 Some(_) => self.gossip = Some(assignment),
@@ -341,11 +342,11 @@ impl SourceChooser {
                 LinkState::Broken { .. } | LinkState::Bypassed { .. } => {}
             }
         }
-        self.delegate = Some(Delegate {
+        self.delegate = Some(DelegateState {
             name,
             waiting_since: now,
             last_contact: now,
-            ..Delegate::default()
+            ..DelegateState::default()
         });
         self.connect_delegate();
     }
@@ -357,12 +358,12 @@ impl SourceChooser {
         }
     }
 
-    fn hub_down(&mut self, now: Duration) {
+    fn on_hub_down(&mut self, now: Duration) {
         self.hub = None;
         self.stream.end(now, &Source::Hub);
         self.head.reset();
         if let Some(assignment) = self.gossip.take() {
-            self.gossiped(now, assignment);
+            self.on_gossip(now, assignment);
         }
         // The delegate is the only source left.
         if let Some(delegate) = &mut self.delegate
@@ -372,29 +373,29 @@ impl SourceChooser {
         }
     }
 
-    fn delegate_down(&mut self, now: Duration, source: &Source) {
-        self.stream_down(now, source);
+    fn on_delegate_down(&mut self, now: Duration, source: &Source) {
+        self.on_stream_down(now, source);
         let until = now + RETRY_DELAY;
-        match self.delegate_at(source).map(|delegate| &mut delegate.link) {
+        match self.delegate_for(source).map(|delegate| &mut delegate.link) {
             Some(LinkState::Bypassed { is_up, .. }) => *is_up = false,
             Some(LinkState::Broken { .. }) | None => {}
             Some(link) => *link = LinkState::Broken { until },
         }
     }
 
-    fn rejected(&mut self, now: Duration, source: &Source) {
+    fn on_rejected(&mut self, now: Duration, source: &Source) {
         self.stream.clear_pending(source);
         self.note_contact(now, source);
-        if let Some(hub) = self.hub_at(source) {
+        if let Some(hub) = self.hub_for(source) {
             hub.rejecting_since.get_or_insert(now);
             hub.retry_at = now + RETRY_DELAY;
-        } else if let Some(delegate) = self.delegate_at(source) {
+        } else if let Some(delegate) = self.delegate_for(source) {
             delegate.retry_at = now + RETRY_DELAY;
         }
     }
 
-    fn stream_up(&mut self, now: Duration, source: Source) {
-        if let Some(hub) = self.hub_at(&source) {
+    fn on_stream_up(&mut self, now: Duration, source: Source) {
+        if let Some(hub) = self.hub_for(&source) {
             hub.rejecting_since = None;
         }
         self.stream.clear_pending(&source);
@@ -404,14 +405,14 @@ impl SourceChooser {
         self.note_progress(now);
     }
 
-    fn stream_down(&mut self, now: Duration, source: &Source) {
+    fn on_stream_down(&mut self, now: Duration, source: &Source) {
         let was_stable =
             self.stream.source == *source && now >= self.stream.opened_at + STABLE_UPTIME;
         self.stream.end(now, source);
-        if !was_stable && let Some(hub) = self.hub_at(source) {
+        if !was_stable && let Some(hub) = self.hub_for(source) {
             hub.failures += 1;
             hub.retry_at = now + RETRY_DELAY;
-        } else if let Some(delegate) = self.delegate_at(source) {
+        } else if let Some(delegate) = self.delegate_for(source) {
             delegate.retry_at = now + RETRY_DELAY;
             if was_stable {
                 delegate.waiting_since = now;
@@ -419,7 +420,7 @@ impl SourceChooser {
         }
     }
 
-    fn delegate_heartbeat(
+    fn on_delegate_heartbeat(
         &mut self,
         now: Duration,
         source: &Source,
@@ -427,14 +428,14 @@ impl SourceChooser {
         received: u64,
     ) {
         self.note_contact(now, source);
-        let is_level = position == self.position;
-        let Some(delegate) = self.delegate_at(source) else {
+        let is_caught_up = position == self.position;
+        let Some(delegate) = self.delegate_for(source) else {
             return;
         };
         let is_receiving = received > delegate.received && position == delegate.position;
         (delegate.position, delegate.received) = (position, received);
         // The delegate is still receiving the revision that this node needs next.
-        if is_level && is_receiving {
+        if is_caught_up && is_receiving {
             delegate.waiting_since = now;
             self.stream.last_progress = now;
             self.stream.busy_until = now + STALL_TIMEOUT;
@@ -446,9 +447,9 @@ impl SourceChooser {
         if self.stream.source == *source {
             self.stream.last_contact = now;
         }
-        if let Some(hub) = self.hub_at(source) {
+        if let Some(hub) = self.hub_for(source) {
             hub.last_contact = now;
-        } else if let Some(delegate) = self.delegate_at(source) {
+        } else if let Some(delegate) = self.delegate_for(source) {
             delegate.last_contact = now;
         }
     }
@@ -497,7 +498,7 @@ impl SourceChooser {
             || hub.failures >= HUB_FAILURES_MAX
         {
             self.commands.push(Command::DropHub);
-            self.hub_down(now);
+            self.on_hub_down(now);
         }
     }
 
@@ -513,15 +514,15 @@ impl SourceChooser {
             return;
         };
         let source = Source::Delegate(delegate.name.clone());
-        let streams = stream.source == source;
+        let is_streaming = stream.source == source;
         let is_silent = now >= delegate.last_contact + DELEGATE_TIMEOUT;
         let is_overdue = now >= delegate.waiting_since + DELEGATE_TIMEOUT;
         let timed_out = match delegate.link {
             LinkState::Connecting | LinkState::Broken { .. } => is_overdue,
-            LinkState::Up => is_silent || (!streams && is_overdue),
+            LinkState::Up => is_silent || (!is_streaming && is_overdue),
             LinkState::Bypassed { .. } => false,
         };
-        if timed_out || (streams && lags && now >= stream.last_progress + STALL_TIMEOUT) {
+        if timed_out || (is_streaming && lags && now >= stream.last_progress + STALL_TIMEOUT) {
             let is_up = delegate.link == LinkState::Up && !is_silent;
             delegate.backoff = (delegate.backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
             let until = now + delegate.backoff;
@@ -531,11 +532,11 @@ impl SourceChooser {
             if !is_up {
                 self.drop_delegate_links(now);
             }
-        } else if streams {
+        } else if is_streaming {
             if now >= stream.opened_at + BACKOFF_RESET_UPTIME {
                 delegate.backoff = Duration::ZERO;
             }
-            // A slow delegate is reported but not bypassed. More copies would make a slow WAN slower.
+            // A slow delegate is reported but not bypassed. More copies of the log would slow the WAN further.
             let is_slow = lags && now >= stream.busy_until && delegate.position <= self.position;
             if is_slow && now >= self.next_complaint {
                 self.next_complaint = now + COMPLAINT_INTERVAL;
@@ -591,7 +592,7 @@ impl SourceChooser {
                 .as_ref()
                 .is_none_or(|(pending, _)| *pending != source)
         {
-            if let Some(hub) = self.hub_at(&source) {
+            if let Some(hub) = self.hub_for(&source) {
                 hub.retry_at = now + RETRY_DELAY;
             }
             self.stream.pending = Some((source.clone(), now));
@@ -619,7 +620,7 @@ impl SourceChooser {
     }
 }
 
-impl Stream {
+impl StreamState {
     fn is_from_delegate(&self) -> bool {
         matches!(self.source, Source::Delegate(_))
     }

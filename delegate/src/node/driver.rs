@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     calls::client::LinkProvider,
-    link::{Link, wire::Subscribe},
+    link::{Link, wire::SubscribeRequest},
     local::next_home,
     machine::{
         Assignment, TICK, Term,
@@ -32,7 +32,7 @@ use crate::{
     },
     metrics,
     name::NodeName,
-    serve::Gate,
+    serve::LogAccess,
     task,
 };
 
@@ -82,8 +82,8 @@ struct HubSession {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SessionPhase {
     Dialling,
-    /// See [`HubEvent::Parked`]. The address is not dialled while the session lasts.
-    Parked,
+    /// See [`HubEvent::Inactive`]. The address is not dialled while the session lasts.
+    Inactive,
     Leading,
     /// The topology record names another home, but the hub has not announced a move.
     Outdated,
@@ -134,17 +134,17 @@ impl Driver {
                 Ok(()) = election.changed() => self.on_topology(),
                 _ = ticks.tick() => self.on_tick(),
             }
-            let gate = self
+            let log_access = self
                 .source_chooser
-                .serving()
-                .map_or(Gate::Closed, Gate::Term);
-            task::publish(&self.node.local.server.gate, gate);
+                .delegate_term()
+                .map_or(LogAccess::Closed, LogAccess::Term);
+            task::publish(&self.node.local.server.log_access, log_access);
             task::publish(
                 &self.node.assignment,
                 self.source_chooser.assignment().cloned(),
             );
             let source = self.stream.as_ref().map(|stream| stream.source.clone());
-            self.node.view.lock().source = source.unwrap_or_default();
+            self.node.reported.lock().source = source.unwrap_or_default();
         }
     }
 
@@ -173,9 +173,9 @@ impl Driver {
         let Some(record) = self.node.local.topology.borrow().clone() else {
             return;
         };
-        self.end_parked_sessions();
+        self.end_inactive_sessions();
         let (home, next) = (&record.home, next_home(&record));
-        // Nodes connect to the next home in advance. That site itself still needs the old home's log.
+        // Nodes connect to the next home in advance, except its own hub, which still needs the old home's log.
         let event = if next != home && !self.node.is_hub_of(next) {
             hubs::Event::NextLeaders(self.hubs_of(&record, next))
         } else if self.node.is_hub_of(home) {
@@ -245,7 +245,7 @@ impl Driver {
             HubEvent::Assigned(_) | HubEvent::Heartbeat { .. } if !leads => {}
             HubEvent::Assigned(assignment) => self.step_source(source::Event::Assigned(assignment)),
             HubEvent::Heartbeat { head, lacks_lease } => {
-                // A hub that is cut off from the other sites cannot announce a failover, so look for one.
+                // A hub that is cut off from the other sites cannot announce a failover, so look for a new home.
                 match (
                     std::mem::replace(&mut session.lacks_lease, lacks_lease),
                     lacks_lease,
@@ -254,7 +254,7 @@ impl Driver {
                     (true, false) => self.step_hubs(hubs::Event::Recovered(index)),
                     _ => {}
                 }
-                self.node.view.lock().head = head;
+                self.node.reported.lock().head = head;
                 self.step_source(source::Event::HubHeartbeat { head });
             }
             HubEvent::Epoch(epoch) => {
@@ -266,8 +266,8 @@ impl Driver {
                 session.phase = SessionPhase::Moved { forwards };
                 self.check_current_hub();
             }
-            HubEvent::Parked => {
-                session.phase = SessionPhase::Parked;
+            HubEvent::Inactive => {
+                session.phase = SessionPhase::Inactive;
                 self.step_hubs(hubs::Event::NotHome(index));
             }
             HubEvent::Down(error) if is_current => {
@@ -390,13 +390,13 @@ impl Driver {
     }
 
     fn dial(&mut self, index: HubIndex) {
-        if self.phase(index) == Some(SessionPhase::Parked) {
+        if self.phase(index) == Some(SessionPhase::Inactive) {
             return self.step_hubs(hubs::Event::NotHome(index));
         }
         let address = self.addresses[index.0].clone();
         let (complaints, receiver) = watch::channel(Term::default());
         let task = self.spawn("hub session", |node, id| async move {
-            let Err(error) = session::with_hub(&node, id, &address, receiver).await;
+            let Err(error) = session::connect_to_hub(&node, id, &address, receiver).await;
             node.report(Report::Hub(id, HubEvent::Down(error))).await;
         });
         let session = HubSession {
@@ -415,7 +415,7 @@ impl Driver {
             if let Some(SessionPhase::Moved { .. }) = self.phase(former) {
                 metrics::count(metrics::MOVES);
             }
-            // The new record makes that hub return its waiting calls as not sent.
+            // A hub without a lease must still receive the new record. It then fails its waiting calls as not sent.
             if let Some(session) = self
                 .sessions
                 .remove(&former)
@@ -431,13 +431,13 @@ impl Driver {
         }
         let link = self.link(index);
         self.current_hub = Some(index);
-        self.node.view.lock().hub = link.as_ref().map(|link| link.peer().clone());
+        self.node.reported.lock().hub = link.as_ref().map(|link| link.peer().clone());
         self.node.set_hub_link(link);
         self.step_source(source::Event::HubUp);
     }
 
-    /// Leaves a failed hub. Closing the link fails its open calls at once. A hub that has only moved still
-    /// completes them.
+    /// Leaves a failed hub and closes the link, so that open calls fail at once. If the hub has only stopped
+    /// leading, the link stays open until they complete.
     fn abandon_hub(&mut self, index: HubIndex) {
         let has_moved = matches!(self.phase(index), Some(SessionPhase::Moved { .. }));
         if !has_moved && let Some(link) = self.link(index) {
@@ -451,16 +451,16 @@ impl Driver {
         self.sessions.remove(&index);
         if self.current_hub == Some(index) {
             self.current_hub = None;
-            self.end_parked_sessions();
+            self.end_inactive_sessions();
             self.node.set_hub_link(None);
-            self.node.view.lock().hub = None;
+            self.node.reported.lock().hub = None;
             self.end_hub_streams();
         }
     }
 
-    fn end_parked_sessions(&mut self) {
+    fn end_inactive_sessions(&mut self) {
         self.sessions
-            .retain(|_, session| session.phase != SessionPhase::Parked);
+            .retain(|_, session| session.phase != SessionPhase::Inactive);
     }
 
     fn end_hub_streams(&mut self) {
@@ -476,7 +476,7 @@ impl Driver {
     fn connect(&mut self, name: NodeName, address: String) {
         let delegate = name.clone();
         let task = self.spawn("delegate session", |node, id| async move {
-            let Err(error) = session::with_delegate(&node, id, &delegate, &address).await;
+            let Err(error) = session::connect_to_delegate(&node, id, &delegate, &address).await;
             node.report(Report::Delegate(id, DelegateEvent::Down(error)))
                 .await;
         });
@@ -498,7 +498,7 @@ impl Driver {
 
     fn subscribe(&mut self, source: Source) -> Option<Subscription> {
         let assignment = self.source_chooser.assignment();
-        let mut request = Subscribe::default();
+        let mut request = SubscribeRequest::default();
         let link = if let Source::Delegate(name) = &source {
             request.term = assignment?.term.get();
             self.node

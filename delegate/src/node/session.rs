@@ -1,4 +1,6 @@
-//! A node's sessions with hubs, with its delegate and with its members. They only report; the driver decides.
+//! A node's sessions with hubs, with its delegate and with its members.
+//!
+//! They report events to the driver, which makes all decisions.
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
@@ -15,8 +17,8 @@ use crate::{
     calls::{client::LinkProvider, server::serve_call},
     control::{ControlEvent, ControlStream, MirrorPosition},
     link::{
-        Accepted, Link, LinkSlots, StreamError, StreamKind,
-        wire::{Assigned, Complaint, ControlBody, Hello, PROTOCOL, Welcome},
+        AcceptedStream, Link, LinkSlots, StreamError, StreamKind,
+        wire::{Complaint, ControlBody, Hello, PROTOCOL, Welcome, WireAssignment},
     },
     local::next_home,
     machine::{
@@ -37,7 +39,7 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 const MIRROR_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Connects to a hub and runs the session until it fails.
-pub(super) async fn with_hub(
+pub(super) async fn connect_to_hub(
     node: &Arc<NodeState>,
     id: TaskId,
     address: &str,
@@ -48,7 +50,7 @@ pub(super) async fn with_hub(
     let hub = link.peer();
     if node.components.hub.get() == Some(hub) {
         link.close("this node is the hub's own uplink");
-        report(HubEvent::Parked).await;
+        report(HubEvent::Inactive).await;
         return std::future::pending().await;
     }
     // The configuration and the topology record may name one hub differently. A second hello would make
@@ -56,21 +58,21 @@ pub(super) async fn with_hub(
     let connected = &node.connected_hubs;
     if !connected.send_if_modified(|hubs| hubs.insert(hub.clone())) {
         link.close("this node is already connected under another address");
-        report(HubEvent::Parked).await;
+        report(HubEvent::Inactive).await;
         let mut changes = connected.subscribe();
         let _ = changes.wait_for(|hubs| !hubs.contains(hub)).await;
         return Err(SessionError::Duplicate);
     }
     let _connected = ConnectedHub(connected, hub);
     let mut control = open_control(node, &link).await?;
-    let Some(welcome) = hello(node, &mut control, WELCOME_TIMEOUT).await? else {
+    let Some(welcome) = exchange_hello(node, &mut control, WELCOME_TIMEOUT).await? else {
         // The home keeps polling the standbys' hubs. That is how it detects a failover after a partition.
         if is_home(node) {
-            report(HubEvent::Parked).await;
+            report(HubEvent::Inactive).await;
         }
         while is_home(node) {
             sleep(STANDBY_REDIAL_DELAY).await;
-            hello(node, &mut control, DIAL_TIMEOUT).await?;
+            exchange_hello(node, &mut control, DIAL_TIMEOUT).await?;
         }
         link.close("this node needs the leading hub");
         return Err(SessionError::NotHome);
@@ -125,7 +127,7 @@ async fn run_hub_session(
                         control.send(ControlBody::Advertise(gateway.clone())).await?;
                     }
                     if let Some(list) = gateways.take_if(|_| node.links.is_current(control.link)) {
-                        node.view.lock().gateways = list;
+                        node.reported.lock().gateways = list;
                     }
                 }
             },
@@ -152,7 +154,7 @@ impl Drop for ConnectedHub<'_> {
     }
 }
 
-/// Whether this process's own hub is the home, and is not handing it over.
+/// Whether this process runs the home's elected hub, and the home has not been handed over.
 fn is_home(node: &NodeState) -> bool {
     let is_own =
         |record: &Topology| node.is_hub_of(&record.home) && node.is_hub_of(next_home(record));
@@ -160,7 +162,7 @@ fn is_home(node: &NodeState) -> bool {
 }
 
 /// Connects to the region's delegate and runs the session until it fails.
-pub(super) async fn with_delegate(
+pub(super) async fn connect_to_delegate(
     node: &Arc<NodeState>,
     id: TaskId,
     name: &NodeName,
@@ -172,7 +174,7 @@ pub(super) async fn with_delegate(
         return Err(SessionError::UntrustedDelegate);
     }
     let mut control = open_control(node, &link).await?;
-    let welcome = hello(node, &mut control, WELCOME_TIMEOUT).await?;
+    let welcome = exchange_hello(node, &mut control, WELCOME_TIMEOUT).await?;
     welcome.ok_or(SessionError::NotHome)?;
     let _serving = serve_in_background(node, &link);
     node.report(Report::Delegate(id, DelegateEvent::Up(link.clone())))
@@ -206,7 +208,7 @@ async fn run_peer_session(
                 ControlEvent::Tick => control.send_heartbeat(node.term(), None),
             },
             Ok(()) = assignment.changed() => {
-                let assigned = assignment.borrow_and_update().as_ref().map(Assigned::from);
+                let assigned = assignment.borrow_and_update().as_ref().map(WireAssignment::from);
                 if let Some(assigned) = assigned {
                     control.send(ControlBody::Assigned(assigned)).await?;
                 }
@@ -225,7 +227,7 @@ async fn open_control<'a>(
 }
 
 /// Sends a hello and stores the record in the reply. Returns `None` if the peer is a hub that does not lead.
-async fn hello(
+async fn exchange_hello(
     node: &NodeState,
     control: &mut ControlStream<'_>,
     limit: Duration,
@@ -239,7 +241,7 @@ async fn hello(
         instance: local.instance,
         cluster_id: local.relay().cluster_id().0,
         term: node.term().get(),
-        follows: node.delegate(),
+        current_delegate: node.delegate(),
         topology: local.topology_bytes(),
     };
     StreamError::within(limit, control.send(ControlBody::Hello(hello))).await?;
@@ -300,7 +302,7 @@ async fn serve_link(node: Arc<NodeState>, link: Link) {
 async fn serve_stream(
     node: Arc<NodeState>,
     link: Link,
-    accepted: Accepted,
+    accepted: AcceptedStream,
 ) -> Result<(), StreamError> {
     match accepted {
         (StreamKind::Control, send, recv) => {

@@ -18,7 +18,7 @@ use super::state::NodeState;
 use crate::{
     link::{
         Link, RecvStream, StreamError, StreamKind,
-        wire::{Resume, SnapshotHead, SnapshotReply, SnapshotRequest},
+        wire::{ResumePoint, SnapshotHead, SnapshotReply, SnapshotRequest},
     },
     relay::{ClusterId, unavailable},
     status::SnapshotProgress,
@@ -40,11 +40,11 @@ pub(super) async fn fetch(node: Arc<NodeState>) -> Result<LogSnapshot, LogError>
     let (head, relay) = (transfer.head, node.local.relay());
     let (cluster_id, revision) = (ClusterId(head.cluster_id), Revision::new(head.revision));
     let epoch = Epoch::new(head.epoch);
-    let was_discarded = node.lost.swap(0, Ordering::SeqCst) == i64::MAX;
+    let was_discarded = node.compacted_revision.swap(0, Ordering::SeqCst) == i64::MAX;
     if was_discarded || !relay.cluster_id().matches(cluster_id) {
-        relay.position(cluster_id, Position { epoch, revision });
+        relay.reset_to(cluster_id, Position { epoch, revision });
     } else {
-        relay.position_if_empty(cluster_id, Position { epoch, revision });
+        relay.start_if_empty(cluster_id, Position { epoch, revision });
     }
     let download = Download {
         node,
@@ -76,7 +76,11 @@ struct Transfer {
 }
 
 impl Transfer {
-    async fn open(node: &NodeState, link: &Link, resume: Option<Resume>) -> Result<Self, LogError> {
+    async fn open(
+        node: &NodeState,
+        link: &Link,
+        resume: Option<ResumePoint>,
+    ) -> Result<Self, LogError> {
         let relay = node.local.relay();
         let request = SnapshotRequest {
             // A new snapshot may come from any cluster.
@@ -165,13 +169,13 @@ impl Download {
         if let Some(last) = records.last() {
             self.last_key = Bytes::copy_from_slice(last.key());
         }
-        self.node.view.lock().snapshot = Some(self.progress);
+        self.node.reported.lock().snapshot = Some(self.progress);
         Ok(Some(records))
     }
 
     /// Opens a new transfer and reads its first page.
     async fn resume(&mut self) -> Result<Option<Vec<Record>>, LogError> {
-        let resume = Some(Resume {
+        let resume = Some(ResumePoint {
             revision: self.progress.revision,
             after_key: self.last_key.clone(),
             keys_done: self.progress.keys_done,
@@ -191,7 +195,7 @@ impl Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        self.node.view.lock().snapshot = None;
+        self.node.reported.lock().snapshot = None;
     }
 }
 
@@ -223,7 +227,7 @@ mod tests {
             tasks,
         );
         if let Some(start) = start {
-            local.relay().position(ClusterId(1), start);
+            local.relay().reset_to(ClusterId(1), start);
         }
         let (state, _) = NodeState::new(local.clone(), String::new());
         state.source.send_replace(Some(pair.link.clone()));

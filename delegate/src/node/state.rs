@@ -51,16 +51,16 @@ pub(super) struct NodeState {
     /// The hubs that have a session with this node.
     pub(super) connected_hubs: watch::Sender<BTreeSet<NodeName>>,
     pub(super) confirmed_regions: watch::Sender<BTreeSet<String>>,
-    /// The highest revision that no source has any more. `i64::MAX` after the log was discarded.
-    pub(super) lost: AtomicI64,
-    pub(super) view: Mutex<View>,
+    /// The highest revision that the log source reported as compacted. `i64::MAX` after the log was discarded.
+    pub(super) compacted_revision: AtomicI64,
+    pub(super) reported: Mutex<ReportedState>,
     pub(super) components: Components,
     events: mpsc::Sender<Report>,
 }
 
 /// Values that are only reported, for status and etcd's member list.
 #[derive(Default)]
-pub(super) struct View {
+pub(super) struct ReportedState {
     pub(super) hub: Option<NodeName>,
     pub(super) head: Revision,
     pub(super) source: Source,
@@ -105,9 +105,9 @@ pub(super) enum HubEvent {
     Moved {
         forwards: bool,
     },
-    /// The session carries no log or calls, and blocks redials until it ends: it polls a standby, or
-    /// its hub runs in this process or is already connected under another address.
-    Parked,
+    /// The session carries no log or calls, but prevents redials until it ends. Either it polls a standby, or
+    /// its hub runs in this process, or its hub is already connected under another address.
+    Inactive,
     Down(SessionError),
 }
 
@@ -169,8 +169,8 @@ impl NodeState {
             assignment: Default::default(),
             connected_hubs: Default::default(),
             confirmed_regions: Default::default(),
-            lost: Default::default(),
-            view: Default::default(),
+            compacted_revision: Default::default(),
+            reported: Default::default(),
             components: Default::default(),
             events,
         };
@@ -208,7 +208,7 @@ impl NodeState {
         self.links.hub.send_replace(link);
     }
 
-    /// The hub, if `link` leads to another node. A hub has older history than a delegate.
+    /// The link to the hub, unless `link` is that link. A hub has older history than a delegate.
     pub(super) fn fallback_hub(&self, link: &Link) -> Option<Link> {
         self.hub_link().filter(|hub| !hub.is_same(link))
     }
@@ -222,7 +222,7 @@ impl NodeState {
 
     /// Discards a log that belongs to a different history from the home's. Its readers need a snapshot.
     pub(super) fn discard_log(&self) {
-        self.lost.store(i64::MAX, Ordering::SeqCst);
+        self.compacted_revision.store(i64::MAX, Ordering::SeqCst);
         self.local.server.replica.invalidate(None);
         self.local.relay().discard();
     }

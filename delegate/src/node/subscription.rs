@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::Revision;
-use meridian_revlog::{Commits, Decoder, Epoch, FrameReader, LogError, LogSnapshot, Position};
+use meridian_revlog::{BatchReader, Commits, Decoder, Epoch, LogError, LogSnapshot, Position};
 
 use super::{
     snapshot,
@@ -20,7 +20,8 @@ use crate::{
     link::{
         Link, RecvStream, StreamError, StreamKind,
         wire::{
-            GatedChunk, GroupProgress, LogReply, RejectReason, Rejection, Subscribe, Subscribed,
+            GatedChunk, GroupProgress, LogReply, RejectReason, Rejection, SubscribeRequest,
+            SubscriptionHead,
         },
     },
     local::LocalNode,
@@ -34,7 +35,12 @@ use crate::{
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fills the relay from `link` until the stream ends. `request` supplies the term and the bypass flag.
-pub(super) async fn run(node: Arc<NodeState>, id: TaskId, link: Link, mut request: Subscribe) {
+pub(super) async fn run(
+    node: Arc<NodeState>,
+    id: TaskId,
+    link: Link,
+    mut request: SubscribeRequest,
+) {
     let report = |event| node.report(Report::Stream(id, event));
     let LogServer { relay, replica, .. } = &node.local.server;
     // An empty relay gets its position from a snapshot, which is fetched from the current source.
@@ -45,14 +51,14 @@ pub(super) async fn run(node: Arc<NodeState>, id: TaskId, link: Link, mut reques
     let at = relay.wait_for(Revision::ZERO).await;
     let from = at.revision.next();
     request.last_write = replica.last_write(at.epoch).map(Into::into);
-    let is_compared = request.last_write.is_some();
+    let sent_last_write = request.last_write.is_some();
     let is_from_hub = request.term == 0;
     request.accepts_unreleased = node.local.endpoint.identity().is_hub;
     let reason = match subscribe(&link, relay, from, request).await {
         Err(error) => error.to_string(),
         Ok((Ok(accepted), recv)) => {
             enter_epoch(&node, Epoch::new(accepted.epoch));
-            // Only a hub can end synchronous mode. A delegate may just not have subscribed yet.
+            // Only a hub can end synchronous mode. A delegate may be ungated because it has not subscribed yet.
             if accepted.is_gated || is_from_hub {
                 relay.set_gated(accepted.is_gated);
             }
@@ -64,7 +70,8 @@ pub(super) async fn run(node: Arc<NodeState>, id: TaskId, link: Link, mut reques
         }
         Ok((Err(rejection), _)) => match rejection.reason() {
             RejectReason::Compacted => {
-                node.lost.fetch_max(from.get(), Ordering::SeqCst);
+                node.compacted_revision
+                    .fetch_max(from.get(), Ordering::SeqCst);
                 relay.reset();
                 format!("revision {from} has been compacted")
             }
@@ -73,7 +80,7 @@ pub(super) async fn run(node: Arc<NodeState>, id: TaskId, link: Link, mut reques
                 format!("the log continues in epoch {}", rejection.epoch)
             }
             reason @ (RejectReason::OtherEpoch | RejectReason::OtherCluster) => {
-                if is_compared && reason == RejectReason::OtherCluster {
+                if sent_last_write && reason == RejectReason::OtherCluster {
                     replica.discard();
                 }
                 node.discard_log();
@@ -90,14 +97,16 @@ async fn subscribe(
     link: &Link,
     relay: &Relay,
     from: Revision,
-    request: Subscribe,
-) -> Result<(Result<Subscribed, Rejection>, RecvStream), StreamError> {
-    let tail = relay.tail().filter(|_| relay.revision().next() == from);
-    let request = Subscribe {
+    request: SubscribeRequest,
+) -> Result<(Result<SubscriptionHead, Rejection>, RecvStream), StreamError> {
+    let last_group = relay
+        .last_group()
+        .filter(|_| relay.revision().next() == from);
+    let request = SubscribeRequest {
         cluster_id: relay.cluster_id().0,
         epoch: relay.epoch().get(),
         from: from.get(),
-        have: tail.map(|(group, batches)| GroupProgress {
+        have: last_group.map(|(group, batches)| GroupProgress {
             group: group.get(),
             batches,
         }),
@@ -131,7 +140,7 @@ async fn fill_relay(
     mut recv: RecvStream,
     is_gated: bool,
 ) -> Result<Infallible, Box<dyn std::error::Error>> {
-    let mut frames = FrameReader::default();
+    let mut frames = BatchReader::default();
     loop {
         let (chunk, mut released) = next_chunk(&mut recv, is_gated)
             .await?
@@ -173,7 +182,7 @@ fn enter_epoch(node: &NodeState, epoch: Epoch) {
             tracing::warn!(%epoch, %base, position = %at, "log diverged from the new home; rewinding");
             replica.invalidate(Some(epoch));
             let revision = base.previous();
-            relay.position(relay.cluster_id(), Position { epoch, revision });
+            relay.reset_to(relay.cluster_id(), Position { epoch, revision });
         }
     }
 }
@@ -191,15 +200,15 @@ impl NodeOrigin {
         from: Revision,
         bypass: bool,
     ) -> Result<Commits, LogError> {
-        let request = Subscribe {
+        let request = SubscribeRequest {
             bypass,
             accepts_unreleased: self.accepts_unreleased,
-            ..Subscribe::default()
+            ..SubscribeRequest::default()
         };
         let opened = subscribe(link, self.node.local.relay(), from, request).await;
         let (reply, recv) = opened.map_err(unavailable)?;
         let is_gated = reply?.is_gated;
-        let state = (recv, FrameReader::default(), Decoder::new());
+        let state = (recv, BatchReader::default(), Decoder::new());
         let commits = stream::try_unfold(
             state,
             move |(mut recv, mut frames, mut decoder)| async move {
@@ -237,14 +246,14 @@ impl LogOrigin for NodeOrigin {
     }
 
     fn start_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), LogError> {
-        let is_lost = || from.get() <= self.node.lost.load(Ordering::SeqCst);
-        if is_lost() {
+        let is_compacted = || from.get() <= self.node.compacted_revision.load(Ordering::SeqCst);
+        if is_compacted() {
             return Err(NEEDS_SNAPSHOT);
         }
         let relay = self.node.local.relay();
-        relay.position_for_reader(from, epoch);
+        relay.start_for_reader(from, epoch);
         // The log may have been discarded concurrently.
-        if is_lost() {
+        if is_compacted() {
             relay.reset();
             return Err(NEEDS_SNAPSHOT);
         }

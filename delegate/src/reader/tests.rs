@@ -40,7 +40,7 @@ impl LogOrigin for Arc<FakeOrigin> {
 
     fn start_at(&self, from: Revision, _epoch: Option<Epoch>) -> Result<(), LogError> {
         if let Some(relay) = &*self.relay.lock() {
-            relay.position_if_empty(ClusterId(1), at(from.get() - 1));
+            relay.start_if_empty(ClusterId(1), at(from.get() - 1));
         }
         Ok(())
     }
@@ -60,7 +60,7 @@ impl Fixture {
     }
 
     fn fill(&self, group_bytes: usize, revisions: std::ops::RangeInclusive<i64>) {
-        self.relay.position(ClusterId(1), at(revisions.start() - 1));
+        self.relay.reset_to(ClusterId(1), at(revisions.start() - 1));
         for batch in batches(&mut encoder(1, group_bytes), revisions) {
             self.relay.push(batch, None).unwrap();
         }
@@ -109,7 +109,7 @@ async fn the_window_is_read_from_the_middle_of_a_group() {
 #[tokio::test]
 async fn reader_alternates_between_cached_and_decoded_batches() {
     let fixture = Fixture::new(64 << 20);
-    fixture.relay.position(ClusterId(1), at(10));
+    fixture.relay.reset_to(ClusterId(1), at(10));
     let mut encoder = encoder(1, 4 << 20);
     for (n, commit) in commits(11..=40).into_iter().enumerate() {
         let batch = encoder.encode(std::slice::from_ref(&commit));
@@ -180,7 +180,7 @@ async fn reader_fails_when_the_cluster_changes() {
     fixture.fill(1, 11..=20);
     let mut reader = fixture.log.follow(rev(11), None).await.unwrap();
     assert_eq!(take(&mut reader, 20).await, all(11..=20));
-    fixture.relay.position(ClusterId(2), at(20));
+    fixture.relay.reset_to(ClusterId(2), at(20));
     fixture.push(2, 21..=22);
     assert!(matches!(
         next_error(&mut reader).await,
@@ -206,7 +206,7 @@ impl Fixture {
         for start in EpochStart::succession(bases) {
             fixture.relay.add_epoch(start);
         }
-        fixture.relay.position(ClusterId(1), position(1, at));
+        fixture.relay.reset_to(ClusterId(1), position(1, at));
         fixture
     }
 
@@ -227,7 +227,7 @@ async fn reader_continues_across_epochs() {
     fixture.push_in_epoch(2, 21..=30);
     assert_eq!(take(&mut reader, 30).await, all(11..=30));
     // The window is reset in epoch 3, which contains all of epoch 2.
-    fixture.relay.position(ClusterId(1), position(3, 30));
+    fixture.relay.reset_to(ClusterId(1), position(3, 30));
     fixture.push_in_epoch(3, 31..=33);
     assert_eq!(take(&mut reader, 33).await, all(31..=33));
 }
@@ -239,7 +239,7 @@ async fn reader_past_the_divergence_gets_an_error() {
     fixture.push_in_epoch(1, 11..=20);
     assert_eq!(take(&mut reader, 20).await, all(11..=20));
     let mut behind = fixture.log.follow(rev(11), None).await.unwrap();
-    fixture.relay.position(ClusterId(1), position(2, 14));
+    fixture.relay.reset_to(ClusterId(1), position(2, 14));
     let diverged = LogError::Diverged {
         epoch: Epoch::new(2),
         base: rev(15),
@@ -266,11 +266,11 @@ async fn reader_past_the_divergence_gets_an_error() {
 #[tokio::test]
 async fn reader_at_a_hub_continues_when_the_hub_leads_again() {
     let fixture = Fixture::with_epochs(&[(2, 15), (3, 21)], 10);
-    fixture.relay.lead(ClusterId(1), Epoch::new(1));
+    fixture.relay.set_hub_identity(ClusterId(1), Epoch::new(1));
     let mut reader = fixture.log.follow(rev(11), None).await.unwrap();
     fixture.push_in_epoch(1, 11..=20);
     assert_eq!(take(&mut reader, 20).await, all(11..=20));
-    fixture.relay.lead(ClusterId(1), Epoch::new(3));
+    fixture.relay.set_hub_identity(ClusterId(1), Epoch::new(3));
     fixture.push_in_epoch(3, 21..=22);
     assert_eq!(take(&mut reader, 22).await, all(21..=22));
 }

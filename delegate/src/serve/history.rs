@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use ::metrics::counter;
 use futures_util::StreamExt;
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Batch, Commits, Encoder, LogError, batch_commits};
+use meridian_revlog::{Batch, Commits, Encoder, LogError, next_batch_len};
 use tokio::time::timeout;
 
 use super::{LogServer, REPLICA_POLL_INTERVAL};
@@ -99,7 +99,7 @@ impl<'s> History<'s> {
         let mut commits = &commits[commits.partition_point(|commit| commit.revision < self.next)..];
         let mut batches = Vec::new();
         while !commits.is_empty() {
-            let (next, rest) = commits.split_at(batch_commits(commits));
+            let (next, rest) = commits.split_at(next_batch_len(commits));
             let batch = self.encoder.encode(next);
             if batch.raw_len() > READABLE_BYTES_MAX {
                 if batches.is_empty() {
@@ -120,7 +120,7 @@ impl<'s> History<'s> {
 }
 
 pub(super) fn replica_history(server: &LogServer, from: Revision) -> Option<Vec<Commit>> {
-    // The replica gets a revision only after a standby has read it.
+    // The replica gets a revision only once it is released, so a standby must not wait for it there.
     server
         .relay
         .at()

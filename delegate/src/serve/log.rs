@@ -16,7 +16,7 @@ use super::{
 use crate::{
     link::{
         FrameBuffer, NodeIdentity, RecvStream, SendStream, StreamError,
-        wire::{GatedChunk, LogReply, RejectReason, Rejection, Subscribe, Subscribed},
+        wire::{GatedChunk, LogReply, RejectReason, Rejection, SubscribeRequest, SubscriptionHead},
     },
     metrics,
     name::NodeName,
@@ -40,9 +40,9 @@ pub(crate) enum SubscriptionError {
     #[error("rejected: {0}")]
     Rejected(&'static str),
     #[error("this node no longer serves the log")]
-    GateClosed,
-    #[error("the subscriber has fallen behind all history: {0}")]
-    Lost(#[from] LogError),
+    NotServing,
+    #[error("the subscriber's next revision is unavailable: {0}")]
+    HistoryUnavailable(#[from] LogError),
     #[error("the log was reset")]
     Reset,
     #[error(transparent)]
@@ -58,7 +58,7 @@ pub(crate) async fn serve_log(
     peer: &NodeIdentity,
 ) -> Result<Infallible, SubscriptionError> {
     let scope = &peer.scope;
-    let mut request: Subscribe = recv.message_within(REQUEST_TIMEOUT).await?;
+    let mut request: SubscribeRequest = recv.message_within(REQUEST_TIMEOUT).await?;
     if scope.is_restricted() {
         // The redactor has to decode from the start of a compression group.
         request.have = None;
@@ -83,39 +83,39 @@ pub(crate) async fn serve_log(
     let mut subscriber = Subscriber::new(server, &peer.name, &request, generation, distance);
     subscriber.site = (request.accepts_unreleased && peer.is_hub).then_some(&peer.name.region);
     subscriber.is_gated = subscriber.needs_gate();
-    let accepted = Subscribed {
+    let accepted = SubscriptionHead {
         cluster_id: server.relay.cluster_id().0,
         epoch: server.relay.epoch().get(),
         head: server.relay.revision().get(),
         is_gated: subscriber.is_gated,
     };
     send.message(&LogReply::new(Ok(accepted))).await?;
-    let (mut gate, stopped) = (server.gate.subscribe(), send.stopped());
+    let (mut log_access, stopped) = (server.log_access.subscribe(), send.stopped());
     let error = tokio::select! {
         Err(error) = subscriber.deliver(&mut send, group_of(&request), scope) => error,
         error = stopped => error.into(),
-        _ = gate.wait_for(|gate| !gate.admits(request.term)) => SubscriptionError::GateClosed,
+        _ = log_access.wait_for(|log_access| !log_access.admits(request.term)) => SubscriptionError::NotServing,
     };
-    if let SubscriptionError::Lost(_) | SubscriptionError::Reset = error {
-        // The batches sent so far are valid, and a reset could discard them.
+    if let SubscriptionError::HistoryUnavailable(_) | SubscriptionError::Reset = error {
+        // The batches sent so far are valid, and resetting the stream could discard them.
         send.finish();
     }
     Err(error)
 }
 
-fn group_of(request: &Subscribe) -> Option<(GroupId, u32)> {
+fn group_of(request: &SubscribeRequest) -> Option<(GroupId, u32)> {
     let have = request.have?;
     Some((GroupId::new(have.group), have.batches))
 }
 
 /// Checks that this log continues the subscriber's. Returns the generation for which that holds.
-async fn admit(server: &LogServer, request: &Subscribe) -> Result<Generation, Rejection> {
+async fn admit(server: &LogServer, request: &SubscribeRequest) -> Result<Generation, Rejection> {
     let (relay, from, have) = (
         &server.relay,
         Revision::new(request.from),
         group_of(request),
     );
-    if !server.gate.borrow().admits(request.term) {
+    if !server.log_access.borrow().admits(request.term) {
         return Err(RejectReason::NotServing.into());
     }
     if from <= Revision::ZERO {
@@ -143,8 +143,8 @@ async fn admit(server: &LogServer, request: &Subscribe) -> Result<Generation, Re
     if !caught_up {
         return Err(RejectReason::Behind.into());
     }
-    // A subscriber that continues one of our groups has this history. Logs of different epochs were compared
-    // above, by the topology record.
+    // No check is needed if the subscriber continues one of our compression groups, which proves a common
+    // history, or if its epoch differs, which was checked above.
     if let Some(write) = &request.last_write
         && epoch == current
         && relay.resume(from, have).is_none()
@@ -187,7 +187,7 @@ async fn check_history(
 }
 
 /// Where the next batches come from.
-enum Tier<'s> {
+enum BatchSource<'s> {
     Window(ReadCursor),
     /// The end of the window, waiting for a new compression group.
     Join(ReadCursor),
@@ -203,7 +203,7 @@ struct Subscriber<'s> {
     bypass: Option<&'s NodeName>,
     /// The subscriber's region, if it may get unreleased revisions.
     site: Option<&'s String>,
-    /// See [`Subscribed::is_gated`].
+    /// See [`SubscriptionHead::is_gated`].
     is_gated: bool,
     /// The last [`GatedChunk::released`].
     announced: Option<Position>,
@@ -213,7 +213,7 @@ impl<'s> Subscriber<'s> {
     fn new(
         server: &'s LogServer,
         name: &'s NodeName,
-        request: &Subscribe,
+        request: &SubscribeRequest,
         generation: Generation,
         distance: &'static str,
     ) -> Self {
@@ -242,7 +242,7 @@ impl<'s> Subscriber<'s> {
     ) -> Result<Infallible, SubscriptionError> {
         let relay = &self.server.relay;
         let mut changes = relay.changes();
-        let mut tier = self.choose_tier(have)?;
+        let mut source = self.choose_source(have)?;
         let mut redactor = scope
             .is_restricted()
             .then(|| Redactor::new(scope.clone(), self.next, relay.epoch()));
@@ -250,14 +250,14 @@ impl<'s> Subscriber<'s> {
         loop {
             changes.mark_unchanged();
             batches.clear();
-            match &mut tier {
-                Tier::History(history) => batches = history.next().await?,
-                Tier::Window(cursor) | Tier::Join(cursor) => {
+            match &mut source {
+                BatchSource::History(history) => batches = history.next().await?,
+                BatchSource::Window(cursor) | BatchSource::Join(cursor) => {
                     match relay.read(cursor, STEP_BYTES, &mut batches) {
                         Ok(()) => {}
                         Err(CursorError::Reset) => return Err(SubscriptionError::Reset),
                         Err(CursorError::Evicted) => {
-                            tier = self.choose_tier(None)?;
+                            source = self.choose_source(None)?;
                             continue;
                         }
                     }
@@ -266,8 +266,8 @@ impl<'s> Subscriber<'s> {
             if relay.generation() != self.generation {
                 return Err(SubscriptionError::Reset);
             }
-            match (&tier, batches.first()) {
-                (Tier::Window(_) | Tier::Join(_), None) => {
+            match (&source, batches.first()) {
+                (BatchSource::Window(_) | BatchSource::Join(_), None) => {
                     if self.site.is_some() {
                         self.send_batches(send, &[]).await?;
                     }
@@ -275,11 +275,13 @@ impl<'s> Subscriber<'s> {
                     continue;
                 }
                 // The pump was already encoding this batch when the new group was requested.
-                (Tier::Join(_), Some(first)) if first.start().is_none() => {
-                    tier = self.seek(None)?;
+                (BatchSource::Join(_), Some(first)) if first.start().is_none() => {
+                    source = self.seek(None)?;
                     continue;
                 }
-                (Tier::Join(cursor), Some(_)) => tier = Tier::Window(cursor.clone()),
+                (BatchSource::Join(cursor), Some(_)) => {
+                    source = BatchSource::Window(cursor.clone())
+                }
                 _ => {}
             }
             if let Some(last) = batches.last() {
@@ -292,15 +294,16 @@ impl<'s> Subscriber<'s> {
                 batches = redacted.collect::<Result<_, _>>()?;
             }
             self.send_batches(send, &batches).await?;
-            if let Tier::History(history) = &mut tier {
+            if let BatchSource::History(history) = &mut source {
                 if self.is_gated {
-                    // Releases are not announced while the subscriber waits at the end of etcd's history.
+                    // Let the window catch up and switch to it: a subscriber that waits for more history from etcd
+                    // is not notified of releases.
                     self.server.catches_up_to(self.next.previous()).await;
                 }
                 if let Some(window) = self.enter_window() {
-                    tier = window;
+                    source = window;
                 } else if history.should_give_up(self.next) {
-                    tier = self.seek(None)?;
+                    source = self.seek(None)?;
                 }
             }
         }
@@ -319,13 +322,15 @@ impl<'s> Subscriber<'s> {
         let relay = &self.server.relay;
         let mut changes = relay.changes();
         loop {
-            let gets_all = self.is_gated
+            let gets_unreleased = self.is_gated
                 && self
                     .site
                     .is_some_and(|region| relay.sends_unreleased_to(region));
-            let (ready, rest) = batches.split_at(
-                batches.partition_point(|batch| gets_all || !relay.withholds(batch.last())),
-            );
+            let (ready, rest) =
+                batches
+                    .split_at(batches.partition_point(|batch| {
+                        gets_unreleased || !relay.withholds(batch.last())
+                    }));
             let released = relay.released_at();
             if relay.generation() != self.generation || self.is_gated != self.needs_gate() {
                 return Err(SubscriptionError::Reset);
@@ -347,34 +352,41 @@ impl<'s> Subscriber<'s> {
         }
     }
 
-    fn choose_tier(&self, have: Option<(GroupId, u32)>) -> Result<Tier<'s>, SubscriptionError> {
-        let resumed = self.server.relay.resume(self.next, have).map(Tier::Window);
-        if let Some(tier) = resumed.or_else(|| self.enter_window()) {
-            return Ok(tier);
+    fn choose_source(
+        &self,
+        have: Option<(GroupId, u32)>,
+    ) -> Result<BatchSource<'s>, SubscriptionError> {
+        let resumed = self
+            .server
+            .relay
+            .resume(self.next, have)
+            .map(BatchSource::Window);
+        if let Some(source) = resumed.or_else(|| self.enter_window()) {
+            return Ok(source);
         }
         // The start of the current group can be megabytes back, which takes minutes on a lossy WAN.
         match replica_history(self.server, self.next) {
-            Some(_) => Ok(Tier::History(History::new(self.server, self.next))),
+            Some(_) => Ok(BatchSource::History(History::new(self.server, self.next))),
             None => self.seek(have),
         }
     }
 
     /// A hub lets subscribers join only at the end, where it can start a group. A delegate cannot start groups,
     /// and sends the current one from its beginning.
-    fn enter_window(&self) -> Option<Tier<'s>> {
+    fn enter_window(&self) -> Option<BatchSource<'s>> {
         let relay = &self.server.relay;
         match self.server.home {
-            Some(_) => relay.join(self.next).map(Tier::Join),
-            None => relay.seek(self.next, None).ok().map(Tier::Window),
+            Some(_) => relay.join_at_end(self.next).map(BatchSource::Join),
+            None => relay.seek(self.next, None).ok().map(BatchSource::Window),
         }
     }
 
     /// Reads the window from the start of a group, or history if the window starts too late.
-    fn seek(&self, have: Option<(GroupId, u32)>) -> Result<Tier<'s>, SubscriptionError> {
+    fn seek(&self, have: Option<(GroupId, u32)>) -> Result<BatchSource<'s>, SubscriptionError> {
         match self.server.relay.seek(self.next, have) {
-            Ok(cursor) => Ok(Tier::Window(cursor)),
+            Ok(cursor) => Ok(BatchSource::Window(cursor)),
             Err(SeekError::Before { .. }) => {
-                Ok(Tier::History(History::new(self.server, self.next)))
+                Ok(BatchSource::History(History::new(self.server, self.next)))
             }
             Err(SeekError::Unpositioned | SeekError::Ahead { .. }) => Err(SubscriptionError::Reset),
         }

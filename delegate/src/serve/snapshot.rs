@@ -12,7 +12,7 @@ use meridian_keyspace::{
     shared::{Scan, Step},
 };
 use meridian_revlog::{
-    CHUNK_RAW_BYTES, ChunkEncoder, chunk_records, topology::KEY as TOPOLOGY_KEY,
+    CHUNK_RAW_BYTES, ChunkEncoder, next_chunk_len, topology::KEY as TOPOLOGY_KEY,
 };
 use tokio::time::{sleep, timeout};
 
@@ -75,7 +75,7 @@ pub(crate) async fn serve_snapshot(
         records.retain(|record| is_visible(scope, record));
         let mut rest = records.as_slice();
         while !rest.is_empty() {
-            let (next, tail) = rest.split_at(chunk_records(rest));
+            let (next, tail) = rest.split_at(next_chunk_len(rest));
             StreamError::within(CHUNK_TIMEOUT, send.chunks(&mut [encoder.encode(next)])).await?;
             rest = tail;
         }
@@ -93,7 +93,7 @@ async fn start_scan<'k>(
 ) -> Result<(SnapshotHead, Scan<'k>), RejectReason> {
     let relay = &server.relay;
     let generation = relay.generation();
-    if !server.gate.borrow().admits(request.term) {
+    if !server.log_access.borrow().admits(request.term) {
         return Err(RejectReason::NotServing);
     }
     if !relay.cluster_id().matches(ClusterId(request.cluster_id)) {

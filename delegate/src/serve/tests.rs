@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use meridian_keyspace::{SharedKeyspace, WindowLimits};
-use meridian_revlog::{ChunkDecoder, ChunkReader, Decoder, Epoch, FrameReader, Position};
+use meridian_keyspace::{HistoryLimits, SharedKeyspace};
+use meridian_revlog::{BatchReader, ChunkDecoder, ChunkReader, Decoder, Epoch, Position};
 
 use super::{
     history::{History, ROUNDS_MAX},
@@ -15,8 +15,8 @@ use crate::{
     link::{
         RecvStream, SendStream, StreamKind,
         wire::{
-            LogReply, RejectReason, Rejection, Resume, SnapshotHead, SnapshotReply,
-            SnapshotRequest, Subscribe,
+            LogReply, RejectReason, Rejection, ResumePoint, SnapshotHead, SnapshotReply,
+            SnapshotRequest, SubscribeRequest,
         },
     },
     relay::ClusterId,
@@ -34,7 +34,7 @@ const LARGE: usize = 64 << 20;
 struct Fixture {
     pair: LinkPair,
     relay: Arc<Relay>,
-    gate: watch::Sender<Gate>,
+    log_access: watch::Sender<LogAccess>,
     source: Arc<FixedReplica>,
     server: Arc<LogServer>,
 }
@@ -43,8 +43,8 @@ impl Fixture {
     async fn new(home: Option<Arc<FakeCluster>>) -> Self {
         let pair = LinkPair::new().await;
         let server = Arc::new(LogServer::new(LARGE, home.map(|home| home as Arc<dyn Log>)));
-        let (relay, gate) = (server.relay.clone(), server.gate.clone());
-        gate.send_replace(Gate::Open);
+        let (relay, log_access) = (server.relay.clone(), server.log_access.clone());
+        log_access.send_replace(LogAccess::Open);
         let source = Arc::<FixedReplica>::default();
         server.replica.set(source.clone());
         let (link, tasks) = (pair.accepted.clone(), pair.hub.tasks.clone());
@@ -73,7 +73,7 @@ impl Fixture {
         Self {
             pair,
             relay,
-            gate,
+            log_access,
             source,
             server,
         }
@@ -82,7 +82,7 @@ impl Fixture {
     /// Resets the relay to these revisions, each in its own group.
     fn fill(&self, cluster_id: u64, revisions: std::ops::RangeInclusive<i64>) {
         self.relay
-            .position(ClusterId(cluster_id), at(revisions.start() - 1));
+            .reset_to(ClusterId(cluster_id), at(revisions.start() - 1));
         for batch in batches(&mut encoder(cluster_id << 8, 1), revisions) {
             self.relay.push(batch, None).unwrap();
         }
@@ -103,25 +103,25 @@ impl Fixture {
         cluster_id: u64,
         term: u64,
     ) -> Result<Subscriber, Rejection> {
-        let subscribe = Subscribe {
+        let subscribe = SubscribeRequest {
             cluster_id,
             from,
             term,
-            ..Subscribe::default()
+            ..SubscribeRequest::default()
         };
         self.send_subscribe(subscribe).await
     }
 
     async fn subscribe_in(&self, epoch: u64, from: i64) -> Result<Subscriber, Rejection> {
-        let subscribe = Subscribe {
+        let subscribe = SubscribeRequest {
             epoch,
             from,
-            ..Subscribe::default()
+            ..SubscribeRequest::default()
         };
         self.send_subscribe(subscribe).await
     }
 
-    async fn send_subscribe(&self, subscribe: Subscribe) -> Result<Subscriber, Rejection> {
+    async fn send_subscribe(&self, subscribe: SubscribeRequest) -> Result<Subscriber, Rejection> {
         let (from, link) = (subscribe.from, &self.pair.link);
         let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
         send.message(&subscribe).await.unwrap();
@@ -130,7 +130,7 @@ impl Fixture {
         Ok(Subscriber {
             recv,
             _send: send,
-            frames: FrameReader::default(),
+            frames: BatchReader::default(),
             decoder: Decoder::new(),
             next: from,
         })
@@ -149,9 +149,9 @@ impl Fixture {
         resume: Option<i64>,
     ) -> (Result<SnapshotHead, Rejection>, SendStream, RecvStream) {
         let (mut send, mut recv) = self.pair.link.open(StreamKind::Snapshot).await.unwrap();
-        let resume = resume.map(|revision| Resume {
+        let resume = resume.map(|revision| ResumePoint {
             revision,
-            ..Resume::default()
+            ..ResumePoint::default()
         });
         let request = SnapshotRequest {
             resume,
@@ -166,7 +166,7 @@ impl Fixture {
 struct Subscriber {
     recv: RecvStream,
     _send: SendStream,
-    frames: FrameReader,
+    frames: BatchReader,
     decoder: Decoder,
     next: i64,
 }
@@ -241,7 +241,7 @@ async fn subscription_ends_when_the_cluster_changes() {
     let mut subscriber = fixture.subscribe(11, 1, 0).await.unwrap();
     subscriber.reads_to(12).await;
     // Another cluster, at the same revision.
-    fixture.relay.position(ClusterId(2), at(12));
+    fixture.relay.reset_to(ClusterId(2), at(12));
     fixture.push(2, 13);
     subscriber.ends().await;
     assert_eq!(fixture.refused(13, 1, 0).await, RejectReason::OtherCluster);
@@ -272,7 +272,7 @@ async fn history_is_read_from_the_replica_first() {
     let home = FakeCluster::new(7, 10);
     home.compact(99);
     let fixture = Fixture::new(Some(Arc::clone(&home))).await;
-    fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=35));
+    fixture.set_replica(&replica(HistoryLimits::UNLIMITED, 11..=35));
     fixture.fill(7, 31..=40);
     let mut subscriber = fixture.subscribe(15, 7, 0).await.unwrap();
     subscriber.reads_to(40).await;
@@ -338,7 +338,7 @@ async fn newer_epoch_wins() {
         epoch: Epoch::new(2),
         ..at(20)
     };
-    fixture.relay.position(ClusterId(1), position);
+    fixture.relay.reset_to(ClusterId(1), position);
     let refused = async |epoch| {
         let subscriber = fixture.subscribe_in(epoch, 21).await;
         subscriber.err().map(|refused| refused.reason())
@@ -352,7 +352,7 @@ async fn newer_epoch_wins() {
 #[tokio::test]
 async fn reader_that_cannot_catch_up_switches_to_the_window() {
     let fixture = Fixture::new(Some(FakeCluster::new(7, 10))).await;
-    let replica = replica(WindowLimits::UNLIMITED, 11..=20);
+    let replica = replica(HistoryLimits::UNLIMITED, 11..=20);
     fixture.set_replica(&replica);
     fixture.fill(1, 11..=21);
     let mut history = History::new(&fixture.server, rev(15));
@@ -387,14 +387,16 @@ async fn subscriber_slightly_ahead_is_accepted() {
 }
 
 #[tokio::test]
-async fn gate_checks_the_term_and_ends_subscriptions() {
+async fn subscriptions_need_a_known_term_and_end_with_the_delegate_role() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 11..=20);
-    fixture.gate.send_replace(Gate::Term(Term::new(5)));
+    fixture
+        .log_access
+        .send_replace(LogAccess::Term(Term::new(5)));
     assert_eq!(fixture.refused(11, 1, 6).await, RejectReason::NotServing);
     let mut subscriber = fixture.subscribe(11, 1, 5).await.unwrap();
     subscriber.reads_to(20).await;
-    fixture.gate.send_replace(Gate::Closed);
+    fixture.log_access.send_replace(LogAccess::Closed);
     subscriber.ends().await;
     assert_eq!(fixture.refused(11, 1, 5).await, RejectReason::NotServing);
 }
@@ -403,7 +405,7 @@ async fn gate_checks_the_term_and_ends_subscriptions() {
 async fn snapshot_resumes_at_a_slightly_lagging_node() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 11..=20);
-    let replica = replica(WindowLimits::UNLIMITED, 11..=20);
+    let replica = replica(HistoryLimits::UNLIMITED, 11..=20);
     fixture.set_replica(&replica);
     let (head, ..) = fixture.request_snapshot(Some(21)).await;
     assert_eq!(head.err().unwrap().reason(), RejectReason::Behind);
@@ -423,7 +425,7 @@ async fn snapshot_is_rejected_when_the_cluster_changes() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 11..=15);
     // The server waits for the log to reach the replica. Meanwhile the log is reset.
-    fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=20));
+    fixture.set_replica(&replica(HistoryLimits::UNLIMITED, 11..=20));
     let ((head, ..), ()) = tokio::join!(fixture.request_snapshot(None), async {
         tokio::task::yield_now().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -442,8 +444,8 @@ async fn snapshot_is_rejected_when_the_cluster_changes() {
 async fn resumed_snapshot_has_the_remaining_keys_of_its_revision() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 11..=30);
-    fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=30));
-    let resume = Some(Resume {
+    fixture.set_replica(&replica(HistoryLimits::UNLIMITED, 11..=30));
+    let resume = Some(ResumePoint {
         revision: 20,
         after_key: "key/000017".into(),
         keys_done: 7,
@@ -477,7 +479,7 @@ async fn resumed_snapshot_has_the_remaining_keys_of_its_revision() {
 async fn concurrent_snapshots_are_limited() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 11..=20);
-    fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=20));
+    fixture.set_replica(&replica(HistoryLimits::UNLIMITED, 11..=20));
     let others = fixture
         .server
         .snapshots

@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{Call, CallError, Home, ReadIndex, Replies, Reply, ResponseHeader, StreamCall};
 use meridian_keyspace::{
-    Commit, Keyspace, Record, Revision, SharedKeyspace, WindowLimits, record::Fields,
+    Commit, HistoryLimits, Keyspace, Record, Revision, SharedKeyspace, record::Fields,
 };
 use meridian_revlog::{
     Batch, Commits, Encoder, EncoderConfig, Epoch, GroupId, Log, LogError, LogSnapshot, Position,
@@ -87,7 +87,10 @@ pub(crate) fn batches(encoder: &mut Encoder, revisions: RangeInclusive<i64>) -> 
 }
 
 /// Returns a replica that started empty and has applied these revisions.
-pub(crate) fn replica(limits: WindowLimits, revisions: RangeInclusive<i64>) -> Arc<SharedKeyspace> {
+pub(crate) fn replica(
+    limits: HistoryLimits,
+    revisions: RangeInclusive<i64>,
+) -> Arc<SharedKeyspace> {
     let base = rev(*revisions.start()).previous();
     let keyspace = SharedKeyspace::new(Keyspace::restore(limits, base, []));
     for commit in commits(revisions) {

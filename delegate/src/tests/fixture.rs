@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_home::{Call, Home, Method, ReadIndex, embedded::EmbeddedHome};
-use meridian_keyspace::{Revision, WindowLimits};
+use meridian_keyspace::{HistoryLimits, Revision};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use prost::Message;
@@ -27,7 +27,7 @@ use crate::{
 
 pub(crate) struct Setup {
     pub(crate) window_bytes: usize,
-    pub(crate) history: WindowLimits,
+    pub(crate) history: HistoryLimits,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -63,7 +63,7 @@ impl Fixture {
     pub(crate) async fn new() -> Self {
         Self::with(Setup {
             window_bytes: 64 << 20,
-            history: WindowLimits::UNLIMITED,
+            history: HistoryLimits::UNLIMITED,
         })
         .await
     }

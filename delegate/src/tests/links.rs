@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use meridian_keyspace::WindowLimits;
-use meridian_revlog::{Decoder, FrameReader};
+use meridian_keyspace::HistoryLimits;
+use meridian_revlog::{BatchReader, Decoder};
 use meridian_runtime::TaskGroup;
 
 use super::{
@@ -15,7 +15,7 @@ use crate::{
     testing::{CertKind, LogCapture, TIMEOUT, eventually},
 };
 
-/// Sorts the delegate first.
+/// Sorts the nodes so that the delegate is first.
 fn by_role(mut nodes: Vec<Node>) -> Vec<Node> {
     nodes.sort_by_key(|node| node.status().source != "hub");
     nodes
@@ -117,9 +117,9 @@ async fn members_continue_while_their_delegate_restarts() {
 async fn node_behind_the_window_catches_up_from_etcd_history() {
     let fixture = Fixture::with(Setup {
         window_bytes: 1 << 20,
-        history: WindowLimits {
+        history: HistoryLimits {
             revisions: 5,
-            ..WindowLimits::UNLIMITED
+            ..HistoryLimits::UNLIMITED
         },
     })
     .await;
@@ -141,9 +141,9 @@ async fn node_behind_the_window_catches_up_from_etcd_history() {
 async fn node_behind_a_compaction_loads_a_snapshot() {
     let fixture = Fixture::with(Setup {
         window_bytes: 1 << 20,
-        history: WindowLimits {
+        history: HistoryLimits {
             revisions: 5,
-            ..WindowLimits::UNLIMITED
+            ..HistoryLimits::UNLIMITED
         },
     })
     .await;
@@ -331,7 +331,7 @@ async fn stalled_subscriber_does_not_block_others() {
     let link = endpoint.connect_hub(&hub.address).await.unwrap();
     let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
     let from = fixture.revision().await.next();
-    let subscribe = wire::Subscribe {
+    let subscribe = wire::SubscribeRequest {
         from: from.get(),
         ..Default::default()
     };
@@ -343,7 +343,7 @@ async fn stalled_subscriber_does_not_block_others() {
         fixture.assert_converges(&node.replica).await;
     }
     let to = fixture.revision().await;
-    let (mut frames, mut decoder, mut expected) = (FrameReader::default(), Decoder::new(), from);
+    let (mut frames, mut decoder, mut expected) = (BatchReader::default(), Decoder::new(), from);
     let reading = async {
         while expected <= to {
             frames.push(recv.chunk().await.unwrap().unwrap());

@@ -91,7 +91,7 @@ impl Sites {
         let hub = Hub::start(config, cluster.clone(), cluster.clone(), &tasks).unwrap();
         let replica = Replica::start(
             hub.log(),
-            meridian_keyspace::WindowLimits::UNLIMITED,
+            meridian_keyspace::HistoryLimits::UNLIMITED,
             &tasks,
         );
         hub.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
@@ -132,7 +132,7 @@ impl Sites {
     async fn remote_named(&self, me: &NodeName, hubs: &[String]) -> Remote {
         let tasks = self.tasks.child(me);
         let node = self.start_node(me, CertKind::Member, hubs, &tasks);
-        let limits = meridian_keyspace::WindowLimits::UNLIMITED;
+        let limits = meridian_keyspace::HistoryLimits::UNLIMITED;
         let replica = Replica::start(node.log(), limits, &tasks);
         node.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
         replica.reaches(Revision::new(FIRST)).await;
@@ -517,7 +517,7 @@ async fn standby_hub_rejects_nodes() {
         Endpoint::open(None, &sites.pki.issue(&me, CertKind::Member), &me, &tasks).unwrap();
     let link = endpoint.connect_hub(&ap.address()).await.unwrap();
     let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
-    let subscribe = wire::Subscribe {
+    let subscribe = wire::SubscribeRequest {
         from: FIRST,
         epoch: 1,
         ..Default::default()
@@ -614,7 +614,7 @@ async fn hub_stops_serving_when_it_sees_a_newer_epoch() {
 /// A site whose cluster has this revision of the first epoch.
 #[async_trait::async_trait]
 impl crate::SiteService for AtomicI64 {
-    /// A negative value stands for its revision without an epoch, as release 0.1 reports it.
+    /// A value of -n reports revision n without an epoch, as release 0.1 does.
     fn position(&self) -> Option<meridian_revlog::Position> {
         let revision = self.load(Ordering::SeqCst);
         Some(

@@ -10,9 +10,9 @@ use std::{
 
 use futures_util::StreamExt;
 use meridian_keyspace::{
-    KeySpan, Keyspace, RangeQuery, Record, Revision, SharedKeyspace, WindowLimits, shared::Step,
+    HistoryLimits, KeySpan, Keyspace, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
 };
-use meridian_revlog::{Continuity, Epoch, Log, LogError, Verdict};
+use meridian_revlog::{Continuity, Epoch, Log, LogError, RevisionOrder};
 use meridian_runtime::{Backoff, TaskGroup};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
@@ -21,7 +21,7 @@ use crate::{replica::ReplicaSource, testing::TIMEOUT};
 
 pub(crate) struct Replica {
     log: Arc<dyn Log>,
-    limits: WindowLimits,
+    limits: HistoryLimits,
     current: Mutex<Option<Arc<SharedKeyspace>>>,
     revision: watch::Sender<Revision>,
     snapshots: AtomicUsize,
@@ -30,7 +30,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn start(log: Arc<dyn Log>, limits: WindowLimits, tasks: &TaskGroup) -> Arc<Self> {
+    pub(crate) fn start(log: Arc<dyn Log>, limits: HistoryLimits, tasks: &TaskGroup) -> Arc<Self> {
         let replica = Arc::new(Self {
             log,
             limits,
@@ -140,7 +140,7 @@ impl Replica {
                 None => return LogError::Unavailable("the log ended".to_owned()),
             };
             for commit in batch {
-                assert_eq!(continuity.admit(commit.revision), Ok(Verdict::Next));
+                assert_eq!(continuity.admit(commit.revision), Ok(RevisionOrder::Next));
                 let revision = commit.revision;
                 keyspace.apply(commit).unwrap();
                 self.revision.send_replace(revision);

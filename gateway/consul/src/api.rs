@@ -33,7 +33,7 @@ use meridian_runtime::{
     accept::{self, Server},
     browser::Verdict,
     limits::{self, LimitExceeded, Limiter, Resource, ResponseKind},
-    telemetry::requests::{self, Outcome},
+    telemetry::requests::{self, RequestOutcome},
     trace::Span,
 };
 use tokio::net::TcpListener;
@@ -45,7 +45,7 @@ use crate::{
     model::Status,
     store::{DURABILITY, Store},
 };
-use catalog::{Endpoints, Shape};
+use catalog::{Endpoints, ServicesFormat};
 use request::Request;
 use response::Response;
 
@@ -106,8 +106,8 @@ const ROUTES: &[Route] = routes! {
     "catalog/services" => GET catalog::services;
     "catalog/service/*" => GET catalog::service(Endpoints::All);
     "catalog/connect/*" => GET catalog::service(Endpoints::Connect);
-    "catalog/node/*" => GET catalog::node(Shape::Map);
-    "catalog/node-services/*" => GET catalog::node(Shape::List);
+    "catalog/node/*" => GET catalog::node(ServicesFormat::Map);
+    "catalog/node-services/*" => GET catalog::node(ServicesFormat::List);
 
     "agent/check/pass/*" => PUT register::set_status(Status::Passing);
     "agent/check/warn/*" => PUT register::set_status(Status::Warning);
@@ -348,14 +348,14 @@ async fn handle(mut request: Request) -> Response {
     let response = result.unwrap_or_else(Response::from);
     let status = response.0.status();
     let outcome = match status.as_u16() {
-        ..400 => Outcome::Ok,
+        ..400 => RequestOutcome::Ok,
         // These endpoints report a service's health as 429 or 503.
-        429 | 503 if name.starts_with("GET agent/health/") => Outcome::Ok,
-        429 | 500.. => Outcome::ServerError,
-        _ => Outcome::ClientError,
+        429 | 503 if name.starts_with("GET agent/health/") => RequestOutcome::Ok,
+        429 | 500.. => RequestOutcome::ServerError,
+        _ => RequestOutcome::ClientError,
     };
     timer.finish(status.as_str(), outcome);
-    if outcome == Outcome::ServerError {
+    if outcome == RequestOutcome::ServerError {
         span.fail(status);
     }
     response
@@ -376,7 +376,7 @@ async fn execute(request: &Request, route: Option<&Route>, blocks: bool) -> Resu
     }
     let response = match route {
         Some(route) => route.call(request).await.unwrap_or_else(Response::from),
-        None => unrouted(request),
+        None => redirect_or_not_found(request),
     };
     // Limit only reads: a 429 after a write would imply that the write was not executed.
     if request.method.is_safe() {
@@ -391,7 +391,7 @@ async fn execute(request: &Request, route: Option<&Route>, blocks: bool) -> Resu
 
 /// Redirects a path that lacks only its trailing slash, as Consul does. Serving it instead would make
 /// `DELETE /v1/kv$PREFIX?recurse` delete all keys when the variable is empty.
-fn unrouted(request: &Request) -> Response {
+fn redirect_or_not_found(request: &Request) -> Response {
     let mut location = format!("{}/", request.path);
     if Route::find(&location).is_none() {
         return Response::not_found();

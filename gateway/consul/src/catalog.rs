@@ -10,18 +10,18 @@ mod region;
 
 use std::sync::Arc;
 
-use meridian_engine::Derived;
+use meridian_engine::DerivedState;
 use meridian_keyspace::{Change, SharedKeyspace};
 use parking_lot::RwLock;
 
 use crate::keys;
 pub(crate) use change::{Topic, Waiter};
-pub(crate) use index::{Index, LocalResult};
+pub(crate) use index::{CatalogIndex, LocalResult};
 pub(crate) use region::{Instance, Instances, NodeEntry, RegionIndex};
 
 /// The index, and the blocking queries that wait for it to change.
 pub struct Catalog {
-    index: RwLock<Index>,
+    index: RwLock<CatalogIndex>,
     waiters: change::Waiters,
     kv_prefix: Vec<u8>,
 }
@@ -37,7 +37,7 @@ impl Catalog {
     }
 
     /// Runs `read` under the lock, which blocks the replica. Clone the `Arc`s and serialize them afterwards.
-    pub(crate) fn read<R>(&self, read: impl FnOnce(&Index) -> R) -> R {
+    pub(crate) fn read<R>(&self, read: impl FnOnce(&CatalogIndex) -> R) -> R {
         read(&self.index.read())
     }
 
@@ -47,7 +47,7 @@ impl Catalog {
     }
 
     /// Changes the index and wakes the affected waiters.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Index)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut CatalogIndex)) {
         let mut index = self.index.write();
         change(&mut index);
         let topics = index.flush();
@@ -56,9 +56,9 @@ impl Catalog {
     }
 }
 
-impl Derived for Catalog {
+impl DerivedState for Catalog {
     fn rebuild(&self, keyspace: &Arc<SharedKeyspace>) {
-        let mut index = Index::default();
+        let mut index = CatalogIndex::default();
         let mut load = |prefix: &[u8]| {
             keys::scan(keyspace, prefix, |record| {
                 index.apply(record, &self.kv_prefix)

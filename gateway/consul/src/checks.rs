@@ -1,6 +1,6 @@
-//! Runs health checks and times TTL checks.
+//! Runs health checks and expires TTL checks.
 //!
-//! A check's record names its runner: the gateway that took its registration or its last heartbeat,
+//! A check's record names its runner: the gateway that received its registration or its last heartbeat,
 //! or that took it over from a dead gateway. The runner writes each new status to the home, and all
 //! gateways, including the runner, read it from the log. So they all report the same index.
 //!
@@ -33,7 +33,7 @@ use crate::{
 use limits::Slot;
 use probe::ProbeResult;
 pub(crate) use schedule::Checks;
-use schedule::{CheckKey, Source};
+use schedule::{CheckKey, ResultSource};
 use state::Action;
 pub(crate) use writer::write_results;
 
@@ -87,7 +87,7 @@ async fn run_due_checks(checks: &Arc<Checks>, tasks: &TaskGroup) {
             (synced, changed) = (Some(Instant::now()), false);
         }
         let gateways = store.gateways();
-        let due = checks.schedule.lock().due(&gateways, Instant::now());
+        let due = checks.schedule.lock().poll(&gateways, Instant::now());
         for (key, action) in due {
             perform(checks, tasks, key, action);
         }
@@ -106,22 +106,24 @@ async fn run_due_checks(checks: &Arc<Checks>, tasks: &TaskGroup) {
 fn perform(checks: &Arc<Checks>, tasks: &TaskGroup, key: CheckKey, action: Action) {
     match action {
         // A heartbeat may have arrived since the poll.
-        Action::Expire if checks.with_run(&key, |run| run.expired) != Some(true) => {}
-        Action::Expire => checks.report(&key, Status::Critical, TTL_EXPIRED, Source::Gateway),
+        Action::Expire if checks.with_state(&key, |state| state.expired) != Some(true) => {}
+        Action::Expire => checks.report(&key, Status::Critical, TTL_EXPIRED, ResultSource::Gateway),
         Action::TakeOver(runner) => checks.take_over(key, runner),
         Action::Deregister(service) => tasks.spawn(
             "deregister",
             deregister(Arc::clone(&checks.store), key.0, service),
         ),
         Action::Alias(record) => {
-            let (status, output) = checks.store.local(|region| evaluate_alias(region, &record));
-            checks.finished(&key, None);
-            checks.report(&key, status, &output, Source::Gateway);
+            let (status, output) = checks
+                .store
+                .read_local_region(|region| evaluate_alias(region, &record));
+            checks.finish_run(&key, None);
+            checks.report(&key, status, &output, ResultSource::Gateway);
         }
         Action::Probe(record) => {
             let Some(slot) = checks.acquire_slot(&key).map(Arc::new) else {
                 // The check is due again at the next poll.
-                checks.finished(&key, None);
+                checks.finish_run(&key, None);
                 return;
             };
             let checks = Arc::clone(checks);
@@ -132,15 +134,15 @@ fn perform(checks: &Arc<Checks>, tasks: &TaskGroup, key: CheckKey, action: Actio
                 };
                 drop(slot);
                 let Some(result) = result else {
-                    checks.with_run(&key, |run| run.skip(Instant::now()));
+                    checks.with_state(&key, |state| state.schedule_next_run(Instant::now()));
                     return;
                 };
                 let kind = ["http", "tcp", "udp", "grpc", "h2ping"]
                     .into_iter()
                     .find(|kind| *kind == record.kind);
                 metrics::count_by(metrics::CHECK_RUNS, "type", kind.unwrap_or("other"));
-                if let Some(status) = checks.finished(&key, Some(result.status)) {
-                    checks.report(&key, status, &result.output, Source::Gateway);
+                if let Some(status) = checks.finish_run(&key, Some(result.status)) {
+                    checks.report(&key, status, &result.output, ResultSource::Gateway);
                 }
             });
         }
@@ -155,7 +157,10 @@ async fn probe_once(
     slot: &Arc<Slot>,
 ) -> Option<ProbeResult> {
     let is_local = record.node.eq_ignore_ascii_case(&checks.store.config.agent);
-    let access = checks.policy.access(record.machine, is_local).holding(slot);
+    let access = checks
+        .policy
+        .access(record.machine, is_local)
+        .with_slot(slot);
     if record.check_id == SERF_HEALTH {
         let reachable = probe::is_reachable(access, record.machine?).await;
         return machine_health(checks, key, reachable);
@@ -166,15 +171,15 @@ async fn probe_once(
     Some(probe::probe(access, record).await)
 }
 
-/// Determines whether a client machine is alive. Silence alone proves nothing, because a firewall may drop
-/// the probe: the machine must have answered before, or its heartbeats must have stopped.
+/// Determines whether a client machine is alive. A firewall may drop the probe, so an unanswered one
+/// is a failure only if the machine has answered before, or one of its TTL checks has expired.
 fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<ProbeResult> {
-    let reached = checks.with_run(key, |run| {
-        run.reached |= reachable;
-        run.reached
+    let has_answered = checks.with_state(key, |state| {
+        state.has_answered |= reachable;
+        state.has_answered
     })?;
     let (mut alive, mut expired) = (reachable, false);
-    checks.store.local(|region| {
+    checks.store.read_local_region(|region| {
         for check in region.node(&key.0).checks() {
             let record = &check.record;
             // A UDP check also passes without an answer.
@@ -187,7 +192,7 @@ fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<Pr
     if alive {
         return Some(ProbeResult::new(Status::Passing, ALIVE));
     }
-    (reached || expired).then(|| ProbeResult::new(Status::Critical, UNREACHABLE))
+    (has_answered || expired).then(|| ProbeResult::new(Status::Critical, UNREACHABLE))
 }
 
 /// Returns the worst result among the checks that an alias refers to.

@@ -39,7 +39,7 @@ pub struct Settings {
     pub checks: CheckRules,
 }
 
-/// The configured limits of health checks.
+/// Restricts what health checks may connect to and send.
 #[derive(Clone, Debug, Default)]
 pub struct CheckRules {
     /// Networks that checks may connect to.

@@ -12,5 +12,5 @@ mod zone;
 pub use config::{Ttls, ZoneConfig};
 pub use forward::Resolvers;
 pub use packet::Transport;
-pub use server::{DnsServer, Ports, TlsPort};
-pub use zone::{Outcome, Zone};
+pub use server::{DnsPorts, DnsServer, TlsPort};
+pub use zone::{Disposition, Zone};

@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use meridian_home::cluster::{Guard, TRANSACT_MAX, WriteOp};
-use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, SharedKeyspace};
+use meridian_home::cluster::{Guard, WriteOp};
+use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, SharedKeyspace, txn::TXN_OPS_MAX};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -22,6 +22,7 @@ pub(crate) struct Draft {
     read_ranges: Vec<Guard>,
     /// `None` deletes the key.
     writes: BTreeMap<Vec<u8>, Option<(Bytes, LeaseId)>>,
+    /// Prefixes whose deletions in `writes` are sent as one range.
     deleted_prefixes: Vec<Vec<u8>>,
 }
 
@@ -91,7 +92,7 @@ impl Draft {
         });
         let ((key, end), revision) = (prefix_range(prefix), self.revision);
         self.read_ranges
-            .push(Guard::NotAfter { key, end, revision });
+            .push(Guard::NotModifiedAfter { key, end, revision });
         let current = |(key, stored): (Vec<u8>, _)| {
             self.with_own_write(&key, stored).map(|value| (key, value))
         };
@@ -110,6 +111,9 @@ impl Draft {
     }
 
     pub(crate) fn put_leased(&mut self, key: Vec<u8>, value: Vec<u8>, lease: LeaseId) {
+        // etcd rejects a put inside a range that the same transaction deletes.
+        self.deleted_prefixes
+            .retain(|prefix| !key.starts_with(prefix));
         self.writes.insert(key, Some((value.into(), lease)));
     }
 
@@ -122,11 +126,14 @@ impl Draft {
         exists
     }
 
-    /// Deletes all keys under a prefix in one operation. The draft must not write any of them.
+    /// Deletes all keys under a prefix. This takes one operation, unless the draft puts a key there afterwards.
     pub(crate) fn delete_all(&mut self, prefix: &[u8]) {
-        if !self.list(prefix).is_empty() {
+        let found = self.list(prefix);
+        if !found.is_empty() {
             self.deleted_prefixes.push(prefix.to_vec());
         }
+        self.writes
+            .extend(found.into_iter().map(|(key, _)| (key, None)));
     }
 
     /// Drops the writes and keeps the guards.
@@ -141,7 +148,10 @@ impl Draft {
         for (key, write) in self.writes {
             let (limit, key) = (keys::record_bytes_max(&key), Bytes::from(key));
             let Some((value, lease)) = write else {
-                ops.push(WriteOp::Delete { key });
+                let mut prefixes = self.deleted_prefixes.iter();
+                if !prefixes.any(|prefix| key.starts_with(prefix)) {
+                    ops.push(WriteOp::Delete { key });
+                }
                 continue;
             };
             let fits = key.starts_with(kv_prefix) || key.len() + value.len() <= limit;
@@ -158,9 +168,9 @@ impl Draft {
         }
         let count = guards.len().max(ops.len());
         ensure!(
-            count <= TRANSACT_MAX,
+            count <= TXN_OPS_MAX,
             PAYLOAD_TOO_LARGE,
-            "Transaction contains too many operations ({count} > {TRANSACT_MAX}: etcd's --max-txn-ops limits \
+            "Transaction contains too many operations ({count} > {TXN_OPS_MAX}: etcd's --max-txn-ops limits \
              the keys that one transaction reads or writes)"
         );
         Ok((guards, ops))
@@ -168,7 +178,7 @@ impl Draft {
 
     /// If there are too many guards, the missing keys of each kind of record share one range guard.
     fn guards(&self) -> Vec<Guard> {
-        let too_many = self.read_keys.len() + self.read_ranges.len() > TRANSACT_MAX;
+        let too_many = self.read_keys.len() + self.read_ranges.len() > TXN_OPS_MAX;
         let (mut guards, mut missing) = (self.read_ranges.clone(), Vec::new());
         for (key, &revision) in &self.read_keys {
             let key = Bytes::copy_from_slice(key);
@@ -179,7 +189,7 @@ impl Draft {
         }
         for group in missing.chunk_by(|a, b| keys::kind(a) == keys::kind(b)) {
             let end = [&group[group.len() - 1][..], &[0]].concat().into();
-            guards.push(Guard::NotAfter {
+            guards.push(Guard::NotModifiedAfter {
                 key: group[0].clone(),
                 end,
                 revision: self.revision,

@@ -14,7 +14,7 @@ use crate::{
     error::{ApiError, Result, api_error},
     go,
 };
-use lex::{Spanned, Token, syntax_error};
+use lex::{SpannedToken, Token, syntax_error};
 use schema::Schema;
 
 const EXPRESSION_BYTES_MAX: usize = 64 << 10;
@@ -85,14 +85,14 @@ enum Expression {
 
 #[derive(Debug)]
 struct Comparison {
-    test: Test,
+    predicate: Predicate,
     negated: bool,
     /// The value to test if the object lacks the field.
     default: Value,
 }
 
 #[derive(Debug)]
-enum Test {
+enum Predicate {
     Equal(Value),
     /// Looks for a list element, a map key or a substring.
     Contains(String),
@@ -115,15 +115,15 @@ impl Comparison {
     /// Tests the field at `path`. If the path leads through a list, one matching element is enough.
     fn matches(&self, path: &[String], value: &Value) -> bool {
         match (path, value) {
-            ([], Value::Null) => self.test.passes(&self.default) != self.negated,
-            ([], _) => self.test.passes(value) != self.negated,
+            ([], Value::Null) => self.predicate.passes(&self.default) != self.negated,
+            ([], _) => self.predicate.passes(value) != self.negated,
             (_, Value::Array(items)) => items.iter().any(|item| self.matches(path, item)),
             ([field, rest @ ..], _) => self.matches(rest, &value[field]),
         }
     }
 }
 
-impl Test {
+impl Predicate {
     fn passes(&self, value: &Value) -> bool {
         match (self, value) {
             (Self::Equal(expected), _) => value == expected,
@@ -167,7 +167,7 @@ type Located<T> = (T, usize);
 
 struct Parser {
     /// Ends with [`Token::End`].
-    tokens: Vec<Spanned>,
+    tokens: Vec<SpannedToken>,
     position: usize,
     patterns: usize,
     schema: &'static Schema,
@@ -255,21 +255,21 @@ impl Parser {
             return Err((format!("Selector {name:?} is not valid"), column));
         };
         let invalid = |expected: &str| (format!("{value:?} is not {expected}"), value_column);
-        let test = match (operator, field) {
-            (Operator::Equal, Text) => Test::Equal(value.into()),
-            (Operator::Equal, Number) => Test::Equal(
+        let predicate = match (operator, field) {
+            (Operator::Equal, Text) => Predicate::Equal(value.into()),
+            (Operator::Equal, Number) => Predicate::Equal(
                 value
                     .parse::<i64>()
                     .map_err(|_| invalid("an integer"))?
                     .into(),
             ),
-            (Operator::Equal, Bool) => Test::Equal(
+            (Operator::Equal, Bool) => Predicate::Equal(
                 go::parse_bool(&value)
                     .ok_or_else(|| invalid("a boolean"))?
                     .into(),
             ),
-            (Operator::Contains, Text | List(Text) | Map(_)) => Test::Contains(value),
-            (Operator::Empty, Text | List(_) | Map(_)) => Test::Empty,
+            (Operator::Contains, Text | List(Text) | Map(_)) => Predicate::Contains(value),
+            (Operator::Empty, Text | List(_) | Map(_)) => Predicate::Empty,
             (Operator::Matches, Text) => {
                 let invalid = |error| {
                     (
@@ -277,7 +277,7 @@ impl Parser {
                         value_column,
                     )
                 };
-                Test::Matches(go::compile_regex(&value).map_err(invalid)?)
+                Predicate::Matches(go::compile_regex(&value).map_err(invalid)?)
             }
             _ => {
                 let operator = operator.name(negated);
@@ -290,7 +290,7 @@ impl Parser {
         Ok(Expression::Compare(
             path,
             Comparison {
-                test,
+                predicate,
                 negated,
                 default,
             },
@@ -344,7 +344,7 @@ impl Parser {
         Ok((words.join("."), column))
     }
 
-    fn peek(&self, offset: usize) -> &Spanned {
+    fn peek(&self, offset: usize) -> &SpannedToken {
         &self.tokens[(self.position + offset).min(self.tokens.len() - 1)]
     }
 

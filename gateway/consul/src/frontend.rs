@@ -50,7 +50,8 @@ pub struct FrontendStatus {
     /// Services in this region.
     pub services: u64,
     /// Invalid records in etcd.
-    pub undecodable: u64,
+    #[serde(rename = "undecodable")]
+    pub invalid_records: u64,
 }
 
 /// Starts the frontend. `engine` must have been started with `catalog` as derived state.
@@ -72,7 +73,7 @@ pub fn serve(
         listen: config.listener.local_addr()?,
         draining: server.draining(),
         has_clients: SetOnce::new(),
-        registered: SetOnce::new(),
+        registration_attempted: SetOnce::new(),
         last_cut_off: Default::default(),
     });
     let checks = Arc::new(Checks::new(Arc::clone(&store)));
@@ -109,7 +110,7 @@ impl FrontendHandle {
             connections: self.server.open_connections(),
             nodes: index.region(&self.store.region).nodes.len() as u64,
             services: index.region(&self.store.region).services.len() as u64,
-            undecodable: index.invalid_records,
+            invalid_records: index.invalid_records,
         })
     }
 

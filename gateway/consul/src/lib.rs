@@ -4,7 +4,7 @@
 //! up, the layers are:
 //!
 //! 1. Data: [`keys`], `model`, `kv` and `query` define what is stored.
-//! 2. State: [`catalog`] indexes the replica. `store` admits reads, and commits each `draft` as one
+//! 2. State: [`catalog`] indexes the replica. `store` enforces read levels, and commits each `draft` as one
 //!    transaction at the home.
 //! 3. Background tasks: `nodes`, `checks`, `sessions` and [`rtt`].
 //! 4. Protocols: `api` and [`dns`]. [`serve`] starts the HTTP port and the background tasks.

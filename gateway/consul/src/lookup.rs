@@ -10,11 +10,11 @@ use crate::{
     catalog::{Catalog, Instance, RegionIndex},
     keys::Lowercase,
     model::{Coordinate, Status, StringMap, or_default},
-    query::{Failover, Resolved, ServiceQuery},
+    query::{Failover, ResolvedQuery, ServiceQuery},
     regions::{Regions, StalePolicy},
 };
 
-/// As in Consul, the origin of a sort moves to the front only if it is among this many nearest nodes.
+/// As in Consul, the `near` node moves to the front only if it is among this many nearest results.
 const ORIGIN_SEARCH_MAX: usize = 10;
 
 /// The parameters of one execution.
@@ -44,7 +44,7 @@ pub(crate) struct QueryResult {
     pub(crate) stale_regions: Vec<(Arc<str>, StaleOutcome)>,
 }
 
-/// What happened to a stale region, with its age.
+/// How a lookup treated a stale region. The duration is the age of the region's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StaleOutcome {
     Empty,
@@ -55,7 +55,7 @@ pub(crate) enum StaleOutcome {
 pub(crate) fn execute(
     catalog: &Catalog,
     regions: &Regions,
-    query: &Resolved,
+    query: &ResolvedQuery,
     options: QueryOptions<'_>,
 ) -> QueryResult {
     let extensions = query.prepared.definition.meridian;
@@ -110,7 +110,7 @@ pub(crate) fn execute(
 /// Returns `first` and then the query's failover regions, which are computed only if needed.
 pub(crate) fn candidate_regions(
     regions: &Regions,
-    query: &Resolved,
+    query: &ResolvedQuery,
     first: &str,
 ) -> impl Iterator<Item = Arc<str>> {
     let others = std::iter::once_with(|| {

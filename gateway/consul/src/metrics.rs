@@ -25,7 +25,7 @@ meridian_runtime::declare_metrics! {
     Counter DNS_IGNORED = "meridian_consul_dns_ignored_total";
     /// UDP responses truncated by the rate limit.
     Counter DNS_RATE_LIMITED = "meridian_consul_dns_rate_limited_total";
-    /// DNS queries for recursors.
+    /// DNS queries that needed a recursor.
     Counter DNS_FORWARDED = "meridian_consul_dns_forwarded_total" { outcome: "ok" | "failed" | "rejected" };
     /// TCP connections to the DNS port opened.
     Counter DNS_OPENED = "meridian_consul_dns_connections_opened_total";

@@ -65,8 +65,8 @@ pub(crate) struct GatewayRecord {
     pub(crate) http: String,
     /// The node of its machine, in lower case.
     pub(crate) node: String,
-    /// The revision of its snapshot. It has no record of earlier deletions, so none of its indexes is
-    /// lower. The other gateways raise their indexes to match.
+    /// The revision of its snapshot. A snapshot omits earlier deletions, so the gateway reports no index
+    /// below it. The other gateways raise their indexes to match.
     pub(crate) index_floor: u64,
 }
 
@@ -227,10 +227,10 @@ pub(crate) struct CheckRecord {
     pub(crate) kind: String,
     pub(crate) definition: CheckDefinition,
     pub(crate) origin: Origin,
-    /// The gateway that runs the check, or times its TTL.
+    /// The gateway that runs the check, or expires its TTL.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) runner: String,
-    /// The client machine that `localhost` means in the definition; none for a gateway's machine.
+    /// The client machine that `localhost` in the definition refers to; none for a gateway's machine.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) machine: Option<std::net::IpAddr>,
 }
@@ -371,7 +371,14 @@ pub(crate) fn is_unspecified(address: &str) -> bool {
 }
 
 pub(crate) fn random_uuid() -> String {
-    uuid(fastrand::u128(..))
+    uuid(u128::from_be_bytes(secure_random()))
+}
+
+/// Returns bytes that cannot be predicted from earlier ones, unlike those of `fastrand`.
+pub(crate) fn secure_random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system provides random numbers");
+    bytes
 }
 
 /// Formats `bits` as a version 4 UUID.

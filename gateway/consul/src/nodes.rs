@@ -13,7 +13,7 @@ use std::{
 use meridian_keyspace::{LeaseId, fnv1a};
 
 use crate::{
-    catalog::{Index, NodeEntry},
+    catalog::{CatalogIndex, NodeEntry},
     draft::Draft,
     error::Result,
     keys,
@@ -37,7 +37,7 @@ pub(crate) const UNREACHABLE: &str = "Agent not live or unreachable";
 /// Consul's gossip port. Meridian does not listen on it.
 pub(crate) const GOSSIP_PORT: u16 = 8301;
 
-/// How long a node may be without its gateway, for a restart, before it becomes critical.
+/// How long a node stays healthy after its gateway is gone. This leaves time for a restart.
 const RESTART_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a dead node stays in the catalog, as in Consul.
@@ -78,7 +78,7 @@ pub(crate) fn services(entry: &NodeEntry) -> impl Iterator<Item = &Arc<Service>>
 }
 
 /// The catalog nodes of the gateway machines in all regions.
-pub(crate) fn agents(index: &Index) -> Vec<Arc<Node>> {
+pub(crate) fn gateway_nodes(index: &CatalogIndex) -> Vec<Arc<Node>> {
     let services = index
         .regions
         .values()
@@ -92,7 +92,7 @@ pub(crate) fn agents(index: &Index) -> Vec<Arc<Node>> {
 /// The stored `serfHealth` check of a node that a gateway created.
 pub(crate) fn serf_health(entry: &NodeEntry) -> Option<&Arc<Check>> {
     entry
-        .stored(SERF_HEALTH)
+        .stored_check(SERF_HEALTH)
         .filter(|check| check.record.origin == Origin::Agent)
 }
 
@@ -129,7 +129,7 @@ impl Agent {
         if is_own {
             return Self::own(store);
         }
-        let gateway_node = store.local(|region| {
+        let gateway_node = store.read_local_region(|region| {
             let mut checks = region.nodes_at(&address).filter_map(serf_health);
             // The address of a dead gateway may now belong to an ordinary client.
             let check = checks.find(|check| {
@@ -232,32 +232,34 @@ impl Agent {
 
 /// Keeps this gateway's key and node in the catalog until shutdown.
 pub(crate) async fn announce(store: Arc<Store>) {
-    let mut presence = Presence {
+    let mut registration = GatewayRegistration {
         lease: LeaseId::NONE,
-        configured: false,
+        config_written: false,
     };
     let work = async {
         loop {
-            // A call on a dead connection must not outlast the outage.
-            if let Ok(Err(error)) = tokio::time::timeout(LEASE_TTL, presence.renew(&store)).await {
+            // Without a timeout, a call on a dead connection could still hang after the outage has ended.
+            if let Ok(Err(error)) =
+                tokio::time::timeout(LEASE_TTL, registration.renew(&store)).await
+            {
                 tracing::debug!(%error, "gateway registration failed");
             }
-            let _ = store.registered.set(());
+            let _ = store.registration_attempted.set(());
             tokio::time::sleep(RENEW_INTERVAL).await;
         }
     };
     store.run_while_active(work).await;
-    store.revoke_lease(presence.lease).await;
+    store.revoke_lease(registration.lease).await;
 }
 
-struct Presence {
+struct GatewayRegistration {
     lease: LeaseId,
     /// Whether the configured address and metadata are written. That happens once per start, so that
     /// two gateways that share a node and disagree do not keep overwriting each other.
-    configured: bool,
+    config_written: bool,
 }
 
-impl Presence {
+impl GatewayRegistration {
     async fn renew(&mut self, store: &Store) -> Result<()> {
         let alive = store.renew_lease(self.lease).await?;
         if !alive {
@@ -267,7 +269,7 @@ impl Presence {
         let record = GatewayRecord {
             http: store.config.advertise.clone(),
             node: agent.name.to_lowercase(),
-            index_floor: store.catalog.read(|index| index.built_at),
+            index_floor: store.catalog.read(|index| index.snapshot_revision),
         };
         let is_stored = store.catalog.read(|index| {
             let entry = index.region(&store.region).node(&agent.name);
@@ -278,11 +280,11 @@ impl Presence {
                 && entry.service(CONSUL).is_some()
                 && serf_health(entry).is_some_and(|check| check.record.status == Status::Passing)
         });
-        if alive && is_stored && self.configured {
+        if alive && is_stored && self.config_written {
             return Ok(());
         }
         let plan = |draft: &mut Draft| {
-            if !self.configured {
+            if !self.config_written {
                 draft.put_json(store.node(&agent.name).key(), &agent.record(store));
             }
             agent.ensure_node(store, draft);
@@ -294,7 +296,7 @@ impl Presence {
             Ok(())
         };
         store.write(plan).await?;
-        self.configured = true;
+        self.config_written = true;
         Ok(())
     }
 }
@@ -310,7 +312,7 @@ pub(crate) async fn monitor(store: Arc<Store>) {
                 let node = &check.record.node;
                 let since = before.get(node).copied().unwrap_or_else(Instant::now);
                 down_since.insert(node.clone(), since);
-                if let Err(error) = retire(&store, &check, since.elapsed()).await {
+                if let Err(error) = fail_or_remove_node(&store, &check, since.elapsed()).await {
                     tracing::debug!(node, %error, "update of a dead node failed");
                 }
             }
@@ -324,9 +326,9 @@ fn failed_node_checks(store: &Store) -> Vec<Arc<Check>> {
     let gateways = store.gateways();
     let is_down = |check: &&Arc<Check>| match check.record.machine {
         Some(_) => check.record.status == Status::Critical,
-        None => gateways.settled && gateways.on_node(&check.record.node) == 0,
+        None => gateways.settled && gateways.count_on_node(&check.record.node) == 0,
     };
-    store.local(|region| {
+    store.read_local_region(|region| {
         let checks = region
             .nodes
             .values()
@@ -335,7 +337,8 @@ fn failed_node_checks(store: &Store) -> Vec<Arc<Check>> {
     })
 }
 
-/// The `serfHealth` of an earlier release's region-wide node, once all its agent checks are critical.
+/// Earlier releases used a single node per region. Returns the `serfHealth` of such a node, once all its
+/// agent checks are critical.
 fn abandoned_node_check(entry: &NodeEntry) -> Option<&Arc<Check>> {
     // A real Consul server that was copied into the catalog has more metadata.
     entry
@@ -344,11 +347,11 @@ fn abandoned_node_check(entry: &NodeEntry) -> Option<&Arc<Check>> {
     let alive = entry.checks().any(|check| {
         check.record.origin == Origin::Agent && check.record.status != Status::Critical
     });
-    entry.stored(SERF_HEALTH).filter(|_| !alive)
+    entry.stored_check(SERF_HEALTH).filter(|_| !alive)
 }
 
-async fn retire(store: &Store, check: &Check, down_for: Duration) -> Result<()> {
-    // An earlier release's node gets the longer time, because sessions may still depend on it.
+async fn fail_or_remove_node(store: &Store, check: &Check, down_for: Duration) -> Result<()> {
+    // A node from an earlier release is kept for `REAP_DELAY`, because sessions may still depend on it.
     let remove = check.record.status == Status::Critical || check.record.origin != Origin::Agent;
     let limit = if remove { REAP_DELAY } else { RESTART_GRACE };
     if down_for < limit {

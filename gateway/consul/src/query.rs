@@ -15,7 +15,7 @@ const TEMPLATE_NAME_BYTES_MAX: usize = 512;
 
 /// A stored query.
 #[derive(Clone, Debug, serde::Serialize)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedQuery {
     #[serde(flatten)]
     pub(crate) definition: Definition,
     #[serde(flatten)]
@@ -24,12 +24,12 @@ pub(crate) struct Prepared {
 
 /// A query whose template, if any, is filled in.
 #[derive(Clone, Debug)]
-pub(crate) struct Resolved {
-    pub(crate) prepared: Arc<Prepared>,
+pub(crate) struct ResolvedQuery {
+    pub(crate) prepared: Arc<PreparedQuery>,
     rendered: Option<ServiceQuery>,
 }
 
-impl Resolved {
+impl ResolvedQuery {
     pub(crate) fn service(&self) -> &ServiceQuery {
         self.rendered
             .as_ref()
@@ -49,9 +49,9 @@ pub(crate) enum ResolveError {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QuerySet {
-    by_id: BTreeMap<String, Arc<Prepared>>,
+    by_id: BTreeMap<String, Arc<PreparedQuery>>,
     /// By lowercase name. The catch-all template has the empty name.
-    by_name: HashMap<String, Arc<Prepared>>,
+    by_name: HashMap<String, Arc<PreparedQuery>>,
     by_session: BTreeMap<String, BTreeSet<String>>,
     /// The number of templates with each name length. A lookup tries only prefixes of these lengths.
     template_lengths: BTreeMap<usize, usize>,
@@ -62,7 +62,7 @@ impl QuerySet {
     pub(crate) fn insert(&mut self, definition: Definition, indexes: Indexes) {
         let id = definition.id.clone();
         self.remove(&id);
-        let prepared = Arc::new(Prepared {
+        let prepared = Arc::new(PreparedQuery {
             definition,
             indexes,
         });
@@ -112,26 +112,26 @@ impl QuerySet {
         }
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Prepared>> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<PreparedQuery>> {
         self.by_id.values()
     }
 
-    pub(crate) fn by_id(&self, id: &str) -> Option<&Arc<Prepared>> {
+    pub(crate) fn by_id(&self, id: &str) -> Option<&Arc<PreparedQuery>> {
         self.by_id.get(&id.to_lowercase())
     }
 
-    pub(crate) fn by_name(&self, name: &str) -> Option<&Arc<Prepared>> {
+    pub(crate) fn by_name(&self, name: &str) -> Option<&Arc<PreparedQuery>> {
         self.by_name.get(&name.to_lowercase())
     }
 
     /// Returns the ids of the queries that are bound to a session.
-    pub(crate) fn of_session(&self, session: &str) -> Vec<String> {
+    pub(crate) fn ids_for_session(&self, session: &str) -> Vec<String> {
         let ids = self.by_session.get(&session.to_lowercase());
         ids.into_iter().flatten().cloned().collect()
     }
 
     /// Finds a query by id, by name, or by the longest template prefix, in this order.
-    pub(crate) fn resolve(&self, id_or_name: &str) -> Result<Resolved, ResolveError> {
+    pub(crate) fn resolve(&self, id_or_name: &str) -> Result<ResolvedQuery, ResolveError> {
         if id_or_name.is_empty() {
             return Err(ResolveError::EmptyName);
         }
@@ -151,10 +151,10 @@ impl QuerySet {
             .definition
             .render(id_or_name)
             .map_err(|_| ResolveError::NotFound)?;
-        Ok(Resolved { prepared, rendered })
+        Ok(ResolvedQuery { prepared, rendered })
     }
 
-    fn longest_prefix(&self, lower: &str) -> Option<&Arc<Prepared>> {
+    fn longest_prefix(&self, lower: &str) -> Option<&Arc<PreparedQuery>> {
         let lengths = self.template_lengths.range(..=lower.len()).rev();
         lengths
             .filter_map(|(length, _)| lower.get(..*length))

@@ -52,7 +52,7 @@ pub struct Regions {
 #[derive(Default)]
 struct Snapshot {
     orders: BTreeMap<Arc<str>, Arc<[Arc<str>]>>,
-    records: BTreeMap<Arc<str>, RegionRecord>,
+    records: BTreeMap<Arc<str>, RttReport>,
     /// When each region without a reporting gateway last had one.
     silent_since: BTreeMap<Arc<str>, Instant>,
 }
@@ -110,7 +110,7 @@ impl Regions {
         *region == *self.local_region || self.snapshot.load().orders.contains_key(region)
     }
 
-    /// Returns whether a region has ever reported. Otherwise its failure goes unnoticed.
+    /// Returns whether a region has an RTT report. Without one, its failure cannot be detected.
     pub(crate) fn has_reported(&self, region: &str) -> bool {
         self.snapshot.load().records.contains_key(region)
     }
@@ -140,8 +140,8 @@ impl Regions {
         silent_since.max((self.replica_age)())
     }
 
-    /// Returns a time that makes a region stale, for one that was already silent when this gateway started.
-    pub(crate) fn stale_instant(&self) -> Instant {
+    /// Returns a time beyond the staleness limit, for a region that stopped reporting before this gateway started.
+    pub(crate) fn already_stale_instant(&self) -> Instant {
         let now = Instant::now();
         let long = self.config.staleness_max + Duration::from_secs(1);
         now.checked_sub(long).unwrap_or(now)
@@ -150,7 +150,7 @@ impl Regions {
     pub(crate) fn update(
         &self,
         regions: &BTreeSet<Arc<str>>,
-        records: BTreeMap<Arc<str>, RegionRecord>,
+        records: BTreeMap<Arc<str>, RttReport>,
         silent_since: BTreeMap<Arc<str>, Instant>,
     ) {
         let mut snapshot = Snapshot {
@@ -170,7 +170,7 @@ impl Regions {
 /// A region's RTT report, stored under `region/REGION`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct RegionRecord {
+pub(crate) struct RttReport {
     /// The reporting gateway.
     pub(crate) gateway: String,
     /// The `host:port` to which other regions measure their RTT, or empty.
@@ -187,7 +187,7 @@ const CHANGE_MS_MIN: f64 = 1.0;
 /// Stored round trips are capped, so that arithmetic on them cannot overflow.
 const RTT_MS_MAX: f64 = 3_600_000.0;
 
-impl RegionRecord {
+impl RttReport {
     /// Returns whether the difference is large enough to be written.
     pub(crate) fn differs_from(&self, other: &Self) -> bool {
         let changed = |(region, now): (&String, &f64)| match self.rtt_ms.get(region) {
@@ -214,14 +214,14 @@ impl RegionRecord {
 mod tests {
     use super::*;
 
-    fn record(order: &[&str], rtt: &[(&str, f64)]) -> RegionRecord {
-        RegionRecord {
+    fn record(order: &[&str], rtt: &[(&str, f64)]) -> RttReport {
+        RttReport {
             order: order.iter().map(|region| (*region).to_owned()).collect(),
             rtt_ms: rtt
                 .iter()
                 .map(|(region, ms)| ((*region).to_owned(), *ms))
                 .collect(),
-            ..RegionRecord::default()
+            ..RttReport::default()
         }
     }
 
@@ -266,7 +266,7 @@ mod tests {
         let age = Duration::from_secs(3);
         let regions = regions(Some(age));
         let known = ["us", "eu", "ap"].into_iter().map(Arc::from).collect();
-        let silent_since = BTreeMap::from([("eu".into(), regions.stale_instant())]);
+        let silent_since = BTreeMap::from([("eu".into(), regions.already_stale_instant())]);
         regions.update(&known, BTreeMap::new(), silent_since);
         assert_eq!(regions.age("us"), Some(Duration::ZERO));
         assert_eq!(regions.age("ap"), Some(age));

@@ -97,7 +97,7 @@ impl<'a> NodeRef<'a> {
         draft.delete(&self.service_key(id));
     }
 
-    /// Like [`Self::delete_service`], but does not conflict with the results of the node's other checks. Returns
+    /// Like [`Self::delete_service`], but does not conflict with writes to the node's other checks. Returns
     /// whether the service existed.
     pub(crate) fn delete_agent_service(
         self,

@@ -12,11 +12,11 @@ use std::{
 use meridian_keyspace::LeaseId;
 
 use crate::{
-    catalog::{Index, Topic},
+    catalog::{CatalogIndex, Topic},
     draft::Draft,
     error::Result,
     keys,
-    regions::{RegionRecord, order::Order},
+    regions::{RttReport, order::RegionOrder},
     store::Store,
 };
 
@@ -76,7 +76,7 @@ pub(crate) async fn follow(store: Arc<Store>) {
         for region in records.keys() {
             let since = silence
                 .entry(Arc::clone(region))
-                .or_insert(Some(store.regions.stale_instant()));
+                .or_insert(Some(store.regions.already_stale_instant()));
             *since = match store
                 .catalog
                 .read(|index| index.reporters.contains_key(&**region))
@@ -104,7 +104,7 @@ pub(crate) async fn report(store: Arc<Store>, source: Arc<dyn RttSource>) {
     let work = async {
         loop {
             tokio::time::sleep(MEASURE_INTERVAL.mul_f64(0.9 + fastrand::f64() / 5.0)).await;
-            if let Err(error) = reporter.round(&store, &*source).await {
+            if let Err(error) = reporter.run_round(&store, &*source).await {
                 tracing::debug!(%error, "RTT report failed");
             }
         }
@@ -114,7 +114,7 @@ pub(crate) async fn report(store: Arc<Store>, source: Arc<dyn RttSource>) {
 }
 
 /// Returns the known regions and their reports.
-fn read_reports(index: &Index) -> (BTreeSet<Arc<str>>, BTreeMap<Arc<str>, RegionRecord>) {
+fn read_reports(index: &CatalogIndex) -> (BTreeSet<Arc<str>>, BTreeMap<Arc<str>, RttReport>) {
     let mut known = BTreeSet::new();
     for region in index.region_names() {
         if known.len() < REGIONS_MAX {
@@ -130,11 +130,11 @@ fn read_reports(index: &Index) -> (BTreeSet<Arc<str>>, BTreeMap<Arc<str>, Region
 
 struct Reporter {
     lease: LeaseId,
-    order: Option<Order>,
+    order: Option<RegionOrder>,
 }
 
 impl Reporter {
-    async fn round(&mut self, store: &Store, source: &dyn RttSource) -> Result<()> {
+    async fn run_round(&mut self, store: &Store, source: &dyn RttSource) -> Result<()> {
         let (mut known, mut records) = store.catalog.read(read_reports);
         let previous = records.remove(&*store.region).unwrap_or_default();
         records.retain(|_, record| !record.link.is_empty());
@@ -144,7 +144,7 @@ impl Reporter {
             address: record.link,
         });
         source.set_targets(&Vec::from_iter(targets));
-        if !self.hold_key(store).await? {
+        if !self.acquire_reporter_key(store).await? {
             self.order = None;
             return Ok(());
         }
@@ -156,18 +156,18 @@ impl Reporter {
             let rtts = known
                 .iter()
                 .filter_map(|region| Some((Arc::clone(region), previous.rtt(region)?)));
-            let mut order = Order::default();
-            order.round(&known, &rtts.collect());
+            let mut order = RegionOrder::default();
+            order.run_round(&known, &rtts.collect());
             order
         });
-        order.round(&known, &measured);
+        order.run_round(&known, &measured);
         let millis = |region: &Arc<str>| {
             Some((
                 region.to_string(),
                 order.rtt(region)?.as_micros() as f64 / 1e3,
             ))
         };
-        let record = RegionRecord {
+        let record = RttReport {
             gateway: store.engine.node().to_owned(),
             link: source.address().unwrap_or_default(),
             order: order.regions().iter().map(ToString::to_string).collect(),
@@ -184,12 +184,12 @@ impl Reporter {
     }
 
     /// Renews or acquires the region's reporter key. Returns false if another gateway holds it.
-    async fn hold_key(&mut self, store: &Store) -> Result<bool> {
+    async fn acquire_reporter_key(&mut self, store: &Store) -> Result<bool> {
         let (name, key) = (
             store.engine.node().as_bytes(),
             keys::reporter(&store.region),
         );
-        let holder = |index: &Index| index.reporters.get(&*store.region).cloned();
+        let holder = |index: &CatalogIndex| index.reporters.get(&*store.region).cloned();
         match store.catalog.read(holder) {
             Some(holder) if holder != name => return Ok(false),
             Some(_) if store.renew_lease(self.lease).await? => return Ok(true),
@@ -198,8 +198,8 @@ impl Reporter {
         let lease = store.grant_lease(LEASE_TTL).await?;
         let acquire = |draft: &mut Draft| {
             let is_taken = draft.get(&key).is_some_and(|stored| {
-                // A key that the index has rejected is overwritten.
-                let is_valid = |index: &Index| {
+                // Overwrite a key that the catalog has rejected as invalid.
+                let is_valid = |index: &CatalogIndex| {
                     index.revision < stored.indexes.modify || holder(index).is_some()
                 };
                 stored.value != name && store.catalog.read(is_valid)

@@ -13,7 +13,7 @@ use futures_util::{StreamExt, stream};
 use meridian_keyspace::LeaseId;
 
 use crate::{
-    catalog::{Index, Topic},
+    catalog::{CatalogIndex, Topic},
     draft::Draft,
     error::{Result, ensure},
     go,
@@ -35,7 +35,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a session is left to the preferred gateway, and to the gateways of its own region.
+/// How long the other gateways wait before they end a session: those in its region, and those elsewhere.
 const FALLBACK_DELAY: Duration = Duration::from_secs(3);
 const REMOTE_FALLBACK_DELAY: Duration = Duration::from_secs(15);
 
@@ -62,15 +62,16 @@ impl EndReason {
     }
 }
 
-/// Returns a session that has neither ended nor expired, and guards the draft on that.
-pub(crate) fn live(store: &Store, draft: &mut Draft, id: &str) -> Option<Arc<Session>> {
+/// Returns a session that has neither ended nor expired. The draft then commits only if that is still true.
+pub(crate) fn find_live(store: &Store, draft: &mut Draft, id: &str) -> Option<Arc<Session>> {
     let session = store.catalog.read(|index| index.session(id).cloned())?;
     let record: SessionRecord = draft.get_json(&keys::session(&session.region, id))?;
     let has_expired = record.lease != 0 && !draft.exists(&keys::alive(&session.region, id));
     (!record.ending && !has_expired).then_some(session)
 }
 
-/// Counts a new lock or query of a session, which makes the draft conflict with the end of that session.
+/// Increments a session's lock counter for a new lock or query. A concurrent attempt to end the session
+/// then conflicts, and so cannot miss it.
 pub(crate) fn count_lock(draft: &mut Draft, session: &Session) {
     let key = keys::locks(&session.region, &session.record.id);
     let count: u64 = draft.get_json(&key).unwrap_or(0);
@@ -79,7 +80,10 @@ pub(crate) fn count_lock(draft: &mut Draft, session: &Session) {
 
 /// Ends a session if it exists. As in Consul, the lock delay also applies when its client destroys it.
 pub(crate) async fn end(store: &Store, id: &str, reason: EndReason) -> Result<()> {
-    let Some(session) = store.find(|index| index.session(id).cloned()).await? else {
+    let Some(session) = store
+        .find_or_catch_up(|index| index.session(id).cloned())
+        .await?
+    else {
         return Ok(());
     };
     let (has_locks, lease) = store.catalog.read(|index| {
@@ -116,7 +120,7 @@ fn end_batch(
     let Some(stored) = draft.get(&session_key) else {
         return Ok(true);
     };
-    // The index must contain every lock that the guarded counter includes.
+    // The locks are read from the catalog, so it must be at least as new as the lock counter.
     let last_lock = draft.get(&locks_key).unwrap_or_default().indexes.modify;
     let (locked, queries) = store.catalog.read(|index| {
         ensure!(
@@ -129,7 +133,7 @@ fn end_batch(
             .take(BATCH_MAX + 1)
             .cloned()
             .collect();
-        Ok((locked, index.queries.of_session(id)))
+        Ok((locked, index.queries.ids_for_session(id)))
     })?;
     for key in locked.iter().take(BATCH_MAX) {
         let stored = draft.get(&store.kv_key(key)).unwrap_or_default();
@@ -225,14 +229,14 @@ async fn reap_once(store: &Store, due_since: &mut HashMap<String, Instant>) {
         .await;
 }
 
-fn due_sessions(index: &Index) -> Vec<(Arc<Session>, EndReason)> {
+fn due_sessions(index: &CatalogIndex) -> Vec<(Arc<Session>, EndReason)> {
     let due = |session: &Arc<Session>| {
         end_reason(index, session).map(|reason| (Arc::clone(session), reason))
     };
     index.sessions.values().filter_map(due).collect()
 }
 
-fn end_reason(index: &Index, session: &Session) -> Option<EndReason> {
+fn end_reason(index: &CatalogIndex, session: &Session) -> Option<EndReason> {
     let record = &session.record;
     if record.ending {
         return Some(EndReason::Interrupted);
@@ -244,7 +248,7 @@ fn end_reason(index: &Index, session: &Session) -> Option<EndReason> {
     let mut checks = record.node_checks.iter().chain(&record.service_checks);
     let has_failed = |id: &String| {
         entry
-            .stored(id)
+            .stored_check(id)
             .is_none_or(|check| check.record.status == Status::Critical)
     };
     (entry.node.is_none() || checks.any(has_failed)).then_some(EndReason::Invalidated)

@@ -16,7 +16,7 @@ use tokio::sync::SetOnce;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    catalog::{Catalog, Index, RegionIndex},
+    catalog::{Catalog, CatalogIndex, RegionIndex},
     config::Settings,
     draft::Draft,
     error::{Result, api_error},
@@ -60,7 +60,7 @@ pub(crate) struct Store {
     /// Set by the first HTTP request.
     pub(crate) has_clients: SetOnce<()>,
     /// Set after the first attempt to register this gateway's node.
-    pub(crate) registered: SetOnce<()>,
+    pub(crate) registration_attempted: SetOnce<()>,
     pub(crate) last_cut_off: Mutex<Option<Instant>>,
 }
 
@@ -96,12 +96,15 @@ impl Store {
     }
 
     /// Reads the records of this gateway's region.
-    pub(crate) fn local<T>(&self, read: impl FnOnce(&RegionIndex) -> T) -> T {
+    pub(crate) fn read_local_region<T>(&self, read: impl FnOnce(&RegionIndex) -> T) -> T {
         self.catalog.read(|index| read(index.region(&self.region)))
     }
 
     /// Looks up a record that another gateway may have just created: a miss is repeated as a linearizable read.
-    pub(crate) async fn find<T>(&self, find: impl Fn(&Index) -> Option<T>) -> Result<Option<T>> {
+    pub(crate) async fn find_or_catch_up<T>(
+        &self,
+        find: impl Fn(&CatalogIndex) -> Option<T>,
+    ) -> Result<Option<T>> {
         if let Some(found) = self.catalog.read(&find) {
             return Ok(Some(found));
         }
@@ -209,7 +212,7 @@ impl Store {
     /// gateway writes no Consul keys to an etcd that has no Consul clients.
     pub(crate) async fn run_while_active(&self, work: impl Future<Output = ()>) {
         let run = async {
-            while !self.has_clients.initialized() && !self.catalog.read(Index::is_used) {
+            while !self.has_clients.initialized() && !self.catalog.read(CatalogIndex::is_used) {
                 let _ = tokio::time::timeout(IDLE_POLL_INTERVAL, self.has_clients.wait()).await;
             }
             while !self.engine.is_readable_by(Reader::Node) {
@@ -222,9 +225,10 @@ impl Store {
 
     /// Delays the first catalog read until this gateway's node is registered. A real Consul always has a node.
     pub(crate) async fn wait_until_registered(&self) {
-        if !self.registered.initialized() && self.engine.is_readable_by(Reader::Node) {
-            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.registered.wait()).await;
-            let _ = self.registered.set(());
+        if !self.registration_attempted.initialized() && self.engine.is_readable_by(Reader::Node) {
+            let _ =
+                tokio::time::timeout(CATCH_UP_TIMEOUT, self.registration_attempted.wait()).await;
+            let _ = self.registration_attempted.set(());
         }
     }
 
@@ -234,23 +238,23 @@ impl Store {
         self.engine.staleness().is_some_and(|age| age > limit)
     }
 
-    /// Returns the region's live gateways. They never connect to one another; each keeps a key on a lease.
+    /// Returns the region's live gateways. Each one announces itself with a key on a lease.
     pub(crate) fn gateways(&self) -> Gateways {
         let mut view = Gateways {
-            me: self.name.clone(),
-            node: self.config.agent.clone(),
+            own_name: self.name.clone(),
+            own_node: self.config.agent.clone(),
             staleness: self.engine.staleness().unwrap_or_default(),
             cut_off: self.is_cut_off(),
             ..Gateways::default()
         };
-        let node = view.node.to_lowercase();
+        let node = view.own_node.to_lowercase();
         self.catalog.read(|index| {
             for (name, gateway) in index.gateways(&self.region) {
                 view.live.insert(name.to_owned());
                 if gateway.node == node {
                     view.local.insert(name.to_owned());
                 }
-                *view.nodes.entry(gateway.node.clone()).or_default() += 1;
+                *view.count_by_node.entry(gateway.node.clone()).or_default() += 1;
             }
         });
         let mut last = self.last_cut_off.lock();
@@ -266,36 +270,42 @@ impl Store {
 /// The region's gateways at one moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gateways {
-    pub(crate) me: String,
+    pub(crate) own_name: String,
     /// The node of this gateway's machine.
-    pub(crate) node: String,
+    pub(crate) own_node: String,
     pub(crate) live: HashSet<String>,
     /// The live gateways on this machine.
     pub(crate) local: HashSet<String>,
     /// The number of live gateways on each node.
-    pub(crate) nodes: HashMap<String, usize>,
+    pub(crate) count_by_node: HashMap<String, usize>,
     /// How far the replica may be behind the home.
     pub(crate) staleness: Duration,
     pub(crate) cut_off: bool,
-    /// Whether the home has been reachable long enough to treat a gateway without a key as dead.
+    /// Whether this gateway is registered, and the home has been reachable long enough to treat a gateway
+    /// without a key as dead.
     pub(crate) settled: bool,
 }
 
 impl Gateways {
-    pub(crate) fn on_node(&self, node: &str) -> usize {
-        self.nodes.get(&node.to_lowercase()).copied().unwrap_or(0)
+    pub(crate) fn count_on_node(&self, node: &str) -> usize {
+        self.count_by_node
+            .get(&node.to_lowercase())
+            .copied()
+            .unwrap_or(0)
     }
 
-    /// Whether this gateway should be the first to try a task. The preferred gateway may not exist,
+    /// Whether this gateway should be the first to try a task. The preferred gateway may be dead,
     /// so the others must follow after a delay.
     pub(crate) fn is_preferred(&self, task: &str) -> bool {
-        let own = weight(&self.me, task);
-        self.live.iter().all(|other| weight(other, task) <= own)
+        let own = rendezvous_hash(&self.own_name, task);
+        self.live
+            .iter()
+            .all(|other| rendezvous_hash(other, task) <= own)
     }
 }
 
 /// The rendezvous hash of a gateway and a task.
-fn weight(gateway: &str, task: &str) -> u64 {
+fn rendezvous_hash(gateway: &str, task: &str) -> u64 {
     // The last bytes barely affect FNV's high bits, so mix them again.
     let mixed = fnv1a([gateway, "\0", task].concat().as_bytes());
     let mixed = (mixed ^ (mixed >> 31)).wrapping_mul(0x9e37_79b9_7f4a_7c15);

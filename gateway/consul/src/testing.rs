@@ -6,9 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use meridian_engine::Derived;
+use meridian_engine::DerivedState;
 use meridian_keyspace::{
-    Commit, Keyspace, Record, Revision, SharedKeyspace, WindowLimits, record::Fields,
+    Commit, HistoryLimits, Keyspace, Record, Revision, SharedKeyspace, record::Fields,
 };
 use serde_json::{Value, json};
 
@@ -16,8 +16,8 @@ use crate::{
     catalog::Catalog,
     draft::Draft,
     keys,
-    query::Resolved,
-    regions::{RegionRecord, Regions, RegionsConfig, StalePolicy},
+    query::ResolvedQuery,
+    regions::{Regions, RegionsConfig, RttReport, StalePolicy},
 };
 
 /// Has the regions `us` (local), `eu` (near) and `ap` (far).
@@ -56,7 +56,7 @@ impl Fixture {
     }
 
     pub(crate) fn with(policy: StalePolicy) -> Self {
-        let limits = WindowLimits {
+        let limits = HistoryLimits {
             bytes: 1 << 20,
             revisions: 1000,
         };
@@ -136,7 +136,7 @@ impl Fixture {
     }
 
     /// Writes and resolves a query named `q`.
-    pub(crate) fn query(&self, service: Value) -> Resolved {
+    pub(crate) fn query(&self, service: Value) -> ResolvedQuery {
         self.named_query("q", service, json!({}));
         self.resolve("q")
     }
@@ -148,7 +148,7 @@ impl Fixture {
         self.put(keys::query(&id), &query);
     }
 
-    pub(crate) fn resolve(&self, name: &str) -> Resolved {
+    pub(crate) fn resolve(&self, name: &str) -> ResolvedQuery {
         let found = self.catalog.read(|index| index.queries.resolve(name));
         found.expect("the query exists")
     }
@@ -165,9 +165,9 @@ impl Fixture {
         let records = [("us", ["eu", "ap"]), ("eu", ["us", "ap"])].map(|(region, order)| {
             (
                 region.into(),
-                RegionRecord {
+                RttReport {
                     order: order.map(String::from).into(),
-                    ..RegionRecord::default()
+                    ..RttReport::default()
                 },
             )
         });

@@ -144,12 +144,12 @@ impl Engine {
         let read = PendingRead::new(self, reader, floor, deadline);
         Ok(match read.join(probes.with_token(token)).await? {
             Ok(probe) => read.catch_up(probe).await,
-            // The error may be about another token or another range of this user.
+            // The probe is shared, so its error may concern another token or range of this user.
             Err(_) => Admission::Forward,
         })
     }
 
-    /// Waits until the epoch of a client's position is known, and fails if a failover lost that position.
+    /// Waits until the gateway has reached `position.epoch`. Fails if a failover lost `position`.
     pub async fn check_position(
         &self,
         position: Position,
@@ -159,7 +159,10 @@ impl Engine {
             .replica
             .epochs
             .wait_until(|| self.epoch() >= position.epoch);
-        if timeout_at(capped(deadline).into(), known).await.is_err() {
+        if timeout_at(cap_deadline(deadline).into(), known)
+            .await
+            .is_err()
+        {
             let at = self.epoch();
             return Err(AdmitError::EpochUnknown { at, position });
         }
@@ -192,7 +195,7 @@ impl Engine {
     }
 }
 
-fn capped(deadline: Option<Instant>) -> Instant {
+fn cap_deadline(deadline: Option<Instant>) -> Instant {
     let latest = Instant::now() + REQUEST_TIMEOUT;
     deadline.map_or(latest, |deadline| deadline.min(latest))
 }
@@ -203,7 +206,7 @@ impl<'a> PendingRead<'a> {
             engine,
             reader,
             floor,
-            deadline: capped(deadline),
+            deadline: cap_deadline(deadline),
         }
     }
 

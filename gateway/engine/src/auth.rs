@@ -1,8 +1,8 @@
 //! Local authorization: a copy of the home's users and read permissions, and the tokens that the
 //! home has accepted (decision 0012).
 //!
-//! The copy is used only if the home confirmed it within [`AuthConfig::max_age`], and after the last
-//! change to users or roles that was made through this gateway.
+//! The copy, called the policy, is used only if the home confirmed it within [`AuthConfig::max_age`].
+//! After a change of users or roles through this gateway, the home must confirm it again.
 
 mod policy;
 mod tokens;
@@ -46,14 +46,14 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Longer than the `Home`'s own timeout for a call.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Limit on concurrent background checks. Tokens that are already cached are exempt.
+/// Limit on concurrent token checks. Tokens that are already cached are exempt.
 const CHECKS_MAX: usize = 256;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Pause before a token is checked again after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A token in use is sent to the home this often, so that its idle timer there is reset.
+/// How often a token in use is sent to the home, so that etcd does not expire it as idle.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 type CheckResult = Result<Identity, CallError>;
@@ -173,7 +173,7 @@ impl Authorizer {
         self.wait_for(|| self.access_now(identity)).await
     }
 
-    /// Waits until the policy includes every change acknowledged before this call, or is dropped.
+    /// Waits until the policy includes every change acknowledged before this call, or there is no policy.
     pub async fn refresh_policy(&self) {
         let now = Instant::now();
         self.request_poll();
@@ -199,8 +199,8 @@ impl Authorizer {
     /// before a change of users or roles is acknowledged to the client.
     pub fn note_policy_changed(&self) {
         self.update(|state| {
-            state.changed = Instant::now();
-            state.tokens_after = state.changed;
+            state.changed_at = Instant::now();
+            state.recheck_tokens_before = state.changed_at;
         });
         self.request_poll();
     }
@@ -239,7 +239,7 @@ impl Authorizer {
         }
     }
 
-    /// Keeps the policy confirmed. Never returns.
+    /// Polls the home to keep the policy current. Never returns.
     pub(crate) async fn poll_policy(&self) {
         let mut interval = Duration::ZERO;
         loop {
@@ -324,8 +324,8 @@ impl Authorizer {
             if !state.has_revision {
                 ttl = ttl.min(self.config.max_age);
             }
-            let age = now.duration_since(accepted.checked);
-            if accepted.checked >= state.tokens_after && age < ttl {
+            let age = now.duration_since(accepted.checked_at);
+            if accepted.checked_at >= state.recheck_tokens_before && age < ttl {
                 permissions = policy.permissions(&accepted.identity).cloned();
                 is_due = age >= RECHECK_INTERVAL.min(ttl / 4);
             }
@@ -387,7 +387,7 @@ impl Authorizer {
         result
     }
 
-    /// Finds the user of a simple token that did not pass through this gateway when it was issued.
+    /// Finds the user of a simple token that the client did not obtain through this gateway.
     async fn find_user(&self, check: TokenCheck<'_>) -> CheckResult {
         let unavailable = || no_response(EtcdError::TIMEOUT);
         let current = || self.state.load().policy.clone().ok_or_else(unavailable);
@@ -403,7 +403,7 @@ impl Authorizer {
     }
 }
 
-/// Whether the node lacks a login with the role `root`.
+/// Whether `error` means that the node lacks a login with the role `root`.
 fn is_refusal(error: &CallError) -> bool {
     matches!(error.code, Code::PermissionDenied | Code::Unimplemented)
         || error.message == EtcdError::AUTH_FAILED.message()

@@ -16,7 +16,7 @@ use meridian_home::{
     cluster::{Cluster, Credentials},
     keepalive::Renewal,
 };
-use meridian_keyspace::{Fingerprint, KeyScope, LeaseId, Revision, SharedKeyspace, WindowLimits};
+use meridian_keyspace::{Fingerprint, HistoryLimits, KeyScope, LeaseId, Revision, SharedKeyspace};
 use meridian_revlog::{
     Epoch, Position,
     topology::{Topology, Trust},
@@ -54,7 +54,7 @@ pub struct EngineConfig {
     /// The node's region.
     pub region: String,
     /// How much history the replica keeps.
-    pub history: WindowLimits,
+    pub history: HistoryLimits,
     /// How often an idle gateway fetches the home's revision to measure its staleness.
     pub probe_interval: Duration,
     /// How long probes must fail before the home counts as having no leader.
@@ -77,7 +77,7 @@ impl EngineConfig {
         Self {
             node: node.into(),
             region: region.into(),
-            history: WindowLimits {
+            history: HistoryLimits {
                 bytes: 256 << 20,
                 revisions: 1_000_000,
             },
@@ -106,7 +106,7 @@ pub struct Engine {
     pub(crate) watches: Arc<Watches>,
     auth: Arc<Authorizer>,
     keepalives: KeepAlives,
-    writes: Writes,
+    writes: WriteRevisions,
 }
 
 #[derive(Default)]
@@ -120,10 +120,10 @@ pub(crate) struct ProbesByReader {
 
 /// Revisions of writes that passed through this gateway.
 #[derive(Default)]
-struct Writes {
+struct WriteRevisions {
     acknowledged: AtomicI64,
-    /// The last write that gave up waiting for the replica.
-    overdue: AtomicI64,
+    /// The last write whose wait for the replica timed out.
+    timed_out: AtomicI64,
 }
 
 /// Returns the member id of the gateway with this name. It is never zero.
@@ -143,7 +143,7 @@ impl Engine {
             watches: Arc::new(Watches::new(replica.clone(), home.clone(), tasks.clone())),
             auth: Authorizer::new(config.auth, mode.clone(), home.clone(), tasks.clone()),
             keepalives: KeepAlives::new(&home, &tasks),
-            writes: Writes::default(),
+            writes: WriteRevisions::default(),
             config,
             tasks,
             home,
@@ -357,18 +357,19 @@ impl Engine {
 
     /// Waits until the replica has applied a write, so that every connection sees it, as on an etcd member.
     ///
-    /// The wait is short, and ends well before `deadline`. [`Engine::misses_acknowledged_write`] reports a timeout.
+    /// The wait is short, and ends well before `deadline`. If it times out, readers can detect the
+    /// missing write with [`Engine::misses_acknowledged_write`].
     pub async fn acknowledge(&self, revision: Revision, deadline: Option<Instant>) {
-        // A missing or lagging replica must not delay every write. Waiting resumes once it applies the
-        // write that timed out, rather than the newest one, which it may never reach under load.
-        let overdue = Revision::new(self.writes.overdue.load(Relaxed));
-        if self.replica.is_loaded() && overdue.min(self.acknowledged()) <= self.revision() {
+        // A missing or lagging replica must not delay every write. After a timeout, writes skip the wait
+        // until the replica has applied that write. Under load, it might never reach the newest one.
+        let timed_out = Revision::new(self.writes.timed_out.load(Relaxed));
+        if self.replica.is_loaded() && timed_out.min(self.acknowledged()) <= self.revision() {
             let now = Instant::now();
             let _span = Span::child("wait for replica", SpanKind::Internal)
                 .with("meridian.revision", revision);
             let wait = deadline.map_or(APPLY_TIMEOUT, |at| APPLY_TIMEOUT.min((at - now) / 2));
             if !self.replica.wait_for(revision, now + wait).await {
-                self.writes.overdue.store(revision.get(), Relaxed);
+                self.writes.timed_out.store(revision.get(), Relaxed);
             }
         }
         self.writes.acknowledged.fetch_max(revision.get(), SeqCst);
@@ -415,10 +416,10 @@ impl Engine {
 
     /// Records the epochs of a verified topology record, which need not be in the log yet.
     pub fn observe_topology(&self, record: &Topology) {
-        self.observe_epochs(self.replica.epochs.link(record));
+        self.observe_epochs(self.replica.epochs.record_lineage(record));
     }
 
-    /// Records epochs in any order. The replica then rolls back any revisions that they have lost.
+    /// Records epochs in any order. The replica then rolls back any revisions that a failover has lost.
     pub fn observe_epochs(&self, starts: impl IntoIterator<Item = EpochBase>) {
         if let Some(epoch) = self.replica.epochs.insert(starts) {
             let revision = self.acknowledged();
@@ -428,7 +429,7 @@ impl Engine {
         }
     }
 
-    /// Returns the details if a failover has lost `position`.
+    /// If a failover has lost `position`, returns where the logs diverged.
     pub fn find_lost(&self, position: Position) -> Option<LostPosition> {
         let diverged_at = self.replica.epochs.divergence(position)?;
         Some(LostPosition {

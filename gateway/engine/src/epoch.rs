@@ -39,7 +39,7 @@ pub struct LostPosition {
 pub(crate) struct EpochHistory {
     /// Includes epochs that a log source reported without a topology record.
     bases: RwLock<BTreeMap<Epoch, Revision>>,
-    /// Which epoch continues which, according to topology records. Two can continue the same one.
+    /// Each epoch's predecessor, according to topology records. Two epochs can share one.
     lineage: RwLock<Epochs>,
     newest: AtomicU64,
     changes: watch::Sender<()>,
@@ -71,7 +71,7 @@ impl EpochHistory {
     }
 
     /// Records the lineage of a record's epochs, and returns them for [`Self::insert`].
-    pub(crate) fn link(&self, record: &Topology) -> impl Iterator<Item = EpochBase> {
+    pub(crate) fn record_lineage(&self, record: &Topology) -> impl Iterator<Item = EpochBase> {
         let mut lineage = self.lineage.write();
         EpochStart::succession(record.bases()).for_each(|start| lineage.insert(start));
         record
@@ -85,7 +85,7 @@ impl EpochHistory {
         while !condition() && changes.changed().await.is_ok() {}
     }
 
-    /// If `position` is lost, returns where the newest epoch's log diverges from its log.
+    /// If `position` is lost, returns where the current history diverged from the one that contains it.
     pub(crate) fn divergence(&self, position: Position) -> Option<EpochBase> {
         let bases = self.bases.read();
         let bases = bases.iter().map(|(&epoch, &base)| (epoch, base));
@@ -137,7 +137,7 @@ mod tests {
         higher.succession[1].epoch = higher.epoch;
         let history = EpochHistory::default();
         for record in [&higher, &lower] {
-            history.insert(history.link(record));
+            history.insert(history.record_lineage(record));
         }
         assert_eq!(divergence(&history, lower.epoch, 49), None);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! What probes reveal about the home: its identity, its availability, and whether it was restored.
+//! Tracks the home's cluster id and availability, and detects restores, from the results of probes.
 
 use std::{
     sync::atomic::AtomicU64,
@@ -91,7 +91,7 @@ impl HomeHealth {
     }
 }
 
-/// Decides when a series of failed retries deserves a warning.
+/// Limits how often a series of failed retries is logged.
 #[derive(Default)]
 pub(crate) struct Outage {
     next_warning: Option<Instant>,
@@ -116,7 +116,7 @@ impl Outage {
 pub(crate) struct RegressionDetector {
     /// The replica's revision at some time. Only probes sent later can be compared with it.
     baseline: Option<(Instant, Revision)>,
-    /// Since when, and how many, consecutive probes were behind.
+    /// The start and length of the current run of probes whose revision was below the baseline.
     behind: Option<(Instant, u32)>,
 }
 

@@ -23,7 +23,8 @@ use crate::{
     metrics::HANDLES,
 };
 
-/// etcd handles the requests of a stream one at a time. With several, one slow renewal delays fewer others.
+/// etcd handles the requests of a stream one at a time. With several streams, a slow
+/// renewal delays fewer others.
 const STREAMS: usize = 4;
 
 /// Renewals in flight per stream.
@@ -73,11 +74,11 @@ async fn run_stream(home: &dyn Home, first: Request, queue: &mut mpsc::Receiver<
     // etcd responds in the order of the requests.
     let mut pending = VecDeque::new();
     let send = |pending: &mut VecDeque<_>, (lease, responder): Request| {
-        if !responder.is_closed() && sender.try_send(keepalive::request(lease)).is_ok() {
+        if !responder.is_closed() && sender.try_send(keepalive::encode_request(lease)).is_ok() {
             pending.push_back((Instant::now() + REQUEST_TIMEOUT, responder));
         }
     };
-    // The home may not open the stream before it has a request.
+    // Queue a request first: the home might not respond to the call until it has one.
     send(&mut pending, first);
     if pending.is_empty() {
         return;
@@ -96,7 +97,7 @@ async fn run_stream(home: &dyn Home, first: Request, queue: &mut mpsc::Receiver<
                 reply = replies.messages.next() => match reply {
                     Some(Ok(message)) => {
                         if let Some((_, responder)) = pending.pop_front() {
-                            let _ = responder.send(keepalive::renewal(&message));
+                            let _ = responder.send(keepalive::decode_response(&message));
                         }
                     }
                     Some(Err(error)) => break error,

@@ -30,7 +30,7 @@ pub use keepalive::KeepAlives;
 pub use meridian_revlog::{Epoch, Position, topology::Trust};
 pub use metrics::METRICS;
 pub use mode::Mode;
-pub use replication::Derived;
+pub use replication::DerivedState;
 pub use status::EngineStatus;
 
 #[cfg(test)]

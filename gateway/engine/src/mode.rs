@@ -31,7 +31,7 @@ pub(crate) struct ModeState {
     pub(crate) changes: watch::Sender<Mode>,
     /// A copy of the mode that is read without a lock.
     current: AtomicU8,
-    /// Incremented on each sign that authentication is enabled. This invalidates checks in flight.
+    /// Incremented whenever authentication is found to be enabled. This invalidates checks in flight.
     pub(crate) auth_generation: AtomicU64,
     /// Whether the home has accepted this node's login since the mode last changed.
     pub(crate) login_accepted: AtomicBool,
@@ -62,7 +62,7 @@ impl ModeState {
         self.update(|_| (self.auth_generation.load(SeqCst) == generation).then(mode));
     }
 
-    /// Changes the mode if it is `from`. Returns whether it was.
+    /// Changes the mode to `to` if it is `from`. Returns whether it changed.
     pub(crate) fn transition(&self, from: Mode, to: Mode) -> bool {
         self.update(|current| (current == from).then_some(to))
     }

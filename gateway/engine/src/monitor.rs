@@ -19,8 +19,8 @@ use crate::{
     engine::{Engine, EngineConfig},
     metrics::{HANDLES, PROBE_FAILURES},
     mode::Mode,
-    probe::{ProbeResult, Urgency},
-    replication::{Derived, Replicator},
+    probe::{ProbePurpose, ProbeResult},
+    replication::{DerivedState, Replicator},
 };
 
 /// How often the authentication setting is checked. In local mode, rejected probes normally detect
@@ -47,7 +47,7 @@ impl Engine {
         config: EngineConfig,
         home: Arc<dyn Home>,
         log: Arc<dyn Log>,
-        derived: Vec<Arc<dyn Derived>>,
+        derived: Vec<Arc<dyn DerivedState>>,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
         let engine = Arc::new(Self::new(config, home, tasks.child("engine")));
@@ -57,15 +57,15 @@ impl Engine {
         tasks.spawn_until_stopped("replica", replicator.run());
         tasks.spawn_until_stopped("probes", probe_anonymously(engine.clone()));
         tasks.spawn_until_stopped("mode", track_mode(engine.clone(), installed));
-        tasks.spawn_until_stopped("auth", authorize(engine.clone()));
+        tasks.spawn_until_stopped("auth", maintain_authorization(engine.clone()));
         engine
     }
 }
 
 async fn probe_anonymously(engine: Arc<Engine>) {
-    let send = |urgency| match urgency {
-        Urgency::Awaited => engine.home().read_index(ReadIndex::Anonymous),
-        Urgency::Idle => engine.home().read_index(ReadIndex::Shared),
+    let send = |purpose| match purpose {
+        ProbePurpose::Read => engine.home().read_index(ReadIndex::Anonymous),
+        ProbePurpose::Staleness => engine.home().read_index(ReadIndex::Shared),
     };
     let observe = |result: &ProbeResult| {
         engine.record_probe(result);
@@ -87,7 +87,7 @@ async fn probe_anonymously(engine: Arc<Engine>) {
     engine.probes.anonymous.run(interval, send, observe).await;
 }
 
-/// Opens the replica to anonymous clients only while the home reports that authentication is off.
+/// Allows anonymous reads of the replica only while the home reports that authentication is off.
 async fn track_mode(engine: Arc<Engine>, replica_installed: Arc<Notify>) {
     loop {
         let generation = engine.mode.auth_generation.load(SeqCst);
@@ -113,7 +113,7 @@ async fn track_mode(engine: Arc<Engine>, replica_installed: Arc<Notify>) {
 
 /// Returns `None` if the home is unavailable.
 async fn is_auth_enabled(engine: &Engine) -> Option<bool> {
-    // A rejected probe is proof enough, and saves etcd a raft proposal.
+    // A rejected probe already shows that it is enabled. Skipping the call saves a raft proposal.
     let is_rejected = engine.requires_auth() && engine.health.rejects_anonymous_probes();
     if is_rejected || engine.home().auth_enabled().await.ok()? {
         return Some(true);
@@ -130,7 +130,7 @@ async fn is_auth_enabled(engine: &Engine) -> Option<bool> {
 }
 
 /// Keeps the permissions and the staleness current while authentication is enabled.
-async fn authorize(engine: Arc<Engine>) {
+async fn maintain_authorization(engine: Arc<Engine>) {
     loop {
         engine.wait_for_mode(Mode::Authorizing).await;
         tokio::select! {
@@ -156,11 +156,11 @@ async fn probe_for_users(engine: &Engine) {
     }
 }
 
-/// Opens the replica to `Reader::Node` while the home accepts the node's login.
+/// Lets `Reader::Node` read the replica while the home accepts the node's login.
 async fn probe_as_node(engine: &Engine) {
-    let send = |urgency| match urgency {
-        Urgency::Awaited => engine.cluster().read_index().left_future(),
-        Urgency::Idle => engine.cluster().shared_read_index().right_future(),
+    let send = |purpose| match purpose {
+        ProbePurpose::Read => engine.cluster().read_index().left_future(),
+        ProbePurpose::Staleness => engine.cluster().shared_read_index().right_future(),
     };
     let observe = |result: &ProbeResult| {
         engine.record_probe(result);

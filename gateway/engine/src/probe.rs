@@ -16,9 +16,9 @@ use crate::error::{no_response, with_timeout};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The size of the token bucket, and how many tokens it gains per round trip.
-const PER_ROUND_TRIP: u32 = 15;
+const PROBES_PER_ROUND_TRIP: u32 = 15;
 
-/// Limits the load on a home that becomes slower than its measured round trip.
+/// Limits the load on the home when it responds more slowly than the RTT estimate.
 const IN_FLIGHT_MAX: usize = 32;
 
 /// Limits the rate to 2,000 probes per second, however near the home is.
@@ -28,7 +28,7 @@ const MIN_REFILL_INTERVAL: Duration = Duration::from_micros(500);
 const LINGER_DIVISOR: u32 = 160;
 const MAX_LINGER_DELAY: Duration = Duration::from_micros(500);
 
-/// Shorter delays are skipped, because handing them to a thread takes as long.
+/// Shorter delays are skipped, because switching to a blocking thread takes about as long.
 const MIN_DELAY: Duration = Duration::from_micros(100);
 
 /// Tokio's timer fires up to this late, so a blocking thread sleeps for shorter delays.
@@ -44,11 +44,11 @@ pub(crate) struct Probe {
 pub(crate) type ProbeResult = Result<Probe, CallError>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Urgency {
-    /// Reads wait for the probe.
-    Awaited,
+pub(crate) enum ProbePurpose {
+    /// Reads are waiting for the probe.
+    Read,
     /// The probe only measures staleness, so it may be delayed and combined with those of other nodes.
-    Idle,
+    Staleness,
 }
 
 #[derive(Default)]
@@ -73,7 +73,7 @@ impl Probes {
     pub(crate) async fn run<F: Future<Output = Result<ResponseHeader, CallError>>>(
         &self,
         interval: Duration,
-        send: impl Fn(Urgency) -> F,
+        send: impl Fn(ProbePurpose) -> F,
         observe: impl Fn(&ProbeResult),
     ) {
         let (mut pacer, mut idle_due) = (Pacer::new(Instant::now()), None);
@@ -82,8 +82,8 @@ impl Probes {
             tokio::select! {
                 biased;
                 Some(done) = in_flight.next() => {
-                    let (batch, urgency, result): (watch::Sender<_>, _, ProbeResult) = done;
-                    if let (Ok(probe), Urgency::Awaited) = (&result, urgency) {
+                    let (batch, purpose, result): (watch::Sender<_>, _, ProbeResult) = done;
+                    if let (Ok(probe), ProbePurpose::Read) = (&result, purpose) {
                         pacer.record_round_trip(probe.sent.elapsed());
                     }
                     observe(&result);
@@ -91,12 +91,12 @@ impl Probes {
                 }
                 () = self.wait_until_due(&mut pacer, idle_due), if in_flight.len() < IN_FLIGHT_MAX => {
                     let batch = std::mem::take(&mut *self.next.lock());
-                    let urgency = if batch.is_closed() { Urgency::Idle } else { Urgency::Awaited };
+                    let purpose = if batch.is_closed() { ProbePurpose::Staleness } else { ProbePurpose::Read };
                     let sent = Instant::now();
                     pacer.record_sent(sent);
                     idle_due = Some(sent + interval);
-                    in_flight.push(with_timeout(PROBE_TIMEOUT, send(urgency)).map(move |result| {
-                        (batch, urgency, result.map(|header| Probe { sent, header }))
+                    in_flight.push(with_timeout(PROBE_TIMEOUT, send(purpose)).map(move |result| {
+                        (batch, purpose, result.map(|header| Probe { sent, header }))
                     }));
                 }
             }
@@ -133,8 +133,8 @@ struct Pacer {
 impl Pacer {
     fn new(now: Instant) -> Self {
         Self {
-            round_trip: MIN_REFILL_INTERVAL * PER_ROUND_TRIP,
-            tokens: f64::from(PER_ROUND_TRIP),
+            round_trip: MIN_REFILL_INTERVAL * PROBES_PER_ROUND_TRIP,
+            tokens: f64::from(PROBES_PER_ROUND_TRIP),
             refilled: now,
             requested_at: None,
         }
@@ -145,12 +145,13 @@ impl Pacer {
         self.round_trip = (self.round_trip * 7 + sample) / 8;
     }
 
-    /// Returns how much longer the next probe must wait. The linger starts at the first call for a probe.
+    /// Returns how much longer the next probe must wait. The linger time counts from the first call
+    /// since the previous probe was sent.
     fn delay(&mut self, now: Instant) -> Duration {
         self.refill(now);
         let waited = now - *self.requested_at.get_or_insert(now);
         let mut delay = self.refill_interval().mul_f64((1.0 - self.tokens).max(0.0));
-        if self.tokens < f64::from(PER_ROUND_TRIP) / 2.0 {
+        if self.tokens < f64::from(PROBES_PER_ROUND_TRIP) / 2.0 {
             let linger = (self.round_trip / LINGER_DIVISOR).min(MAX_LINGER_DELAY);
             delay = delay.max(linger.saturating_sub(waited));
         }
@@ -168,12 +169,12 @@ impl Pacer {
     }
 
     fn refill_interval(&self) -> Duration {
-        (self.round_trip / PER_ROUND_TRIP).max(MIN_REFILL_INTERVAL)
+        (self.round_trip / PROBES_PER_ROUND_TRIP).max(MIN_REFILL_INTERVAL)
     }
 
     fn refill(&mut self, now: Instant) {
         let gained = (now - self.refilled).div_duration_f64(self.refill_interval());
-        self.tokens = (self.tokens + gained).min(f64::from(PER_ROUND_TRIP));
+        self.tokens = (self.tokens + gained).min(f64::from(PROBES_PER_ROUND_TRIP));
         self.refilled = now;
     }
 }

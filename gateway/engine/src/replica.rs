@@ -11,7 +11,7 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
 use meridian_revlog::topology::Topology;
-use meridian_runtime::Level;
+use meridian_runtime::Watermark;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::watch;
@@ -22,7 +22,8 @@ use crate::epoch::EpochHistory;
 /// The log delivers it within milliseconds, unless the home is unreachable.
 pub(crate) const FLOOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of probes whose revision is not applied yet. Dropping more only overstates the staleness.
+/// Maximum number of probes whose revision is not applied yet. Further ones are dropped, which can
+/// only overstate the staleness.
 const PENDING_PROBES_MAX: usize = 64;
 
 /// How many revisions, and how many events of each, are searched for a write that is not a deletion.
@@ -32,8 +33,8 @@ const WRITE_SEARCH_MAX: usize = 64;
 pub(crate) struct Replica {
     /// `None` until a complete snapshot is loaded.
     pub(crate) keyspace: ArcSwapOption<SharedKeyspace>,
-    /// The applied revision. A runtime `Level` can only increase, so a rollback replaces it.
-    applied: ArcSwap<Level>,
+    /// The applied revision. A `Watermark` can only increase, so a rollback replaces it.
+    applied: ArcSwap<Watermark>,
     /// The newest known compaction of the home, which can be ahead of the replica.
     compacted: AtomicI64,
     pub(crate) freshness: Freshness,
@@ -75,7 +76,7 @@ impl Replica {
     /// Waits until `revision` is applied. Returns false if `deadline` comes first.
     pub(crate) async fn wait_for(&self, revision: Revision, deadline: Instant) -> bool {
         let applied = self.applied.load_full();
-        applied.reached(revision.get(), deadline).await.is_ok()
+        applied.wait_for(revision.get(), deadline).await.is_ok()
     }
 
     /// Announces the keyspace's current revision to waiting readers.
@@ -85,13 +86,13 @@ impl Replica {
             keyspace.compact(revision);
         }
         self.freshness.record_applied(revision);
-        self.applied.load().set(revision.get());
+        self.applied.load().advance(revision.get());
     }
 
     /// Moves the position back to `revision`. The staleness is unknown until the next probe.
     pub(crate) fn reset_to(&self, revision: Revision) {
         self.freshness.reset_to(revision);
-        self.applied.store(Arc::new(Level::new(revision.get())));
+        self.applied.store(Arc::new(Watermark::new(revision.get())));
         self.compacted.fetch_min(revision.get(), SeqCst);
     }
 
@@ -102,9 +103,9 @@ impl Replica {
         }
     }
 
-    /// Installs a keyspace, unless the home was replaced since the count was `replacements`.
+    /// Installs a keyspace, unless the home was replaced after the caller read `replacements`.
     pub(crate) fn install(&self, keyspace: &Arc<SharedKeyspace>, replacements: u64) -> bool {
-        // The borrow locks out `invalidate`.
+        // Holding the borrow blocks `invalidate`.
         let current = self.home_replaced.borrow();
         if *current == replacements {
             self.keyspace.store(Some(Arc::clone(keyspace)));

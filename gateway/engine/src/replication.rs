@@ -39,8 +39,8 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for opening the log or a snapshot, and for each page: twice the `Home`'s own page timeout.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// The log is reopened after two idle intervals while the home is ahead. etcd's largest default commit
-/// (1.5 MiB) takes 12 s at 1 Mbit/s.
+/// The log is reopened if it delivers nothing for two such intervals while the home is ahead. That
+/// leaves time for etcd's largest default commit (1.5 MiB), which takes 12 s at 1 Mbit/s.
 const STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 8000 });
 
 const REVISIONS_PER_YIELD: usize = 256;
@@ -52,7 +52,7 @@ const ROLLBACK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// State that a frontend derives from the replica, such as an index.
 ///
 /// It is updated before waiting reads are admitted at a revision. The calls are never concurrent.
-pub trait Derived: Send + Sync + 'static {
+pub trait DerivedState: Send + Sync + 'static {
     /// Rebuilds the state from a new or rolled-back replica. May block.
     fn rebuild(&self, keyspace: &Arc<SharedKeyspace>);
 
@@ -63,20 +63,20 @@ pub trait Derived: Send + Sync + 'static {
 pub(crate) struct Replicator {
     engine: Arc<Engine>,
     log: Arc<dyn Log>,
-    derived: Vec<Arc<dyn Derived>>,
+    derived: Vec<Arc<dyn DerivedState>>,
     /// [`Engine::replacements`] when the last installed snapshot began.
     replacements: u64,
     /// Notified after each snapshot.
     pub(crate) installed: Arc<Notify>,
 }
 
-/// An installed keyspace.
+/// The keyspace that is being served, and its replication state.
 struct InstalledReplica {
     keyspace: Arc<SharedKeyspace>,
     epoch: Epoch,
     last_rollback: Option<EpochBase>,
     /// The revision at which an error was last logged.
-    logged: Option<Revision>,
+    error_logged_at: Option<Revision>,
 }
 
 enum Retry {
@@ -86,7 +86,7 @@ enum Retry {
 
 /// Why the replica needs a new snapshot.
 #[derive(Debug, thiserror::Error)]
-enum Rebuild {
+enum RebuildReason {
     #[error("the home is compacted up to revision {0}")]
     Compacted(Revision),
     #[error("the home was restored or replaced")]
@@ -99,7 +99,7 @@ impl Replicator {
     pub(crate) fn new(
         engine: Arc<Engine>,
         log: Arc<dyn Log>,
-        derived: Vec<Arc<dyn Derived>>,
+        derived: Vec<Arc<dyn DerivedState>>,
     ) -> Self {
         Self {
             engine,
@@ -118,14 +118,14 @@ impl Replicator {
             let result = self.bootstrap().await;
             *self.engine.replica.bootstrap.lock() = None;
             match result {
-                Ok(mut following) => {
-                    let loaded = following.keyspace.revision();
-                    let reason = self.follow_until_rebuild(&mut following).await;
+                Ok(mut replica) => {
+                    let loaded = replica.keyspace.revision();
+                    let reason = self.follow_until_rebuild(&mut replica).await;
                     tracing::warn!(%reason, "rebuilding the replica from a snapshot");
                     counter!(names::REBUILDS).increment(1);
                     outage = Outage::default();
                     // Keep backing off if no revision was applied after the snapshot.
-                    if following.keyspace.revision() > loaded {
+                    if replica.keyspace.revision() > loaded {
                         backoff.reset();
                     }
                 }
@@ -133,14 +133,14 @@ impl Replicator {
                     if outage.should_warn() {
                         tracing::warn!(%error, "snapshot failed; retrying");
                     }
-                    self.check_denied(&error);
+                    self.require_auth_if_denied(&error);
                 }
             }
             backoff.pause().await;
         }
     }
 
-    async fn follow_until_rebuild(&self, state: &mut InstalledReplica) -> Rebuild {
+    async fn follow_until_rebuild(&self, state: &mut InstalledReplica) -> RebuildReason {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
             match self.resume(state, &mut backoff).await {
@@ -151,7 +151,7 @@ impl Replicator {
         }
     }
 
-    fn check_denied(&self, error: &LogError) {
+    fn require_auth_if_denied(&self, error: &LogError) {
         if matches!(error, LogError::Denied(_)) {
             self.engine.mode.require_auth();
         }
@@ -178,17 +178,17 @@ impl Replicator {
             keyspace,
             epoch,
             last_rollback: None,
-            logged: None,
+            error_logged_at: None,
         })
     }
 
     async fn download(&self) -> Result<(Revision, Vec<Record>), LogError> {
         let started = Instant::now();
-        let mut snapshot = with_timeout(self.log.snapshot()).await??;
+        let mut snapshot = with_source_timeout(self.log.snapshot()).await??;
         let (revision, keys_total) = (snapshot.revision, snapshot.keys_total);
         let (mut records, mut keys_done, mut logged) = (Vec::new(), 0, started);
         while keys_done <= keys_total
-            && let Some(page) = with_timeout(snapshot.pages.next()).await?
+            && let Some(page) = with_source_timeout(snapshot.pages.next()).await?
         {
             records.extend(page?);
             keys_done = records.len() as u64;
@@ -252,7 +252,7 @@ impl Replicator {
         &self,
         state: &mut InstalledReplica,
         backoff: &mut Backoff,
-    ) -> Result<Retry, Rebuild> {
+    ) -> Result<Retry, RebuildReason> {
         let (engine, keyspace) = (&self.engine, &state.keyspace);
         if let Some(start) = self.divergence(state.epoch, keyspace.revision()) {
             self.roll_back(keyspace, start).await?;
@@ -273,26 +273,26 @@ impl Replicator {
         let error = tokio::select! {
             result = self.follow(keyspace, backoff) => result.err(),
             () = engine.replica.epochs.wait_until(has_diverged) => None,
-            _ = replaced.wait_for(|count| *count != self.replacements) => return Err(Rebuild::HomeReplaced),
+            _ = replaced.wait_for(|count| *count != self.replacements) => return Err(RebuildReason::HomeReplaced),
         };
         state.epoch = engine.replica_epoch();
         match error {
-            _ if engine.replacements() != self.replacements => Err(Rebuild::HomeReplaced),
+            _ if engine.replacements() != self.replacements => Err(RebuildReason::HomeReplaced),
             None => Ok(Retry::Now),
-            Some(LogError::Compacted { compacted }) => Err(Rebuild::Compacted(compacted)),
+            Some(LogError::Compacted { compacted }) => Err(RebuildReason::Compacted(compacted)),
             Some(LogError::Diverged { epoch, base }) => {
                 let start = EpochBase { epoch, base };
                 engine.observe_epochs([start]);
                 has_diverged()
                     .then_some(Retry::Now)
-                    .ok_or(Rebuild::Diverged(start))
+                    .ok_or(RebuildReason::Diverged(start))
             }
             Some(error @ (LogError::Denied(_) | LogError::Unavailable(_))) => {
                 let from = keyspace.revision().next();
-                if state.logged.replace(from) != Some(from) {
+                if state.error_logged_at.replace(from) != Some(from) {
                     tracing::info!(%error, %from, "log stream ended; resuming");
                 }
-                self.check_denied(&error);
+                self.require_auth_if_denied(&error);
                 Ok(Retry::Later)
             }
         }
@@ -304,7 +304,7 @@ impl Replicator {
         backoff: &mut Backoff,
     ) -> Result<Infallible, LogError> {
         if let Some(write) = self.engine.last_write()
-            && with_timeout(self.log.has_lost(&write)).await??
+            && with_source_timeout(self.log.has_lost(&write)).await??
         {
             self.engine.discard_replica();
             return Err(unavailable("the home has lost the replica's last write"));
@@ -385,7 +385,7 @@ impl Replicator {
         &self,
         keyspace: &Arc<SharedKeyspace>,
         start: EpochBase,
-    ) -> Result<(), Rebuild> {
+    ) -> Result<(), RebuildReason> {
         let (mode, replica) = (&self.engine.mode, &self.engine.replica);
         let was_local = mode.transition(Mode::Local, Mode::Starting);
         replica.is_rolling_back.store(true, SeqCst);
@@ -401,10 +401,12 @@ impl Replicator {
         if is_usable && was_local {
             mode.transition(Mode::Starting, Mode::Local);
         }
-        is_usable.then_some(()).ok_or(Rebuild::Diverged(start))
+        is_usable
+            .then_some(())
+            .ok_or(RebuildReason::Diverged(start))
     }
 
-    /// Handles a failover that became known only through a new snapshot.
+    /// Discards the old replica if the new snapshot reveals a failover that lost some of its revisions.
     fn discard_if_diverged(&self) {
         if let Some(old) = self.engine.replica()
             && let Some(start) = self.divergence(self.epoch_of(&old), old.revision())
@@ -445,7 +447,7 @@ async fn rewind(keyspace: &SharedKeyspace, to: Revision) -> Result<(), RewindErr
     }
 }
 
-async fn with_timeout<T>(work: impl Future<Output = T>) -> Result<T, LogError> {
+async fn with_source_timeout<T>(work: impl Future<Output = T>) -> Result<T, LogError> {
     let result = tokio::time::timeout(SOURCE_TIMEOUT, work).await;
     result.map_err(|_| unavailable("the log source timed out"))
 }

@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use crate::{admission::Reader, engine::Engine, mode::Mode, replica::BootstrapProgress};
 
-/// How late a probe's response may be before the status reports the home as unavailable: longer than
-/// it takes to skip one frozen member (1 s).
+/// How late a probe's response may be before the status reports the home as unavailable. This is
+/// longer than switching away from an unresponsive etcd member takes (1 s).
 const PROBE_OVERDUE: Duration = Duration::from_millis(1500);
 
 /// A gateway's state, for `/status.json`.
@@ -44,7 +44,7 @@ pub struct EngineStatus {
     pub replica_bytes: u64,
     /// The part of that size that is history.
     pub history_bytes: u64,
-    /// The lowest revision that is read locally.
+    /// The oldest revision that the replica can serve.
     pub history_from: i64,
     /// Progress while a snapshot is loaded.
     pub bootstrap: Option<BootstrapProgress>,

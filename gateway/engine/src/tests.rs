@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use meridian_keyspace::{KeyRange, LeaseId, Revision, WindowLimits};
+use meridian_keyspace::{HistoryLimits, KeyRange, LeaseId, Revision};
 use meridian_revlog::{Epoch, Position};
 
 use self::scripted::{ScriptedHome, eventually, ready_engine, start_engine};

@@ -1,8 +1,8 @@
 //! Decides whether the replica may serve a read, given the client's options and permissions.
 //!
 //! A call with a token is served locally only if it is certainly permitted. Every other call is
-//! forwarded, so denials are etcd's own. A certificate cannot be forwarded, so calls that have
-//! only a certificate are also denied here.
+//! forwarded, so only etcd denies it. A client certificate cannot be forwarded, so the gateway itself
+//! allows or denies calls that have only a certificate.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use tonic::Code;
 
 use crate::{auth, call::Call, failure::Failure};
 
-/// How long a read tries to catch up with an acknowledged write before it accepts the replica as it is.
+/// How long a non-linearizable read waits for an acknowledged write that the replica lacks.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request that only reads.

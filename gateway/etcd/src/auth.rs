@@ -71,8 +71,8 @@ pub(crate) async fn authenticate(call: &Call<'_>, message: Bytes) -> UnaryResult
     Ok(reply)
 }
 
-/// Forwards a change of users, roles or the authentication setting, which takes effect on this
-/// gateway before the client gets the response. Without a response, the next poll detects it.
+/// Forwards a change of users, roles or the authentication setting. It takes effect on this gateway
+/// before the client gets the response. If the home's response is lost, the next poll detects it.
 pub(crate) async fn change(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let reply = forward::unary(call, message).await?;
     call.engine().auth().note_policy_changed();

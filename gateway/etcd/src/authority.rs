@@ -144,9 +144,11 @@ impl Rewriter {
             let pending = &mut self.bytes[self.next_frame..];
             self.needed = 0;
             match scan(pending) {
-                Some(Scanned::OtherFrame { len }) => self.next_frame += len,
-                Some(Scanned::Incomplete { len }) if len <= BUFFER_BYTES_MAX => self.needed = len,
-                Some(Scanned::HeaderBlock { len, fragments }) => {
+                Some(ScanResult::OtherFrame { len }) => self.next_frame += len,
+                Some(ScanResult::Incomplete { len }) if len <= BUFFER_BYTES_MAX => {
+                    self.needed = len
+                }
+                Some(ScanResult::HeaderBlock { len, fragments }) => {
                     self.next_frame += len;
                     if rewrite(pending, fragments).is_some() {
                         self.state = State::AllHeaders;
@@ -154,7 +156,7 @@ impl Rewriter {
                         self.finish();
                     }
                 }
-                Some(Scanned::Incomplete { .. }) | None => self.finish(),
+                Some(ScanResult::Incomplete { .. }) | None => self.finish(),
             }
         }
     }
@@ -178,7 +180,7 @@ impl Rewriter {
     }
 }
 
-enum Scanned {
+enum ScanResult {
     OtherFrame {
         len: usize,
     },
@@ -193,22 +195,22 @@ enum Scanned {
 }
 
 /// Scans the frame or header block at the start of `bytes`. Returns `None` if it is invalid.
-fn scan(bytes: &[u8]) -> Option<Scanned> {
+fn scan(bytes: &[u8]) -> Option<ScanResult> {
     let (mut fragments, mut len) = (Vec::new(), 0);
     loop {
         let start = len + FRAME_HEADER_BYTES;
         let Some(&[a, b, c, kind, flags, ..]) = bytes.get(len..start) else {
-            return Some(Scanned::Incomplete { len: start });
+            return Some(ScanResult::Incomplete { len: start });
         };
         len = start + u32::from_be_bytes([0, a, b, c]) as usize;
         match (fragments.len(), kind) {
             (0, HEADERS) | (1..FRAMES_MAX, CONTINUATION) => {}
-            (0, _) => return Some(Scanned::OtherFrame { len }),
+            (0, _) => return Some(ScanResult::OtherFrame { len }),
             _ => return None,
         }
         let mut fragment = start..len;
         let Some(payload) = bytes.get(start..len) else {
-            return Some(Scanned::Incomplete { len });
+            return Some(ScanResult::Incomplete { len });
         };
         if kind == HEADERS && flags & PADDED != 0 {
             fragment = start + 1..len.checked_sub(usize::from(*payload.first()?))?;
@@ -218,7 +220,7 @@ fn scan(bytes: &[u8]) -> Option<Scanned> {
         }
         fragments.push((fragment.start <= fragment.end).then_some(fragment)?);
         if flags & END_HEADERS != 0 {
-            return Some(Scanned::HeaderBlock { len, fragments });
+            return Some(ScanResult::HeaderBlock { len, fragments });
         }
     }
 }

@@ -37,13 +37,13 @@ pub(crate) const VIA_JSON: &str = "meridian-via-json";
 
 /// Settings of the etcd API.
 pub struct ApiConfig {
-    /// Returns the region's gateways. The list may include this one; the first entry of a name counts.
+    /// Returns the region's gateways. The list may include this one. Duplicate names are ignored.
     pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
     /// The largest write that is passed to the home, which then applies its own limit.
     pub max_request_bytes: usize,
     /// What `/metrics` serves; without it the path does not exist.
     pub metrics: Option<Metrics>,
-    /// Gives every client access to the reserved keys. Only for a port that stands in for an etcd cluster.
+    /// Gives every client access to the reserved keys. Only for a port that emulates a plain etcd cluster.
     pub expose_reserved_keys: bool,
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct Connection {
     pub(crate) account: Arc<Account>,
     /// The common name of the verified client certificate.
     common_name: Option<String>,
-    /// The highest revision in any response. Later reads must see at least this revision.
+    /// The highest revision in any response on this connection. Later reads must see at least this one.
     floor: AtomicI64,
     /// The newest epoch in which the floor is known to exist.
     epoch: AtomicU64,
@@ -161,7 +161,8 @@ impl Connection {
         Ok(revision)
     }
 
-    /// Records the revision of a response. A lost floor stays until the client gets an error for it.
+    /// Records the revision of a response. If a failover has lost the floor, it stays unchanged until
+    /// the client has received an error for it.
     pub(crate) fn raise_floor(&self, revision: Revision) {
         if self.floor().is_ok_and(|floor| floor < revision) {
             self.floor.fetch_max(revision.get(), Ordering::Relaxed);
@@ -232,9 +233,9 @@ impl<'a> Call<'a> {
         is_user.then_some(Credential::CommonName(name))
     }
 
-    /// Waits for one of the client's slots if its token is unknown. Hold the result while calling the home.
+    /// Limits a client's concurrent calls with an unverified token. Hold the permit while calling the home.
     ///
-    /// etcd holds a call whose token names a future raft index until the call's deadline. Without this
+    /// If a token contains a future raft index, etcd blocks the call until its deadline. Without this
     /// limit, an anonymous client could occupy every stream of the link to the home.
     pub(crate) async fn throttle(&self) -> Option<SemaphorePermit<'a>> {
         let (auth, credential) = (self.engine().auth(), self.credential()?);

@@ -1,4 +1,4 @@
-//! Keeps the replica compacted as far as the home.
+//! Applies the home's compactions to the replica.
 //!
 //! etcd does not announce a compaction. The gateway finds one by reading a key from the home at the
 //! oldest revision that the replica still serves: once a second, and with every linearizable read of
@@ -152,7 +152,7 @@ pub(crate) fn before_watches(call: &Call<'_>, requests: Requests) -> Requests {
     checked.boxed()
 }
 
-/// Compacts the replica as far as the home is compacted. Returns whether that removed any history.
+/// Compacts the replica up to the home's compacted revision. Returns whether that removed any history.
 async fn check(
     frontend: &Frontend,
     key: &Bytes,
@@ -164,8 +164,8 @@ async fn check(
         return Ok(false);
     };
     let oldest = replica.read(|keyspace| keyspace.floor());
-    let home = || (engine.epoch(), *engine.home_replaced().borrow());
-    let before = home();
+    let history_id = || (engine.epoch(), *engine.home_replaced().borrow());
+    let before = history_id();
     let read = RangeRequest {
         key: key.clone(),
         revision: oldest.get(),
@@ -195,7 +195,7 @@ async fn check(
         Ok(())
     };
     let checked = match timeout(CHECK_TIMEOUT, checking).await {
-        Ok(Err(WatchError::Compacted { compacted })) if home() == before => {
+        Ok(Err(WatchError::Compacted { compacted })) if history_id() == before => {
             engine.note_compaction(compacted);
             Ok(true)
         }

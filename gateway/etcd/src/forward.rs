@@ -104,7 +104,7 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult 
         Ok(wire::frame_range_chunk(&inner[wire::PREFIX_BYTES..]))
     });
     let frames = match resource {
-        // A download can be larger than memory, so its client sets the pace.
+        // A download can be larger than memory, so it is read only as fast as the client reads.
         Resource::Downloads => frames.boxed(),
         _ => read_ahead(call, Resource::EventBytes, frames.boxed()),
     };

@@ -1,4 +1,4 @@
-//! Everything on the port that is not gRPC: the JSON API, `/version`, `/metrics` and health endpoints.
+//! Serves the requests that are not gRPC: the JSON API, `/version`, `/metrics` and health endpoints.
 //!
 //! JSON calls are converted to protobuf and use the same handlers as gRPC calls.
 

@@ -45,8 +45,8 @@ pub(crate) fn response_dropped(method: Method, exceeded: LimitExceeded) -> Failu
 
 /// Reads `messages` as they arrive into a queue that is charged to the client as `resource`.
 ///
-/// Unread messages would otherwise fill HTTP/2 receive windows. No limit applies to them there, and
-/// on a connection to the home they would block the calls of all other clients.
+/// Unread messages would otherwise fill HTTP/2 receive windows, which no client limit covers. On a
+/// connection to the home, they would also block the calls of all other clients.
 pub(crate) fn read_ahead(call: &Call<'_>, resource: Resource, mut messages: Frames) -> Frames {
     // The charge of each message limits the queue.
     let (sender, mut receiver) = mpsc::channel(Semaphore::MAX_PERMITS);

@@ -8,7 +8,7 @@ use std::{
 use http::HeaderMap;
 use meridian_etcd_api::{Latency, Method, Shape};
 use meridian_runtime::{
-    telemetry::requests::{self, Outcome, RequestTimer},
+    telemetry::requests::{self, RequestOutcome, RequestTimer},
     trace::Span,
 };
 use metrics::{Counter, counter};
@@ -52,13 +52,13 @@ pub struct FrontendStatus {
 }
 
 /// The timer and the span of a call in progress.
-pub(crate) struct CallRecord {
+pub(crate) struct CallTelemetry {
     method: Method,
     timer: RequestTimer,
     pub(crate) span: Span,
 }
 
-impl CallRecord {
+impl CallTelemetry {
     pub(crate) fn start(method: Method, headers: &HeaderMap) -> Self {
         let is_timed = method.shape() == Shape::Unary && method.latency() == Latency::Normal;
         Self {
@@ -71,15 +71,15 @@ impl CallRecord {
     fn fail(&mut self, code: Code) {
         let outcome = match code {
             Code::DeadlineExceeded if self.method.latency() == Latency::Blocking => {
-                Outcome::ClientError
+                RequestOutcome::ClientError
             }
             Code::Unavailable
             | Code::DeadlineExceeded
             | Code::ResourceExhausted
             | Code::Internal
             | Code::DataLoss
-            | Code::Unknown => Outcome::ServerError,
-            _ => Outcome::ClientError,
+            | Code::Unknown => RequestOutcome::ServerError,
+            _ => RequestOutcome::ClientError,
         };
         let code = format!("{code:?}");
         self.timer.finish(&code, outcome);
@@ -118,10 +118,10 @@ impl FrontendMetrics {
         }
     }
 
-    pub(crate) fn record_call(&self, mut call: CallRecord, result: Result<&ServedBy, &Failure>) {
+    pub(crate) fn record_call(&self, mut call: CallTelemetry, result: Result<&ServedBy, &Failure>) {
         match result {
             Ok(source) => {
-                call.timer.finish("Ok", Outcome::Ok);
+                call.timer.finish("Ok", RequestOutcome::Ok);
                 call.span.set(
                     "meridian.served_by",
                     if source.is_local() { "local" } else { "home" },

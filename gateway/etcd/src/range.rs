@@ -29,7 +29,7 @@ use crate::{
     failure::Failure,
     forward,
     limits::check_response_size,
-    reserved::{self, Hidden},
+    reserved::{self, HiddenKeys},
     split,
     wire::{self, PREFIX_BYTES, ResponseBuilder},
 };
@@ -88,7 +88,7 @@ fn is_point(request: &RangeRequest) -> bool {
         && convert::filter(request) == RevisionFilter::default()
 }
 
-async fn serve(call: &Call<'_>, request: &RangeRequest, hidden: Hidden) -> UnaryResult {
+async fn serve(call: &Call<'_>, request: &RangeRequest, hidden: HiddenKeys) -> UnaryResult {
     let reply = match admit(call, request).await? {
         Admission::Local(view) if is_point(request) => get(call, &view, &request.key),
         Admission::Local(view) => {
@@ -114,7 +114,7 @@ fn get(call: &Call<'_>, view: &View, key: &[u8]) -> Option<Reply> {
 fn start_scan<'a>(
     view: &View,
     request: &'a RangeRequest,
-    hidden: Hidden,
+    hidden: HiddenKeys,
 ) -> Result<Option<Scan<'a>>, EtcdError> {
     let mut scan = match view.keyspace.scan(convert::range_query(request)?) {
         Err(ReadError::Evicted { .. }) => return Ok(None),
@@ -128,7 +128,7 @@ async fn read_range(
     call: &Call<'_>,
     view: &View,
     request: &RangeRequest,
-    hidden: Hidden,
+    hidden: HiddenKeys,
 ) -> Result<Option<Reply>, Failure> {
     let attempt = || try_read_range(call, view, request, hidden);
     match attempt().await {
@@ -147,7 +147,7 @@ async fn try_read_range(
     call: &Call<'_>,
     view: &View,
     request: &RangeRequest,
-    hidden: Hidden,
+    hidden: HiddenKeys,
 ) -> Result<Option<Reply>, Failure> {
     let Some(mut scan) = start_scan(view, request, hidden)? else {
         return Ok(None);
@@ -169,7 +169,7 @@ async fn try_read_range(
     }
 }
 
-async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: Hidden) -> UnaryResult {
+async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: HiddenKeys) -> UnaryResult {
     let acknowledged = call.engine().acknowledged();
     let mut request = request.clone();
     // In a transaction a negative revision would not mean "the newest".
@@ -215,7 +215,12 @@ pub(crate) async fn streaming(call: &Call<'_>, message: Bytes) -> StreamResult {
 
 /// Scans in a separate task, so that the timeout also ends the scan of a client that stops reading.
 /// The stream is empty if the request must be forwarded.
-fn spawn_scan(call: &Call<'_>, view: View, request: RangeRequest, hidden: Hidden) -> body::Frames {
+fn spawn_scan(
+    call: &Call<'_>,
+    view: View,
+    request: RangeRequest,
+    hidden: HiddenKeys,
+) -> body::Frames {
     let (sender, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
     let tasks = call.frontend().server.tasks();
     tasks.spawn("range-stream", async move {
@@ -247,7 +252,7 @@ fn spawn_scan(call: &Call<'_>, view: View, request: RangeRequest, hidden: Hidden
 async fn forward_streaming(
     call: &Call<'_>,
     request: &RangeRequest,
-    hidden: Hidden,
+    hidden: HiddenKeys,
 ) -> StreamResult {
     if hidden.is_none() {
         return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;

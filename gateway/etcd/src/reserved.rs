@@ -46,7 +46,7 @@ pub(crate) const SPAN: KeySpan<'static> = KeySpan {
 };
 
 /// The keys to leave out of a response, if any.
-pub(crate) type Hidden = Option<KeySpan<'static>>;
+pub(crate) type HiddenKeys = Option<KeySpan<'static>>;
 
 /// Whether `key` is reserved.
 pub(crate) fn contains(key: &[u8]) -> bool {
@@ -90,7 +90,7 @@ impl Overlap {
     }
 
     /// Denies the call, or returns the keys to hide from it.
-    pub(crate) async fn enforce(self, call: &Call<'_>) -> Result<Hidden, Failure> {
+    pub(crate) async fn enforce(self, call: &Call<'_>) -> Result<HiddenKeys, Failure> {
         match self {
             Self::Outside => Ok(None),
             _ if Box::pin(is_operator(call)).await? => Ok(None),
@@ -101,7 +101,7 @@ impl Overlap {
 }
 
 /// Denies access to a key range, or returns the keys to hide from it.
-pub(crate) async fn check(call: &Call<'_>, key: &[u8], end: &[u8]) -> Result<Hidden, Failure> {
+pub(crate) async fn check(call: &Call<'_>, key: &[u8], end: &[u8]) -> Result<HiddenKeys, Failure> {
     Overlap::of(key, end).enforce(call).await
 }
 
@@ -117,8 +117,8 @@ pub(crate) fn decode<M: Message + Default>(message: &mut Bytes) -> Result<M, Fai
     Ok(request)
 }
 
-/// Denies a request that names one reserved key, lease, lock or election. Returns the message to forward.
-pub(crate) async fn check_names(call: &Call<'_>, mut message: Bytes) -> Result<Bytes, Failure> {
+/// Denies a request that targets a reserved key, lease, lock or election. Returns the message to forward.
+pub(crate) async fn check_target(call: &Call<'_>, mut message: Bytes) -> Result<Bytes, Failure> {
     // Locks and elections use the keys under `NAME/`.
     let name = |name: Bytes| contains(&name) || PREFIX.strip_suffix(b"/") == Some(&name[..]);
     let leader = |leader: Option<LeaderKey>| {

@@ -16,24 +16,27 @@ use crate::{
     cluster, compaction,
     failure::Failure,
     forward, limits,
-    metrics::CallRecord,
+    metrics::CallTelemetry,
     range, reserved, split, watch,
 };
 
 pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
-    let mut record = CallRecord::start(call.method, call.headers);
-    let result = record.span.scope(pin!(dispatch_unary(call, message))).await;
+    let mut telemetry = CallTelemetry::start(call.method, call.headers);
+    let result = telemetry
+        .span
+        .scope(pin!(dispatch_unary(call, message)))
+        .await;
     let result = result.and_then(|reply| {
         limits::reserve_response(call.method, reply.body.len())?;
         Ok(reply)
     });
     let source = result.as_ref().map(|reply| &reply.served_by);
-    call.frontend().metrics.record_call(record, source);
+    call.frontend().metrics.record_call(telemetry, source);
     result
 }
 
 async fn dispatch_unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
-    // Before the scope check, which decodes the message.
+    // Charge first, because the scope check decodes the message.
     if call.method == Method::KvTxn {
         limits::charge_txn(&message)?;
     }
@@ -60,7 +63,7 @@ async fn dispatch_unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
             auth::change(call, message).boxed()
         }
         _ => Box::pin(async {
-            let message = reserved::check_names(call, message).await?;
+            let message = reserved::check_target(call, message).await?;
             forward::unary(call, message).await
         }),
     };
@@ -68,11 +71,11 @@ async fn dispatch_unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
 }
 
 pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult {
-    let record = CallRecord::start(call.method, call.headers);
+    let telemetry = CallTelemetry::start(call.method, call.headers);
     let opening = dispatch_stream(call, requests).boxed();
     let result = call.frontend().unless_draining(opening).await;
     let source = result.as_ref().map(|reply| &reply.served_by);
-    call.frontend().metrics.record_call(record, source);
+    call.frontend().metrics.record_call(telemetry, source);
     result
 }
 
@@ -88,7 +91,7 @@ async fn dispatch_stream(call: &Call<'_>, requests: Requests) -> StreamResult {
             range::streaming(call, message).await
         }
         Method::ElectionObserve => {
-            let message = reserved::check_names(call, first_request(requests).await?).await?;
+            let message = reserved::check_target(call, first_request(requests).await?).await?;
             forward::stream(call, single_request(message)).await
         }
         _ => forward::stream(call, requests).await,
@@ -110,7 +113,7 @@ fn check_options(call: &Call<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Applies `max_request_bytes` as etcd applies its own limit: reads only have the larger limit of gRPC.
+/// Applies `max_request_bytes` as etcd does: reads are subject only to the larger gRPC limit.
 fn check_size(call: &Call<'_>, message: &Bytes) -> Result<(), EtcdError> {
     if message.len() > call.frontend().api.max_request_bytes
         && CallClass::of(&forward::home_call(call, message.clone())) != CallClass::Reads

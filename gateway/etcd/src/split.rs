@@ -258,7 +258,7 @@ fn limits_before_sorting(range: &RangeRequest) -> bool {
         && convert::filter(range) == RevisionFilter::default()
 }
 
-/// The options with which each part is read, so that [`merge_ranges`] has all that it needs.
+/// Adjusts the options of a split range, so that [`merge_ranges`] can sort and limit the results.
 fn mergeable(range: &RangeRequest) -> RangeRequest {
     let mut part = range.clone();
     part.keys_only &= range.sort_target() != SortTarget::Value;

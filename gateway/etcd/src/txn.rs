@@ -27,9 +27,6 @@ use crate::{
     wire,
 };
 
-/// etcd's default `--max-txn-ops`. The home decides about larger transactions.
-const OPS_MAX: usize = 128;
-
 /// Operations and comparisons evaluated under the replica's lock. Nesting multiplies etcd's own limit.
 const LOCAL_ITEMS_MAX: usize = 1024;
 
@@ -52,7 +49,11 @@ async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
     // as "no end", and does not merge a `oneof` member that occurs twice.
     let message = request.encode_to_vec();
     let txn = convert::txn(request);
-    match txn.is_read_only().then(|| txn::check(&txn, OPS_MAX)) {
+    match txn
+        .is_read_only()
+        .then(|| txn::check(&txn, txn::TXN_OPS_MAX))
+    {
+        // The home may be configured to accept more operations.
         None | Some(Err(InvalidTxn::TooManyOps)) => reject_crashes(&txn)?,
         Some(Err(error)) => return Err(EtcdError::from(error).into()),
         Some(Ok(())) => {
@@ -136,7 +137,7 @@ fn historical_read(request: &TxnRequest) -> Option<&RangeRequest> {
 fn reject_crashes(txn: &Txn) -> Result<(), EtcdError> {
     let checked = check_crashes(txn, None);
     if checked.is_err() {
-        txn::check(txn, OPS_MAX)?;
+        txn::check(txn, txn::TXN_OPS_MAX)?;
     }
     Ok(checked.map(drop)?)
 }
@@ -147,7 +148,8 @@ fn reject_crashes(txn: &Txn) -> Result<(), EtcdError> {
 /// - A put with `ignore_value` or `ignore_lease` after a delete of its key crashes every member of 3.4.23
 ///   and 3.6.16, and again at each restart. etcd's own check misses deletes that have no end.
 ///
-/// `deleted_from` and the result are the lowest start of such a delete, before and after `txn`.
+/// `deleted_from` is the lowest start key of the unbounded deletes before `txn`. The result also
+/// covers those in `txn`.
 fn check_crashes<'a>(
     txn: &'a Txn,
     deleted_from: Option<&'a [u8]>,

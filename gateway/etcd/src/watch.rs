@@ -22,7 +22,7 @@ use prost::Message;
 use tokio::time::{sleep, timeout};
 
 use self::{
-    permissions::{DENIED, PermissionGuard, Verdict, reopen},
+    permissions::{DENIED, PermissionGuard, Verdict, reopen_error},
     session::Session,
 };
 use crate::{
@@ -87,10 +87,10 @@ async fn choose_route(call: &Call<'_>) -> Result<Route, Failure> {
     let (is_local, credential) = (is_local.await, call.credential());
     match (is_local, credential) {
         (Ok(true), _) => {}
-        // The home is unreachable. The stream stays here and waits for it.
+        // The home is unreachable. Serve the stream locally, where it waits for the home.
         (Err(_), _) if auth.policy_age().is_some() && engine.is_readable_by(Reader::Authorized) => {
         }
-        (Err(_), Some(Credential::CommonName(_))) => return Err(reopen()),
+        (Err(_), Some(Credential::CommonName(_))) => return Err(reopen_error()),
         (Ok(false) | Err(_), _) => return Ok(Route::Forward),
     }
     let _slot = call.throttle().await;
@@ -101,7 +101,7 @@ async fn choose_route(call: &Call<'_>) -> Result<Route, Failure> {
         Some(Credential::Token(token)) => match auth.identify(token).await {
             Ok(Identity::Unknown) => Route::Forward,
             Ok(identity) => Route::User(identity),
-            Err(error) if error.is_transient() => return Err(reopen()),
+            Err(error) if error.is_transient() => return Err(reopen_error()),
             // etcd opens the stream, and denies each watch on it.
             Err(_) => Route::User(Identity::Unknown),
         },
@@ -200,7 +200,7 @@ async fn forward_without_reserved_keys(call: &Call<'_>, requests: Requests) -> S
 /// Hides the reserved keys on a forwarded stream.
 #[derive(Default)]
 struct ReservedKeyFilter {
-    /// For each pending create request, whether it is denied. Flow control towards the home limits the queue.
+    /// For each pending create request, whether it is denied. Flow control to the home bounds this queue.
     pending: VecDeque<bool>,
     /// The client has received a fragment and waits for the last one.
     in_fragments: bool,

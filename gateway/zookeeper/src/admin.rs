@@ -8,8 +8,8 @@ use meridian_runtime::{browser::Verdict, telemetry::file_descriptors};
 use serde_json::{Value, json};
 
 use crate::{
+    connection_handle::{ConnectionHandle, Traffic},
     frontend::Frontend,
-    peer::{Peer, Traffic},
     store::{EPHEMERALS, NODES, SESSIONS, parse_id},
 };
 
@@ -153,8 +153,8 @@ fn run(frontend: &Frontend, word: &str) -> Result<Report, (StatusCode, String)> 
             ("Server stats reset.\n".to_owned(), json!({}))
         }
         "crst" => {
-            for peer in state.sessions.lock().connections.values() {
-                peer.shared.lock().traffic = Traffic::default();
+            for conn in state.sessions.lock().connections.values() {
+                conn.shared.lock().traffic = Traffic::default();
             }
             ("Connection stats reset.\n".to_owned(), json!({}))
         }
@@ -265,7 +265,7 @@ pub(crate) fn monitor(frontend: &Frontend) -> Value {
         "packets_received": traffic.received,
         "packets_sent": traffic.sent,
         "num_alive_connections": connections.len(),
-        "outstanding_requests": connections.values().map(|peer| peer.shared.lock().in_flight).sum::<usize>(),
+        "outstanding_requests": connections.values().map(|conn| conn.shared.lock().in_flight).sum::<usize>(),
         "last_processed_zxid": journal.position.zxid,
         // ZooKeeper counts the root twice.
         "znode_count": journal.store.count(NODES) + 1,
@@ -301,7 +301,7 @@ fn server_stats(frontend: &Frontend, (clients, mut fields): Report) -> Report {
 }
 
 fn connections(frontend: &Frontend, detail: Detail) -> Report {
-    let peers: Vec<_> = frontend
+    let conns: Vec<_> = frontend
         .state
         .sessions
         .lock()
@@ -309,7 +309,7 @@ fn connections(frontend: &Frontend, detail: Detail) -> Report {
         .values()
         .cloned()
         .collect();
-    let (text, list): (String, Vec<_>) = peers.iter().map(|peer| connection(peer, detail)).unzip();
+    let (text, list): (String, Vec<_>) = conns.iter().map(|conn| connection(conn, detail)).unzip();
     let mut fields = json!({ "connections": [], "secure_connections": [] });
     fields[if frontend.config.tls.is_some() {
         "secure_connections"
@@ -320,26 +320,26 @@ fn connections(frontend: &Frontend, detail: Detail) -> Report {
 }
 
 /// Tools match the text with patterns that need every field, in this order.
-fn connection(peer: &Peer, detail: Detail) -> Report {
+fn connection(conn: &ConnectionHandle, detail: Detail) -> Report {
     let unix_ms = |time: SystemTime| {
         time.duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default()
             .as_millis()
     };
-    let shared = peer.shared.lock();
+    let shared = conn.shared.lock();
     let traffic = &shared.traffic;
-    let figures = [
+    let stats = [
         ("queued", "outstanding_requests", json!(shared.in_flight)),
         ("recved", "packets_received", json!(traffic.received)),
         ("sent", "packets_sent", json!(traffic.sent)),
-        ("sid", "session_id", json!(peer.session)),
+        ("sid", "session_id", json!(conn.session)),
         (
             "lop",
             "last_operation",
             json!(operation_name(shared.last_opcode)),
         ),
-        ("est", "established", json!(unix_ms(peer.established))),
-        ("to", "session_timeout", json!(peer.timeout.as_millis())),
+        ("est", "established", json!(unix_ms(conn.established))),
+        ("to", "session_timeout", json!(conn.timeout.as_millis())),
         ("lcxid", "last_cxid", json!(shared.last_reply.0)),
         ("lzxid", "last_zxid", json!(shared.last_reply.1)),
         (
@@ -370,9 +370,9 @@ fn connection(peer: &Peer, detail: Detail) -> Report {
     ];
     let (mut text, mut fields) = (
         Vec::new(),
-        json!({ "remote_socket_address": peer.address, "interest_ops": 1 }),
+        json!({ "remote_socket_address": conn.address, "interest_ops": 1 }),
     );
-    for (label, name, value) in figures
+    for (label, name, value) in stats
         .into_iter()
         .take_while(|(label, ..)| detail == Detail::Full || *label != "sid")
     {
@@ -383,7 +383,7 @@ fn connection(peer: &Peer, detail: Detail) -> Report {
         fields[name] = value;
     }
     (
-        format!(" /{}[1]({})\n", peer.address, text.join(",")),
+        format!(" /{}[1]({})\n", conn.address, text.join(",")),
         fields,
     )
 }

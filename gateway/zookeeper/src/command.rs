@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::{
     jute::{records, tagged},
     proto::{Error, Reply, Request},
-    store::{CLOSED, EPHEMERALS, GAPS, HORIZON, SESSIONS, WRITES_BYTES_MAX, id_key},
+    store::{EPHEMERALS, PURGED_ZXID, SESSIONS, TOMBSTONES, WRITES_BYTES_MAX, ZXID_GAPS, id_key},
     tree::{Caller, Session, Transaction},
 };
 
@@ -27,7 +27,7 @@ tagged! {
         Unregister { id: i64, connection: i64 } = 4,
         /// Deletes the tombstone of a session.
         Purge { id: i64 } = 5,
-        /// Deletes a container or TTL node if it is still due.
+        /// Deletes a container or TTL node if it is still expired.
         DeleteExpired { path: String } = 6,
     }
 }
@@ -62,8 +62,8 @@ impl Command {
             Self::Purge { id } => {
                 if let Some(tombstone) = tombstone(txn, *id) {
                     txn.writes
-                        .put(HORIZON.to_owned(), horizon(txn).max(tombstone.zxid));
-                    txn.writes.delete(id_key(CLOSED, *id));
+                        .put(PURGED_ZXID.to_owned(), purged_zxid(txn).max(tombstone.zxid));
+                    txn.writes.delete(id_key(TOMBSTONES, *id));
                 }
             }
             Self::DeleteExpired { path } => {
@@ -91,7 +91,7 @@ pub(crate) fn execute_request(
     } else if *request == Request::CloseSession {
         close(txn, caller.id);
         txn.writes.put(
-            id_key(CLOSED, caller.id),
+            id_key(TOMBSTONES, caller.id),
             Tombstone {
                 time_ms: txn.time_ms,
                 zxid: 0,
@@ -113,8 +113,9 @@ pub(crate) fn resume(
         Some(session) => {
             session.password_hash == caller.session.password_hash && session.connection != 0
         }
-        // The tombstone may have been purged, unless the client was connected after that session ended.
-        None => last_zxid >= horizon(txn),
+        // The session may have ended and lost its tombstone. That is ruled out only if the client has
+        // seen the zxid of every purged tombstone.
+        None => last_zxid >= purged_zxid(txn),
     };
     if !valid || tombstone(txn, caller.id).is_some() {
         return Err(Error::SessionExpired);
@@ -123,7 +124,7 @@ pub(crate) fn resume(
         return Err(Error::ConnectionLoss);
     }
     // The client has seen writes that a failover lost. It may rely on a lock that it never got.
-    let gaps = txn.store.load_all::<i64>(GAPS);
+    let gaps = txn.store.load_all::<i64>(ZXID_GAPS);
     if gaps
         .iter()
         .any(|(before, after)| *before < last_zxid && last_zxid < *after)
@@ -150,7 +151,7 @@ fn close(txn: &mut Transaction<'_>, id: i64) {
     let zxid = if paths.is_empty() { 0 } else { txn.zxid };
     if zxid != 0 || tombstone(txn, id).is_none() {
         txn.writes.put(
-            id_key(CLOSED, id),
+            id_key(TOMBSTONES, id),
             Tombstone {
                 time_ms: txn.time_ms,
                 zxid,
@@ -174,10 +175,10 @@ fn session(txn: &Transaction<'_>, id: i64) -> Option<Session> {
 }
 
 fn tombstone(txn: &Transaction<'_>, id: i64) -> Option<Tombstone> {
-    txn.load(&id_key(CLOSED, id))
+    txn.load(&id_key(TOMBSTONES, id))
 }
 
 /// Returns the highest zxid of any purged tombstone.
-fn horizon(txn: &Transaction<'_>) -> i64 {
-    txn.load(HORIZON).unwrap_or(0)
+fn purged_zxid(txn: &Transaction<'_>) -> i64 {
+    txn.load(PURGED_ZXID).unwrap_or(0)
 }

@@ -15,11 +15,11 @@ use tokio::{
 
 use crate::{
     admin,
+    connection_handle::{ConnectionHandle, Output, Phase, UNCHARGED_BYTES},
     frontend::Frontend,
     handshake::{self, Mode, Registration},
     jute::{Raw, decode, encode_frame},
-    peer::{Output, Peer, Phase, UNCHARGED_BYTES},
-    pipeline::{Blocked, Frame, Pipeline},
+    pipeline::{Frame, Pipeline, WaitReason},
     proto::{ConnectResponse, Error, REQUEST_BYTES_MAX},
     state::EXPIRY_DELAY,
     tree::Session,
@@ -82,7 +82,7 @@ async fn dispatch(frontend: &Frontend, client: &mut Connection) -> Option<()> {
     let mode = if flag == Some(true) {
         Mode::AllowsReadOnly
     } else {
-        Mode::Strict
+        Mode::RequiresReadWrite
     };
     let (registration, response) =
         match Box::pin(handshake::open(frontend, client, request, mode)).await {
@@ -98,8 +98,8 @@ async fn dispatch(frontend: &Frontend, client: &mut Connection) -> Option<()> {
             ),
             Err(_) => return None,
         };
-    if let Some(Registration { peer, .. }) = &registration
-        && take_output(frontend, peer).is_err()
+    if let Some(Registration { conn, .. }) = &registration
+        && take_output(frontend, conn).is_err()
     {
         return None;
     }
@@ -145,51 +145,54 @@ async fn serve_session(
     client: &mut Connection,
     registration: &Registration<'_>,
 ) -> Option<()> {
-    let (peer, mode) = (&registration.peer, registration.mode);
+    let (conn, mode) = (&registration.conn, registration.mode);
     let (mut reader, mut writer) = tokio::io::split(&mut client.stream);
-    let mut pipeline = Pipeline::new(frontend, peer, mode);
+    let mut pipeline = Pipeline::new(frontend, conn, mode);
     let mut input = Input {
         buffer: BytesMut::new(),
         read_size: READ_BYTES_MIN,
         ended: false,
     };
-    let mut charge = peer.account.empty_charge(Resource::RequestBytes);
-    let (mut output, mut sent) = (Output::new(&peer.account), 0);
+    let mut charge = conn.account.empty_charge(Resource::RequestBytes);
+    let (mut output, mut sent) = (Output::new(&conn.account), 0);
     let mut sync = None;
     let mut tick = pin!(sleep(TICK_INTERVAL));
     let mut draining = pin!(client.draining.cancelled());
     loop {
         let oldest = pipeline.waiting_since();
-        let blocked = if sync.is_some() {
-            Blocked::Sync
+        let wait_reason = if sync.is_some() {
+            WaitReason::Sync
         } else {
             pipeline.run()
         };
-        if blocked == Blocked::Scheduler {
+        if wait_reason == WaitReason::Scheduler {
             tokio::task::yield_now().await;
         }
-        if blocked == Blocked::Sync && sync.is_none() {
+        if wait_reason == WaitReason::Sync && sync.is_none() {
             sync = Some(Box::pin(frontend.sync()));
         }
-        let phase = peer.shared.lock().phase;
-        let mut must_poll = matches!(blocked, Blocked::Replica | Blocked::FailoverGrace);
+        let phase = conn.shared.lock().phase;
+        let mut must_poll = matches!(wait_reason, WaitReason::Replica | WaitReason::FailoverGrace);
         if phase == Phase::Aborted {
             return None;
         } else if output.bytes.is_empty() {
-            match take_output(frontend, peer) {
+            match take_output(frontend, conn) {
                 Ok(taken) if !taken.bytes.is_empty() => {
                     let latency = oldest.map(|received| received.elapsed());
                     frontend.traffic.lock().record_sent(taken.messages, latency);
-                    let shared = &mut *peer.shared.lock();
+                    let shared = &mut *conn.shared.lock();
                     shared.traffic.record_sent(taken.messages, latency);
                     shared.last_opcode = pipeline.last_opcode;
                     output = taken;
                 }
-                Ok(_) if phase == Phase::Closing || (input.ended && blocked == Blocked::Idle) => {
+                Ok(_)
+                    if phase == Phase::Closing
+                        || (input.ended && wait_reason == WaitReason::Idle) =>
+                {
                     return Some(());
                 }
                 Ok(_) => {}
-                Err(overdue) if overdue > peer.timeout / 3 => return None,
+                Err(overdue) if overdue > conn.timeout / 3 => return None,
                 Err(_) => must_poll = true,
             }
         }
@@ -200,36 +203,36 @@ async fn serve_session(
         tokio::select! {
             biased;
             () = &mut tick => {
-                if matches!(blocked, Blocked::Writes | Blocked::Sync | Blocked::FailoverGrace) {
+                if matches!(wait_reason, WaitReason::Writes | WaitReason::Sync | WaitReason::FailoverGrace) {
                     pipeline.answer_delayed_pings();
                 }
-                let is_silent = peer.shared.lock().last_contact.elapsed() > peer.timeout;
+                let is_silent = conn.shared.lock().last_contact.elapsed() > conn.timeout;
                 // A read-only client has to reconnect before it can write.
                 if pipeline.is_stuck() || is_silent || (mode == Mode::ReadOnly && !frontend.writer.is_cut_off()) {
                     return None;
                 }
                 tick.as_mut().reset((Instant::now() + TICK_INTERVAL).into());
             }
-            Some(synced) = OptionFuture::from(sync.as_mut()) => (pipeline.synced, sync) = (Some(synced), None),
+            Some(synced_at) = OptionFuture::from(sync.as_mut()) => (pipeline.synced_at, sync) = (Some(synced_at), None),
             count = input.read(&mut reader, &mut pipeline), if may_read => {
                 let count = count?;
                 if count > 0 {
                     frontend.traffic.lock().received += count;
-                    let shared = &mut *peer.shared.lock();
+                    let shared = &mut *conn.shared.lock();
                     shared.traffic.received += count;
                     shared.last_contact = Instant::now();
                 }
             }
-            // After reading, so that a long run of replies does not hide the client's pings.
+            // Polled after the read, so that a long run of replies does not starve the client's pings.
             result = send(&mut writer, &output.bytes, &mut sent), if !output.bytes.is_empty() => {
                 result.ok()?;
-                (output, sent) = (Output::new(&peer.account), 0);
+                (output, sent) = (Output::new(&conn.account), 0);
                 if !input.ended && !may_read {
                     // The client's pings are waiting in the socket.
-                    peer.shared.lock().last_contact = Instant::now();
+                    conn.shared.lock().last_contact = Instant::now();
                 }
             }
-            () = peer.changed.notified() => {}
+            () = conn.changed.notified() => {}
             () = &mut draining, if !input.ended => input.ended = true,
             () = async { sleep(POLL_INTERVAL).await }, if must_poll => {}
         }
@@ -238,26 +241,26 @@ async fn serve_session(
 
 /// Takes the queued output, or returns by how much the gateway's heartbeat is overdue.
 ///
-/// After any message, a client relies on its ephemeral nodes for two thirds of its timeout. So
-/// nothing is sent unless other gateways have to wait at least that long to expire the session.
-fn take_output(frontend: &Frontend, peer: &Peer) -> Result<Output, Duration> {
+/// After each message it receives, a client assumes for two thirds of its session timeout that its
+/// ephemeral nodes exist. So output is withheld if other gateways could expire the session sooner.
+fn take_output(frontend: &Frontend, conn: &ConnectionHandle) -> Result<Output, Duration> {
     let journal = frontend.state.journal.read();
     match frontend
         .state
         .heartbeat_age()
-        .checked_sub(EXPIRY_DELAY + peer.timeout / 3)
+        .checked_sub(EXPIRY_DELAY + conn.timeout / 3)
     {
         Some(overdue)
-            if Session::load(&journal.store, peer.session)
+            if Session::load(&journal.store, conn.session)
                 .is_some_and(|own| own.ephemerals > 0) =>
         {
             Err(overdue)
         }
-        _ => match &mut *peer.shared.lock() {
+        _ => match &mut *conn.shared.lock() {
             shared if shared.phase == Phase::Aborted => Err(Duration::MAX),
             shared => Ok(std::mem::replace(
                 &mut shared.output,
-                Output::new(&peer.account),
+                Output::new(&conn.account),
             )),
         },
     }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::{
-    peer::{Peer, Phase, Traffic, UNCHARGED_BYTES},
+    connection_handle::{ConnectionHandle, Phase, Traffic, UNCHARGED_BYTES},
     state::State,
     writer::{POLL_INTERVAL, Submission, Writer},
 };
@@ -50,18 +50,18 @@ pub(crate) struct Frontend {
 
 impl Frontend {
     /// Queues encoded commands for the journal, or closes the connection if a limit is reached.
-    pub(crate) fn submit(&self, peer: &Arc<Peer>, commands: Vec<u8>) {
-        let charge = peer.account.charge(
+    pub(crate) fn submit(&self, conn: &Arc<ConnectionHandle>, commands: Vec<u8>) {
+        let charge = conn.account.charge(
             Resource::RequestBytes,
             commands.len().saturating_sub(UNCHARGED_BYTES),
         );
         let submission = charge.map(|_charge| Submission {
-            peer: Arc::clone(peer),
+            conn: Arc::clone(conn),
             commands,
             _charge,
         });
         if !submission.is_ok_and(|submission| self.submissions.try_send(submission).is_ok()) {
-            peer.close(Phase::Aborted);
+            conn.close(Phase::Aborted);
         }
     }
 

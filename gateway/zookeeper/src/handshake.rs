@@ -12,10 +12,10 @@ use tokio::time::{sleep, timeout};
 use crate::{
     acl,
     command::{self, Command},
+    connection_handle::{ConnectionHandle, Output, Phase},
     frontend::Frontend,
     jute::Encode,
     metrics::REJECTED,
-    peer::{Output, Peer, Phase},
     proto::{ConnectRequest, ConnectResponse, Error, Identity},
     sessions::{hash_password, random_id, random_password},
     state::{EXPIRY_DELAY, State},
@@ -30,7 +30,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// The client does not accept a read-only server.
-    Strict,
+    RequiresReadWrite,
     /// The client accepts one.
     AllowsReadOnly,
     /// The client accepts one and connected during an outage.
@@ -40,23 +40,19 @@ pub(crate) enum Mode {
 /// A registered connection. Dropping it removes the connection and its watches, but not the session.
 pub(crate) struct Registration<'a> {
     state: &'a State,
-    pub(crate) peer: Arc<Peer>,
+    pub(crate) conn: Arc<ConnectionHandle>,
     pub(crate) mode: Mode,
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let peer = &self.peer;
-        peer.update(|shared| {
-            (shared.phase, shared.output) = (Phase::Aborted, Output::new(&peer.account))
+        let conn = &self.conn;
+        conn.update(|shared| {
+            (shared.phase, shared.output) = (Phase::Aborted, Output::new(&conn.account))
         });
-        self.state
-            .sessions
-            .lock()
-            .connections
-            .remove(&peer.connection);
-        self.state.watches.lock().remove_connection(peer.connection);
-        peer.caller.write().identities = Vec::new();
+        self.state.sessions.lock().connections.remove(&conn.id);
+        self.state.watches.lock().remove_connection(conn.id);
+        conn.caller.write().identities = Vec::new();
     }
 }
 
@@ -85,7 +81,7 @@ pub(crate) async fn open<'a>(
         return Err(Error::SessionExpired);
     }
     let ready = async {
-        while !writer.is_ready() || (mode == Mode::Strict && writer.is_cut_off()) {
+        while !writer.is_ready() || (mode == Mode::RequiresReadWrite && writer.is_cut_off()) {
             sleep(POLL_INTERVAL).await;
         }
         if is_new && request.last_zxid > state.journal.read().position.zxid {
@@ -120,22 +116,22 @@ pub(crate) async fn open<'a>(
         session,
         identities: identities(client),
     };
-    let peer = Peer::new(caller.clone(), client.peer, Arc::clone(&client.account))
+    let conn = ConnectionHandle::new(caller.clone(), client.peer, Arc::clone(&client.account))
         .ok_or(Error::Throttled)?;
     state
         .sessions
         .lock()
         .connections
-        .insert(peer.connection, Arc::clone(&peer));
-    let registration = Registration { state, peer, mode };
+        .insert(conn.id, Arc::clone(&conn));
+    let registration = Registration { state, conn, mode };
     if is_new || mode == Mode::ReadOnly {
         attach_locally(&registration, &caller, is_new, request.last_zxid)?;
     } else {
-        let resumed = resume(frontend, &registration.peer, caller, request.last_zxid);
-        timeout(registration.peer.timeout, resumed)
+        let resumed = resume(frontend, &registration.conn, caller, request.last_zxid);
+        timeout(registration.conn.timeout, resumed)
             .await
             .map_err(|_| reject("write_failed"))??;
-        wait_for_grace_period(state, &registration.peer).await;
+        wait_for_grace_period(state, &registration.conn).await;
     }
     Ok((
         registration,
@@ -154,16 +150,16 @@ fn reject(reason: &'static str) -> Error {
     Error::ConnectionLoss
 }
 
-/// Delays an owner of ephemeral nodes after a failover, and keeps its session alive. The former home
-/// may have expired the session and given its lock to another client.
-async fn wait_for_grace_period(state: &State, peer: &Peer) {
+/// After a failover, delays the handshake of a session with ephemeral nodes, and keeps the session
+/// alive. The former home may have expired it and given its lock to another client.
+async fn wait_for_grace_period(state: &State, conn: &ConnectionHandle) {
     let must_wait = || {
         let journal = state.journal.read();
-        Session::load(&journal.store, peer.session).is_some_and(|session| session.ephemerals > 0)
-            && journal.failover_in_grace().is_some()
+        Session::load(&journal.store, conn.session).is_some_and(|session| session.ephemerals > 0)
+            && journal.failover_in_grace_period().is_some()
     };
-    while peer.is_open() && must_wait() {
-        peer.shared.lock().last_contact = Instant::now() + EXPIRY_DELAY;
+    while conn.is_open() && must_wait() {
+        conn.shared.lock().last_contact = Instant::now() + EXPIRY_DELAY;
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -207,15 +203,15 @@ fn attach_locally(
         .state
         .sessions
         .lock()
-        .attach(&registration.peer);
+        .attach(&registration.conn);
     Ok(())
 }
 
-/// Moves a session through the journal. This fences off the writes of its previous connection, and
-/// brings the replica past everything that the client has seen.
+/// Moves a session to this connection with a journal command. This fences off the writes of its
+/// previous connection, and ensures that the replica has everything that the client has seen.
 async fn resume(
     frontend: &Frontend,
-    peer: &Arc<Peer>,
+    conn: &Arc<ConnectionHandle>,
     caller: Caller,
     last_zxid: i64,
 ) -> Result<(), Error> {
@@ -225,14 +221,14 @@ async fn resume(
         return Err(Error::SessionExpired);
     }
     frontend.submit(
-        peer,
+        conn,
         Command::Resume { caller, last_zxid }.to_bytes().into(),
     );
-    while peer.is_open() {
-        if let Some(reply) = peer.shared.lock().resumed.take() {
+    while conn.is_open() {
+        if let Some(reply) = conn.shared.lock().resume_result.take() {
             return reply.map(drop);
         }
-        peer.changed.notified().await;
+        conn.changed.notified().await;
     }
     Err(reject("write_failed"))
 }

@@ -39,7 +39,7 @@ pub struct Totals {
     pub problems: u64,
 }
 
-struct Snapshot {
+struct NodeSnapshot {
     node: NewNode,
     stat: Stat,
     children: Vec<String>,
@@ -95,7 +95,7 @@ pub async fn run(
 }
 
 /// Returns each node, or the error code of reading it.
-async fn read(client: &mut Client, paths: &[String]) -> io::Result<Vec<Result<Snapshot, i32>>> {
+async fn read(client: &mut Client, paths: &[String]) -> io::Result<Vec<Result<NodeSnapshot, i32>>> {
     let requests = paths.iter().flat_map(|path| {
         [
             Request::GetData {
@@ -123,7 +123,7 @@ async fn read(client: &mut Client, paths: &[String]) -> io::Result<Vec<Result<Sn
         };
         let names = responses[2].parse::<Vec<String>>()?.into_iter();
         let children = names.map(|name| format!("{}/{name}", path.trim_end_matches('/')));
-        Ok(Ok(Snapshot {
+        Ok(Ok(NodeSnapshot {
             node,
             stat,
             children: children.filter(|path| path != "/zookeeper").collect(),
@@ -132,7 +132,7 @@ async fn read(client: &mut Client, paths: &[String]) -> io::Result<Vec<Result<Sn
     paths.iter().zip(responses.chunks(3)).map(parse).collect()
 }
 
-fn inspect(snapshot: &Snapshot) -> Option<String> {
+fn inspect(snapshot: &NodeSnapshot) -> Option<String> {
     let node = &snapshot.node;
     let is_hidden =
         |entry: &Acl| entry.identity.scheme == "digest" && entry.identity.id.ends_with(":x");
@@ -150,14 +150,14 @@ fn inspect(snapshot: &Snapshot) -> Option<String> {
     Some(format!("{}: {problem}", node.path))
 }
 
-fn import_request(snapshot: &Snapshot) -> Request {
+fn import_request(snapshot: &NodeSnapshot) -> Request {
     Request::Import {
         node: snapshot.node.clone(),
         stat: snapshot.stat,
     }
 }
 
-async fn copy(target: &mut Client, batch: &[Snapshot]) -> io::Result<Vec<String>> {
+async fn copy(target: &mut Client, batch: &[NodeSnapshot]) -> io::Result<Vec<String>> {
     let responses = target
         .pipeline(&batch.iter().map(import_request).collect::<Vec<_>>())
         .await?;
@@ -171,7 +171,7 @@ async fn copy(target: &mut Client, batch: &[Snapshot]) -> io::Result<Vec<String>
         .collect())
 }
 
-async fn compare(target: &mut Client, batch: &[Snapshot]) -> io::Result<Vec<String>> {
+async fn compare(target: &mut Client, batch: &[NodeSnapshot]) -> io::Result<Vec<String>> {
     // Skipped ephemeral children count as deleted. That changes both fields, but not their sum.
     let comparable = |stat: Stat| Stat {
         cversion: stat.cversion.wrapping_add(stat.num_children),

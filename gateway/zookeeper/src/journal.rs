@@ -14,20 +14,20 @@ use crate::{
     jute::{decode, records},
     proto::{Error, Reply},
     store::{
-        CHECKPOINT, FAILOVER, GAPS, GATEWAYS, JOURNAL, Store, WRITES_BYTES_MAX, Writes, id_key,
-        value_of,
+        CHECKPOINT, FAILOVER, GATEWAYS, JOURNAL, Store, WRITES_BYTES_MAX, Writes, ZXID_GAPS,
+        id_key, value_of,
     },
     tree::{Event, Transaction},
 };
 
-/// The memory of a step without its writes.
+/// The memory of a [`Step`] without its writes.
 const STEP_BYTES: usize = 128;
 
 /// Limits how many zxids one entry can skip.
 const EPOCH_STEP_MAX: i64 = 1 << 20;
 
 /// A small request can rewrite nodes with large ACLs, and every gateway keeps the results in memory.
-/// What requests write beyond this multiple of their own size is limited per entry.
+/// Bytes written beyond this multiple of a request's size count towards its entry's `EXCESS_BYTES_MAX`.
 const AMPLIFICATION_MAX: usize = 16;
 const EXCESS_BYTES_MAX: i64 = 4 << 20;
 
@@ -48,7 +48,7 @@ records! {
         entry: Bytes,
         /// The number of its commands that were executed.
         commands: i32,
-        /// What they wrote beyond [`AMPLIFICATION_MAX`].
+        /// The bytes that those commands wrote beyond [`AMPLIFICATION_MAX`] times their size.
         excess_bytes: i64,
     }
 }
@@ -69,7 +69,7 @@ impl Position {
 }
 
 /// The result of a command.
-pub(crate) struct Executed {
+pub(crate) struct CommandResult {
     pub(crate) command: Command,
     pub(crate) zxid: i64,
     pub(crate) reply: Reply,
@@ -130,9 +130,13 @@ impl Journal {
         journal
     }
 
-    /// Follows a change of the replica. Returns false if it was neither a new entry nor the
+    /// Applies a change of the replica. Returns false if it was neither a new entry nor the
     /// checkpoint that this gateway would have written. The journal is then loaded again.
-    pub(crate) fn apply(&mut self, change: &Change, observe: &mut dyn FnMut(Executed)) -> bool {
+    pub(crate) fn apply(
+        &mut self,
+        change: &Change,
+        observe: &mut dyn FnMut(CommandResult),
+    ) -> bool {
         let records = change.events.iter().map(|event| &event.record);
         let records: Vec<_> = records
             .filter_map(|record| Some((self.store.relative_key(record)?, record)))
@@ -152,7 +156,7 @@ impl Journal {
         true
     }
 
-    fn execute(&mut self, entry: &Record, observe: &mut dyn FnMut(Executed)) {
+    fn execute(&mut self, entry: &Record, observe: &mut dyn FnMut(CommandResult)) {
         let Some(key) = self.store.relative_key(entry) else {
             return;
         };
@@ -189,7 +193,7 @@ impl Journal {
             writes = txn.writes;
             self.position.zxid = zxid;
             self.position.commands += 1;
-            observe(Executed {
+            observe(CommandResult {
                 command,
                 zxid,
                 reply,
@@ -211,7 +215,7 @@ impl Journal {
             let skipped = 2 * epoch.saturating_sub(previous).min(EPOCH_STEP_MAX);
             self.position.zxid = ((zxid >> 32) + skipped).saturating_mul(1 << 32);
             self.position.epoch = epoch;
-            writes.put(id_key(GAPS, zxid), self.position.zxid);
+            writes.put(id_key(ZXID_GAPS, zxid), self.position.zxid);
         }
     }
 
@@ -232,8 +236,8 @@ impl Journal {
     /// Returns the epoch of the last failover, until a gateway records the end of its grace period.
     ///
     /// In that period a client of the former home may still rely on an ephemeral node that was
-    /// lost. So no client may create one, or learn by reconnecting that it still has one.
-    pub(crate) fn failover_in_grace(&self) -> Option<i64> {
+    /// lost. So no client may create an ephemeral node, or resume a session that owns one.
+    pub(crate) fn failover_in_grace_period(&self) -> Option<i64> {
         let record = self
             .store
             .replica

@@ -1,6 +1,6 @@
 //! The frontend's metrics.
 
-use meridian_runtime::telemetry::requests::{Outcome, RequestTimer};
+use meridian_runtime::telemetry::requests::{RequestOutcome, RequestTimer};
 
 use crate::proto::{Error, Reply};
 
@@ -25,16 +25,16 @@ meridian_runtime::declare_metrics! {
 
 pub(crate) fn record_reply(timer: &mut RequestTimer, reply: &Reply) {
     let Err(error) = reply else {
-        return timer.finish("Ok", Outcome::Ok);
+        return timer.finish("Ok", RequestOutcome::Ok);
     };
-    let is_ours = matches!(
+    let is_server_error = matches!(
         error,
         Error::ConnectionLoss | Error::NotReadOnly | Error::Throttled
     );
-    let outcome = if is_ours {
-        Outcome::ServerError
+    let outcome = if is_server_error {
+        RequestOutcome::ServerError
     } else {
-        Outcome::ClientError
+        RequestOutcome::ClientError
     };
     timer.finish(&format!("{error:?}"), outcome);
 }

@@ -13,14 +13,14 @@ use meridian_runtime::telemetry::requests::{self, RequestTimer};
 use crate::{
     acl,
     command::{Command, execute_request},
+    connection_handle::{ConnectionHandle, Phase},
     frontend::Frontend,
     handshake::Mode,
     journal::Journal,
     jute::{Encode, decode},
     metrics::record_reply,
-    peer::{Peer, Phase},
     proto::{Error, Identity, Reply, Request},
-    reads::Reads,
+    reads::ReadExecutor,
     tree::{Session, Transaction},
     writer::BATCH_BYTES,
 };
@@ -78,7 +78,7 @@ impl Frame {
 
 /// What the next request waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Blocked {
+pub(crate) enum WaitReason {
     /// No request is queued.
     Idle,
     /// The time slice is used up.
@@ -89,7 +89,7 @@ pub(crate) enum Blocked {
     Writes,
     /// The replica has to catch up with the home.
     Sync,
-    /// The replica is being loaded or rewound.
+    /// The replica is being loaded or rolled back.
     Replica,
     /// The grace period after a failover.
     FailoverGrace,
@@ -97,12 +97,12 @@ pub(crate) enum Blocked {
 
 pub(crate) struct Pipeline<'a> {
     frontend: &'a Frontend,
-    peer: &'a Arc<Peer>,
+    conn: &'a Arc<ConnectionHandle>,
     mode: Mode,
     queue: VecDeque<Frame>,
     pub(crate) queued_bytes: usize,
     /// The tree has all writes that were acknowledged before this time.
-    pub(crate) synced: Option<Instant>,
+    pub(crate) synced_at: Option<Instant>,
     /// When the first of the writes in flight was received.
     writing_since: Option<Instant>,
     last_progress: Instant,
@@ -112,19 +112,19 @@ pub(crate) struct Pipeline<'a> {
 impl Drop for Pipeline<'_> {
     /// Counts the writes in flight as canceled now, because the session outlives the connection.
     fn drop(&mut self) {
-        self.peer.shared.lock().timers = VecDeque::new();
+        self.conn.shared.lock().timers = VecDeque::new();
     }
 }
 
 impl<'a> Pipeline<'a> {
-    pub(crate) fn new(frontend: &'a Frontend, peer: &'a Arc<Peer>, mode: Mode) -> Self {
+    pub(crate) fn new(frontend: &'a Frontend, conn: &'a Arc<ConnectionHandle>, mode: Mode) -> Self {
         Self {
             frontend,
-            peer,
+            conn,
             mode,
             queue: VecDeque::new(),
             queued_bytes: 0,
-            synced: None,
+            synced_at: None,
             writing_since: None,
             last_progress: Instant::now(),
             last_opcode: 0,
@@ -153,7 +153,7 @@ impl<'a> Pipeline<'a> {
     /// Returns whether one request has blocked the connection for the whole session timeout.
     pub(crate) fn is_stuck(&self) -> bool {
         self.waiting_since()
-            .is_some_and(|since| since.max(self.last_progress).elapsed() > self.peer.timeout)
+            .is_some_and(|since| since.max(self.last_progress).elapsed() > self.conn.timeout)
     }
 
     /// Answers pings ahead of a slow write or sync, so that a pause of the home does not disconnect clients.
@@ -164,7 +164,7 @@ impl<'a> Pipeline<'a> {
                 frame.opcode == Request::Ping.tag() && frame.received.elapsed() > PING_DELAY;
             if is_due {
                 let reply = Ok(Bytes::new());
-                self.peer.reply(frame.xid, journal.position.zxid, &reply);
+                self.conn.reply(frame.xid, journal.position.zxid, &reply);
                 record_reply(&mut frame.timer, &reply);
                 self.queued_bytes -= frame.size();
             }
@@ -173,47 +173,50 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Executes requests until one has to wait.
-    pub(crate) fn run(&mut self) -> Blocked {
+    pub(crate) fn run(&mut self) -> WaitReason {
         let deadline = Instant::now() + TIME_SLICE;
         while self.last_progress < deadline {
-            if let Err(blocked) = self.step() {
-                return blocked;
+            if let Err(wait_reason) = self.step() {
+                return wait_reason;
             }
         }
-        Blocked::Scheduler
+        WaitReason::Scheduler
     }
 
-    fn step(&mut self) -> Result<(), Blocked> {
-        let (peer, Frontend { state, writer, .. }) = (self.peer, self.frontend);
-        match &*peer.shared.lock() {
+    fn step(&mut self) -> Result<(), WaitReason> {
+        let (conn, Frontend { state, writer, .. }) = (self.conn, self.frontend);
+        match &*conn.shared.lock() {
             shared if shared.phase != Phase::Open || shared.output.bytes.len() > OUTPUT_BYTES => {
-                return Err(Blocked::Output);
+                return Err(WaitReason::Output);
             }
-            shared if shared.in_flight > 0 => return Err(Blocked::Writes),
+            shared if shared.in_flight > 0 => return Err(WaitReason::Writes),
             _ => self.writing_since = None,
         }
         let Some(frame) = self.queue.front() else {
             self.queue.shrink_to(16);
-            return Err(Blocked::Idle);
+            return Err(WaitReason::Idle);
         };
         let request = frame.request();
-        let is_synced = self.synced.is_some_and(|synced| synced > frame.received);
+        let is_synced = self
+            .synced_at
+            .is_some_and(|synced_at| synced_at > frame.received);
         let is_read_only = || {
             self.mode == Mode::ReadOnly
                 || (self.mode == Mode::AllowsReadOnly && writer.is_cut_off())
         };
         let is_too_stale = || {
-            self.mode == Mode::Strict
-                && writer.is_staler_than(peer.timeout.max(STALENESS_LIMIT_MIN))
+            self.mode == Mode::RequiresReadWrite
+                && writer.is_staler_than(conn.timeout.max(STALENESS_LIMIT_MIN))
         };
         let journal = state.journal.read();
         let Journal {
             store, position, ..
         } = &*journal;
-        // The staleness is unknown for one round trip after a rewind.
-        if !writer.is_ready() || (self.mode == Mode::Strict && writer.engine.staleness().is_none())
+        // The staleness is unknown for one round trip after a rollback.
+        if !writer.is_ready()
+            || (self.mode == Mode::RequiresReadWrite && writer.engine.staleness().is_none())
         {
-            return Err(Blocked::Replica);
+            return Err(WaitReason::Replica);
         }
         let reply = match &request {
             Err(error) => Err(*error),
@@ -224,26 +227,28 @@ impl<'a> Pipeline<'a> {
                 ..
             }) => self.authenticate(scheme, credentials),
             Ok(Request::CloseSession)
-                if is_read_only() || Session::load(store, peer.session).is_none() =>
+                if is_read_only() || Session::load(store, conn.session).is_none() =>
             {
                 Ok(Bytes::new())
             }
             Ok(Request::CloseSession) => return self.submit_writes(),
             Ok(Request::Sync { .. }) if is_read_only() => Err(Error::NotReadOnly),
             Ok(Request::Sync { path }) if is_synced => Ok(path.to_bytes()),
-            Ok(Request::Sync { .. }) => return Err(Blocked::Sync),
+            Ok(Request::Sync { .. }) => return Err(WaitReason::Sync),
             Ok(write) if write.is_write() && is_read_only() => Err(Error::NotReadOnly),
-            Ok(write) if write.creates_ephemeral() && journal.failover_in_grace().is_some() => {
-                return Err(Blocked::FailoverGrace);
+            Ok(write)
+                if write.creates_ephemeral() && journal.failover_in_grace_period().is_some() =>
+            {
+                return Err(WaitReason::FailoverGrace);
             }
             Ok(write) if write.is_write() => {
                 // A write that changes nothing is a linearizable read, and needs no journal entry.
                 let mut trial = Transaction::new(store, position.zxid, 0);
-                let reply = execute_request(&mut trial, &peer.caller.read(), write);
+                let reply = execute_request(&mut trial, &conn.caller.read(), write);
                 if !trial.writes.values.is_empty() {
                     return self.submit_writes();
                 } else if !is_synced {
-                    return Err(Blocked::Sync);
+                    return Err(WaitReason::Sync);
                 }
                 reply
             }
@@ -258,23 +263,23 @@ impl<'a> Pipeline<'a> {
             }
             Ok(read) => {
                 // Only this task takes the write lock, so nested read locks cannot deadlock.
-                let identities = &peer.caller.read().identities;
-                Reads {
+                let identities = &conn.caller.read().identities;
+                ReadExecutor {
                     store,
                     watches: &state.watches,
-                    peer,
+                    conn,
                     identities,
                 }
                 .execute(read)
             }
         };
         if !writer.is_ready() {
-            // The replica was being rewound during the read.
-            peer.close(Phase::Aborted);
+            // The replica was being rolled back during the read.
+            conn.close(Phase::Aborted);
         }
-        peer.reply(frame.xid, position.zxid, &reply);
+        conn.reply(frame.xid, position.zxid, &reply);
         if request == Ok(Request::CloseSession) {
-            state.sessions.lock().end(peer.session, Phase::Closing);
+            state.sessions.lock().end(conn.session, Phase::Closing);
         }
         if let Some(mut timer) = self.pop() {
             record_reply(&mut timer, &reply);
@@ -283,7 +288,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Submits the first request and the writes that directly follow it.
-    fn submit_writes(&mut self) -> Result<(), Blocked> {
+    fn submit_writes(&mut self) -> Result<(), WaitReason> {
         self.writing_since = self.waiting_since();
         let (mut commands, mut timers, mut creates_ephemeral) =
             (Vec::new(), VecDeque::new(), false);
@@ -295,7 +300,7 @@ impl<'a> Pipeline<'a> {
             let is_last = request == Request::CloseSession;
             creates_ephemeral |= request.creates_ephemeral();
             Command::Request {
-                caller: self.peer.caller.read().clone(),
+                caller: self.conn.caller.read().clone(),
                 xid: frame.xid,
                 request,
             }
@@ -305,16 +310,16 @@ impl<'a> Pipeline<'a> {
                 break;
             }
         }
-        let mut shared = self.peer.shared.lock();
+        let mut shared = self.conn.shared.lock();
         (shared.in_flight, shared.timers, shared.creates_ephemeral) =
             (timers.len(), timers, creates_ephemeral);
         drop(shared);
-        self.frontend.submit(self.peer, commands);
-        Err(Blocked::Writes)
+        self.frontend.submit(self.conn, commands);
+        Err(WaitReason::Writes)
     }
 
     fn authenticate(&self, scheme: &str, credentials: &[u8]) -> Reply {
-        let identities = &mut self.peer.caller.write().identities;
+        let identities = &mut self.conn.caller.write().identities;
         match scheme {
             "digest" => {
                 let identity = acl::digest_identity(credentials);

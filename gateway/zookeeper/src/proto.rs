@@ -207,7 +207,7 @@ impl Encode for Operations {
 
 impl Decode for Operations {
     fn decode(input: &mut Bytes) -> Result<Self, Malformed> {
-        // Multis are not among them, which limits the recursion.
+        // A nested multi is not allowed, which bounds the recursion.
         const OPCODES: [i32; 9] = [1, 2, 4, 5, 8, 13, 15, 19, 21];
         let mut operations = Vec::new();
         while let MultiHeader {

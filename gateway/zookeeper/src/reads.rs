@@ -11,27 +11,28 @@ use parking_lot::Mutex;
 
 use crate::{
     acl,
+    connection_handle::{ConnectionHandle, Phase},
     jute::{Encode, Raw},
-    peer::{Peer, Phase},
     proto::{
         Acl, Error, EventType, Identity, MultiHeader, REPLY_BYTES_MAX, Reply, Request, WatchLists,
     },
     store::{EPHEMERALS, Store, id_key},
     tree::{Node, descendants_prefix},
-    watches::{ANY, CHILDREN, DATA, Kinds, PERSISTENT, RECURSIVE, Watches},
+    watches::{ANY, CHILDREN, DATA, PERSISTENT, RECURSIVE, WatchKinds, Watches},
 };
 
-/// The replica cannot advance during a multi-read, and a small one can scan millions of keys or ACL entries.
+/// Time limit of a multi-read. It blocks the replica, and even a small request can scan millions of
+/// keys or ACL entries.
 const MULTI_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) struct Reads<'a> {
+pub(crate) struct ReadExecutor<'a> {
     pub(crate) store: &'a Store,
     pub(crate) watches: &'a Mutex<Watches>,
-    pub(crate) peer: &'a Arc<Peer>,
+    pub(crate) conn: &'a Arc<ConnectionHandle>,
     pub(crate) identities: &'a [Identity],
 }
 
-impl Reads<'_> {
+impl ReadExecutor<'_> {
     pub(crate) fn execute(&self, request: &Request) -> Reply {
         Ok(match request {
             Request::Exists { path, .. } if path.contains('\0') => return Err(Error::BadArguments),
@@ -67,7 +68,7 @@ impl Reads<'_> {
                 } else {
                     prefix
                 };
-                self.list(&id_key(EPHEMERALS, self.peer.session), prefix)?
+                self.list(&id_key(EPHEMERALS, self.conn.session), prefix)?
                     .into()
             }
             Request::MultiRead { operations } => self.multi(&operations.0)?,
@@ -75,7 +76,7 @@ impl Reads<'_> {
                 let kind = [PERSISTENT, RECURSIVE]
                     .get(*mode as usize)
                     .ok_or(Error::Marshalling)?;
-                self.watches.lock().add(self.peer, path, *kind)?;
+                self.watches.lock().add(self.conn, path, *kind)?;
                 0.to_bytes()
             }
             Request::CheckWatches { path, kind } | Request::RemoveWatches { path, kind } => {
@@ -83,10 +84,10 @@ impl Reads<'_> {
                     [CHILDREN, DATA, ANY, PERSISTENT, RECURSIVE].get(kind.wrapping_sub(1) as usize);
                 let kinds = *kinds.ok_or(Error::Marshalling)?;
                 let mut watches = self.watches.lock();
-                if !watches.contains(self.peer.connection, path, kinds) {
+                if !watches.contains(self.conn.id, path, kinds) {
                     return Err(Error::NoWatcher);
                 } else if matches!(request, Request::RemoveWatches { .. }) {
-                    watches.remove(self.peer.connection, path, kinds);
+                    watches.remove(self.conn.id, path, kinds);
                 }
                 Bytes::new()
             }
@@ -167,16 +168,16 @@ impl Reads<'_> {
     ) -> Bytes {
         let add = |path: &str, kind| {
             // Clients ignore the reply, so an error would lose the watch silently.
-            if self.watches.lock().add(self.peer, path, kind).is_err() {
-                self.peer.close(Phase::Aborted);
+            if self.watches.lock().add(self.conn, path, kind).is_err() {
+                self.conn.close(Phase::Aborted);
             }
         };
-        let mut replayed = HashMap::<&str, Kinds>::new();
+        let mut replayed = HashMap::<&str, WatchKinds>::new();
         for path in &lists.data {
             match Node::load(self.store, path) {
-                Err(_) => self.peer.notify(EventType::Deleted, path),
+                Err(_) => self.conn.notify(EventType::Deleted, path),
                 Ok(node) if node.stat.mzxid > lists.last_zxid => {
-                    self.peer.notify(EventType::DataChanged, path)
+                    self.conn.notify(EventType::DataChanged, path)
                 }
                 Ok(_) => add(path, DATA),
             }
@@ -188,7 +189,7 @@ impl Reads<'_> {
         ] {
             for path in paths {
                 if kind == DATA && Node::load(self.store, path).is_ok() {
-                    self.peer.notify(EventType::Created, path);
+                    self.conn.notify(EventType::Created, path);
                 } else {
                     add(path, kind);
                     *replayed.entry(path).or_default() |= kind;
@@ -197,9 +198,9 @@ impl Reads<'_> {
         }
         for path in &lists.children {
             match Node::load(self.store, path) {
-                Err(_) => self.peer.notify(EventType::Deleted, path),
+                Err(_) => self.conn.notify(EventType::Deleted, path),
                 Ok(node) if node.stat.pzxid > lists.last_zxid => {
-                    self.peer.notify(EventType::ChildrenChanged, path)
+                    self.conn.notify(EventType::ChildrenChanged, path)
                 }
                 Ok(_) => add(path, CHILDREN),
             }
@@ -207,7 +208,7 @@ impl Reads<'_> {
         if !replayed.is_empty() {
             self.watches
                 .lock()
-                .replay(self.peer, lists.last_zxid, replayed);
+                .replay(self.conn, lists.last_zxid, replayed);
         }
         Bytes::new()
     }
@@ -218,9 +219,9 @@ impl Reads<'_> {
         Ok(node)
     }
 
-    fn watch_if(&self, requested: bool, path: &str, kind: Kinds) -> Result<(), Error> {
+    fn watch_if(&self, requested: bool, path: &str, kind: WatchKinds) -> Result<(), Error> {
         if requested {
-            self.watches.lock().add(self.peer, path, kind)
+            self.watches.lock().add(self.conn, path, kind)
         } else {
             Ok(())
         }

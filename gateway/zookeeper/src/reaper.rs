@@ -1,6 +1,6 @@
 //! Heartbeats, and the expiry of sessions, containers and TTL nodes.
 //!
-//! A gateway expires its own sessions when their clients fall silent. It expires those of another
+//! A gateway expires its own sessions when their clients stop sending. It expires those of another
 //! gateway when that gateway's heartbeats stop, in a transaction that fails if one has arrived
 //! meanwhile. Every gateway does this, so there is no leader to elect.
 
@@ -10,18 +10,19 @@ use std::{
 };
 
 use meridian_keyspace::Revision;
+use meridian_runtime::unix_ms;
 use metrics::{counter, gauge};
 
 use crate::{
     command::{Command, Tombstone},
+    connection_handle::Phase,
     journal::Journal,
     jute::Encode,
     metrics::{EXPIRED, SESSIONS as SESSIONS_GAUGE},
-    peer::Phase,
     state::EXPIRY_DELAY,
-    store::{CLOSED, EXPIRING, GATEWAYS, SESSIONS, Store, Writes, id_key, parse_id},
+    store::{EXPIRING, GATEWAYS, SESSIONS, Store, TOMBSTONES, Writes, id_key, parse_id},
     tree::{Node, Session},
-    writer::{BATCH_BYTES, WriteError, Writer, unix_ms},
+    writer::{BATCH_BYTES, WriteError, Writer},
 };
 
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,8 +36,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long tombstones and the records of idle gateways are kept.
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// Tombstones of expired owners of ephemeral nodes are kept longer, up to this number. Purging one
-/// also expires the sessions without a record that have been idle since then.
+/// How many tombstones of expired sessions with ephemeral nodes are kept beyond `RETENTION`. Once one
+/// is purged, a session without a record can resume only if its client has seen that tombstone's zxid.
 const EXPIRED_OWNERS_MAX: usize = 50_000;
 
 pub(crate) struct Reaper<'a> {
@@ -55,14 +56,14 @@ pub(crate) struct Reaper<'a> {
 
 /// The writes of one tick.
 #[derive(Default)]
-struct Work {
+struct TickWrites {
     heartbeat: bool,
-    /// Grouped by the gateway that must have stayed silent, if any.
+    /// Grouped by the gateway, if any, whose heartbeat must be unchanged for them to be appended.
     commands: HashMap<Option<i64>, Vec<Command>>,
     unused_gateway: Option<i64>,
 }
 
-impl Work {
+impl TickWrites {
     fn add(&mut self, silent_gateway: Option<i64>, command: Command) {
         self.commands
             .entry(silent_gateway)
@@ -104,13 +105,13 @@ impl<'a> Reaper<'a> {
         }
     }
 
-    fn check_sessions(&mut self, journal: &Journal) -> Work {
+    fn check_sessions(&mut self, journal: &Journal) -> TickWrites {
         let (state, now) = (&self.writer.state, Instant::now());
         self.refresh(journal);
         let silence =
             |since: Instant| now.saturating_duration_since(since.max(self.available_since));
         let records = &self.records.1;
-        let mut work = Work::default();
+        let mut work = TickWrites::default();
         let mut sessions = state.sessions.lock();
         let mut orphans = HashMap::new();
         for (
@@ -128,9 +129,9 @@ impl<'a> Reaper<'a> {
             } else if gateway == state.gateway {
                 work.heartbeat |= session.ephemerals > 0;
                 let last_contact = match sessions.live.get(&id) {
-                    Some(peer) => peer.shared.lock().last_contact,
-                    // A delayed `Resume` can take a session from the gateway that its client uses. If
-                    // that gateway is cut off, it needs the usual delay to stop answering.
+                    Some(conn) => conn.shared.lock().last_contact,
+                    // A delayed `Resume` can move a session here while its client uses another gateway.
+                    // If that gateway is cut off, it may keep answering for another `EXPIRY_DELAY`.
                     None => {
                         let start = self.orphans.get(&connection).copied();
                         *orphans
@@ -142,7 +143,7 @@ impl<'a> Reaper<'a> {
                     sessions
                         .live
                         .get(&id)
-                        .inspect(|peer| peer.close(Phase::Aborted));
+                        .inspect(|conn| conn.close(Phase::Aborted));
                     work.add(None, expire);
                 }
             } else {
@@ -157,13 +158,13 @@ impl<'a> Reaper<'a> {
             }
         }
 
-        let timed_out = sessions.live.values().filter(|peer| {
-            silence(peer.shared.lock().last_contact) > peer.timeout
+        let timed_out = sessions.live.values().filter(|conn| {
+            silence(conn.shared.lock().last_contact) > conn.timeout
                 && records
-                    .get(&peer.session)
+                    .get(&conn.session)
                     .is_none_or(|session| session.gateway != state.gateway)
         });
-        for id in timed_out.map(|peer| peer.session).collect::<Vec<_>>() {
+        for id in timed_out.map(|conn| conn.session).collect::<Vec<_>>() {
             sessions.end(id, Phase::Aborted);
             counter!(EXPIRED).increment(1);
         }
@@ -218,10 +219,10 @@ impl<'a> Reaper<'a> {
         }
     }
 
-    async fn perform(&self, work: Work) -> Result<(), WriteError> {
+    async fn perform(&self, work: TickWrites) -> Result<(), WriteError> {
         let writer = self.writer;
         if work.heartbeat && writer.state.heartbeat_age() >= HEARTBEAT_INTERVAL {
-            unless_stalled(writer.commit(&[], writer.heartbeat()))
+            with_stall_timeout(writer.commit(&[], writer.heartbeat()))
                 .await
                 .or(Err(WriteError::Failed))?;
         }
@@ -238,7 +239,7 @@ impl<'a> Reaper<'a> {
             let mut encoded = Vec::new();
             for command in commands {
                 if encoded.len() > BATCH_BYTES {
-                    unless_stalled(writer.append(
+                    with_stall_timeout(writer.append(
                         same_epoch()?,
                         &encoded,
                         gateway.map(still_silent),
@@ -248,20 +249,20 @@ impl<'a> Reaper<'a> {
                 }
                 command.encode(&mut encoded);
             }
-            unless_stalled(writer.append(same_epoch()?, &encoded, gateway.map(still_silent)))
+            with_stall_timeout(writer.append(same_epoch()?, &encoded, gateway.map(still_silent)))
                 .await?;
         }
         if let Some(gateway) = work.unused_gateway {
             let mut writes = Writes::default();
             writes.delete(id_key(GATEWAYS, gateway));
-            unless_stalled(writer.commit(&[still_silent(gateway)], writes)).await?;
+            with_stall_timeout(writer.commit(&[still_silent(gateway)], writes)).await?;
         }
         Ok(())
     }
 }
 
 /// Abandons a write that hangs, so that heartbeats continue. The reaper's writes are safe to repeat.
-async fn unless_stalled(
+async fn with_stall_timeout(
     write: impl Future<Output = Result<(), WriteError>>,
 ) -> Result<(), WriteError> {
     tokio::time::timeout(STALL_TIMEOUT, write)
@@ -270,14 +271,14 @@ async fn unless_stalled(
 }
 
 /// Finds the containers, TTL nodes and tombstones that are due for deletion.
-fn sweep(store: &Store, work: &mut Work) {
+fn sweep(store: &Store, work: &mut TickWrites) {
     let now_ms = unix_ms();
     for path in store.names(EXPIRING) {
         if Node::load(store, &path).is_ok_and(|node| node.is_expired(now_ms)) {
             work.add(None, Command::DeleteExpired { path });
         }
     }
-    let mut tombstones = store.load_all::<Tombstone>(CLOSED);
+    let mut tombstones = store.load_all::<Tombstone>(TOMBSTONES);
     tombstones.sort_unstable_by_key(|(_, tombstone)| tombstone.zxid);
     for (newer, (id, tombstone)) in tombstones.into_iter().rev().enumerate() {
         if (tombstone.zxid == 0 || newer >= EXPIRED_OWNERS_MAX)

@@ -45,20 +45,20 @@ impl FrontendHandle {
 
     /// Returns the frontend's section of `/status.json`.
     pub fn status(&self) -> Value {
-        let figures = admin::monitor(&self.frontend);
+        let stats = admin::monitor(&self.frontend);
         json!({
             "listen": self.listen(),
             "mode": if self.frontend.writer.is_cut_off() { "read-only" } else { "read-write" },
-            "connections": figures["num_alive_connections"],
-            "watches": figures["watch_count"],
-            "nodes": figures["znode_count"],
-            "ephemerals": figures["ephemerals_count"],
-            "zxid": figures["last_processed_zxid"],
+            "connections": stats["num_alive_connections"],
+            "watches": stats["watch_count"],
+            "nodes": stats["znode_count"],
+            "ephemerals": stats["ephemerals_count"],
+            "zxid": stats["last_processed_zxid"],
             "backlog_bytes": self.frontend.state.journal.read().backlog_bytes,
         })
     }
 
-    /// Returns what needs an operator's attention.
+    /// Returns a problem to report to operators, if there is one.
     pub fn problem(&self) -> Option<String> {
         Some(format!(
             "ZooKeeper writes fail at the home: {}",
@@ -72,7 +72,8 @@ impl FrontendHandle {
     }
 }
 
-/// Serves clients on `listener`, and commands on `http`. `engine` must derive `state`.
+/// Serves clients on `listener`, and admin commands on `http`. `state` must have been passed to
+/// [`Engine::start_with_derived`].
 pub fn serve(
     config: Config,
     listener: TcpListener,

@@ -8,33 +8,33 @@ use std::{
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Buf;
 
-use crate::peer::{Peer, Phase};
+use crate::connection_handle::{ConnectionHandle, Phase};
 
 const ENDED_MAX: usize = 1 << 16;
 
 #[derive(Default)]
 pub(crate) struct Sessions {
     /// Open connections by their id.
-    pub(crate) connections: HashMap<i64, Arc<Peer>>,
+    pub(crate) connections: HashMap<i64, Arc<ConnectionHandle>>,
     /// The last connection of each session that has not ended or moved.
-    pub(crate) live: HashMap<i64, Arc<Peer>>,
+    pub(crate) live: HashMap<i64, Arc<ConnectionHandle>>,
     /// Sessions that ended recently and never had a record in etcd.
     ended: HashSet<i64>,
     ended_order: VecDeque<i64>,
 }
 
 impl Sessions {
-    /// Makes `peer` the connection of its session.
-    pub(crate) fn attach(&mut self, peer: &Arc<Peer>) {
-        self.detach(peer.session, Phase::Aborted);
-        self.live.insert(peer.session, Arc::clone(peer));
+    /// Makes `conn` the connection of its session.
+    pub(crate) fn attach(&mut self, conn: &Arc<ConnectionHandle>) {
+        self.detach(conn.session, Phase::Aborted);
+        self.live.insert(conn.session, Arc::clone(conn));
     }
 
-    /// Removes a session and closes its connection. Returns whether it was here.
+    /// Removes a session and closes its connection. Returns whether this gateway had it.
     pub(crate) fn detach(&mut self, session: i64, phase: Phase) -> bool {
         self.live
             .remove(&session)
-            .map(|peer| peer.close(phase))
+            .map(|conn| conn.close(phase))
             .is_some()
     }
 
@@ -67,8 +67,8 @@ pub(crate) fn random_id() -> i64 {
 }
 
 /// Derives a session's id and a longer hash from its password, so that any gateway can check the
-/// password without a shared secret. The id becomes public with the first ephemeral node. From
-/// then on the session's record holds the longer hash.
+/// password without a shared secret. An ephemeral node reveals its owner's id, so from then on the
+/// longer hash is checked too. The session's record stores it.
 pub(crate) fn hash_password(password: &[u8]) -> (i64, (i64, i64)) {
     let hash = digest(&SHA256, password);
     let mut hash = hash.as_ref();

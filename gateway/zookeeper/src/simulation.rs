@@ -6,18 +6,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_keyspace::{Commit, Keyspace, Record, SharedKeyspace, WindowLimits, record::Fields};
+use meridian_keyspace::{Commit, HistoryLimits, Keyspace, Record, SharedKeyspace, record::Fields};
 use meridian_runtime::limits::Limiter;
 use parking_lot::Mutex;
 
 use crate::{
     acl,
     command::Command,
-    journal::{EntryHeader, Executed, Journal},
+    connection_handle::ConnectionHandle,
+    journal::{CommandResult, EntryHeader, Journal},
     jute::{Encode, decode},
-    peer::Peer,
     proto::{Identity, Request},
-    reads::Reads,
+    reads::ReadExecutor,
     store::{JOURNAL, Writes},
     tree::{Caller, Session},
     watches::Watches,
@@ -33,7 +33,8 @@ pub fn fuzz(input: &[u8]) {
     let mut caller = caller(1, 1);
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let account = Limiter::new(Default::default()).account(address.ip());
-    let peer = Peer::new(caller.clone(), address, account).expect("no limit is reached");
+    let conn =
+        ConnectionHandle::new(caller.clone(), address, account).expect("no limit is reached");
     let watches = Mutex::<Watches>::default();
     while let Ok(mut frame) = decode::<Bytes>(&mut input)
         && let Ok(xid) = decode::<i32>(&mut frame)
@@ -51,10 +52,10 @@ pub fn fuzz(input: &[u8]) {
                 ];
             }
             let store = &simulation.journal.store;
-            let _ = Reads {
+            let _ = ReadExecutor {
                 store,
                 watches: &watches,
-                peer: &peer,
+                conn: &conn,
                 identities: &caller.identities,
             }
             .execute(&request);
@@ -99,14 +100,18 @@ struct Simulation {
 
 impl Simulation {
     fn new() -> Self {
-        let replica = Arc::new(SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED)));
+        let replica = Arc::new(SharedKeyspace::new(Keyspace::new(HistoryLimits::UNLIMITED)));
         Self {
             journal: Journal::load("zk/".to_owned(), replica),
             unexpected_writes: 0,
         }
     }
 
-    fn append(&mut self, epoch: i64, commands: impl IntoIterator<Item = Command>) -> Vec<Executed> {
+    fn append(
+        &mut self,
+        epoch: i64,
+        commands: impl IntoIterator<Item = Command>,
+    ) -> Vec<CommandResult> {
         let mut entry = Vec::from(EntryHeader { epoch, time_ms: 0 }.to_bytes());
         commands
             .into_iter()
@@ -127,7 +132,7 @@ impl Simulation {
         Some(bytes)
     }
 
-    fn commit(&mut self, writes: Writes) -> Vec<Executed> {
+    fn commit(&mut self, writes: Writes) -> Vec<CommandResult> {
         let store = &self.journal.store;
         let revision = store.replica.revision().next();
         let records = writes.values.iter().map(|(name, value)| {

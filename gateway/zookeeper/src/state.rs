@@ -1,7 +1,7 @@
-//! The state that follows the replica: the tree, and the sessions and watches that depend on it.
+//! The state derived from the replica: the tree, and the sessions and watches that depend on it.
 //!
 //! Replies and events are queued while `journal` is locked, so every connection receives them in
-//! zxid order. The lock order is `journal`, `sessions`, `watches`, peer.
+//! zxid order. The lock order is `journal`, `sessions`, `watches`, then a connection's own locks.
 
 use std::{
     sync::{
@@ -12,17 +12,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_engine::Derived;
-use meridian_keyspace::{Change, Keyspace, SharedKeyspace, WindowLimits};
+use meridian_engine::DerivedState;
+use meridian_keyspace::{Change, HistoryLimits, Keyspace, SharedKeyspace};
 use metrics::counter;
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
     command::Command,
-    journal::{Executed, Journal},
+    connection_handle::Phase,
+    journal::{CommandResult, Journal},
     jute::decode,
     metrics::{EXPIRED, UNEXPECTED_WRITES, WATCH_EVENTS, record_reply},
-    peer::Phase,
     proto::{Error, Request},
     sessions::{Sessions, random_id},
     store::{GATEWAYS, id_key, value_of},
@@ -33,7 +33,7 @@ use crate::{
 /// timeout plus this long.
 pub(crate) const EXPIRY_DELAY: Duration = Duration::from_millis(1500);
 
-/// The ZooKeeper tree of one gateway. The engine must derive it from the replica.
+/// The ZooKeeper tree of one gateway. The engine updates it as [`DerivedState`].
 pub struct State {
     /// Identifies this run of the gateway.
     pub(crate) gateway: i64,
@@ -50,7 +50,7 @@ pub struct State {
 impl State {
     /// Creates the state for the keys under `prefix`.
     pub fn new(prefix: &str) -> Arc<Self> {
-        let empty = Arc::new(SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED)));
+        let empty = Arc::new(SharedKeyspace::new(Keyspace::new(HistoryLimits::UNLIMITED)));
         let journal = Journal::load(prefix.to_owned(), empty);
         let gateway = random_id();
         Arc::new(Self {
@@ -81,12 +81,12 @@ impl State {
     /// ended or moved.
     fn complete(
         &self,
-        Executed {
+        CommandResult {
             command,
             zxid,
             reply,
             ..
-        }: Executed,
+        }: CommandResult,
     ) {
         let mut sessions = self.sessions.lock();
         match command {
@@ -95,9 +95,9 @@ impl State {
                 xid,
                 request,
             } => {
-                if let Some(peer) = sessions.connections.get(&caller.session.connection) {
-                    peer.reply(xid, zxid, &reply);
-                    peer.update(|shared| {
+                if let Some(conn) = sessions.connections.get(&caller.session.connection) {
+                    conn.reply(xid, zxid, &reply);
+                    conn.update(|shared| {
                         shared.in_flight = shared.in_flight.saturating_sub(1);
                         if let Some(mut timer) = shared.timers.pop_front() {
                             record_reply(&mut timer, &reply);
@@ -115,18 +115,18 @@ impl State {
                 if matches!(reply, Ok(_) | Err(Error::SessionExpired)) {
                     sessions.detach(caller.id, Phase::Aborted);
                 }
-                if let Some(peer) = sessions
+                if let Some(conn) = sessions
                     .connections
                     .get(&caller.session.connection)
                     .cloned()
                 {
                     if reply.is_ok() {
-                        sessions.attach(&peer);
+                        sessions.attach(&conn);
                     }
                     // As in `Reaper::check_sessions`, the client may have abandoned this connection.
                     let timeout_start = Instant::now() + EXPIRY_DELAY;
-                    peer.update(|shared| {
-                        (shared.resumed, shared.last_contact) = (Some(reply), timeout_start)
+                    conn.update(|shared| {
+                        (shared.resume_result, shared.last_contact) = (Some(reply), timeout_start)
                     });
                 }
             }
@@ -140,7 +140,7 @@ impl State {
     }
 }
 
-impl Derived for State {
+impl DerivedState for State {
     fn rebuild(&self, replica: &Arc<SharedKeyspace>) {
         let loaded = Journal::load(self.prefix.clone(), Arc::clone(replica));
         let mut journal = self.journal.write();
@@ -150,7 +150,7 @@ impl Derived for State {
                 .lock()
                 .connections
                 .values()
-                .for_each(|peer| peer.close(Phase::Aborted));
+                .for_each(|conn| conn.close(Phase::Aborted));
             self.watches.lock().clear_history();
         }
         *journal = loaded;

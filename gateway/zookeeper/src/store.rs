@@ -14,9 +14,12 @@ pub(crate) const DATA: &str = "data";
 pub(crate) const EXPIRING: &str = "expiring";
 pub(crate) const EPHEMERALS: &str = "ephemerals/";
 pub(crate) const SESSIONS: &str = "sessions/";
-pub(crate) const CLOSED: &str = "closed/";
-pub(crate) const HORIZON: &str = "horizon";
-pub(crate) const GAPS: &str = "gaps/";
+pub(crate) const TOMBSTONES: &str = "closed/";
+/// The highest zxid of any purged tombstone.
+pub(crate) const PURGED_ZXID: &str = "horizon";
+/// The ranges of zxids that were skipped after moves of the home.
+pub(crate) const ZXID_GAPS: &str = "gaps/";
+/// The epoch of the last failover whose grace period has ended.
 pub(crate) const FAILOVER: &str = "failover";
 pub(crate) const GATEWAYS: &str = "gateways/";
 pub(crate) const JOURNAL: &str = "journal/";
@@ -80,6 +83,8 @@ impl Writes {
     }
 }
 
+/// A view of the replica with the overlay on top.
+///
 /// The replica applies a checkpoint just before the overlay is trimmed. Readers cannot notice
 /// that, because the overlay still covers every key of the checkpoint.
 pub(crate) struct Store {

@@ -100,7 +100,7 @@ impl Node {
     }
 }
 
-/// The last slash is doubled, so that the children of a node form one key range.
+/// Returns a node's key. The last slash is doubled, so that the children of a node form one key range.
 pub(crate) fn node_key(path: &str) -> String {
     match or_root(path).rsplit_once('/') {
         Some(("", "")) => NODES.to_owned(),
@@ -342,7 +342,7 @@ impl<'a> Transaction<'a> {
             node.stat.ephemeral_owner = caller.id;
             self.writes
                 .set(id_key(EPHEMERALS, caller.id) + &path, Some(Bytes::new()));
-            self.count_ephemerals(caller.id, 1, &caller.session);
+            self.adjust_ephemeral_count(caller.id, 1, &caller.session);
         } else if ttl_ms != 0 {
             self.writes
                 .set([EXPIRING, &path].concat(), Some(Bytes::new()));
@@ -351,7 +351,7 @@ impl<'a> Transaction<'a> {
         self.notify(EventType::Created, &path, &node);
         parent.sequence = parent.sequence.wrapping_add(1);
         parent.stat.pzxid = zxid;
-        self.count_children(parent_path, parent, 1);
+        self.adjust_child_count(parent_path, parent, 1);
         let stat = self.save(&path, &mut node);
         Ok((path, stat))
     }
@@ -396,7 +396,7 @@ impl<'a> Transaction<'a> {
             self.notify(EventType::DataChanged, path, &node);
         } else {
             self.notify(EventType::Created, path, &node);
-            self.count_children(parent_path, parent, 1);
+            self.adjust_child_count(parent_path, parent, 1);
         }
         Ok(self.save(path, &mut node))
     }
@@ -410,7 +410,7 @@ impl<'a> Transaction<'a> {
         let owner = node.stat.ephemeral_owner;
         if owner != 0 {
             self.writes.delete(id_key(EPHEMERALS, owner) + path);
-            self.count_ephemerals(owner, -1, &Session::default());
+            self.adjust_ephemeral_count(owner, -1, &Session::default());
         } else if node.ttl_ms != 0 {
             self.writes.delete([EXPIRING, path].concat());
         }
@@ -419,24 +419,24 @@ impl<'a> Transaction<'a> {
             && let Ok(mut parent) = self.node(parent_path)
         {
             parent.stat.pzxid = self.zxid;
-            self.count_children(parent_path, parent, -1);
+            self.adjust_child_count(parent_path, parent, -1);
         }
     }
 
-    fn count_children(&mut self, path: &str, mut node: Node, added: i32) {
+    fn adjust_child_count(&mut self, path: &str, mut node: Node, added: i32) {
         node.stat.num_children = node.stat.num_children.saturating_add(added);
         self.notify(EventType::ChildrenChanged, path, &node);
         self.save(path, &mut node);
     }
 
-    fn count_ephemerals(&mut self, id: i64, added: i32, default: &Session) {
+    fn adjust_ephemeral_count(&mut self, id: i64, added: i32, default: &Session) {
         let key = id_key(SESSIONS, id);
         let mut session = self.load(&key).unwrap_or_else(|| default.clone());
         session.ephemerals = session.ephemerals.saturating_add(added);
         self.writes.put(key, session);
     }
 
-    /// Empty data has no key.
+    /// Stores a node's data. Empty data needs no key.
     fn set_data(&mut self, path: &str, node: &mut Node, data: &Option<Bytes>) {
         let length = data.as_ref().map_or(0, Bytes::len) as i32;
         if length != 0 || node.stat.data_length != 0 {
@@ -475,7 +475,8 @@ impl<'a> Transaction<'a> {
     }
 
     pub(crate) fn node(&self, path: &str) -> Result<Node, Error> {
-        // No gateway writes a larger ACL, and the end of a session could not copy it into a checkpoint.
+        // Ignore a node with an oversized ACL. No gateway writes one, and updating the node when a
+        // session ends would exceed the size of a checkpoint.
         let node = self.load::<Node>(&node_key(path));
         node.filter(|node| node.acl.len() <= acl::BYTES_MAX)
             .ok_or(Error::NoNode)

@@ -12,25 +12,25 @@ use meridian_runtime::limits::{Charge, Resource};
 
 use crate::{
     acl,
-    peer::Peer,
+    connection_handle::ConnectionHandle,
     proto::{Acl, Error, EventType},
     tree::{Event, validate_path},
 };
 
 /// A set of the watch kinds below.
-pub(crate) type Kinds = u8;
-pub(crate) const DATA: Kinds = 1;
-pub(crate) const CHILDREN: Kinds = 2;
-pub(crate) const PERSISTENT: Kinds = 4;
-pub(crate) const RECURSIVE: Kinds = 8;
-pub(crate) const ANY: Kinds = DATA | CHILDREN | PERSISTENT | RECURSIVE;
+pub(crate) type WatchKinds = u8;
+pub(crate) const DATA: WatchKinds = 1;
+pub(crate) const CHILDREN: WatchKinds = 2;
+pub(crate) const PERSISTENT: WatchKinds = 4;
+pub(crate) const RECURSIVE: WatchKinds = 8;
+pub(crate) const ANY: WatchKinds = DATA | CHILDREN | PERSISTENT | RECURSIVE;
 
 /// Enough for about 50,000 events.
 const HISTORY_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default)]
 pub(crate) struct Watches {
-    by_path: HashMap<Arc<str>, HashMap<i64, Kinds>>,
+    by_path: HashMap<Arc<str>, HashMap<i64, WatchKinds>>,
     by_connection: HashMap<i64, Watcher>,
     recursive: AncestorFilter,
     history: VecDeque<(i64, Instant, Event)>,
@@ -40,7 +40,7 @@ pub(crate) struct Watches {
 }
 
 struct Watcher {
-    peer: Arc<Peer>,
+    conn: Arc<ConnectionHandle>,
     paths: HashMap<Arc<str>, Charge>,
 }
 
@@ -76,7 +76,7 @@ impl AncestorFilter {
     }
 
     /// Returns the paths where an event can trigger watches, each with the kinds that fire there.
-    fn candidates<'a>(&'a self, event: &'a Event) -> impl Iterator<Item = (&'a str, Kinds)> {
+    fn candidates<'a>(&'a self, event: &'a Event) -> impl Iterator<Item = (&'a str, WatchKinds)> {
         let (path, kinds) = (event.path.as_str(), triggered_kinds(event.kind));
         let ancestors =
             (kinds & RECURSIVE != 0 && !self.counts.is_empty()).then(|| self.hashes(path));
@@ -91,21 +91,23 @@ impl AncestorFilter {
 }
 
 impl Watches {
-    pub(crate) fn add(&mut self, peer: &Arc<Peer>, path: &str, kinds: Kinds) -> Result<(), Error> {
+    pub(crate) fn add(
+        &mut self,
+        conn: &Arc<ConnectionHandle>,
+        path: &str,
+        kinds: WatchKinds,
+    ) -> Result<(), Error> {
         let new = || Watcher {
-            peer: Arc::clone(peer),
+            conn: Arc::clone(conn),
             paths: HashMap::new(),
         };
-        let watcher = self
-            .by_connection
-            .entry(peer.connection)
-            .or_insert_with(new);
+        let watcher = self.by_connection.entry(conn.id).or_insert_with(new);
         let path = self
             .by_path
             .get_key_value(path)
             .map_or_else(|| path.into(), |(path, _)| Arc::clone(path));
         if !watcher.paths.contains_key(&path) {
-            let charge = peer.account.charge(Resource::Watches, 1 + path.len() / 256);
+            let charge = conn.account.charge(Resource::Watches, 1 + path.len() / 256);
             watcher
                 .paths
                 .insert(Arc::clone(&path), charge.or(Err(Error::Throttled))?);
@@ -114,7 +116,7 @@ impl Watches {
             .by_path
             .entry(Arc::clone(&path))
             .or_default()
-            .entry(peer.connection)
+            .entry(conn.id)
             .or_default();
         if kinds & !*registered & RECURSIVE != 0 {
             self.recursive.adjust(&path, 1);
@@ -123,7 +125,7 @@ impl Watches {
         Ok(())
     }
 
-    pub(crate) fn contains(&self, connection: i64, path: &str, kinds: Kinds) -> bool {
+    pub(crate) fn contains(&self, connection: i64, path: &str, kinds: WatchKinds) -> bool {
         let registered = self
             .by_path
             .get(path)
@@ -131,7 +133,7 @@ impl Watches {
         registered.is_some_and(|registered| registered & kinds != 0)
     }
 
-    pub(crate) fn remove(&mut self, connection: i64, path: &str, kinds: Kinds) {
+    pub(crate) fn remove(&mut self, connection: i64, path: &str, kinds: WatchKinds) {
         let Some(watchers) = self.by_path.get_mut(path) else {
             return;
         };
@@ -178,7 +180,7 @@ impl Watches {
         connections.sort_unstable();
         connections.dedup();
         for connection in &connections {
-            deliver(&self.by_connection[connection].peer, &event);
+            deliver(&self.by_connection[connection].conn, &event);
             self.remove(
                 *connection,
                 &event.path,
@@ -201,13 +203,13 @@ impl Watches {
     /// registered all along.
     pub(crate) fn replay(
         &mut self,
-        peer: &Peer,
+        conn: &ConnectionHandle,
         last_zxid: i64,
-        mut restored: HashMap<&str, Kinds>,
+        mut restored: HashMap<&str, WatchKinds>,
     ) {
         // Events do not advance a client's zxid, so an idle client reports an old one. It has
         // received the events from before its connection broke.
-        let window = 2 * peer.timeout;
+        let window = 2 * conn.timeout;
         // Owners of ephemeral nodes could not reconnect during a grace period.
         let now = match &self.grace_period {
             Some(grace) if grace.end.elapsed() < window => grace.start,
@@ -228,7 +230,7 @@ impl Watches {
                 .candidates(event)
                 .any(|(path, kinds)| restored.get(path).is_some_and(|own| own & kinds != 0))
             {
-                deliver(peer, event);
+                deliver(conn, event);
                 if let Some(kinds) = restored.get_mut(event.path.as_str())
                     && *kinds & triggered_kinds(event.kind) & DATA != 0
                 {
@@ -239,7 +241,7 @@ impl Watches {
         }
         fired
             .iter()
-            .for_each(|path| self.remove(peer.connection, path, DATA));
+            .for_each(|path| self.remove(conn.id, path, DATA));
     }
 
     pub(crate) fn clear_history(&mut self) {
@@ -253,7 +255,7 @@ impl Watches {
             watcher
                 .paths
                 .keys()
-                .map(|path| (watcher.peer.session, &**path))
+                .map(|path| (watcher.conn.session, &**path))
         })
     }
 
@@ -267,13 +269,13 @@ impl Watches {
     }
 }
 
-fn deliver(peer: &Peer, event: &Event) {
-    if acl::check(&event.acl, Acl::READ, &peer.caller.read().identities).is_ok() {
-        peer.notify(event.kind, &event.path);
+fn deliver(conn: &ConnectionHandle, event: &Event) {
+    if acl::check(&event.acl, Acl::READ, &conn.caller.read().identities).is_ok() {
+        conn.notify(event.kind, &event.path);
     }
 }
 
-fn triggered_kinds(event: EventType) -> Kinds {
+fn triggered_kinds(event: EventType) -> WatchKinds {
     match event {
         EventType::Created | EventType::DataChanged => DATA | PERSISTENT | RECURSIVE,
         EventType::Deleted => ANY,
@@ -292,19 +294,19 @@ fn release_capacity<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
 mod tests {
     use super::*;
 
-    fn peer() -> Arc<Peer> {
+    fn conn() -> Arc<ConnectionHandle> {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let account =
             meridian_runtime::limits::Limiter::new(Default::default()).account(address.ip());
-        Peer::new(Default::default(), address, account).unwrap()
+        ConnectionHandle::new(Default::default(), address, account).unwrap()
     }
 
     #[test]
     fn removed_watches_release_their_memory() {
-        let (mut watches, peer) = (Watches::default(), peer());
+        let (mut watches, conn) = (Watches::default(), conn());
         let paths = Vec::from_iter((0..2000).map(|number| format!("/{number}")));
         for path in paths.iter().chain(&paths) {
-            watches.add(&peer, path, RECURSIVE).unwrap();
+            watches.add(&conn, path, RECURSIVE).unwrap();
         }
         paths.iter().for_each(|path| watches.remove(0, path, ANY));
         assert!(watches.by_connection[&0].paths.capacity() < 100);
@@ -313,9 +315,9 @@ mod tests {
 
     #[test]
     fn event_on_a_deep_path_looks_up_only_watched_ancestors() {
-        let (mut watches, peer) = (Watches::default(), peer());
+        let (mut watches, conn) = (Watches::default(), conn());
         for path in ["/", "/a/a", "/aa", "", "é"] {
-            watches.add(&peer, path, RECURSIVE).unwrap();
+            watches.add(&conn, path, RECURSIVE).unwrap();
         }
         let event = Event {
             kind: EventType::Created,

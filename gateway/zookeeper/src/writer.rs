@@ -2,7 +2,7 @@
 
 use std::{
     sync::Arc,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use meridian_home::{
 use meridian_keyspace::{LeaseId, Record, Revision};
 use meridian_revlog::topology::KEY as TOPOLOGY_KEY;
 use meridian_runtime::trace::{Span, SpanKind};
-use meridian_runtime::{Backoff, limits::Charge};
+use meridian_runtime::{Backoff, limits::Charge, unix_ms};
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::{
@@ -24,10 +24,10 @@ use tokio::{
 };
 
 use crate::{
+    connection_handle::{ConnectionHandle, Phase},
     journal::EntryHeader,
     jute::Raw,
     metrics::{APPEND_SECONDS, BACKLOG, HOME_ERRORS},
-    peer::{Peer, Phase},
     sessions::random_id,
     state::{EXPIRY_DELAY, State},
     store::{FAILOVER, GATEWAYS, JOURNAL, Writes, id_key},
@@ -66,7 +66,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Consecutive commands of one connection. A connection has one submission in flight at a time,
 /// which keeps its writes in order although batches can overtake each other.
 pub(crate) struct Submission {
-    pub(crate) peer: Arc<Peer>,
+    pub(crate) conn: Arc<ConnectionHandle>,
     pub(crate) commands: Vec<u8>,
     pub(crate) _charge: Charge,
 }
@@ -85,13 +85,6 @@ pub(crate) struct Writer {
     last_failure: Mutex<(Option<String>, Option<Instant>)>,
 }
 
-pub(crate) fn unix_ms() -> i64 {
-    SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap_or_default()
-        .as_millis() as i64
-}
-
 impl Writer {
     pub(crate) fn new(engine: Arc<Engine>, state: Arc<State>) -> Self {
         Self {
@@ -106,6 +99,7 @@ impl Writer {
         self.engine.is_readable_by(Reader::Node)
     }
 
+    /// Returns whether the gateway has lost contact with the home.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.is_staler_than(CUT_OFF_TIMEOUT)
     }
@@ -154,22 +148,29 @@ impl Writer {
     async fn send(&self, mut batch: Vec<Submission>) {
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
         loop {
-            // Read the epoch first: a rewind closes the connections before the new epoch's record is applied.
+            // Read the epoch first: a rollback closes the connections before the new epoch's
+            // topology record is applied.
             let epoch = self.epoch();
             let creates_ephemeral =
-                |submission: &&Submission| submission.peer.shared.lock().creates_ephemeral;
+                |submission: &&Submission| submission.conn.shared.lock().creates_ephemeral;
             if batch
                 .iter()
                 .any(|submission| creates_ephemeral(&submission))
-                && self.state.journal.read().failover_in_grace().is_some()
+                && self
+                    .state
+                    .journal
+                    .read()
+                    .failover_in_grace_period()
+                    .is_some()
             {
-                // These ephemeral creates were submitted before the failover, or behind another write.
+                // These creates bypassed the pipeline's check for the grace period: they were submitted
+                // before the failover, or batched behind another write.
                 batch
                     .iter()
                     .filter(creates_ephemeral)
-                    .for_each(|submission| submission.peer.close(Phase::Aborted));
+                    .for_each(|submission| submission.conn.close(Phase::Aborted));
             }
-            batch.retain(|submission| submission.peer.is_open());
+            batch.retain(|submission| submission.conn.is_open());
             if batch.is_empty() {
                 return;
             }
@@ -187,7 +188,7 @@ impl Writer {
                     Err(WriteError::Failed) => {
                         return batch
                             .iter()
-                            .for_each(|failed| failed.peer.close(Phase::Aborted));
+                            .for_each(|failed| failed.conn.close(Phase::Aborted));
                     }
                 }
             }
@@ -303,7 +304,8 @@ impl Writer {
         }
     }
 
-    /// After each failover, records when all clients of the former home have given up their ephemeral nodes.
+    /// Records the end of each failover's grace period, by which the sessions of the former home's
+    /// clients have timed out.
     pub(crate) async fn end_grace_periods(&self, max_session_timeout: Duration) {
         let grace = max_session_timeout + EXPIRY_DELAY;
         let (mut last_epoch, mut since) = (0, Instant::now());
@@ -312,7 +314,7 @@ impl Writer {
             let Ok((_, guard)) = self.epoch() else {
                 continue;
             };
-            let Some(epoch) = self.state.journal.read().failover_in_grace() else {
+            let Some(epoch) = self.state.journal.read().failover_in_grace_period() else {
                 continue;
             };
             if epoch != last_epoch {

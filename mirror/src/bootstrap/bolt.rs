@@ -29,7 +29,7 @@ const MAGIC_AND_VERSION: u64 = 0x0000_0002_ed0c_daed;
 /// Makes bbolt rebuild the free list when it opens the file, as for etcd's own files.
 const NO_FREE_LIST: u64 = u64::MAX;
 
-/// A count of 0xffff has a special meaning.
+/// Maximum entries per page. bbolt reserves the count 0xffff.
 const ELEMENTS_MAX: usize = 0xfffe;
 
 // Limits far above any real database.
@@ -270,11 +270,11 @@ impl<'a> Database<'a> {
     fn append_tree(&mut self, mut level: Vec<Entry>) -> Result<u64> {
         level.sort_by(|a, b| a.key.cmp(&b.key));
         let mut kind = LEAF_PAGE;
-        while self.fitting(&level) < level.len() {
+        while self.count_fitting(&level) < level.len() {
             let (mut rest, mut parents) = (&level[..], Vec::new());
             while !rest.is_empty() {
                 let entries;
-                (entries, rest) = rest.split_at(self.fitting(rest));
+                (entries, rest) = rest.split_at(self.count_fitting(rest));
                 parents.push(Entry {
                     is_bucket: false,
                     key: entries[0].key.clone(),
@@ -287,7 +287,7 @@ impl<'a> Database<'a> {
     }
 
     /// Returns how many entries go into the next page: at least two, so that each level shrinks.
-    fn fitting(&self, entries: &[Entry]) -> usize {
+    fn count_fitting(&self, entries: &[Entry]) -> usize {
         let mut bytes = PAGE_HEADER_BYTES;
         let fitting = entries.iter().take(ELEMENTS_MAX).take_while(|entry| {
             bytes += ELEMENT_BYTES + entry.key.len() + entry.value.len();

@@ -21,7 +21,7 @@ const SAMPLE_REQUESTS_MAX: usize = 400;
 /// After this many bisections with an empty upper half, search for a common prefix instead.
 const MISSES_MAX: u32 = 2;
 
-/// Needs at most 24 MiB with values of 1.5 MiB.
+/// Keys compared at once. This takes at most 24 MiB of memory with values of 1.5 MiB.
 const CONCURRENT_READS: usize = 8;
 const SHOWN_BYTES_MAX: usize = 48;
 
@@ -81,8 +81,8 @@ impl CheckError {
 pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby, CheckError> {
     let (home, standby) = (&source.home, &standby.cluster);
     // Read the standby first, so that a concurrent replay cannot make it look ahead of the home.
-    let (standby_header, _) = on(Side::Standby, standby.get(GUARD).await)?;
-    let (home_header, _) = on(Side::Home, home.get(GUARD).await)?;
+    let (standby_header, _) = with_side(Side::Standby, standby.get(GUARD).await)?;
+    let (home_header, _) = with_side(Side::Home, home.get(GUARD).await)?;
     check_distinct(home, home_header, standby_header).await?;
     let (at, current) = (standby_header.revision, home_header.revision);
     if at > current {
@@ -99,11 +99,14 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby,
         });
     }
     let standby_keys = count_user_keys(standby, at).await;
-    match (on(Side::Home, home_keys)?, on(Side::Standby, standby_keys)?) {
+    match (
+        with_side(Side::Home, home_keys)?,
+        with_side(Side::Standby, standby_keys)?,
+    ) {
         (home, standby) if home != standby => return Err(CheckError::Count { at, home, standby }),
         _ => {}
     }
-    let mut keys = on(Side::Standby, sample_keys(standby, at).await)?;
+    let mut keys = with_side(Side::Standby, sample_keys(standby, at).await)?;
     keys.retain(|key| !key.starts_with(reserved::PREFIX));
     let sampled = keys.len();
     stream::iter(keys)
@@ -117,7 +120,8 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby,
     })
 }
 
-/// Compares member ids, because a home that has moved presents the cluster id of its predecessor.
+/// Fails if the standby is the home itself. Compares member ids, because after a move the new home
+/// reports the former home's cluster id.
 async fn check_distinct(
     home: &Cluster,
     home_header: ResponseHeader,
@@ -127,7 +131,7 @@ async fn check_distinct(
     if home.home().describe().kind != "etcd" {
         return Ok(());
     }
-    let members = on(Side::Home, home.members().await)?;
+    let members = with_side(Side::Home, home.members().await)?;
     let mut ids = members.iter().map(|member| member.id);
     if standby.member_id == home_header.member_id || ids.any(|id| id == standby.member_id) {
         return Err(CheckError::SameCluster {
@@ -155,7 +159,10 @@ async fn compare_key(
         ..RangeRead::of(KeyRange::single(&key))
     };
     let (home, standby) = tokio::join!(home.range(read.clone()), standby.range(read));
-    let (home, standby) = (on(Side::Home, home)?, on(Side::Standby, standby)?);
+    let (home, standby) = (
+        with_side(Side::Home, home)?,
+        with_side(Side::Standby, standby)?,
+    );
     if home.records == standby.records {
         return Ok(());
     }
@@ -165,7 +172,7 @@ async fn compare_key(
     Err(CheckError::Differs { at, difference })
 }
 
-fn on<T>(side: Side, result: Result<T, CallError>) -> Result<T, CheckError> {
+fn with_side<T>(side: Side, result: Result<T, CallError>) -> Result<T, CheckError> {
     result.map_err(|source| CheckError::Call { side, source })
 }
 
@@ -197,6 +204,7 @@ struct Gap {
     low: Vec<u8>,
     high: Option<Vec<u8>>,
     keys: i64,
+    /// Consecutive bisections whose upper half was empty.
     misses: u32,
 }
 

@@ -27,10 +27,10 @@ use crate::retry::{Retry, is_retryable};
 /// Maximum time to wait for the start of a download, or for its next chunk.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Consecutive attempts without progress: about five minutes.
+/// Maximum consecutive attempts without progress: about five minutes.
 const FAILURES_MAX: u32 = 60;
 
-/// Attempts that had to start from the first byte.
+/// Maximum attempts that have to start from the first byte.
 const RESTARTS_MAX: u32 = 5;
 const QUEUED_CHUNKS: usize = 32;
 
@@ -41,7 +41,7 @@ const SPARE_BYTES: u64 = 64 << 20;
 pub trait Progress: Send + Sync {
     /// A new step has started.
     fn step(&self, message: &str);
-    /// Something happened that the user should see.
+    /// Shows an informational message or a warning.
     fn note(&self, message: &str);
     /// More of the snapshot has arrived. Called about every 32 KiB.
     fn bytes(&self, received: u64, total: u64);

@@ -12,6 +12,7 @@ use meridian_home::{
 };
 use meridian_keyspace::Revision;
 use meridian_revlog::topology;
+use meridian_runtime::unix_secs;
 
 use super::{
     download::{Progress, SnapshotSource, blocking, download_snapshot},
@@ -22,12 +23,11 @@ use super::{
     tool::{Tool, tool_names},
 };
 use crate::{
-    clusters::get_at, compaction::RETENTION_ADVICE, leases::hold::Hold, reserved::MARK,
-    status::tracker::unix_now,
+    clusters::get_at, compaction::RETENTION_ADVICE, leases::hold::Hold, reserved::VERIFY_MARK,
 };
 
-/// Replaying the log since an older snapshot takes longer than a new download. Hubs keep their
-/// snapshots for the same time.
+/// A run that was idle for longer is not resumed: catching up from its snapshot would take longer
+/// than a new download. Hubs keep their snapshots for the same time.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A data directory needs space for two WAL segments in addition to the database.
@@ -50,15 +50,15 @@ pub struct Plan {
     pub resume_note: Option<String>,
     /// The data directories to create.
     pub data_dirs: Vec<PathBuf>,
-    /// Those of them that replace an unused directory of an earlier run.
+    /// The entries of `data_dirs` that replace an unused directory of an earlier run.
     pub replaced: Vec<PathBuf>,
 }
 
 /// The result of a bootstrap.
 #[derive(Clone, Debug)]
-pub struct Bootstrapped {
+pub struct BootstrapReport {
     /// The snapshot.
-    pub ready: SnapshotInfo,
+    pub snapshot: SnapshotInfo,
     /// The snapshot's path.
     pub file: PathBuf,
     /// The data directories on this machine.
@@ -82,10 +82,10 @@ pub struct SnapshotInfo {
     pub sha256: String,
 }
 
-impl Bootstrapped {
+impl BootstrapReport {
     /// Returns a warning if the home has compacted the snapshot's revision in the meantime.
     pub async fn warning(&self, home: &Cluster) -> Option<String> {
-        let revision = self.ready.revision;
+        let revision = self.snapshot.revision;
         matches!(has_history(home, revision).await, Ok(false)).then(|| {
             format!(
                 "the home has already compacted revision {revision}. The mirror can only \
@@ -153,7 +153,7 @@ impl Plan {
             self.previous = Some(State {
                 phase: Phase::Ready,
                 sha256: Some(blocking(move || check_copy(&owned)).await?),
-                restoring: previous.restoring,
+                temporary_dirs: previous.temporary_dirs,
                 restored: previous.restored,
                 ..State::new(self.home.header.cluster_id, self.epoch)
             });
@@ -182,7 +182,7 @@ impl Plan {
         {
             return Ok(None);
         }
-        let minutes = unix_now().saturating_sub(state.started_unix) / 60;
+        let minutes = unix_secs().saturating_sub(state.started_unix) / 60;
         let note = format!("resuming with the snapshot from {minutes} minutes ago");
         if state.phase == Phase::Downloading {
             let (received, size) = (files.downloaded_bytes(), state.size);
@@ -256,7 +256,7 @@ impl Plan {
         mut self,
         source: &dyn SnapshotSource,
         progress: &dyn Progress,
-    ) -> Result<Bootstrapped> {
+    ) -> Result<BootstrapReport> {
         let (files, options) = (&self.files, &self.options);
         let mut state = State::new(self.home.header.cluster_id, self.epoch);
         if let Some(mut previous) = self.previous.take() {
@@ -275,15 +275,18 @@ impl Plan {
         if let Some(warning) = self.tool.as_ref().and_then(|tool| tool.warning.as_ref()) {
             progress.note(&format!("warning: {warning}"));
         }
-        let ready = self.fetch(&mut state, source, progress).await?;
+        let snapshot = self.fetch(&mut state, source, progress).await?;
         if let Some(tool) = &self.tool {
             options.restore(files, &mut state, tool, progress).await?;
         }
         state.is_complete = true;
         files.save(&state)?;
-        Ok(Bootstrapped {
-            commands: self.commands_for(&ready.sha256, &Vec::from_iter(state.restored.into_keys())),
-            ready,
+        Ok(BootstrapReport {
+            commands: self.commands_for(
+                &snapshot.sha256,
+                &Vec::from_iter(state.restored.into_keys()),
+            ),
+            snapshot,
             file: files.ready.clone(),
             restored: self.local_dirs(),
         })
@@ -329,7 +332,7 @@ impl Plan {
 }
 
 async fn has_history(home: &Cluster, revision: Revision) -> Result<bool, CallError> {
-    match get_at(home, MARK, revision).await {
+    match get_at(home, VERIFY_MARK, revision).await {
         Err(error) if is_compacted(&error) => Ok(false),
         result => result.map(|_| true),
     }

@@ -15,12 +15,12 @@ use std::{
 use super::{
     download::Progress,
     error::{BootstrapError, MemberError, Result, io_error},
-    state::{Files, Restored, State, ignore_missing, with_suffix},
+    state::{Files, RestoredDir, State, ignore_missing, with_suffix},
     tool::Tool,
 };
 
 /// etcd's default `--max-request-bytes`, plus about 4 KiB for the mirror's guard.
-const REQUEST_BYTES: u64 = 1_577_000;
+const STANDBY_REQUEST_BYTES: u64 = 1_577_000;
 
 /// Flags for `https` URLs, with placeholder file names.
 const PEER_TLS: &[&str] = &[
@@ -165,7 +165,7 @@ impl BootstrapOptions {
     }
 
     /// Returns whether `dir` was restored from this snapshot with these options.
-    pub(super) fn is_current(&self, dir: &Path, restored: &Restored, sha256: &str) -> bool {
+    pub(super) fn is_current(&self, dir: &Path, restored: &RestoredDir, sha256: &str) -> bool {
         let mut members = self.members.iter();
         members.any(|m| self.data_dir(m) == dir && restored.origin == self.origin(m, sha256))
     }
@@ -214,7 +214,7 @@ impl BootstrapOptions {
             ("advertise-client-urls", &client),
             ("initial-cluster", &self.initial_cluster()),
             ("initial-cluster-token", token),
-            ("max-request-bytes", &REQUEST_BYTES.to_string()),
+            ("max-request-bytes", &STANDBY_REQUEST_BYTES.to_string()),
             ("quota-backend-bytes", &quota.to_string()),
         ] {
             words.push(format!("--{flag}={value}"));
@@ -257,15 +257,15 @@ impl BootstrapOptions {
                 fs::create_dir_all(parent).map_err(io_error(parent))?;
             }
             let new = with_suffix(&dir, &format!(".new-{:08x}", fastrand::u32(..)));
-            state.restoring.push(new.clone());
+            state.temporary_dirs.push(new.clone());
             files.save(state)?;
             let arguments = restore_arguments(&files.ready, member, &cluster, &token, &new);
             tool.run(&arguments, files.share_lock()?).await?;
-            let restored = Restored::new(self.origin(member, &sha256), &new)?;
+            let restored = RestoredDir::new(self.origin(member, &sha256), &new)?;
             state.restored.insert(dir.clone(), restored);
             files.save(state)?;
             fs::rename(&new, &dir).map_err(io_error(&dir))?;
-            state.restoring.retain(|known| *known != new);
+            state.temporary_dirs.retain(|known| *known != new);
             files.save(state)?;
         }
         Ok(())
@@ -281,12 +281,12 @@ pub(super) fn remove_data_dirs(files: &Files, state: &mut State, dirs: &[PathBuf
             return Err(BootstrapError::Used(dir.clone()));
         }
         let temporary = with_suffix(dir, &format!(".old-{:08x}", fastrand::u32(..)));
-        state.restoring.push(temporary.clone());
+        state.temporary_dirs.push(temporary.clone());
         files.save(state)?;
         fs::rename(dir, &temporary).map_err(io_error(dir))?;
     }
 
-    for temporary in state.restoring.drain(..) {
+    for temporary in state.temporary_dirs.drain(..) {
         ignore_missing(&temporary, fs::remove_dir_all)?;
     }
     Ok(())

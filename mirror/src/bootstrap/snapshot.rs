@@ -164,7 +164,8 @@ fn lease_entry(id: LeaseId, ttl: i64) -> Entry {
     }
 }
 
-/// The compacted revision is higher than the last key if the last revisions were deletions.
+/// Returns the database's revision: that of its last key, or the compacted revision. The latter is
+/// higher if the last revisions were deletions that a compaction has removed.
 fn read_revision(database: &Database<'_>) -> Result<Revision, DatabaseError> {
     let keys = database.bucket(b"key")?;
     let keys = keys.ok_or(DatabaseError::Invalid("it has no bucket \"key\""))?;

@@ -11,15 +11,15 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use meridian_runtime::replace_file;
+use meridian_runtime::{replace_file, unix_secs};
 use serde::{Deserialize, Serialize};
 
 use super::error::{BootstrapError, Result, io_error};
-use crate::{retry::Retry, status::tracker::unix_now};
+use crate::retry::Retry;
 
 const FORMAT: u32 = 2;
 
-/// A killed run can leave a restore process behind that ends soon.
+/// How long to wait for the lock. The restore process of a killed run may still hold it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,9 +53,10 @@ pub(super) struct State {
     #[serde(rename = "begun_unix")]
     pub(super) started_unix: u64,
     /// Temporary directories to remove.
-    pub(super) restoring: Vec<PathBuf>,
+    #[serde(rename = "restoring")]
+    pub(super) temporary_dirs: Vec<PathBuf>,
     /// The data directories created so far.
-    pub(super) restored: BTreeMap<PathBuf, Restored>,
+    pub(super) restored: BTreeMap<PathBuf, RestoredDir>,
 }
 
 impl State {
@@ -64,15 +65,15 @@ impl State {
             format: FORMAT,
             cluster_id,
             epoch,
-            started_unix: unix_now(),
+            started_unix: unix_secs(),
             ..Self::default()
         }
     }
 }
 
-/// A data directory as the restore left it. etcd changes its files as soon as it starts.
+/// A data directory's files right after the restore. If they have changed, etcd has used it.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Restored {
+pub(super) struct RestoredDir {
     /// Identifies the snapshot, the member and the cluster.
     #[serde(rename = "of")]
     pub(super) origin: String,
@@ -86,7 +87,7 @@ struct FileStamp {
     changed_unix_ns: u64,
 }
 
-impl Restored {
+impl RestoredDir {
     pub(super) fn new(origin: String, dir: &Path) -> Result<Self> {
         let files = list_files(dir, Path::new("")).map_err(io_error(dir))?;
         Ok(Self { origin, files })

@@ -66,8 +66,8 @@ impl Tool {
         )))
     }
 
-    /// Runs the tool. It inherits `lock` as its standard input, and so holds it even if we are
-    /// killed.
+    /// Runs the tool. It inherits `lock` as its standard input, so the file stays locked even if
+    /// this process is killed.
     pub(crate) async fn run(&self, arguments: &[String], lock: File) -> Result<(), BootstrapError> {
         let failed = |output: String| BootstrapError::Restore {
             command: format!("{} {}", self.path.display(), arguments.join(" ")),

@@ -93,8 +93,8 @@ pub(crate) async fn current_logical_hold(cluster: &Cluster) -> Result<Option<Hol
     }
 }
 
-/// Revokes a marker that someone granted at the home. It would set the hold, or expire and stop the
-/// mirror, once that cluster is a standby.
+/// Revokes a marker lease that a client granted at the home. If that cluster later became a standby,
+/// the lease would set a wrong hold, or expire and stop the mirror.
 pub(crate) async fn revoke_forged_marker(home: &Cluster) -> Result<(), CallError> {
     if current_hold(home).await?.is_some() {
         crate::reserved::report_ignored(b"marker lease", "it was granted at the home");
@@ -145,7 +145,7 @@ pub(crate) enum Stage {
 
 pub(crate) fn promotion_key(logical_name: Option<&str>) -> Vec<u8> {
     match logical_name {
-        Some(name) => reserved::promotion_of(name.as_bytes()),
+        Some(name) => reserved::logical_promotion(name.as_bytes()),
         None => reserved::PROMOTION.to_vec(),
     }
 }
@@ -175,7 +175,7 @@ pub(crate) async fn is_promoted(
     if state.is_none() || logical_name.is_some() {
         return Ok(state.is_some());
     }
-    // A site that hands over the home writes the topology key last, and is a standby after it.
+    // A newer topology record means that the site may have handed the home over and be a standby again.
     let (_, topology) = cluster.get(topology::KEY).await?;
     Ok(topology.is_none_or(|topology| topology.mod_revision() < written))
 }

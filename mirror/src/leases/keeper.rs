@@ -14,7 +14,7 @@ use std::{
 use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_home::{
     CallError, Outcome, ResponseHeader,
-    cluster::{Cluster, is_lease_present},
+    cluster::{Cluster, is_lease_id_taken},
     durability::LeaseChange,
     keepalive::Renewal,
 };
@@ -43,10 +43,11 @@ const RENEWALS_PER_ROUND: usize = 4 * RENEW_BATCH;
 /// Minimum time between two comparisons with the home's list of leases.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
-/// With many leases, the pause is this many times as long as the comparison.
+/// The pause after a comparison is at least this many times as long as the comparison itself.
 const SYNC_IDLE_FACTOR: u32 = 20;
 
-/// The standby's list is read less often. It reveals grants and revocations by a second mirror.
+/// The standby's leases are listed only once in this many comparisons, to detect grants and
+/// revocations by a second mirror.
 const SYNCS_PER_STANDBY_LIST: u32 = 4;
 const SYNC_FAILURES_BEFORE_WARNING: u32 = 8;
 
@@ -55,16 +56,17 @@ const CONCURRENT_GRANTS: usize = 64;
 const CONCURRENT_CALLS: usize = 32;
 const CONFIRMATIONS_PER_SYNC: usize = 512;
 
-/// A sweep blocks the replay, so it must take only milliseconds.
+/// Maximum revocations per sweep. A sweep blocks the replay, so it must take only milliseconds.
 const SWEEP_MAX: usize = 64;
 
-/// After calls to the home have failed for this long, the rest of the log is applied without it.
+/// After calls to the home have failed for this long, leases are granted with the fallback TTL.
 const HOME_LOST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The TTL assumed if the home is lost or no longer has the lease.
 const FALLBACK_TTL_S: i64 = 60;
 
-/// A new leader can briefly miss the marker. This many misses in a row mean a promotion.
+/// The standby counts as promoted after this many consecutive renewals find no marker lease. A new
+/// leader can briefly report it as missing.
 const MARKER_MISSES_MAX: u32 = 3;
 
 /// What the keeper may do on the standby.
@@ -73,9 +75,9 @@ enum Access {
     /// The standby could be any cluster. Leases are renewed only if it has a parity marker.
     Unchecked,
     /// The standby has passed the mirror's checks.
-    Admitted,
+    Checked,
     /// Other clients use the cluster. Only known leases that have the hold are renewed.
-    Foreign,
+    Diverged,
 }
 
 /// Maintains the leases of one mirror.
@@ -93,8 +95,8 @@ pub struct LeaseKeeper {
     access: Mutex<Access>,
     /// Excludes grants during a sweep, so that a swept lease that is needed again is granted again.
     sweep_lock: RwLock<()>,
-    /// The replay locks this exclusively while it writes, so that [`Self::store`] never revokes a lease that is
-    /// just getting a key.
+    /// The replay locks this exclusively while it writes, so that [`Self::apply_change`] never
+    /// revokes a lease to which a key is being attached.
     pub(crate) replay_lock: RwLock<()>,
     home_health: HomeHealth,
     promoted: AtomicBool,
@@ -102,7 +104,7 @@ pub struct LeaseKeeper {
 }
 
 impl LeaseKeeper {
-    /// Starts the background tasks. Nothing is granted before [`Self::admit`].
+    /// Starts the background tasks. Nothing is granted before [`Self::mark_checked`].
     pub fn start(
         logical_name: Option<&str>,
         home: &Cluster,
@@ -134,22 +136,22 @@ impl LeaseKeeper {
     }
 
     /// Reports that the standby is a valid copy of the home.
-    pub fn admit(&self) {
-        *self.access.lock() = Access::Admitted;
+    pub fn mark_checked(&self) {
+        *self.access.lock() = Access::Checked;
     }
 
-    /// Like [`Self::admit`], for a logical mirror. It owns the leases with keys under `targets`.
-    pub fn admit_under(&self, targets: &[String]) {
+    /// Like [`Self::mark_checked`], for a logical mirror. It owns the leases with keys under `targets`.
+    pub fn mark_checked_with_targets(&self, targets: &[String]) {
         let previous = mem::replace(&mut *self.targets.lock(), targets.to_vec());
         if previous != targets {
             self.table.lock().clear_foreign();
         }
-        self.admit();
+        self.mark_checked();
     }
 
     /// Reports that other clients write to the standby, so that new leases there may be theirs.
     pub fn mark_diverged(&self) {
-        *self.access.lock() = Access::Foreign;
+        *self.access.lock() = Access::Diverged;
     }
 
     /// Stops renewing all leases, for example because the standby is the home itself.
@@ -158,9 +160,9 @@ impl LeaseKeeper {
         *self.table.lock() = LeaseTable::default();
     }
 
-    /// Admits the standby and grants those of `ids` that it does not have yet. Safe to retry.
+    /// Marks the standby as checked, and grants those of `ids` that it lacks. Safe to retry.
     pub async fn ensure(&self, ids: &[LeaseId]) -> Result<(), CallError> {
-        self.admit();
+        self.mark_checked();
         self.grant_missing(ids).await
     }
 
@@ -176,13 +178,13 @@ impl LeaseKeeper {
         self.grant_missing(&ids).await
     }
 
-    /// Repeats a grant or revocation of the home now, instead of after the next comparison. For a revocation,
-    /// the standby must have applied the deletion of the lease's keys. Safe to retry.
-    pub(crate) async fn store(
+    /// Applies one of the home's grants or revocations now, instead of after the next comparison. For
+    /// a revocation, the standby must have applied the deletion of the lease's keys. Safe to retry.
+    pub(crate) async fn apply_change(
         &self,
         LeaseChange { id, ttl }: LeaseChange,
     ) -> Result<(), CallError> {
-        if self.access() != Access::Admitted {
+        if self.access() != Access::Checked {
             return Err(unavailable("the standby has not been checked yet"));
         }
         let hold = self.effective_hold().await?;
@@ -191,7 +193,7 @@ impl LeaseKeeper {
         }
         let _shared = self.sweep_lock.read().await;
         if let Some(ttl) = ttl {
-            // The id may be that of an ended lease, which the next sweep would revoke.
+            // The client may have reused the id of an ended lease. The next sweep must not revoke it.
             self.table.lock().confirm(id, false);
             return self.grant_with_ttl(id, ttl, hold, false).await;
         }
@@ -220,7 +222,7 @@ impl LeaseKeeper {
     }
 
     /// Returns the number of leases that are kept alive.
-    pub fn held(&self) -> usize {
+    pub fn lease_count(&self) -> usize {
         self.table.lock().len()
     }
 
@@ -263,8 +265,8 @@ impl LeaseKeeper {
 
     async fn load_hold(&self) -> Result<Hold, CallError> {
         let existing = read_marker(&self.standby, self.marker()).await?;
-        // A promotion first revokes the marker. While it exists, a promotion key came from the
-        // home.
+        // A promotion revokes the marker first. So if the marker exists, any promotion key was
+        // mirrored from the home.
         if existing.is_none() || self.logical_name.is_some() {
             self.check_not_promoted(None).await?;
         }
@@ -287,7 +289,7 @@ impl LeaseKeeper {
     }
 
     async fn grant_marker(&self) -> Result<Hold, CallError> {
-        if self.access() != Access::Admitted {
+        if self.access() != Access::Checked {
             return Err(unavailable("the standby has not been checked yet"));
         }
         let legacy = match self.logical_name {
@@ -297,7 +299,7 @@ impl LeaseKeeper {
         let (marker, hold) = (self.marker(), legacy.unwrap_or(self.configured_hold));
         match self.standby.lease_grant(marker, marker_ttl(hold)).await {
             // Another mirror was first, or an earlier response was lost.
-            Err(error) if is_lease_present(&error) => {
+            Err(error) if is_lease_id_taken(&error) => {
                 Ok(read_marker(&self.standby, marker).await?.unwrap_or(hold))
             }
             result => result.map(|_| hold),
@@ -386,7 +388,7 @@ impl LeaseKeeper {
         let (due, is_unverified) = match granted {
             Ok(granted) => (next_renewal(granted, hold), is_guess),
             // The lease is from the snapshot or an earlier run. Its first renewal reveals its TTL.
-            Err(error) if is_lease_present(&error) => (Instant::now(), true),
+            Err(error) if is_lease_id_taken(&error) => (Instant::now(), true),
             Err(error) => return Err(error),
         };
         let mut table = self.table.lock();
@@ -450,7 +452,7 @@ impl LeaseKeeper {
         for Renewal { lease, ttl, .. } in renewals? {
             let has_hold = original_ttl(ttl, hold).is_some();
             // A client's lease may have been adopted before the divergence was detected.
-            if ttl <= 0 || (!has_hold && self.access() == Access::Foreign) {
+            if ttl <= 0 || (!has_hold && self.access() == Access::Diverged) {
                 table.remove(lease);
                 continue;
             }
@@ -474,7 +476,7 @@ impl LeaseKeeper {
         let (mut round, mut failures, mut marker_misses) = (0, 0, 0);
         while !self.was_promoted() {
             // An unchecked target of a logical mirror could be the home itself.
-            if self.logical_name.is_some() && self.access() != Access::Admitted {
+            if self.logical_name.is_some() && self.access() != Access::Checked {
                 sleep(SYNC_INTERVAL).await;
                 continue;
             }
@@ -496,11 +498,11 @@ impl LeaseKeeper {
         }
     }
 
-    /// Finds the leases that have started or ended at the home. The log contains neither event.
+    /// Finds the leases that were granted or have ended at the home. The log contains neither event.
     async fn sync(&self, list_standby: bool, marker_misses: &mut u32) -> Result<(), CallError> {
         let hold = self.effective_hold().await?;
         self.check_marker(marker_misses).await?;
-        if self.access() == Access::Foreign {
+        if self.access() == Access::Diverged {
             return Ok(());
         }
         // Existing leases must be adopted, and so renewed, even if the home is down.
@@ -528,7 +530,7 @@ impl LeaseKeeper {
         for (id, ttl) in for_each_lease(diff.unconfirmed, |id| granted_ttl(&self.home, id)).await? {
             self.table.lock().confirm(id, ttl.is_none());
         }
-        if is_parity && self.access() == Access::Admitted {
+        if is_parity && self.access() == Access::Checked {
             self.grant_missing(&diff.missing).await?;
         }
         Ok(())
@@ -547,10 +549,11 @@ impl LeaseKeeper {
         Ok(ids)
     }
 
+    /// Starts renewing a lease that already exists on the standby.
     fn adopt(&self, id: LeaseId) {
         let mut table = self.table.lock();
-        // Access can have been withdrawn since the list was read.
-        if self.access() != Access::Foreign && !self.is_marker(id) && !table.contains(id) {
+        // The standby may have diverged since the list was read.
+        if self.access() != Access::Diverged && !self.is_marker(id) && !table.contains(id) {
             table.insert(id, Instant::now());
             table.mark_unverified(id);
         }
@@ -577,7 +580,7 @@ impl LeaseKeeper {
     }
 
     async fn check_ttls(&self) {
-        if self.access() != Access::Admitted {
+        if self.access() != Access::Checked {
             return;
         }
         let ids = stream::iter(self.table.lock().take_ttl_checks());

@@ -11,15 +11,15 @@ use super::hold::{Hold, MARKER, original_ttl};
 
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// etcd's minimum TTL is two seconds.
+/// The shortest renewal interval: a quarter of etcd's minimum TTL.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct LeaseTable {
     /// The next renewal of each lease.
-    held: HashMap<LeaseId, Instant>,
+    next_renewal: HashMap<LeaseId, Instant>,
     due: BTreeSet<(Instant, LeaseId)>,
-    ended: BTreeMap<LeaseId, Ended>,
+    ended: BTreeMap<LeaseId, EndedLease>,
     /// Leases whose TTL may differ from the home's.
     unverified: VecDeque<LeaseId>,
     /// The other leases, which are checked in rotation because clients can reuse ids.
@@ -30,10 +30,10 @@ pub(super) struct LeaseTable {
 
 /// A lease that is missing from the home's list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Ended {
+struct EndedLease {
     /// The revision of the first list without it.
     revision: Revision,
-    /// A list can be stale, so the home's leader must confirm it.
+    /// Whether the home's leader has confirmed the end. The list may have been stale.
     is_confirmed: bool,
 }
 
@@ -47,24 +47,24 @@ pub(super) struct LeaseDiff {
 
 impl LeaseTable {
     pub(super) fn len(&self) -> usize {
-        self.held.len()
+        self.next_renewal.len()
     }
 
     pub(super) fn contains(&self, id: LeaseId) -> bool {
-        self.held.contains_key(&id)
+        self.next_renewal.contains_key(&id)
     }
 
     /// Adds a lease, unless it is already present.
     pub(super) fn insert(&mut self, id: LeaseId, due: Instant) {
         if id != MARKER && !id.is_none() && !self.contains(id) {
-            self.held.insert(id, due);
+            self.next_renewal.insert(id, due);
             self.due.insert((due, id));
             self.foreign.remove(&id);
         }
     }
 
     pub(super) fn remove(&mut self, id: LeaseId) {
-        if let Some(due) = self.held.remove(&id) {
+        if let Some(due) = self.next_renewal.remove(&id) {
             self.due.remove(&(due, id));
         }
         self.ended.remove(&id);
@@ -78,7 +78,7 @@ impl LeaseTable {
     /// batches, to keep the WAN traffic low.
     pub(super) fn take_ttl_checks(&mut self) -> Vec<LeaseId> {
         if self.recheck.is_empty() {
-            self.recheck.extend(self.held.keys());
+            self.recheck.extend(self.next_renewal.keys());
         }
         let (queue, limit) = if self.unverified.is_empty() {
             (&mut self.recheck, 32)
@@ -86,7 +86,8 @@ impl LeaseTable {
             (&mut self.unverified, 256)
         };
         let next = queue.drain(..queue.len().min(limit));
-        next.filter(|id| self.held.contains_key(id)).collect()
+        next.filter(|id| self.next_renewal.contains_key(id))
+            .collect()
     }
 
     /// Returns the listed leases whose owner is not known yet.
@@ -115,17 +116,17 @@ impl LeaseTable {
     }
 
     pub(super) fn renew_at(&mut self, id: LeaseId, at: Instant) {
-        if let Some(due) = self.held.get_mut(&id) {
+        if let Some(due) = self.next_renewal.get_mut(&id) {
             self.due.remove(&(*due, id));
             *due = at;
             self.due.insert((at, id));
         }
     }
 
-    /// Makes the leases due that are missing from the standby's list. The list may be stale, so
-    /// only the renewal shows whether they still exist.
+    /// Schedules an immediate renewal of the leases that are missing from the standby's list. The
+    /// list may be stale, so only the renewal shows whether they still exist.
     pub(super) fn renew_unlisted(&mut self, listed: &HashSet<LeaseId>, now: Instant) {
-        let unlisted = self.held.keys().filter(|id| !listed.contains(id));
+        let unlisted = self.next_renewal.keys().filter(|id| !listed.contains(id));
         for id in unlisted.copied().collect::<Vec<_>>() {
             self.renew_at(id, now);
         }
@@ -134,8 +135,8 @@ impl LeaseTable {
     /// Compares the table with the home's list at `revision`.
     pub(super) fn compare(&mut self, revision: Revision, home: &HashSet<LeaseId>) -> LeaseDiff {
         self.ended.retain(|id, _| !home.contains(id));
-        for id in self.held.keys().filter(|id| !home.contains(id)) {
-            let ended = Ended {
+        for id in self.next_renewal.keys().filter(|id| !home.contains(id)) {
+            let ended = EndedLease {
                 revision,
                 is_confirmed: false,
             };
@@ -151,7 +152,7 @@ impl LeaseTable {
         }
     }
 
-    /// Confirms that a lease has ended, or takes it off the candidates until the next list.
+    /// Confirms that a lease has ended, or else treats it as live until the next comparison.
     pub(super) fn confirm(&mut self, id: LeaseId, has_ended: bool) {
         if !has_ended {
             self.ended.remove(&id);
@@ -162,7 +163,7 @@ impl LeaseTable {
 
     /// Returns up to `max` leases that had ended by revision `applied`.
     pub(super) fn sweepable(&self, applied: Revision, max: usize) -> Vec<LeaseId> {
-        let ready = |ended: &Ended| ended.is_confirmed && ended.revision <= applied;
+        let ready = |ended: &EndedLease| ended.is_confirmed && ended.revision <= applied;
         let ids = self.ended.iter().filter(|(_, ended)| ready(ended));
         ids.map(|(id, _)| *id).take(max).collect()
     }
@@ -186,7 +187,7 @@ mod tests {
         LeaseId::new(n)
     }
 
-    fn held(ids: &[i64]) -> LeaseTable {
+    fn table_with(ids: &[i64]) -> LeaseTable {
         let mut table = LeaseTable::default();
         ids.iter()
             .for_each(|n| table.insert(id(*n), Instant::now()));
@@ -199,7 +200,7 @@ mod tests {
 
     #[test]
     fn marker_and_zero_id_are_ignored() {
-        let mut table = held(&[0, 5]);
+        let mut table = table_with(&[0, 5]);
         table.insert(MARKER, Instant::now());
         assert_eq!(table.len(), 1);
         let diff = table.compare(Revision::new(9), &[MARKER, id(5)].into());
@@ -208,7 +209,7 @@ mod tests {
 
     #[test]
     fn unanswered_renewal_is_retried() {
-        let mut table = held(&[1, 2]);
+        let mut table = table_with(&[1, 2]);
         let now = Instant::now();
         let mut due = table.take_due(now, 10);
         due.sort();
@@ -243,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_lease_is_sweepable_when_gone_confirmed_and_applied() {
-        let mut table = held(&[1, 2, 3]);
+        let mut table = table_with(&[1, 2, 3]);
         let diff = table.compare(Revision::new(40), &home(&[1, 7]));
         assert_eq!(diff.missing, [id(7)]);
         assert_eq!(diff.unconfirmed, [id(2), id(3)]);
@@ -256,7 +257,7 @@ mod tests {
 
     #[test]
     fn regranted_lease_is_not_swept() {
-        let mut table = held(&[1]);
+        let mut table = table_with(&[1]);
         table.compare(Revision::new(4), &home(&[]));
         table.confirm(id(1), true);
         table.compare(Revision::new(5), &home(&[1]));
@@ -265,7 +266,7 @@ mod tests {
 
     #[test]
     fn later_lists_do_not_delay_the_sweep() {
-        let mut table = held(&[1]);
+        let mut table = table_with(&[1]);
         table.compare(Revision::new(4), &home(&[]));
         table.compare(Revision::new(8), &home(&[]));
         table.confirm(id(1), true);
@@ -293,7 +294,7 @@ mod tests {
 
     #[test]
     fn unverified_ttls_are_checked_first_and_then_all_in_rotation() {
-        let mut table = held(&[1, 2, 3]);
+        let mut table = table_with(&[1, 2, 3]);
         table.mark_unverified(id(2));
         table.mark_unverified(id(3));
         table.remove(id(3));

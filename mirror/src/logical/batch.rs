@@ -41,13 +41,13 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self::within(REQUEST_BYTES)
+        Self::for_max_request_bytes(REQUEST_BYTES)
     }
 }
 
 impl Limits {
-    /// Returns the limits for a standby with this `--max-request-bytes`, at least 256 KiB.
-    pub fn within(request_bytes: usize) -> Self {
+    /// Returns the limits for a standby with this `--max-request-bytes`. Assumes at least 256 KiB.
+    pub fn for_max_request_bytes(request_bytes: usize) -> Self {
         let request_bytes = request_bytes.max(256 * 1024) - REQUEST_RESERVE;
         Self {
             ops: BATCH_OPS,
@@ -73,7 +73,7 @@ impl Limits {
     }
 
     /// Returns how many of `ops` fit into one batch. The first always fits.
-    pub(super) fn fitting<'a>(self, ops: impl Iterator<Item = &'a WriteOp>) -> usize {
+    pub(super) fn count_fitting<'a>(self, ops: impl Iterator<Item = &'a WriteOp>) -> usize {
         let mut bytes = 0;
         let fitting = ops.take(self.ops).take_while(|op| {
             bytes += op.bytes();
@@ -88,8 +88,8 @@ pub(super) struct Batcher<'a> {
     rules: &'a Rules,
     trust: &'a Trust,
     pub(super) limits: Limits,
-    /// Commits that did not fit yet, with their remaining operations and each one's effect on the
-    /// number of keys.
+    /// Commits that did not fit yet, with their remaining operations. Each operation is paired with
+    /// its effect on the key count: 1, 0 or -1.
     queue: VecDeque<(Commit, Vec<(WriteOp, i64)>)>,
     batch: Batch,
     /// The position after the batch.
@@ -185,7 +185,7 @@ impl<'a> Batcher<'a> {
                 && (bytes <= limits.bytes || (is_first && bytes <= limits.request_bytes));
             let count = match (fits, is_first) {
                 (true, _) => ops.len(),
-                (false, true) => limits.fitting(ops.iter().map(|(op, _)| op)),
+                (false, true) => limits.count_fitting(ops.iter().map(|(op, _)| op)),
                 (false, false) => 0,
             };
             batch.extend(ops.drain(..count));

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{self, SHA256};
 use meridian_keyspace::{Commit, Record, Revision};
+use meridian_runtime::unix_secs;
 use serde::{Deserialize, Serialize};
 
-use crate::{clusters::user_records, hex_id, status::tracker::unix_now};
+use crate::{clusters::user_records, hex_id};
 
 pub(super) const FORMAT: u32 = 1;
 
@@ -49,7 +50,7 @@ pub struct Checkpoint {
     /// A digest of `home_revision`, to detect that the home was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<String>,
-    /// Set if the home has lost mirrored revisions. No mirror continues from such a checkpoint.
+    /// How the home has changed, if it lost mirrored revisions. No mirror continues from such a checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<String>,
     /// A random id of the mirror process that wrote this.
@@ -87,7 +88,8 @@ impl Checkpoint {
         serde_json::from_slice(value).map_err(unreadable)
     }
 
-    /// Reports a value that no release wrote. The mirror treats it like a deleted checkpoint.
+    /// Returns whether the value is not a checkpoint of any release, and logs it if so. The mirror
+    /// treats such a value like a deleted checkpoint.
     pub(super) fn is_malformed(record: &Record) -> bool {
         let is_malformed = matches!(Self::read(record), Err(CheckpointError::Unreadable(_)));
         if is_malformed {
@@ -106,7 +108,7 @@ impl Checkpoint {
             Some("no copy has completed")
         } else if self.epoch.is_none() {
             Some("the checkpoint has no epoch")
-        } else if unix_now().saturating_sub(self.at_unix) > max_age.as_secs() {
+        } else if unix_secs().saturating_sub(self.at_unix) > max_age.as_secs() {
             Some("the outage was longer than lease_hold, so keys may have expired")
         } else {
             None

@@ -32,7 +32,7 @@ use crate::{
 /// How long batches stay small after the standby has rejected one as too large.
 const BATCH_GROWTH_INTERVAL: Duration = Duration::from_secs(300);
 
-/// A revision whose keys were all compacted never arrives.
+/// How long to wait for one revision from the log. One whose keys were all compacted never arrives.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A larger jump suggests `etcdutl snapshot restore --bump-revision`. It would take three hours at
@@ -102,12 +102,12 @@ pub enum LogicalError {
         revision: Revision,
     },
     #[error(
-        "mirror `{name}` stopped because the home {how}. If the home was restored or \
+        "mirror `{name}` stopped because the home {change}. If the home was restored or \
              replaced, continuing would delete keys that only the standby still has. List \
              them with `meridian run --dry-run`. To continue, delete the checkpoint on \
              the standby (etcdctl del meridian/v1/mirror/logical/{name})"
     )]
-    HomeChanged { name: String, how: String },
+    HomeChanged { name: String, change: String },
     #[error(
         "the copy of mirror `{name}` has been promoted. Stop the mirror. Mirroring \
              again would delete keys that the home does not have; list them with \
@@ -278,8 +278,8 @@ impl Context {
         Ok(())
     }
 
-    /// Checks that this mirror may continue from `stored`. Also returns a header of the home that
-    /// is newer than the checkpoint, which a running mirror may be advancing.
+    /// Checks that this mirror may continue from `stored`. Also returns a new header of the home,
+    /// because a running mirror may have advanced the checkpoint past an earlier one.
     pub(super) async fn validate(
         &self,
         stored: Option<Record>,
@@ -294,8 +294,8 @@ impl Context {
             let (was, now) = (checkpoint.rules.join(", "), rules.join(", "));
             return Err(LogicalError::RulesChanged { name, was, now }.into());
         }
-        if let Some(how) = checkpoint.lost {
-            return Err(self.home_changed(how).into());
+        if let Some(change) = checkpoint.lost {
+            return Err(self.home_changed(change).into());
         }
         self.check_same_home(&checkpoint, &home)?;
         Ok((Some(checkpoint), home))
@@ -343,9 +343,9 @@ impl Context {
         Err(self.home_changed(format!("is cluster {new}, but cluster {old} was copied")))
     }
 
-    pub(super) fn home_changed(&self, how: String) -> LogicalError {
+    pub(super) fn home_changed(&self, change: String) -> LogicalError {
         let name = self.config.name.clone();
-        LogicalError::HomeChanged { name, how }
+        LogicalError::HomeChanged { name, change }
     }
 
     /// Returns the configured hold, or the standby's effective hold if that is shorter.
@@ -356,15 +356,15 @@ impl Context {
         hold.min(self.config.stale_after)
     }
 
-    /// After etcd is restored from a backup, it keeps its cluster id and uses the same revision
-    /// numbers for different changes. So this compares the contents of the checkpoint's revision.
+    /// Checks that the home's history still contains the checkpoint's revision, by comparing its
+    /// contents. A restored etcd keeps its cluster id and reuses revision numbers for other changes.
     pub(super) async fn check_history(
         &self,
         checkpoint: &Checkpoint,
         home: &ResponseHeader,
     ) -> Result<History, Stop> {
         let (copied, current) = (Revision::new(checkpoint.home_revision), home.revision);
-        let how = if is_implausible(copied, current) {
+        let change = if is_implausible(copied, current) {
             format!("is at revision {current}, but revision {copied} was copied")
         } else {
             if checkpoint.commit.is_none() {
@@ -384,7 +384,7 @@ impl Context {
         if self.had_failover(checkpoint).await? {
             return Ok(History::NeedsCopy("a failover lost mirrored revisions"));
         }
-        Ok(History::Lost(how))
+        Ok(History::Lost(change))
     }
 
     /// Returns the digest of a revision of the home, if the log still has it.

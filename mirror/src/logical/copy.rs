@@ -60,10 +60,10 @@ pub(super) async fn copy_snapshot(
     let (limits, mut pending, mut is_complete) = (context.limits(), Vec::new(), false);
     loop {
         if writer.is_idle() && !pending.is_empty() {
-            let count = limits.fitting(pending.iter());
+            let count = limits.count_fitting(pending.iter());
             writer.start(pending.drain(..count).collect(), next.clone());
         }
-        let has_capacity = limits.fitting(pending.iter()) >= pending.len();
+        let has_capacity = limits.count_fitting(pending.iter()) >= pending.len();
         tokio::select! {
             result = writer.flush(), if !writer.is_idle() => {
                 result?;
@@ -199,7 +199,7 @@ async fn resume_revision(context: &Context) -> Result<Option<i64>, Stop> {
         return Ok(None);
     };
     match context.check_history(&checkpoint, &home).await {
-        Ok(History::Lost(how)) => return Err(context.home_changed(how).into()),
+        Ok(History::Lost(change)) => return Err(context.home_changed(change).into()),
         Ok(History::NeedsCopy(_)) => return Ok(None),
         // A dry run may have no access to the log. The mirror checks again when it starts.
         Ok(History::Intact) | Err(_) => {}

@@ -8,17 +8,15 @@ use std::{mem, time::Instant};
 use futures_util::future::BoxFuture;
 use meridian_home::cluster::{CheckpointResult, CheckpointedWrite, WriteOp};
 use meridian_keyspace::{Record, Revision};
+use meridian_runtime::unix_secs;
 
 use super::{
     checkpoint::{Checkpoint, FORMAT, Phase},
     context::{Context, LogicalError, Stop, describe_failure},
 };
-use crate::{
-    clusters::attached_leases, leases::keeper::LeaseKeeper, retry::Failure,
-    status::tracker::unix_now,
-};
+use crate::{clusters::attached_leases, leases::keeper::LeaseKeeper, retry::Failure};
 
-/// A claim can lose the race against a write of the previous mirror.
+/// A claim is retried, because it fails if the previous mirror writes the checkpoint first.
 const CLAIM_ATTEMPTS: usize = 8;
 
 pub(super) struct Writer<'a> {
@@ -42,7 +40,9 @@ impl<'a> Writer<'a> {
             let stored = stored.inspect_err(|_| leases.release_all())?;
             // Keep the copied keys alive, even while the home is down or the mirror is blocked.
             if let Some(stored) = stored.as_ref().map(Checkpoint::read) {
-                leases.admit_under(&stored.map_or_else(|_| rules.targets(), |c| c.targets));
+                leases.mark_checked_with_targets(
+                    &stored.map_or_else(|_| rules.targets(), |c| c.targets),
+                );
             }
             home?;
             let after = stored.as_ref().map_or(Revision::ZERO, Record::mod_revision);
@@ -64,7 +64,7 @@ impl<'a> Writer<'a> {
             }
             match write(context, leases, next, after, Vec::new()).await {
                 Ok((checkpoint, revision)) => {
-                    leases.admit_under(&checkpoint.targets);
+                    leases.mark_checked_with_targets(&checkpoint.targets);
                     return Ok(Self {
                         context,
                         leases,
@@ -121,7 +121,7 @@ async fn write(
     after: Revision,
     ops: Vec<WriteOp>,
 ) -> Result<(Checkpoint, Revision), Stop> {
-    next.at_unix = unix_now();
+    next.at_unix = unix_secs();
     let (ids, bytes) = (attached_leases(&ops), ops.iter().map(WriteOp::bytes).sum());
     let request = CheckpointedWrite {
         checkpoint: context.checkpoint_key.clone(),
@@ -176,7 +176,6 @@ fn resolve_conflict(
     if stored.as_ref() == Some(sent) {
         return Ok(revision);
     }
-    context.tracker.add_refused(1);
     Err(Stop::Fatal(LogicalError::TakenOver {
         name: context.config.name.clone(),
         writer: stored.ok_or(Stop::CheckpointDeleted)?.writer,

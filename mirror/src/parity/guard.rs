@@ -4,9 +4,9 @@
 //! and its version counts the replayed revisions. A write by anyone else advances the revision but
 //! not the version, so the following transactions no longer match.
 //!
-//! Two kinds of revision delete the guard, and another key takes its place in the conditions:
+//! Two kinds of revision delete the guard, and the conditions then check another key:
 //!
-//! - `verify --hashkv` writes the *mark* key.
+//! - `verify --hashkv` writes the *mark* key ([`VERIFY_MARK`]).
 //! - A new topology record restarts the count, because any cluster can be a standby after it. Its
 //!   value is compared too: after a failover, the former home can have a different record at the
 //!   same revision.
@@ -23,7 +23,7 @@ use meridian_revlog::topology;
 
 use crate::{
     clusters::{get_at, modified_at},
-    reserved::{GUARD, MARK},
+    reserved::{GUARD, VERIFY_MARK},
 };
 
 /// The state of the guard after a revision. Fields of a key that does not exist are zero.
@@ -31,7 +31,8 @@ use crate::{
 pub(crate) struct Guard {
     pub(crate) mod_revision: Revision,
     pub(crate) version: i64,
-    /// Whether it came with a restore, so that its version does not count the standby's revisions.
+    /// Whether the guard was restored from the home's snapshot. Its version then does not count the
+    /// standby's revisions.
     pub(crate) is_inherited: bool,
     /// The `mod_revision` of the mark.
     pub(crate) mark: Revision,
@@ -73,7 +74,7 @@ impl Guard {
         }
         let mut topology = modified_at(topology::KEY, self.topology);
         topology.value = (self.topology > Revision::ZERO).then(|| self.topology_value.clone());
-        vec![guard, topology, modified_at(MARK, self.mark)]
+        vec![guard, topology, modified_at(VERIFY_MARK, self.mark)]
     }
 
     /// Predicts the state after `commit` has been replayed.
@@ -92,7 +93,7 @@ impl Guard {
             mod_revision: at,
             version: if is_recreated { 1 } else { self.version + 1 },
             is_inherited: self.is_inherited && !is_recreated,
-            mark: match last_write(commit, MARK) {
+            mark: match last_write(commit, VERIFY_MARK) {
                 Some(deleted) if deleted.is_tombstone() => Revision::ZERO,
                 Some(_) => at,
                 None => self.mark,
@@ -100,9 +101,9 @@ impl Guard {
             topology,
             topology_value,
         };
-        // The standby may only be without a guard in a state that it has never had before: with a
-        // new record, with a new mark, or for the first time. Otherwise an earlier step would
-        // match.
+        // Delete the guard only if the resulting state is unique: the revision writes a topology
+        // record or a mark, or the guard was inherited. Otherwise the conditions of an earlier
+        // transaction would match again.
         let is_deleted = last_write(commit, GUARD).is_some_and(Record::is_tombstone);
         if next.topology == at || (is_deleted && (next.mark == at || self.is_inherited)) {
             (next.mod_revision, next.version, next.is_inherited) = (Revision::ZERO, 0, false);
@@ -156,13 +157,13 @@ pub(crate) struct StandbyState {
 }
 
 impl StandbyState {
-    /// Reads the state linearizably. Each key is read separately, because any client can fill the
-    /// range between them.
+    /// Reads the state linearizably. Each key is read separately, because clients can store any
+    /// number of keys in the range between them.
     pub(crate) async fn read(standby: &Cluster) -> Result<Self, CallError> {
         let (header, guard) = standby.get(GUARD).await?;
         let (revision, guard) = (header.revision, guard.as_ref());
         let read = |key| get_at(standby, key, revision);
-        let (mark, topology) = tokio::try_join!(read(MARK), read(topology::KEY))?;
+        let (mark, topology) = tokio::try_join!(read(VERIFY_MARK), read(topology::KEY))?;
         Ok(Self {
             revision,
             cluster_id: header.cluster_id,
@@ -225,15 +226,17 @@ mod tests {
         for mut choices in 0..3_u32.pow(9) {
             let mut states = vec![at(0, 0)];
             for revision in 2..5 {
-                let records = [GUARD, MARK, topology::KEY].into_iter().filter_map(|key| {
-                    let choice = choices % 3;
-                    choices /= 3;
-                    match choice {
-                        0 => Some(put(key, revision)),
-                        1 => Some(Record::tombstone(key, Revision::new(revision))),
-                        _ => None,
-                    }
-                });
+                let records = [GUARD, VERIFY_MARK, topology::KEY]
+                    .into_iter()
+                    .filter_map(|key| {
+                        let choice = choices % 3;
+                        choices /= 3;
+                        match choice {
+                            0 => Some(put(key, revision)),
+                            1 => Some(Record::tombstone(key, Revision::new(revision))),
+                            _ => None,
+                        }
+                    });
                 let next = states
                     .last()
                     .unwrap()

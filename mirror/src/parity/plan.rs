@@ -47,7 +47,7 @@ pub(crate) struct PlannedRevision {
     pub(super) bytes: usize,
     /// These must exist on the standby before the revision is sent.
     pub(super) leases: Vec<LeaseId>,
-    /// A revision that writes a key twice needs its own nesting.
+    /// Whether it writes a key twice. That needs nested transactions, so it is sent on its own.
     repeats_key: bool,
 }
 
@@ -72,12 +72,14 @@ impl PlannedRevision {
         !self.repeats_key && self.step.ops.len() <= 64 && self.bytes <= 256 << 10
     }
 
-    /// Repeating a larger revision in other transactions costs more than resending it.
+    /// Only small revisions qualify. Repeating a large one in other transactions costs more than
+    /// resending it.
     fn can_be_alternative(&self) -> bool {
         !self.repeats_key && self.step.ops.len() <= 8 && self.bytes <= 4 << 10
     }
 
-    /// etcd rejects a put nested in the else branch of a delete of the same key as a duplicate.
+    /// Returns whether `inner` can be nested in this revision's else branch. etcd reports a
+    /// duplicate key if `inner` puts a key that this revision deletes.
     fn can_enclose(&self, inner: &Self) -> bool {
         let puts = || inner.step.ops.iter().filter(|op| is_put(op));
         let mut deletes = self.step.ops.iter().filter(|op| !is_put(op));
@@ -165,7 +167,7 @@ fn replay_ops(records: &[Record]) -> Vec<WriteOp> {
 }
 
 /// Makes `ops` put the guard, or delete it, exactly once. If the home did the same, its operation
-/// keeps its place, so that `verify --hashkv` finds equal histories.
+/// keeps its position, so that `verify --hashkv` finds equal histories.
 fn write_guard(ops: &mut Vec<WriteOp>, puts: bool) {
     // A range delete can remove the guard after the home's put.
     let may_keep = !ops

@@ -1,7 +1,7 @@
 //! Sends the queued revisions to the standby, one batch at a time.
 //!
-//! A missing response proves nothing. Unless the responses show exactly what was applied, the
-//! standby's state is read before the next batch.
+//! A transaction without a response may still have been applied. Unless the responses show exactly
+//! what was applied, the standby's state is read before the next batch.
 
 use std::{
     collections::VecDeque,
@@ -27,10 +27,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     guard::{Guard, StandbyState},
-    intake::Intake,
     plan::{
         BATCH_WIDTH_MAX, PROPOSALS_MAX, PlannedRevision, next_batch, next_width, proposable_count,
     },
+    prefetch::Prefetcher,
     start::Stop,
 };
 use crate::{
@@ -50,10 +50,10 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const FAILURE_DELAY: Duration = Duration::from_millis(50);
 const BLOCKED_DELAY: Duration = Duration::from_secs(3);
 
-/// The state becomes `waiting` when the log has been behind the home for this long.
+/// The state becomes `waiting` if the log has not delivered a known revision for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The default lease hold. After a longer outage, the standby must pass the initial checks again.
+/// After a longer outage, the standby must pass the initial checks again. Equal to the default hold.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 const SWEEP_BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
@@ -114,7 +114,7 @@ impl Target {
             let connect = timeout(MEMBER_STATUS_TIMEOUT, member.proposer(header));
             proposer = connect.await.ok();
         }
-        if let Some(Err(error @ (ProposerError::NoUser | ProposerError::NoUserRevision))) =
+        if let Some(Err(error @ (ProposerError::NoUser | ProposerError::NoAuthRevision))) =
             &proposer
         {
             context.peer_warning.call_once(|| {
@@ -153,7 +153,7 @@ struct Queue {
     bytes: usize,
     /// The guard after the last revision pushed.
     guard: Guard,
-    /// The topology record that the last revision pushed has written, and that revision.
+    /// The topology record in the last revision pushed, if it has one, and that revision.
     topology: Option<(Topology, Revision)>,
     /// The revision and epoch of each unconfirmed topology record.
     epochs: VecDeque<(Revision, Epoch)>,
@@ -213,7 +213,7 @@ impl Queue {
 pub(super) struct Replay<'a> {
     context: &'a Context,
     target: Target,
-    intake: Intake,
+    prefetcher: Prefetcher,
     /// The standby's cluster id. A rebuild changes it.
     cluster_id: u64,
     /// The standby's last confirmed revision. The queue starts with the next one.
@@ -229,14 +229,18 @@ pub(super) struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    pub(super) async fn new(context: &'a Context, state: StandbyState, intake: Intake) -> Self {
+    pub(super) async fn new(
+        context: &'a Context,
+        state: StandbyState,
+        prefetcher: Prefetcher,
+    ) -> Self {
         let topology = state
             .new_topology()
             .and_then(|record| context.source.trust.read_key(record));
         Self {
             context,
             target: Target::choose(context).await,
-            intake,
+            prefetcher,
             cluster_id: state.cluster_id,
             revision: state.revision,
             guard: state.guard.clone(),
@@ -291,14 +295,14 @@ impl<'a> Replay<'a> {
         if self.queue.revisions.is_empty() {
             self.queue.end.take().map_or(Ok(()), Err)?;
             let deadline = self.next_sweep.min(Instant::now() + IDLE_CHECK_INTERVAL);
-            let next = timeout_at(deadline, self.intake.next());
+            let next = timeout_at(deadline, self.prefetcher.next());
             match self.context.unless_draining(next).await? {
                 Ok(commits) => self.queue.push(&commits?, trust),
                 Err(_) => return self.check_while_idle().await,
             }
         }
         while self.queue.has_capacity() {
-            match self.intake.try_next() {
+            match self.prefetcher.try_next() {
                 Some(Ok(commits)) => self.queue.push(&commits, trust),
                 Some(Err(error)) => self.queue.end = Some(error.into()),
                 None => break,
@@ -401,7 +405,7 @@ impl<'a> Replay<'a> {
         }
         let steps: Vec<_> = queue.range(..count - 1).map(|p| &p.step).collect();
         let mut result = BatchResult::default();
-        if let Err(error) = proposer.steps(&steps).await {
+        if let Err(error) = proposer.propose(&steps).await {
             tracing::warn!(
                 peer = %proposer.url(), %error,
                 "raft proposals failed, so replay is slower. Check [mirror.standby.peers], \
@@ -431,7 +435,8 @@ impl<'a> Replay<'a> {
         for txn in batch {
             let steps: Vec<&Step> = txn.iter().map(|planned| &planned.step).collect();
             let member = &self.target.member;
-            responses.push(async move { (txn, call_within(limit, member.step(&steps)).await) });
+            responses
+                .push(async move { (txn, call_within(limit, member.commit_step(&steps)).await) });
         }
         let (mut result, mut failures) = (BatchResult::default(), Vec::new());
         while let Some((txn, response)) = responses.next().await {
@@ -496,7 +501,7 @@ impl<'a> Replay<'a> {
         {
             self.queue.revisions.clear();
             self.queue.bytes = 0;
-            let Ok(commits) = timeout(IDLE_CHECK_INTERVAL, self.intake.next()).await else {
+            let Ok(commits) = timeout(IDLE_CHECK_INTERVAL, self.prefetcher.next()).await else {
                 let home = call_within(REQUEST_TIMEOUT, self.context.source.home.read_index());
                 return Err(match home.await {
                     Ok(home) if home.revision < actual => self.diverged(actual).await,
@@ -513,7 +518,7 @@ impl<'a> Replay<'a> {
             self.confirm(actual);
             Ok(())
         } else if had_outage {
-            // It may have been rebuilt. The checks of the next session decide.
+            // It may have been rebuilt. The next session checks it again.
             Err(Stop::Unavailable(
                 "the standby changed during an outage".into(),
             ))
@@ -577,7 +582,8 @@ impl<'a> Replay<'a> {
             }
             Failure::Denied => return Err(Stop::standby(error)),
             Failure::NoSpace => NO_SPACE_MESSAGE.to_owned(),
-            // The alternatives in the transaction may have caused the remaining failures.
+            // The failures below may have been caused by an alternative in the transaction, so
+            // first retry the revision on its own.
             _ if !(was_isolated && is_next) => {
                 self.isolate_next = is_next;
                 return Ok(());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use meridian_home::{
     CallError,
-    cluster::{Cluster, is_compacted, is_future},
+    cluster::{Cluster, is_compacted, is_future_revision},
 };
 use meridian_keyspace::{Commit, Record, Revision};
 use meridian_revlog::{
@@ -109,8 +109,8 @@ pub(super) async fn check_standby(
         .topology
         .as_ref()
         .and_then(|record| source.trust.read_key(record));
-    // A cluster that ends with a hand-over is what the new home started from. In synchronous mode, clients would
-    // wait for a comparison of the keys.
+    // If the last revision is a handover, the new home started from exactly this state. Skip the
+    // comparison of the keys, because in synchronous mode clients would have to wait for it.
     let ends_with_handover = state.new_topology().is_some()
         && topology
             .as_ref()
@@ -132,7 +132,7 @@ pub(super) async fn check_standby(
     let same_commit = has_same_commit(source, cluster, state.revision);
     match checked {
         Some(Ok(_)) => _ = same_commit.await?,
-        // The paused home is waiting for this standby to catch up, so its log must be enough.
+        // The home is paused until this standby catches up, so only its log can be compared.
         None => {
             if !same_commit.await? {
                 return Err(Stop::Unavailable(format!(
@@ -167,7 +167,7 @@ pub(super) async fn check_standby(
     Ok(state)
 }
 
-/// A guard that has missed revisions is acceptable only if it was restored from the home.
+/// Fails if some revisions did not write the guard, unless that guard was restored from the home.
 async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) -> Result<(), Stop> {
     let (at, mirrored) = (state.revision, state.guard.mod_revision);
     let is_stale = state.has_guard() && mirrored != at;
@@ -182,7 +182,7 @@ async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) ->
         Ok(guard) => guard.is_some_and(|guard| guard.fields().create_revision == from),
         // The comparison of the keys reports these cases.
         Err(error) if is_compacted(&error) => true,
-        Err(error) if is_future(&error) => !is_stale,
+        Err(error) if is_future_revision(&error) => !is_stale,
         Err(error) => return Err(Stop::home(error)),
     };
     if is_acceptable {

@@ -5,7 +5,7 @@
 use std::{collections::HashSet, mem};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use meridian_home::cluster::{KeyCondition, LeaseChange, MOVE_KEYS_MAX};
+use meridian_home::cluster::{KeyCondition, KeyLeaseChange, MOVE_KEYS_MAX};
 use meridian_keyspace::{LeaseId, Record};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
@@ -55,12 +55,12 @@ impl JournalEntry {
     pub(super) fn changes(
         &self,
         rule: impl Fn(LeaseId) -> (KeyCondition, LeaseId),
-    ) -> Vec<LeaseChange> {
+    ) -> Vec<KeyLeaseChange> {
         let mut changes = Vec::new();
         for detached in &self.leases {
             for key in detached.keys.iter().cloned() {
                 let (only_if, lease) = rule(detached.id);
-                changes.push(LeaseChange {
+                changes.push(KeyLeaseChange {
                     key,
                     only_if,
                     lease,

@@ -29,7 +29,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The limit of `move.home_lease`.
+/// The maximum of `move.home_lease`.
 const LEASE_MS_MAX: u32 = 60_000;
 const RECORD_BYTES_MAX: usize = 1024;
 
@@ -218,7 +218,7 @@ impl ArbiterClient {
         }
     }
 
-    /// Collects the promises of `region` while this site is the home. Never returns.
+    /// Sends heartbeats to `region` and records its promises while this site is the home. Never returns.
     pub(super) async fn run_heartbeats<F: Future<Output = Option<Bytes>>>(
         &self,
         region: &str,
@@ -261,7 +261,7 @@ impl ArbiterClient {
         position: impl Fn(&str) -> Revision,
     ) {
         let key = Bytes::from_static(KEY_PREFIX.as_bytes());
-        let probe = guarded(
+        let probe = guarded_step(
             key.clone(),
             Revision::new(i64::MAX),
             WriteOp::Delete { key },
@@ -279,7 +279,7 @@ impl ArbiterClient {
             let calls = indexes.map(|index| {
                 async move {
                     members[index]
-                        .step(&[probe])
+                        .commit_step(&[probe])
                         .await
                         .map(|result| (index, result))
                 }
@@ -412,7 +412,7 @@ fn encode(message: &impl Serialize) -> Bytes {
         .into()
 }
 
-fn guarded(key: Bytes, mod_revision: Revision, op: WriteOp) -> Step {
+fn guarded_step(key: Bytes, mod_revision: Revision, op: WriteOp) -> Step {
     Step {
         expect: vec![ExpectedKey {
             key,
@@ -444,7 +444,7 @@ async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response
         lease: LeaseId::NONE,
     };
     let result = member
-        .step(&[&guarded(key, *expect, put)])
+        .commit_step(&[&guarded_step(key, *expect, put)])
         .await
         .map_err(|error| error.to_string())?;
     Ok(match result.committed_step {

@@ -14,7 +14,7 @@ use super::{
     checks,
     context::{Context, Input, record_of},
     machine::Event,
-    progress::{Move, MoveKind, Refused, refuse},
+    progress::{Move, MoveKind, Refusal, refuse},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -63,7 +63,7 @@ async fn fail_over_when_due(cx: &Context) {
             *cx.failover_problem.lock() = None;
             continue;
         }
-        if let Err(Refused { reason, fix }) = fail_over(cx).await {
+        if let Err(Refusal { reason, fix }) = fail_over(cx).await {
             let problem = format!("automatic failover refused: {reason}. {fix}");
             if cx.failover_problem.lock().replace(problem.clone()).as_ref() != Some(&problem) {
                 tracing::warn!("{problem}");
@@ -73,7 +73,7 @@ async fn fail_over_when_due(cx: &Context) {
     }
 }
 
-async fn fail_over(cx: &Context) -> Result<(), Refused> {
+async fn fail_over(cx: &Context) -> Result<(), Refusal> {
     let (mut report, _) = Move::new(MoveKind::Failover, &cx.config.region);
     let revision = checks::automatic_failover(cx).await?;
     report.report_claim("automatic failover: the home's lease has expired");
@@ -84,8 +84,8 @@ async fn fail_over(cx: &Context) -> Result<(), Refused> {
 }
 
 /// Claims the next epoch at the arbiter, and stores it in `report`.
-pub(super) async fn claim(cx: &Context, report: &mut Move, claim: Claim) -> Result<(), Refused> {
-    let topology = record_of(&cx.snapshot.lock().role).cloned();
+pub(super) async fn claim(cx: &Context, report: &mut Move, claim: Claim) -> Result<(), Refusal> {
+    let topology = record_of(&cx.driver_state.lock().role).cloned();
     if let Some(topology) = topology {
         report.claimed_epoch = cx.arbiter.claim(claim, topology).await;
     }

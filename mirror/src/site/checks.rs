@@ -12,12 +12,12 @@ use meridian_revlog::topology::{Phase, Role, Topology};
 use tokio::time::timeout;
 
 use super::{
-    context::{Context, Snapshot, record_of},
+    context::{Context, DriverState, record_of},
     lockout::{self, DIRECT_ROLE},
-    loss::{Loss, PossibleLoss},
+    loss::{AcceptedLoss, PossibleLoss},
     machine::Stage,
     monitor,
-    progress::{Move, Refused, refuse},
+    progress::{Move, Refusal, refuse},
     promotion_cost,
     record::{self, with_timeout},
 };
@@ -41,7 +41,7 @@ const RETRY_LATER: &str = "Check `meridian status`, then retry";
 const USE_OTHER_SITE: &str =
     "Fail over to another site or recover the home. Then run `meridian move rebuild` here";
 
-impl From<CallError> for Refused {
+impl From<CallError> for Refusal {
     fn from(error: CallError) -> Self {
         Self {
             reason: record::etcd_problem(error),
@@ -56,10 +56,10 @@ pub(super) async fn switchover(
     report: &mut Move,
     max_pause: Duration,
     allow_direct_writes: bool,
-) -> Result<(), Refused> {
+) -> Result<(), Refusal> {
     let (region, to) = (&cx.config.region, &report.status.to.clone());
     let record = leading_record(cx)?;
-    report.note(format!("{region} is the home (epoch {})", record.epoch));
+    report.add_check(format!("{region} is the home (epoch {})", record.epoch));
     if to == region {
         return refuse(format!("{to} is already the home"), "Choose another site");
     }
@@ -77,37 +77,40 @@ pub(super) async fn switchover(
                 "Enable authentication with a root user in [home], or set move.lockout = false",
             );
         }
-        report.note(format!("the role {DIRECT_ROLE} will lose write access"));
+        report.add_check(format!("the role {DIRECT_ROLE} will lose write access"));
     }
     let mut home = monitor::refresh(cx).await;
     home.check_writable(region)?;
-    report.note(format!(
+    report.add_check(format!(
         "{region}'s etcd has no alarm and is within its quota"
     ));
-    report.note(check_direct_writes(cx, record.base, allow_direct_writes).await?);
+    report.add_check(check_direct_writes(cx, record.base, allow_direct_writes).await?);
 
-    let (target, auth) = tokio::join!(cx.hub.fitness(to), monitor::auth_enabled(&cx.local.cluster));
+    let (target, auth) = tokio::join!(
+        cx.hub.site_health(to),
+        monitor::auth_enabled(&cx.local.cluster)
+    );
     home.auth = auth;
     if let Some(target) = target.filter(|target| !target.members.is_empty()) {
-        for line in target.describe(to, home.oldest()) {
-            report.note(line);
+        for line in target.describe(to, home.oldest_member()) {
+            report.add_check(line);
         }
-        report.note(target.describe_verification(to));
+        report.add_check(target.describe_verification(to));
         target.check_target(to, &home)?;
         report.cost.per_lease = target.per_lease;
     } else {
-        report.note(format!("warning: {to} has not reported its etcd's health"));
+        report.add_check(format!("warning: {to} has not reported its etcd's health"));
     }
-    report.note(format!("not checked: {to}'s etcd flags --max-request-bytes and --max-txn-ops must be at least {region}'s"));
+    report.add_check(format!("not checked: {to}'s etcd flags --max-request-bytes and --max-txn-ops must be at least {region}'s"));
     check_lag(cx, report, to, max_pause).await?;
     check_promotion_time(cx, report, to, max_pause).await?;
-    report.note(format!("writes will pause for at most {max_pause:?}"));
+    report.add_check(format!("writes will pause for at most {max_pause:?}"));
     Ok(())
 }
 
-fn leading_record(cx: &Context) -> Result<Topology, Refused> {
-    let (snapshot, region) = (cx.snapshot.lock().clone(), &cx.config.region);
-    match (snapshot.stage, snapshot.role) {
+fn leading_record(cx: &Context) -> Result<Topology, Refusal> {
+    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.config.region);
+    match (driver_state.stage, driver_state.role) {
         (Stage::Leading, Role::Leading(record)) if record.phase == Phase::Open => Ok(record),
         (Stage::Leading | Stage::Draining | Stage::Writing, _) => {
             refuse("a move or topology update is in progress", RETRY_LATER)
@@ -125,7 +128,7 @@ async fn check_lag(
     report: &mut Move,
     to: &str,
     max_pause: Duration,
-) -> Result<(), Refused> {
+) -> Result<(), Refusal> {
     let standby = *cx.hub.standby_position(to).borrow();
     let Some(standby) = standby.filter(|at| *at > Revision::ZERO) else {
         return refuse(
@@ -135,7 +138,7 @@ async fn check_lag(
     };
     let home = record::revision(&cx.local.cluster).await?;
     let lag = u64::try_from(home.get() - standby.get()).unwrap_or(0);
-    report.note(format!("{to} is at revision {standby}, {lag} behind"));
+    report.add_check(format!("{to} is at revision {standby}, {lag} behind"));
     if lag > CATCH_UP_PER_SECOND.saturating_mul(max_pause.as_secs().max(1)) {
         return refuse(
             format!("{to} cannot catch up {lag} revisions within the pause"),
@@ -150,7 +153,7 @@ async fn check_promotion_time(
     report: &mut Move,
     to: &str,
     max_pause: Duration,
-) -> Result<(), Refused> {
+) -> Result<(), Refusal> {
     let cluster = &cx.local.cluster;
     let (_, ids) = with_timeout(cluster.leases()).await?;
     let leases = ids.len();
@@ -170,7 +173,7 @@ async fn check_promotion_time(
         let seconds = needed.as_secs().saturating_add(3);
         return refuse(estimate, format!("Retry with --max-pause {seconds}s"));
     }
-    report.note(estimate);
+    report.add_check(estimate);
     Ok(())
 }
 
@@ -180,7 +183,7 @@ pub(super) async fn check_direct_writes(
     cx: &Context,
     base: i64,
     is_allowed: bool,
-) -> Result<String, Refused> {
+) -> Result<String, Refusal> {
     let mut writes = cx.hub.direct_writes().await;
     writes.retain(|write| write.revision.get() >= base);
     let writes: Vec<DirectWrite> = stream::iter(writes)
@@ -226,7 +229,8 @@ pub(super) async fn check_direct_writes(
     }
 }
 
-/// Drops a delete unless its key is known to have had no lease.
+/// Returns `None` for a delete that may be a lease expiry, that is, unless its key is known to have had
+/// no lease.
 async fn skip_lease_expiry(cluster: &Cluster, write: DirectWrite) -> Option<DirectWrite> {
     if !write.is_delete {
         return Some(write);
@@ -244,18 +248,18 @@ async fn skip_lease_expiry(cluster: &Cluster, write: DirectWrite) -> Option<Dire
 pub(super) async fn failover(
     cx: &Context,
     report: &mut Move,
-    accept_loss: Option<Loss>,
+    accept_loss: Option<AcceptedLoss>,
     force: bool,
     dry_run: bool,
-) -> Result<(), Refused> {
-    let (snapshot, region) = (cx.snapshot.lock().clone(), &cx.config.region);
-    let local = standby_record(cx, &snapshot).await?;
+) -> Result<(), Refusal> {
+    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.config.region);
+    let local = standby_record(cx, &driver_state).await?;
     check_is_copy(cx).await?;
-    let newest = record_of(&snapshot.role).unwrap_or(&local);
+    let newest = record_of(&driver_state.role).unwrap_or(&local);
     let (home, epoch) = (&newest.home, cx.arbiter.highest_epoch().max(newest.epoch));
-    report.note(format!("{region} is a standby of {home} (epoch {epoch})"));
-    let fitness = monitor::refresh_certificate(cx);
-    fitness.check_writable(region)?;
+    report.add_check(format!("{region} is a standby of {home} (epoch {epoch})"));
+    let health = monitor::refresh_certificate(cx);
+    health.check_writable(region)?;
     if let Some(error) = cx.arbiter.error() {
         return refuse(
             format!("the arbiter is unavailable ({error})"),
@@ -264,7 +268,7 @@ pub(super) async fn failover(
     }
     let is_reachable = home_responds(cx).await;
     if !is_reachable {
-        report.note(match possible_loss(cx).no_contact_for {
+        report.add_check(match possible_loss(cx).no_contact_for {
             Some(age) => format!("{home} does not respond; last response {age:.1?} ago"),
             None => format!("{home} does not respond"),
         });
@@ -276,25 +280,25 @@ pub(super) async fn failover(
             false => None,
         };
         for line in monitor::refresh(cx).await.describe(region, home.as_ref()) {
-            report.note(line);
+            report.add_check(line);
         }
     }
-    if let Some(warning) = fitness.auth_warning(region, *cx.home_auth.lock()) {
-        report.note(format!("warning: {warning}"));
+    if let Some(warning) = health.auth_warning(region, *cx.home_auth.lock()) {
+        report.add_check(format!("warning: {warning}"));
     }
     if epoch > local.epoch {
         let reason = format!("{region} has no revision of epoch {epoch}, so all would be lost");
-        if is_reachable || accept_loss != Some(Loss::Any) {
+        if is_reachable || accept_loss != Some(AcceptedLoss::Any) {
             return refuse(
                 reason,
                 "Use a site that has that epoch. If all of those are down, add `--accept-loss any`",
             );
         }
-        report.note(reason);
+        report.add_check(reason);
         return Ok(());
     }
     if matches!(&local.phase, Phase::HandedOver { to, .. } if to == region) {
-        report.note("the home has already handed over to this site, so nothing is lost");
+        report.add_check("the home has already handed over to this site, so nothing is lost");
         return Ok(());
     }
     if is_reachable {
@@ -309,18 +313,18 @@ pub(super) async fn failover(
             );
             return refuse(reason, fix);
         }
-        report.note(format!("{reason}; continuing because of --force"));
+        report.add_check(format!("{reason}; continuing because of --force"));
     }
     let loss = possible_loss(cx);
     loss.check(accept_loss)?;
-    report.note(loss.describe());
+    report.add_check(loss.describe());
     Ok(())
 }
 
 /// Checks a failover that no operator has requested. Returns the revision of this site's cluster.
-pub(super) async fn automatic_failover(cx: &Context) -> Result<Revision, Refused> {
-    let (snapshot, region) = (cx.snapshot.lock().clone(), &cx.config.region);
-    standby_record(cx, &snapshot).await?;
+pub(super) async fn automatic_failover(cx: &Context) -> Result<Revision, Refusal> {
+    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.config.region);
+    standby_record(cx, &driver_state).await?;
     check_is_copy(cx).await?;
     monitor::refresh_certificate(cx).check_writable(region)?;
     let has_contact = possible_loss(cx)
@@ -353,7 +357,7 @@ fn possible_loss(cx: &Context) -> PossibleLoss {
     PossibleLoss {
         revisions: status.map(|status| status.lag_revisions.unsigned_abs()),
         no_contact_for: cx.tracker().and_then(|mirror| mirror.since_last_contact()),
-        since: cx.tracker().and_then(|mirror| mirror.incomplete_for()),
+        staleness: cx.tracker().and_then(|mirror| mirror.incomplete_for()),
     }
 }
 
@@ -366,12 +370,12 @@ async fn home_responds(cx: &Context) -> bool {
     response.is_ok_and(|response| response.err().is_none_or(|error| error.is_auth_required()))
 }
 
-async fn standby_record(cx: &Context, snapshot: &Snapshot) -> Result<Topology, Refused> {
+async fn standby_record(cx: &Context, driver_state: &DriverState) -> Result<Topology, Refusal> {
     if let Some(divergence) = cx.divergence() {
         let reason = format!("this site's etcd diverged at revision {}", divergence.base);
         return refuse(reason, USE_OTHER_SITE);
     }
-    match snapshot.stage {
+    match driver_state.stage {
         Stage::Following => {}
         Stage::Leading | Stage::Draining | Stage::Writing | Stage::Promoting => {
             return refuse(
@@ -379,14 +383,14 @@ async fn standby_record(cx: &Context, snapshot: &Snapshot) -> Result<Topology, R
                 "Check `meridian status`",
             );
         }
-        Stage::Reading | Stage::Asking | Stage::Taking | Stage::Leaving => {
+        Stage::Reading | Stage::QueryingPeers | Stage::TakingOver | Stage::SteppingDown => {
             return refuse("this site's role is not determined yet", RETRY_LATER);
         }
     }
     let cluster = &cx.local.cluster;
-    match (&snapshot.record, record_of(&snapshot.role)) {
+    match (&driver_state.record, record_of(&driver_state.role)) {
         (Some(record), _) => Ok(record.clone()),
-        // The record may be deleted, forged, or signed with a certificate that is revoked by now. The
+        // The record may be deleted, forged, or signed with a certificate that has been revoked. The
         // cluster is still a copy if a mirror has brought it into the newest epoch.
         (None, Some(newest))
             if cx.position() > Revision::ZERO
@@ -400,20 +404,20 @@ async fn standby_record(cx: &Context, snapshot: &Snapshot) -> Result<Topology, R
 }
 
 /// The loss can be determined only if this cluster's history is a prefix of the home's.
-async fn check_is_copy(cx: &Context) -> Result<(), Refused> {
+async fn check_is_copy(cx: &Context) -> Result<(), Refusal> {
     if let Some(reason) = cx.mismatch() {
         return not_a_copy(&reason);
     }
     // Without a position, the mirror has not compared the two since this process started.
     if cx.position() == Revision::ZERO
-        && let Some(mirrored) = cx.read_local().await?.foreign_since()
+        && let Some(mirrored) = cx.read_local().await?.direct_writes_after()
     {
         return not_a_copy(&format!("a client wrote to it after revision {mirrored}"));
     }
     Ok(())
 }
 
-fn not_a_copy<T>(reason: &str) -> Result<T, Refused> {
+fn not_a_copy<T>(reason: &str) -> Result<T, Refusal> {
     let reason = format!("this site's etcd is not a copy of the home: {reason}");
     refuse(reason, USE_OTHER_SITE)
 }

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     arbiter::{ArbiterClient, FailoverConfig},
-    fitness::Fitness,
+    health::SiteHealth,
     lockout::Lockout,
     machine::{Event, Stage, WriteOutcome},
     progress::{Move, MoveStatus},
@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     Source, Standby,
-    promote::Promoted,
+    promote::PromotionReport,
     run::LeaseWriter,
     status::{MirrorStatus, State, StatusTracker},
 };
@@ -82,7 +82,7 @@ pub trait SiteHub: Send + Sync + 'static {
     fn set_role(&self, role: &Role);
     /// Sends a record to all peers.
     fn broadcast(&self, record: &Topology);
-    /// Sets the record with which the hub responds to other sites until it has a role.
+    /// Sets the record that the hub sends to other sites while it has no role.
     fn advertise(&self, record: &Topology);
     /// Watches the newest record from any source.
     fn newest_record(&self) -> watch::Receiver<Option<Topology>>;
@@ -95,7 +95,7 @@ pub trait SiteHub: Send + Sync + 'static {
     /// Watches the position that another site's mirror reports.
     fn standby_position(&self, region: &str) -> watch::Receiver<Option<Revision>>;
     /// Queries another site for the health of its cluster.
-    async fn fitness(&self, region: &str) -> Option<Fitness>;
+    async fn site_health(&self, region: &str) -> Option<SiteHealth>;
     /// Recent revisions of this site's cluster that no call through the hub created, oldest first.
     async fn direct_writes(&self) -> Vec<DirectWrite>;
     /// Returns the connection to the home, for when another site is the home.
@@ -138,9 +138,10 @@ impl fmt::Display for Divergence {
 /// A message to the driver.
 pub(super) enum Input {
     Event(Event),
+    /// The result of [`Context::read_local`].
     Read(Result<LocalState, CallError>),
-    Wrote(WriteOutcome, Option<CallError>),
-    Promoted(Promoted),
+    WriteFinished(WriteOutcome, Option<CallError>),
+    Promoted(PromotionReport),
     PersistFailed(String),
     /// An event of the drain task with this sequence number.
     Drain(u64, DrainEvent),
@@ -167,7 +168,7 @@ pub(super) enum DrainEvent {
 
 /// What the driver publishes after each input.
 #[derive(Clone)]
-pub(super) struct Snapshot {
+pub(super) struct DriverState {
     pub(super) stage: Stage,
     pub(super) epoch: u64,
     pub(super) record: Option<Topology>,
@@ -200,9 +201,9 @@ pub(super) struct Context {
     pub(super) inputs: mpsc::Sender<Input>,
     /// Wakes the task that reads the record.
     pub(super) read_requests: Notify,
-    pub(super) snapshot: Mutex<Snapshot>,
+    pub(super) driver_state: Mutex<DriverState>,
     pub(super) mirror: Mutex<MirrorState>,
-    pub(super) fitness: Mutex<Fitness>,
+    pub(super) health: Mutex<SiteHealth>,
     /// Whether the home had authentication enabled when it last responded.
     pub(super) home_auth: Mutex<Option<bool>>,
 }
@@ -273,14 +274,20 @@ impl Context {
         };
         let mut own = local.record.clone().map(|(record, _)| record);
         // Deleting or forging a former home's record must not hide its lost writes.
-        let led = self.state.get().promoted;
+        let promoted_epoch = self.state.get().promoted_epoch;
         if own.is_none()
-            && newest.succession.iter().any(|entry| entry.epoch == led)
+            && newest
+                .succession
+                .iter()
+                .any(|entry| entry.epoch == promoted_epoch)
             && !record::is_standby(&self.local.cluster).await?
         {
             let own = own.insert(newest.unsigned());
-            own.succession.retain(|entry| entry.epoch <= led);
-            (own.epoch, own.base) = (led, own.succession[own.succession.len() - 1].base);
+            own.succession.retain(|entry| entry.epoch <= promoted_epoch);
+            (own.epoch, own.base) = (
+                promoted_epoch,
+                own.succession[own.succession.len() - 1].base,
+            );
         }
         let base = own.and_then(|own| newest.divergence(&own));
         let divergence = base

@@ -81,7 +81,7 @@ impl Drain {
     }
 
     /// Reports the target's position until the deadline. Returns the reason for the rollback.
-    async fn track_standby(&self, deadline: Instant, to: &str, due: Revision) -> String {
+    async fn track_standby(&self, deadline: Instant, to: &str, drained_at: Revision) -> String {
         let mut mirrored = self.cx.hub.standby_position(to);
         let mut last = None;
         let forwarding = async {
@@ -98,7 +98,7 @@ impl Drain {
         };
         let _: Result<(), _> = timeout_at(deadline.into(), forwarding).await;
         match last {
-            Some(at) => format!("{to} reached only revision {at} of {due} within the pause"),
+            Some(at) => format!("{to} reached only revision {at} of {drained_at} within the pause"),
             None => format!("{to} did not report its position within the pause"),
         }
     }

@@ -19,7 +19,7 @@ use tokio::{
 use tokio_util::sync::DropGuard;
 
 use super::{
-    context::{Context, DrainEvent, Input, Snapshot, WritePause, record_of},
+    context::{Context, DrainEvent, DriverState, Input, WritePause, record_of},
     drain::Drain,
     machine::{Command, Event, Machine, MachineConfig, Stage, WriteOutcome},
     progress::{Move, MoveKind},
@@ -75,7 +75,8 @@ impl Driver {
 
     pub(super) async fn run(mut self, mut inputs: mpsc::Receiver<Input>) {
         let saved = self.cx.state.get();
-        // The local etcd may be down for long. A former home that asks meanwhile must not lead again.
+        // Send the saved record now, because the local etcd may be down for a long time. A former home that
+        // queries this site in the meantime must receive the newer epoch, or it would lead again.
         if let Some(record) = &saved.record {
             self.cx.hub.broadcast(record);
         }
@@ -88,11 +89,11 @@ impl Driver {
             tokio::select! {
                 Some(input) = inputs.recv() => self.handle(input),
                 // The drain has the same deadline, but does not run while the fence is being written.
-                () = expiry(pause_ends) => {
-                    self.note_failure("this site's etcd did not store the fence within the pause");
-                    self.apply(Event::PauseOver);
+                () = sleep_until_deadline(pause_ends) => {
+                    self.record_failure("this site's etcd did not store the fence within the pause");
+                    self.apply(Event::SwitchoverAborted);
                 }
-                () = expiry(deadline) => self.report_overdue(),
+                () = sleep_until_deadline(deadline) => self.report_overdue(),
                 _ = certificate_checks.tick() => self.refresh_signature(),
             }
         }
@@ -106,7 +107,7 @@ impl Driver {
         self.last_move.as_ref().map(|last| last.pause_ends)
     }
 
-    fn note_failure(&mut self, reason: &str) {
+    fn record_failure(&mut self, reason: &str) {
         if let Some(active) = self.active_move() {
             active.failure = Some(reason.to_owned());
         }
@@ -142,7 +143,7 @@ impl Driver {
     fn handle(&mut self, input: Input) {
         match input {
             Input::Event(event) => self.apply(event),
-            Input::Read(Ok(local)) => self.read(local),
+            Input::Read(Ok(local)) => self.handle_read(local),
             Input::Read(Err(error)) => {
                 let problem = record::etcd_problem(error);
                 if self.problem.replace(problem.clone()).as_ref() != Some(&problem) {
@@ -150,7 +151,7 @@ impl Driver {
                 }
                 self.apply(Event::ReadFailed);
             }
-            Input::Wrote(outcome, error) => self.wrote(outcome, error),
+            Input::WriteFinished(outcome, error) => self.handle_write_outcome(outcome, error),
             Input::Promoted(promoted) => {
                 let (leases, keys) = (promoted.leases, promoted.keys);
                 match self.active_move() {
@@ -158,11 +159,13 @@ impl Driver {
                     Some(active) => active.report_promoted(leases, keys),
                     None => tracing::info!(leases, keys, "original lease TTLs restored"),
                 }
-                self.store_promoted();
+                self.save_promoted_epoch();
                 self.apply(Event::Promoted);
             }
             Input::PersistFailed(problem) => self.problem = Some(problem),
-            Input::Drain(number, event) if number == self.drain_number => self.drain_event(event),
+            Input::Drain(number, event) if number == self.drain_number => {
+                self.handle_drain_event(event)
+            }
             Input::Drain(..) => {}
             Input::Start(checked) => self.start_move(checked),
         }
@@ -183,7 +186,7 @@ impl Driver {
         }
     }
 
-    fn read(&mut self, local: LocalState) {
+    fn handle_read(&mut self, local: LocalState) {
         self.problem = None;
         self.machine.set_cluster_id(local.cluster_id);
         self.cx
@@ -193,29 +196,30 @@ impl Driver {
         self.guard = Some(local.guard);
         self.apply(Event::Read(local.record, local.revision));
         // Two sites that query each other must get a response before either has a role.
-        if let (Stage::Asking, Some(record)) = (self.machine.stage(), self.machine.record()) {
+        if let (Stage::QueryingPeers, Some(record)) = (self.machine.stage(), self.machine.record())
+        {
             self.cx.hub.advertise(record);
         }
     }
 
-    fn wrote(&mut self, outcome: WriteOutcome, error: Option<CallError>) {
+    fn handle_write_outcome(&mut self, outcome: WriteOutcome, error: Option<CallError>) {
         let last_error = self.write_error.take();
         if let Some(error) = error {
             let error = format!("cannot write the topology record to this site's etcd: {error}");
             if last_error.as_ref() != Some(&error) {
                 tracing::warn!("{error}");
             }
-            self.note_failure(&error);
+            self.record_failure(&error);
             self.write_error = Some(error);
         } else if outcome == WriteOutcome::Conflict {
-            self.note_failure("someone else changed the topology record");
+            self.record_failure("someone else changed the topology record");
         } else {
             self.write_backoff.reset();
         }
-        self.apply(Event::Wrote(outcome));
+        self.apply(Event::WriteFinished(outcome));
     }
 
-    fn drain_event(&mut self, event: DrainEvent) {
+    fn handle_drain_event(&mut self, event: DrainEvent) {
         let waiting = self.drain.as_ref().map_or(0, |(_, pause)| pause.waiting());
         let is_switchover = self.machine.stage() == Stage::Draining;
         match event {
@@ -227,8 +231,8 @@ impl Driver {
             }
             DrainEvent::Mirrored(at) => self.apply(Event::Mirrored(at)),
             DrainEvent::Failed(reason) => {
-                self.note_failure(&reason);
-                self.apply(Event::PauseOver);
+                self.record_failure(&reason);
+                self.apply(Event::SwitchoverAborted);
             }
         }
     }
@@ -285,9 +289,9 @@ impl Driver {
         }
     }
 
-    /// The first revision at which this site can have written a promotion that is still unfinished.
+    /// Returns the earliest revision at which this site can have started an unfinished promotion.
     fn promotion_start(&self) -> Revision {
-        let promoted = self.cx.state.get().promoted;
+        let promoted = self.cx.state.get().promoted_epoch;
         let record = self.machine.record().filter(|own| own.epoch != promoted);
         Revision::new(record.map_or(i64::MAX, |record| match &record.signature {
             // The first epoch has base 1, whenever it started.
@@ -296,13 +300,16 @@ impl Driver {
         }))
     }
 
-    fn store_promoted(&self) {
+    fn save_promoted_epoch(&self) {
         let (Stage::Promoting, Some(record)) = (self.machine.stage(), self.machine.record()) else {
             return;
         };
         let (state, epoch) = (self.cx.state.clone(), record.epoch);
         self.cx.tasks.spawn("persist", async move {
-            if let Err(error) = state.update(move |state| state.promoted = epoch).await {
+            if let Err(error) = state
+                .update(move |state| state.promoted_epoch = epoch)
+                .await
+            {
                 tracing::warn!(%error, "cannot update the state file");
             }
         });
@@ -324,7 +331,7 @@ impl Driver {
             let (cluster, config) = (&cx.local.cluster, &cx.config);
             let signed = tokio::select! {
                 biased;
-                () = expiry(deadline) => Err(CallError::deadline_exceeded(Outcome::NotSent)),
+                () = sleep_until_deadline(deadline) => Err(CallError::deadline_exceeded(Outcome::NotSent)),
                 signed = record::sign(cluster, &config.trust, &config.region, record, expect, takes_over) => signed,
             };
             let (outcome, error) = match signed {
@@ -342,7 +349,7 @@ impl Driver {
             if unlocks && matches!(outcome, WriteOutcome::Applied(_)) {
                 cx.lockout.unlock().await;
             }
-            cx.send(Input::Wrote(outcome, error)).await;
+            cx.send(Input::WriteFinished(outcome, error)).await;
         });
     }
 
@@ -400,16 +407,16 @@ impl Driver {
 
     fn publish(&self) {
         let (stage, epoch) = (self.machine.stage(), self.machine.epoch());
-        let mut snapshot = self.cx.snapshot.lock();
+        let mut driver_state = self.cx.driver_state.lock();
         let mut problem = self.problem.clone().or(self.write_error.clone());
         if problem.is_none() && stage == Stage::Following && epoch > 0 && self.role == Role::Unknown
         {
             problem = Some(NO_RECORD.to_owned());
-            if snapshot.problem != problem {
+            if driver_state.problem != problem {
                 tracing::warn!("{NO_RECORD}");
             }
         }
-        *snapshot = Snapshot {
+        *driver_state = DriverState {
             stage,
             epoch,
             record: self.machine.record().cloned(),
@@ -420,7 +427,7 @@ impl Driver {
     }
 }
 
-async fn expiry(deadline: Option<Instant>) {
+async fn sleep_until_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline.into()).await,
         None => std::future::pending().await,

@@ -1,7 +1,8 @@
 //! Elects one of a site's hubs through the site's own etcd cluster (decision 0014).
 //!
-//! A standby must not get revisions of its own, so the election uses only leases without keys. The ticket
-//! is stored in a lease's TTL.
+//! A standby must not get revisions of its own, so the election uses only leases without keys. A hub
+//! claims the election lease by granting it with a random number, its *ticket*, encoded in the TTL. A hub
+//! that resigns grants a second lease, the *release token*, which lets one successor start without waiting.
 
 mod machine;
 #[cfg(test)]
@@ -13,7 +14,7 @@ use aws_lc_rs::digest;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_home::{
     CallError, EtcdError, Outcome,
-    cluster::{Cluster, is_lease_present},
+    cluster::{Cluster, is_lease_id_taken},
 };
 use meridian_keyspace::{LeaseId, Revision};
 use tokio::time::{sleep, sleep_until, timeout};
@@ -30,10 +31,10 @@ const TICKETS: u32 = 1 << 31;
 /// Added to the ticket, so that the lease never expires.
 const TTL_BASE_S: i64 = 1_000_000_000;
 
-/// A successor that starts later than this waits as it would after a crash.
+/// The TTL of a release token. A successor that starts later waits as it would after a crash.
 const TOKEN_TTL_S: i64 = 600;
 
-/// Every second read also renews the lease.
+/// A read also renews the lease if the last renewal is this old, which is every other read.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A read without a response is repeated at the next member after this time.
@@ -56,7 +57,7 @@ pub struct Election {
     revision: Revision,
 }
 
-struct Reading {
+struct LeaseRead {
     member: usize,
     sent: Instant,
     revision: Revision,
@@ -117,10 +118,10 @@ impl Election {
         tracing::debug!(?command, "claiming the election lease");
         match with_timeout(self.perform(command, reading.id)).await {
             Ok(()) => self.next_read = Instant::now(),
-            Err(error) if is_lease_present(&error) => {}
+            Err(error) if is_lease_id_taken(&error) => {}
             Err(error) if error.is(EtcdError::NO_SPACE) => self
                 .machine
-                .reject_as_full(self.started.elapsed(), candidacy),
+                .handle_no_space(self.started.elapsed(), candidacy),
             Err(error) => return Err(error),
         }
         Ok(())
@@ -166,7 +167,7 @@ impl Election {
     }
 
     /// Returns the first response. Earlier attempts continue, because the cluster may only be slow.
-    async fn read_from_any(&self) -> Result<Reading, CallError> {
+    async fn read_from_any(&self) -> Result<LeaseRead, CallError> {
         let (mut attempts, mut member, mut failures) = (FuturesUnordered::new(), self.member, 0);
         loop {
             attempts.push(self.read(member));
@@ -186,7 +187,7 @@ impl Election {
 
     /// etcd's leader answers lease lookups from its memory. The read of a key makes the lookup linearizable:
     /// it proves that this leader was still current after `sent`.
-    async fn read(&self, member: usize) -> Result<Reading, CallError> {
+    async fn read(&self, member: usize) -> Result<LeaseRead, CallError> {
         let (cluster, sent) = (&self.members[member], Instant::now());
         let (index, _) = cluster.get(&[0]).await?;
         let id = lease_id(&self.region, index.cluster_id);
@@ -210,7 +211,7 @@ impl Election {
                 is_released: !self.machine.has_ticket() && token.await?.is_some(),
             });
         }
-        Ok(Reading {
+        Ok(LeaseRead {
             member,
             sent,
             revision: index.revision,
@@ -226,7 +227,8 @@ fn new_ticket() -> Ticket {
     u32::from_be_bytes(bytes) % TICKETS
 }
 
-/// Differs between clusters, so that a lease that was copied from another site has no effect.
+/// Returns the election lease's id. It differs between clusters, so that a lease copied from another site
+/// has no effect.
 fn lease_id(region: &str, cluster_id: u64) -> LeaseId {
     let hash = digest::digest(
         &digest::SHA256,

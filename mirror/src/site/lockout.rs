@@ -29,7 +29,7 @@ pub const DIRECT_ROLE: &str = "meridian-direct";
 /// background.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Someone else may change the role too.
+/// The request is applied again at this interval, because someone else may change the role.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a grant with an unknown outcome may still take effect: twice the time that a member holds a
@@ -37,7 +37,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 const LATE_GRANT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Target {
+enum LockState {
     /// The site's role is not determined yet.
     Unchanged,
     Unlocked,
@@ -47,28 +47,28 @@ enum Target {
 #[derive(Clone, Copy, Debug)]
 struct Request {
     number: u64,
-    target: Target,
+    target: LockState,
     /// Set by [`Lockout::allow_unlock`] and cleared by the next request.
     may_unlock: bool,
 }
 
 #[derive(Clone, Debug)]
-struct Applied {
+struct RequestResult {
     number: u64,
-    target: Target,
+    target: LockState,
     outcome: Result<(), String>,
 }
 
 pub(super) struct Lockout {
     cluster: Option<Cluster>,
     requested: watch::Sender<Request>,
-    applied: watch::Sender<Applied>,
+    applied: watch::Sender<RequestResult>,
 }
 
 impl Lockout {
     /// Without a cluster, lockout is disabled and every method succeeds at once.
     pub(super) fn new(cluster: Option<Cluster>) -> Self {
-        let (number, target) = (0, Target::Unchanged);
+        let (number, target) = (0, LockState::Unchanged);
         Self {
             cluster,
             requested: watch::Sender::new(Request {
@@ -76,7 +76,7 @@ impl Lockout {
                 target,
                 may_unlock: false,
             }),
-            applied: watch::Sender::new(Applied {
+            applied: watch::Sender::new(RequestResult {
                 number,
                 target,
                 outcome: Ok(()),
@@ -84,33 +84,33 @@ impl Lockout {
         }
     }
 
-    /// Permits the [`Lockout::unlock`] at the end of a promotion or rollback that is starting now.
+    /// Permits the [`Lockout::unlock`] at the end of a promotion or rollback that is starting request.
     pub(super) fn allow_unlock(&self) {
-        self.requested.send_if_modified(|now| {
-            now.may_unlock = true;
+        self.requested.send_if_modified(|request| {
+            request.may_unlock = true;
             false
         });
     }
 
     /// Unlocks direct clients, unless the site was demoted since [`Lockout::allow_unlock`].
     pub(super) async fn unlock(&self) {
-        let number = self.request_if(Target::Unlocked, |now| now.may_unlock);
+        let number = self.request_if(LockState::Unlocked, |request| request.may_unlock);
         if number.is_some() {
-            self.settle().await;
+            self.wait_until_applied().await;
         }
     }
 
     pub(super) fn set_role(&self, role: &Role) {
         let target = match role {
-            Role::Leading(_) => Target::Unlocked,
-            Role::Standby(_) => Target::Locked,
+            Role::Leading(_) => LockState::Unlocked,
+            Role::Standby(_) => LockState::Locked,
             // Needed after a restart. Otherwise the drain has already locked.
             Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => {
-                Target::Locked
+                LockState::Locked
             }
             Role::Paused(_) | Role::Unknown => return,
         };
-        self.request_if(target, |now| now.target != target);
+        self.request_if(target, |request| request.target != target);
     }
 
     /// Locks direct clients out. Once this succeeds, etcd rejects their writes.
@@ -118,22 +118,22 @@ impl Lockout {
         if self.cluster.is_none() {
             return Ok(());
         }
-        let Some(number) = self.request_if(Target::Locked, |_| true) else {
+        let Some(number) = self.request_if(LockState::Locked, |_| true) else {
             return Ok(());
         };
-        let applied = timeout_at(deadline.into(), self.wait_applied(number)).await;
+        let applied = timeout_at(deadline.into(), self.wait_for_result(number)).await;
         let applied = applied.map_err(|_| "etcd did not respond within the pause".to_owned())?;
-        if applied.target != Target::Locked {
+        if applied.target != LockState::Locked {
             return Err("this site leads again".to_owned());
         }
         applied.outcome
     }
 
     /// Waits briefly for the last request to be applied.
-    pub(super) async fn settle(&self) {
+    pub(super) async fn wait_until_applied(&self) {
         let number = self.requested.borrow().number;
         if self.cluster.is_some() {
-            let _ = timeout(APPLY_TIMEOUT, self.wait_applied(number)).await;
+            let _ = timeout(APPLY_TIMEOUT, self.wait_for_result(number)).await;
         }
     }
 
@@ -148,14 +148,14 @@ impl Lockout {
         };
         let mut requested = self.requested.subscribe();
         let mut backoff = backoff();
-        // Until this time, a grant with an unknown outcome may still take effect.
-        let mut in_doubt = None;
+        // Set after a grant with an unknown outcome, which may still take effect.
+        let mut grant_pending_until = None;
         loop {
             let Request { number, target, .. } = *requested.borrow_and_update();
             let outcome = match target {
-                Target::Unchanged => Ok(()),
-                Target::Unlocked => grant_writes(cluster, &mut in_doubt).await,
-                Target::Locked => revoke_writes(cluster, in_doubt).await,
+                LockState::Unchanged => Ok(()),
+                LockState::Unlocked => grant_writes(cluster, &mut grant_pending_until).await,
+                LockState::Locked => revoke_writes(cluster, grant_pending_until).await,
             };
             let delay = match &outcome {
                 Ok(()) => {
@@ -164,7 +164,7 @@ impl Lockout {
                 }
                 Err(_) => backoff.next(),
             };
-            self.publish(Applied {
+            self.publish(RequestResult {
                 number,
                 target,
                 outcome,
@@ -173,38 +173,42 @@ impl Lockout {
         }
     }
 
-    fn publish(&self, applied: Applied) {
+    fn publish(&self, applied: RequestResult) {
         let before = self.applied.send_replace(applied.clone());
         if (before.target, &before.outcome) == (applied.target, &applied.outcome) {
             return;
         }
         match (applied.outcome, applied.target) {
             (Err(error), _) => tracing::error!(%error, "lockout failed"),
-            (_, Target::Unlocked) => tracing::info!("direct clients unlocked"),
-            (_, Target::Locked) => tracing::info!("direct clients locked out"),
-            (_, Target::Unchanged) => {}
+            (_, LockState::Unlocked) => tracing::info!("direct clients unlocked"),
+            (_, LockState::Locked) => tracing::info!("direct clients locked out"),
+            (_, LockState::Unchanged) => {}
         }
     }
 
-    /// Returns the number of the new request.
-    fn request_if(&self, target: Target, condition: impl FnOnce(&Request) -> bool) -> Option<u64> {
+    /// Replaces the current request if it meets `condition`, and returns the new request's number.
+    fn request_if(
+        &self,
+        target: LockState,
+        condition: impl FnOnce(&Request) -> bool,
+    ) -> Option<u64> {
         let mut number = None;
-        self.requested.send_if_modified(|now| {
-            if !condition(now) {
+        self.requested.send_if_modified(|request| {
+            if !condition(request) {
                 return false;
             }
-            *now = Request {
-                number: now.number + 1,
+            *request = Request {
+                number: request.number + 1,
                 target,
                 may_unlock: false,
             };
-            number = Some(now.number);
+            number = Some(request.number);
             true
         });
         number
     }
 
-    async fn wait_applied(&self, number: u64) -> Applied {
+    async fn wait_for_result(&self, number: u64) -> RequestResult {
         let mut applied = self.applied.subscribe();
         let found = applied.wait_for(|applied| applied.number >= number).await;
         found.expect("self owns the sender").clone()
@@ -215,10 +219,13 @@ impl Lockout {
 pub(super) async fn check(cluster: &Cluster) -> Result<(), String> {
     require_auth(cluster).await?;
     let role = with_timeout(cluster.role(DIRECT_ROLE)).await;
-    role.map(drop).map_err(describe)
+    role.map(drop).map_err(role_error)
 }
 
-async fn grant_writes(cluster: &Cluster, in_doubt: &mut Option<Instant>) -> Result<(), String> {
+async fn grant_writes(
+    cluster: &Cluster,
+    grant_pending_until: &mut Option<Instant>,
+) -> Result<(), String> {
     require_auth(cluster).await?;
     let everything = Permission::all_keys();
     if ensure_role(cluster).await?.contains(&everything) {
@@ -226,20 +233,26 @@ async fn grant_writes(cluster: &Cluster, in_doubt: &mut Option<Instant>) -> Resu
     }
     let granted = with_timeout(cluster.role_grant(DIRECT_ROLE, &everything)).await;
     if granted.as_ref().is_err_and(|error| !error.is_final()) {
-        *in_doubt = Some(Instant::now() + LATE_GRANT_TIMEOUT);
+        *grant_pending_until = Some(Instant::now() + LATE_GRANT_TIMEOUT);
     }
-    granted.map_err(describe)
+    granted.map_err(role_error)
 }
 
-async fn revoke_writes(cluster: &Cluster, in_doubt: Option<Instant>) -> Result<(), String> {
+async fn revoke_writes(
+    cluster: &Cluster,
+    grant_pending_until: Option<Instant>,
+) -> Result<(), String> {
     require_auth(cluster).await?;
     // Read permissions that an operator has granted stay.
     let permissions = ensure_role(cluster).await?;
-    for permission in permissions.iter().filter(|one| one.access != Access::Read) {
+    for permission in permissions
+        .iter()
+        .filter(|granted| granted.access != Access::Read)
+    {
         let revoked = with_timeout(cluster.role_revoke(DIRECT_ROLE, permission)).await;
-        revoked.map_err(describe)?;
+        revoked.map_err(role_error)?;
     }
-    let left = in_doubt.and_then(|until| until.checked_duration_since(Instant::now()));
+    let left = grant_pending_until.and_then(|until| until.checked_duration_since(Instant::now()));
     match left {
         None => Ok(()),
         Some(left) => Err(format!(
@@ -253,7 +266,7 @@ async fn require_auth(cluster: &Cluster) -> Result<(), String> {
     match with_timeout(cluster.home().auth_enabled()).await {
         Ok(true) => Ok(()),
         Ok(false) => Err("move.lockout is set, but etcd has authentication disabled".to_owned()),
-        Err(error) => Err(describe(error)),
+        Err(error) => Err(role_error(error)),
     }
 }
 
@@ -261,17 +274,17 @@ async fn require_auth(cluster: &Cluster) -> Result<(), String> {
 async fn ensure_role(cluster: &Cluster) -> Result<BTreeSet<Permission>, String> {
     if let Some(permissions) = with_timeout(cluster.role(DIRECT_ROLE))
         .await
-        .map_err(describe)?
+        .map_err(role_error)?
     {
         return Ok(permissions);
     }
     with_timeout(cluster.role_add(DIRECT_ROLE))
         .await
-        .map_err(describe)?;
+        .map_err(role_error)?;
     Ok(BTreeSet::new())
 }
 
-fn describe(error: CallError) -> String {
+fn role_error(error: CallError) -> String {
     let error = match error.code {
         Code::PermissionDenied => {
             format!("{error}; move.lockout needs a user in [home] that has the role root")
@@ -314,9 +327,9 @@ mod tests {
         record(Phase::HandedOver { to, id })
     }
 
-    fn requested(lockout: &Lockout) -> (u64, Target) {
-        let now = lockout.requested.borrow();
-        (now.number, now.target)
+    fn requested(lockout: &Lockout) -> (u64, LockState) {
+        let request = lockout.requested.borrow();
+        (request.number, request.target)
     }
 
     #[test]
@@ -332,18 +345,18 @@ mod tests {
     async fn late_unlock_is_ignored_after_demotion() {
         let lockout = Lockout::new(None);
         lockout.unlock().await;
-        assert_eq!(requested(&lockout), (0, Target::Unchanged));
+        assert_eq!(requested(&lockout), (0, LockState::Unchanged));
         lockout.allow_unlock();
         lockout.unlock().await;
-        assert_eq!(requested(&lockout), (1, Target::Unlocked));
+        assert_eq!(requested(&lockout), (1, LockState::Unlocked));
         lockout.allow_unlock();
         lockout.set_role(&Role::Standby(record(Phase::Open)));
         lockout.unlock().await;
-        assert_eq!(requested(&lockout), (2, Target::Locked));
+        assert_eq!(requested(&lockout), (2, LockState::Locked));
         lockout.set_role(&Role::Standby(record(Phase::Open)));
-        assert_eq!(requested(&lockout), (2, Target::Locked));
+        assert_eq!(requested(&lockout), (2, LockState::Locked));
         lockout.set_role(&Role::Leading(record(Phase::Open)));
-        assert_eq!(requested(&lockout), (3, Target::Unlocked));
+        assert_eq!(requested(&lockout), (3, LockState::Unlocked));
     }
 
     #[tokio::test]
@@ -351,8 +364,8 @@ mod tests {
         let lockout = Lockout::new(None);
         lockout.set_role(&Role::Unknown);
         lockout.set_role(&Role::Paused(fenced()));
-        assert_eq!(requested(&lockout), (0, Target::Unchanged));
+        assert_eq!(requested(&lockout), (0, LockState::Unchanged));
         lockout.set_role(&Role::Paused(handed()));
-        assert_eq!(requested(&lockout), (1, Target::Locked));
+        assert_eq!(requested(&lockout), (1, LockState::Locked));
     }
 }

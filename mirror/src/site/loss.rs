@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::progress::{Refused, refuse};
+use super::progress::{Refusal, refuse};
 
-/// After this long without contact, the home may have any number of unknown revisions. The home is polled
+/// After this long without contact, the number of missing revisions counts as unknown. The home is polled
 /// every second, with a timeout of five seconds.
 const COUNT_VALID_FOR: Duration = Duration::from_secs(10);
 
 /// The loss that an operator accepts in a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum AcceptedLoss {
     /// At most this many revisions. Requires recent contact with the home.
     Revisions(u64),
     /// The writes of at most this much time.
@@ -27,13 +27,16 @@ pub(super) struct PossibleLoss {
     pub(super) revisions: Option<u64>,
     pub(super) no_contact_for: Option<Duration>,
     /// Time since the standby was last up to date.
-    pub(super) since: Option<Duration>,
+    pub(super) staleness: Option<Duration>,
 }
 
 impl PossibleLoss {
     pub(super) fn describe(&self) -> String {
-        let time = match self.since {
-            Some(since) => format!("up to {:.1} s of writes may be lost", since.as_secs_f64()),
+        let time = match self.staleness {
+            Some(staleness) => format!(
+                "up to {:.1} s of writes may be lost",
+                staleness.as_secs_f64()
+            ),
             None => "an unknown number of writes may be lost".to_owned(),
         };
         match self.revisions {
@@ -43,27 +46,29 @@ impl PossibleLoss {
         }
     }
 
-    pub(super) fn check(&self, accepted: Option<Loss>) -> Result<(), Refused> {
-        let in_time = |limit| self.since.is_some_and(|since| since <= limit);
+    pub(super) fn check(&self, accepted: Option<AcceptedLoss>) -> Result<(), Refusal> {
+        let in_time = |limit| self.staleness.is_some_and(|staleness| staleness <= limit);
         let in_count = |limit| self.revisions.is_some_and(|lag| lag <= limit);
         let is_count_valid = self
-            .since
-            .is_some_and(|since| self.no_contact_for.unwrap_or(since) <= COUNT_VALID_FOR);
+            .staleness
+            .is_some_and(|staleness| self.no_contact_for.unwrap_or(staleness) <= COUNT_VALID_FOR);
         let mut reason = self.describe();
         match accepted {
-            Some(Loss::Any) => return Ok(()),
-            Some(Loss::Age(time)) if in_time(time) => return Ok(()),
-            Some(Loss::Both(count, time)) if in_count(count) && in_time(time) => return Ok(()),
-            Some(Loss::Revisions(_)) if !is_count_valid => {
+            Some(AcceptedLoss::Any) => return Ok(()),
+            Some(AcceptedLoss::Age(time)) if in_time(time) => return Ok(()),
+            Some(AcceptedLoss::Both(count, time)) if in_count(count) && in_time(time) => {
+                return Ok(());
+            }
+            Some(AcceptedLoss::Revisions(_)) if !is_count_valid => {
                 reason += ", and their revisions cannot be counted without contact with the home"
             }
-            Some(Loss::Revisions(count)) if in_count(count) => return Ok(()),
+            Some(AcceptedLoss::Revisions(count)) if in_count(count) => return Ok(()),
             _ => {}
         }
         // The time keeps growing, so leave at least 30 s to repeat the command.
         let seconds = self
-            .since
-            .map(|since| (since.as_secs() + 31).next_multiple_of(10));
+            .staleness
+            .map(|staleness| (staleness.as_secs() + 31).next_multiple_of(10));
         let enough = seconds.map_or("any".to_owned(), |seconds| format!("{seconds}s"));
         refuse(
             reason,
@@ -80,15 +85,15 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    fn loss(revisions: u64, no_contact: u64, since: u64) -> PossibleLoss {
+    fn loss(revisions: u64, no_contact: u64, staleness: u64) -> PossibleLoss {
         PossibleLoss {
             revisions: Some(revisions),
             no_contact_for: Some(s(no_contact)),
-            since: Some(s(since)),
+            staleness: Some(s(staleness)),
         }
     }
 
-    fn refusal(loss: &PossibleLoss, accepted: Loss) -> String {
+    fn refusal(loss: &PossibleLoss, accepted: AcceptedLoss) -> String {
         let refused = loss.check(Some(accepted)).unwrap_err();
         format!("{}; {}", refused.reason, refused.fix)
     }
@@ -96,25 +101,29 @@ mod tests {
     #[test]
     fn revision_limit_is_not_enough_after_a_long_outage() {
         // Right after the home was killed.
-        assert!(loss(7, 3, 4).check(Some(Loss::Revisions(7))).is_ok());
+        assert!(
+            loss(7, 3, 4)
+                .check(Some(AcceptedLoss::Revisions(7)))
+                .is_ok()
+        );
         // The home may have kept writing during a partition of ten minutes.
         let outage = loss(0, 600, 601);
-        let message = refusal(&outage, Loss::Revisions(1000));
+        let message = refusal(&outage, AcceptedLoss::Revisions(1000));
         assert!(message.contains("cannot be counted"), "{message}");
         assert!(message.contains("--accept-loss 640s"), "{message}");
-        assert!(outage.check(Some(Loss::Both(1000, s(720)))).is_ok());
-        assert!(outage.check(Some(Loss::Age(s(720)))).is_ok());
-        assert!(outage.check(Some(Loss::Any)).is_ok());
+        assert!(outage.check(Some(AcceptedLoss::Both(1000, s(720)))).is_ok());
+        assert!(outage.check(Some(AcceptedLoss::Age(s(720)))).is_ok());
+        assert!(outage.check(Some(AcceptedLoss::Any)).is_ok());
     }
 
     #[test]
     fn loss_above_either_limit_is_refused() {
         let behind = loss(900, 1, 60);
-        assert!(behind.check(Some(Loss::Revisions(900))).is_ok());
-        assert!(refusal(&behind, Loss::Revisions(899)).contains("--accept-loss 100s"));
-        assert!(refusal(&behind, Loss::Both(899, s(60))).contains("--accept-loss 100s"));
-        assert!(refusal(&behind, Loss::Both(900, s(59))).contains("--accept-loss 100s"));
-        assert!(refusal(&behind, Loss::Age(s(59))).contains("--accept-loss 100s"));
+        assert!(behind.check(Some(AcceptedLoss::Revisions(900))).is_ok());
+        assert!(refusal(&behind, AcceptedLoss::Revisions(899)).contains("--accept-loss 100s"));
+        assert!(refusal(&behind, AcceptedLoss::Both(899, s(60))).contains("--accept-loss 100s"));
+        assert!(refusal(&behind, AcceptedLoss::Both(900, s(59))).contains("--accept-loss 100s"));
+        assert!(refusal(&behind, AcceptedLoss::Age(s(59))).contains("--accept-loss 100s"));
     }
 
     #[test]
@@ -122,16 +131,16 @@ mod tests {
         let unknown = PossibleLoss {
             revisions: None,
             no_contact_for: None,
-            since: None,
+            staleness: None,
         };
         for accepted in [
-            Loss::Revisions(u64::MAX),
-            Loss::Age(Duration::MAX),
-            Loss::Both(u64::MAX, Duration::MAX),
+            AcceptedLoss::Revisions(u64::MAX),
+            AcceptedLoss::Age(Duration::MAX),
+            AcceptedLoss::Both(u64::MAX, Duration::MAX),
         ] {
             assert!(refusal(&unknown, accepted).contains("--accept-loss any"));
         }
-        assert!(unknown.check(Some(Loss::Any)).is_ok());
+        assert!(unknown.check(Some(AcceptedLoss::Any)).is_ok());
         assert!(unknown.check(None).is_err());
     }
 }

@@ -21,7 +21,7 @@ use history::{Cursor, FILE_BYTES_MAX, FileReader, History, LostRevision, LostTai
 /// Concurrent lookups at the home.
 const CONCURRENCY: usize = 16;
 
-/// How often a promotion writes a leased key.
+/// How many times a promotion writes each leased key.
 const PROMOTION_PUTS: i64 = 2;
 
 /// Appends the lost revisions that are not saved yet to the file. `end` caches the end of the file.
@@ -135,14 +135,14 @@ fn no_lost_tail_error(cx: &Context, local: &LocalState) -> LostTailError {
     if state == Some(crate::status::State::NeedsBootstrap) && cx.mismatch().is_none() {
         return LostTailError::NotComparable;
     }
-    let unnoticed = local.foreign_since().map(|mirrored| {
+    let direct_writes = local.direct_writes_after().map(|mirrored| {
         format!(
             "revisions {} to {} were written directly",
             mirrored.next(),
             local.revision
         )
     });
-    unnoticed
+    direct_writes
         .or_else(|| cx.mismatch())
         .map_or(LostTailError::NotDiverged, LostTailError::Foreign)
 }
@@ -163,14 +163,14 @@ async fn is_overwritten(home: &Cluster, key: &[u8], base: Revision) -> Result<bo
     let then = with_timeout(home.range(before)).await?;
     Ok(match (then.records.first(), &now) {
         (None, None) => false,
-        (Some(then), Some(now)) => !is_promoted(then, now),
+        (Some(then), Some(now)) => !is_only_promoted(then, now),
         (Some(_), None) | (None, Some(_)) => true,
     })
 }
 
 /// Returns whether only promotions have written the key. They detach it from its lease and attach it again,
 /// with the same value.
-fn is_promoted(then: &Record, now: &Record) -> bool {
+fn is_only_promoted(then: &Record, now: &Record) -> bool {
     let (then, now) = (then.fields(), now.fields());
     let same = |of: &Fields<'_>| (of.create_revision, of.lease) == (now.create_revision, now.lease);
     same(&then) && then.value == now.value && (now.version - then.version) % PROMOTION_PUTS == 0
@@ -206,7 +206,7 @@ mod tests {
             (record(b"v", (9, 5), 7), false),
             (record(b"v", (5, 5), 8), false),
         ] {
-            assert_eq!(is_promoted(&then, &now), expected, "{now:?}");
+            assert_eq!(is_only_promoted(&then, &now), expected, "{now:?}");
         }
     }
 }

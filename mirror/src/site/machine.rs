@@ -41,11 +41,11 @@ pub(super) enum Event {
     Read(Option<(Topology, Revision)>, Revision),
     /// The read failed and will be retried.
     ReadFailed,
-    /// The record that is being written, with its signature. Precedes [`Event::Wrote`].
+    /// The record that is being written, with its signature. Precedes [`Event::WriteFinished`].
     Signed(Topology),
     /// The hub has a new certificate, so the home must sign its record again.
     CertificateChanged,
-    Wrote(WriteOutcome),
+    WriteFinished(WriteOutcome),
     /// The state file has this epoch.
     Persisted(u64),
     PeerRecord(Topology),
@@ -54,7 +54,7 @@ pub(super) enum Event {
     /// The target of the switchover has reached this revision.
     Mirrored(Revision),
     /// The pause has timed out, or the drain failed.
-    PauseOver,
+    SwitchoverAborted,
     MirrorStopped,
     /// The leases have their original TTLs again.
     Promoted,
@@ -96,8 +96,9 @@ pub(super) enum Command {
 pub enum Stage {
     /// Reading the record in the local cluster.
     Reading,
-    /// Asking the other sites for a newer epoch before leading.
-    Asking,
+    /// Querying the other sites for a newer epoch before leading.
+    #[serde(rename = "asking")]
+    QueryingPeers,
     /// Writing the record.
     Writing,
     /// Serving as the home.
@@ -105,11 +106,13 @@ pub enum Stage {
     /// Writes are paused for a switchover.
     Draining,
     /// Stopping the mirror in order to take over.
-    Taking,
+    #[serde(rename = "taking")]
+    TakingOver,
     /// Restoring leases and saving the epoch before leading.
     Promoting,
     /// Demoted, and waiting for writes that are still in flight.
-    Leaving,
+    #[serde(rename = "leaving")]
+    SteppingDown,
     /// Serving as a standby.
     Following,
 }
@@ -120,7 +123,7 @@ enum State {
     Reading,
     /// Reading, after a read has failed.
     Unreachable,
-    Asking,
+    QueryingPeers,
     Writing(Topology, Purpose),
     Leading,
     Draining {
@@ -130,7 +133,7 @@ enum State {
     StoppingMirror(Takeover),
     ReadingForTakeover(Takeover),
     Promoting,
-    Leaving,
+    SteppingDown,
     Following,
 }
 
@@ -164,11 +167,11 @@ pub(super) struct Machine {
     /// The local record before a client deleted it.
     deleted: Option<Topology>,
     /// The newest record from a peer, the state file or `deleted`.
-    known: Option<Topology>,
+    newest_known: Option<Topology>,
     /// The highest epoch seen.
     epoch: u64,
     /// The highest epoch in the state file.
-    persisted: u64,
+    persisted_epoch: u64,
     /// The revision of a write that the previous read did not include.
     missed_write: Option<Revision>,
     // These three are independent of each other, and outlast the states in which they change.
@@ -178,7 +181,7 @@ pub(super) struct Machine {
 }
 
 /// The revision of a new cluster.
-const EMPTY: Revision = Revision::new(1);
+const EMPTY_REVISION: Revision = Revision::new(1);
 
 impl Machine {
     pub(super) fn new(config: MachineConfig) -> Self {
@@ -186,11 +189,11 @@ impl Machine {
             config,
             state: State::Reading,
             local: None,
-            revision: EMPTY,
+            revision: EMPTY_REVISION,
             deleted: None,
-            known: None,
+            newest_known: None,
             epoch: 0,
-            persisted: 0,
+            persisted_epoch: 0,
             missed_write: None,
             peers_queried: false,
             is_promoted: false,
@@ -206,13 +209,13 @@ impl Machine {
     pub(super) fn stage(&self) -> Stage {
         match self.state {
             State::Reading | State::Unreachable => Stage::Reading,
-            State::Asking => Stage::Asking,
+            State::QueryingPeers => Stage::QueryingPeers,
             State::Writing(..) => Stage::Writing,
             State::Leading => Stage::Leading,
             State::Draining { .. } => Stage::Draining,
-            State::StoppingMirror(_) | State::ReadingForTakeover(_) => Stage::Taking,
+            State::StoppingMirror(_) | State::ReadingForTakeover(_) => Stage::TakingOver,
             State::Promoting => Stage::Promoting,
-            State::Leaving => Stage::Leaving,
+            State::SteppingDown => Stage::SteppingDown,
             State::Following => Stage::Following,
         }
     }
@@ -231,7 +234,7 @@ impl Machine {
         let record = self.record().or(self.deleted.as_ref())?;
         let is_standby = matches!(
             self.stage(),
-            Stage::Following | Stage::Leaving | Stage::Taking
+            Stage::Following | Stage::SteppingDown | Stage::TakingOver
         );
         (!is_standby && record.epoch >= self.epoch && record.leads(&self.config.region))
             .then_some(record)
@@ -239,41 +242,41 @@ impl Machine {
 
     /// Returns the cluster id that all of the installation's records have.
     pub(super) fn installation_id(&self) -> Option<u64> {
-        Some(self.record().or(self.known.as_ref())?.cluster_id)
+        Some(self.record().or(self.newest_known.as_ref())?.cluster_id)
     }
 
     /// Returns whether clients are waiting for a fence to be written.
     pub(super) fn is_fencing(&self) -> bool {
-        matches!(&self.state, State::Writing(record, Purpose::Switchover) if !self.has_handed(record))
+        matches!(&self.state, State::Writing(record, Purpose::Switchover) if !self.is_own_hand_over(record))
     }
 
     /// Applies an event and returns the commands to perform, in order.
     pub(super) fn apply(&mut self, event: Event) -> Vec<Command> {
         match &event {
             Event::PeersQueried => self.peers_queried = true,
-            Event::Persisted(epoch) => self.persisted = self.persisted.max(*epoch),
+            Event::Persisted(epoch) => self.persisted_epoch = self.persisted_epoch.max(*epoch),
             Event::Promoted => self.is_promoted = true,
             _ => {}
         }
         match (self.state.clone(), event) {
             (_, Event::Started(epoch, known)) => {
-                (self.epoch, self.persisted, self.known) = (epoch, epoch, known);
+                (self.epoch, self.persisted_epoch, self.newest_known) = (epoch, epoch, known);
                 vec![Command::SetRole(Role::Unknown), Command::Read]
             }
-            (_, Event::PeerRecord(record)) => self.peer_record(record),
-            (_, Event::Read(local, at)) => self.read(local, at),
+            (_, Event::PeerRecord(record)) => self.handle_peer_record(record),
+            (_, Event::Read(local, at)) => self.handle_read(local, at),
             (State::Reading, Event::ReadFailed) => {
                 self.state = State::Unreachable;
                 self.follow_known_home()
             }
-            (State::Asking, Event::PeersQueried) => self.decide(),
+            (State::QueryingPeers, Event::PeersQueried) => self.decide(),
             (State::Writing(_, purpose), Event::Signed(record)) => {
                 self.enter(State::Writing(record, purpose), [])
             }
-            (State::Writing(record, purpose), Event::Wrote(outcome)) => {
-                self.wrote(record, purpose, outcome)
+            (State::Writing(record, purpose), Event::WriteFinished(outcome)) => {
+                self.handle_write_outcome(record, purpose, outcome)
             }
-            (State::Writing(fence, _), Event::PauseOver) if self.is_fencing() => {
+            (State::Writing(fence, _), Event::SwitchoverAborted) if self.is_fencing() => {
                 let resume = self.resume_writes(&fence);
                 self.enter(State::Writing(fence, Purpose::Other), resume)
             }
@@ -297,11 +300,11 @@ impl Machine {
             (State::Draining { drained, mirrored }, Event::Mirrored(at)) => {
                 self.hand_over_if_ready(drained, mirrored.max(at))
             }
-            (State::Draining { .. }, Event::PauseOver) => {
+            (State::Draining { .. }, Event::SwitchoverAborted) => {
                 let resume = self.resume_writes(&self.home_record());
                 [resume, self.write_phase(Phase::Open, Purpose::Other)].concat()
             }
-            (State::Leaving, Event::Drained(_)) => {
+            (State::SteppingDown, Event::Drained(_)) => {
                 self.writes_in_flight = false;
                 self.enter(State::Reading, [Command::Read])
             }
@@ -336,18 +339,21 @@ impl Machine {
         self.local.as_ref().map_or(Revision::ZERO, |(_, at)| *at)
     }
 
-    /// Stores `record` in `known` and returns true if it is newer.
+    /// Stores `record` in `newest_known` and returns true if it is newer.
     fn store_if_newer(&mut self, record: &Topology) -> bool {
-        let is_new = self.known.as_ref().is_none_or(|old| record.supersedes(old));
+        let is_new = self
+            .newest_known
+            .as_ref()
+            .is_none_or(|old| record.supersedes(old));
         if is_new {
-            self.known = Some(record.clone());
+            self.newest_known = Some(record.clone());
         }
         is_new
     }
 
-    fn read(&mut self, local: Option<(Topology, Revision)>, at: Revision) -> Vec<Command> {
+    fn handle_read(&mut self, local: Option<(Topology, Revision)>, at: Revision) -> Vec<Command> {
         match self.state {
-            State::Reading | State::Unreachable | State::Asking | State::Following => {
+            State::Reading | State::Unreachable | State::QueryingPeers | State::Following => {
                 self.store_read(local, at);
                 self.decide()
             }
@@ -360,7 +366,7 @@ impl Machine {
             State::StoppingMirror(_)
             | State::Writing(..)
             | State::Draining { .. }
-            | State::Leaving => Vec::new(),
+            | State::SteppingDown => Vec::new(),
         }
     }
 
@@ -410,7 +416,7 @@ impl Machine {
                 self.follow()
             }
             // A failover elsewhere may have superseded the record, even a hand-over to this site.
-            _ if !self.peers_queried => self.enter(State::Asking, []),
+            _ if !self.peers_queried => self.enter(State::QueryingPeers, []),
             Phase::HandedOver { .. } => self.start_takeover(Takeover::ByRecord),
             Phase::Open => match self.newer_than(&record).cloned() {
                 Some(newer) if newer.leads(&self.config.region) => self.reopen(&newer),
@@ -429,21 +435,23 @@ impl Machine {
     /// Returns a later record of the same epoch that peers have: a fence that etcd did not store, or a
     /// record that was deleted. Peers follow it until it is superseded, and a hand-over is final.
     fn newer_than(&self, local: &Topology) -> Option<&Topology> {
-        let known = self.known.as_ref()?;
+        let known = self.newest_known.as_ref()?;
         ((known.epoch, &known.home) == (local.epoch, &local.home) && known.supersedes(local))
             .then_some(known)
     }
 
-    /// The installation is new, the record was deleted, or etcd was restored from an older backup. The
-    /// home rewrites its record, unless its cluster is empty and therefore not the one that was the home.
+    /// Chooses the next state if the cluster has no record: the installation is new, the record was deleted,
+    /// or etcd was restored from an older backup.
+    ///
+    /// The home rewrites its record, unless its cluster is empty and therefore not the one that was the home.
     fn decide_without_record(&mut self) -> Vec<Command> {
         let MachineConfig { region, sites, .. } = &self.config;
         let record = match self
-            .known
+            .newest_known
             .as_ref()
             .filter(|known| known.epoch >= self.epoch)
         {
-            Some(known) if known.leads(region) && self.revision > EMPTY => {
+            Some(known) if known.leads(region) && self.revision > EMPTY_REVISION => {
                 Some(known.with_sites(sites).with_phase(Phase::Open))
             }
             Some(_) => return self.follow(),
@@ -452,7 +460,7 @@ impl Machine {
             // The base does not matter: the first epoch has no predecessor to diverge from.
             None => Some(Topology::first(
                 region,
-                EMPTY,
+                EMPTY_REVISION,
                 self.config.cluster_id,
                 sites.clone(),
             )),
@@ -460,7 +468,7 @@ impl Machine {
         match record {
             // The mirror must stop first.
             Some(_) if self.state == State::Following => self.start_takeover(Takeover::ByRecord),
-            _ if !self.peers_queried => self.enter(State::Asking, []),
+            _ if !self.peers_queried => self.enter(State::QueryingPeers, []),
             Some(record) => self.write(record, Purpose::Other),
             None => self.follow(),
         }
@@ -484,10 +492,16 @@ impl Machine {
         }]
     }
 
-    fn wrote(&mut self, record: Topology, purpose: Purpose, outcome: WriteOutcome) -> Vec<Command> {
+    fn handle_write_outcome(
+        &mut self,
+        record: Topology,
+        purpose: Purpose,
+        outcome: WriteOutcome,
+    ) -> Vec<Command> {
         let WriteOutcome::Applied(at) = outcome else {
             // A hand-over that may have been applied is the point of no return.
-            let can_roll_back = outcome == WriteOutcome::Rejected || !self.has_handed(&record);
+            let can_roll_back =
+                outcome == WriteOutcome::Rejected || !self.is_own_hand_over(&record);
             let mut commands = Vec::new();
             if purpose == Purpose::Switchover && can_roll_back {
                 commands = self.resume_writes(&record);
@@ -507,7 +521,7 @@ impl Machine {
     fn start_promotion(&mut self) -> Vec<Command> {
         self.state = State::Promoting;
         let mut commands = Vec::new();
-        if self.persisted < self.epoch {
+        if self.persisted_epoch < self.epoch {
             commands.push(Command::Persist(self.home_record()));
         }
         if !self.is_promoted {
@@ -519,7 +533,7 @@ impl Machine {
 
     fn lead(&mut self) -> Vec<Command> {
         let record = self.home_record();
-        if self.persisted < self.epoch || !self.is_promoted || record.epoch < self.epoch {
+        if self.persisted_epoch < self.epoch || !self.is_promoted || record.epoch < self.epoch {
             return Vec::new();
         }
         self.writes_in_flight = true;
@@ -528,11 +542,13 @@ impl Machine {
 
     fn follow(&mut self) -> Vec<Command> {
         self.is_promoted = false;
-        let records = [self.record(), self.known.as_ref()].into_iter().flatten();
+        let records = [self.record(), self.newest_known.as_ref()]
+            .into_iter()
+            .flatten();
         let newest = records.max_by_key(|record| record.order());
         // This site's hand-over is the last record of its epoch.
         let is_hand_over =
-            |record: &&Topology| record.epoch >= self.epoch && self.has_handed(record);
+            |record: &&Topology| record.epoch >= self.epoch && self.is_own_hand_over(record);
         let newest = self.record().filter(is_hand_over).or(newest);
         let mut commands = vec![Command::SetRole(match newest {
             // Keep serving the log: the successor may not have received the hand-over yet.
@@ -541,23 +557,23 @@ impl Machine {
             None => Role::Unknown,
         })];
         // A client can delete the record in etcd, so it is saved on a standby too.
-        let unsaved = newest.filter(|newest| newest.epoch > self.persisted);
+        let unsaved = newest.filter(|newest| newest.epoch > self.persisted_epoch);
         commands.extend(unsaved.cloned().map(Command::Persist));
         // A write that completed after the mirror had started would diverge unnoticed.
         commands.extend(match self.writes_in_flight {
-            true => self.enter(State::Leaving, [Command::Drain]),
+            true => self.enter(State::SteppingDown, [Command::Drain]),
             false => self.enter(State::Following, [Command::StartMirror]),
         });
         commands
     }
 
-    fn has_handed(&self, record: &Topology) -> bool {
+    fn is_own_hand_over(&self, record: &Topology) -> bool {
         record.home == self.config.region && matches!(record.phase, Phase::HandedOver { .. })
     }
 
     /// If etcd has been down since the start, send clients to the last known home.
     fn follow_known_home(&self) -> Vec<Command> {
-        match (&self.state, &self.local, &self.known) {
+        match (&self.state, &self.local, &self.newest_known) {
             (State::Unreachable, None, Some(known))
                 if known.epoch >= self.epoch && known.home != self.config.region =>
             {
@@ -567,7 +583,7 @@ impl Machine {
         }
     }
 
-    fn peer_record(&mut self, record: Topology) -> Vec<Command> {
+    fn handle_peer_record(&mut self, record: Topology) -> Vec<Command> {
         let is_new = self.store_if_newer(&record);
         if record.epoch <= self.epoch {
             // After a restart the site may have the epoch, but not its record.
@@ -583,12 +599,12 @@ impl Machine {
         self.epoch = record.epoch;
         let demote = Command::SetRole(Role::Standby(record.clone()));
         let next = match self.stage() {
-            Stage::Reading | Stage::Writing | Stage::Taking | Stage::Leaving => Vec::new(),
+            Stage::Reading | Stage::Writing | Stage::TakingOver | Stage::SteppingDown => Vec::new(),
             Stage::Leading | Stage::Draining => {
                 self.writes_in_flight = true;
-                self.enter(State::Leaving, [Command::Drain])
+                self.enter(State::SteppingDown, [Command::Drain])
             }
-            Stage::Asking | Stage::Promoting => self.enter(State::Reading, [Command::Read]),
+            Stage::QueryingPeers | Stage::Promoting => self.enter(State::Reading, [Command::Read]),
             // The cluster must be checked for divergence from the new home.
             Stage::Following => vec![Command::StartMirror],
         };
@@ -625,10 +641,13 @@ impl Machine {
 
     /// Starts the next epoch at the cluster's next revision. The mirror has stopped.
     fn take_over(&mut self, cause: Takeover) -> Vec<Command> {
-        // The lost home may not have rewritten a deleted record. That record is preferred, because one
-        // from a peer may belong to a different history.
-        let fallback = self.deleted.as_ref().or(self.known.as_ref());
-        let Some(record) = self.record().or(fallback.filter(|_| self.revision > EMPTY)) else {
+        // The failed home may not have rewritten a record that a client deleted. Prefer the deleted record
+        // to one from a peer, which may belong to a different history.
+        let fallback = self.deleted.as_ref().or(self.newest_known.as_ref());
+        let Some(record) = self
+            .record()
+            .or(fallback.filter(|_| self.revision > EMPTY_REVISION))
+        else {
             return self.follow();
         };
         let (region, is_current) = (&self.config.region, record.epoch >= self.epoch);

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     context::{Context, Input, record_of},
-    fitness::{Fitness, MemberHealth},
+    health::{MemberHealth, SiteHealth},
     machine::Event,
     promotion_cost, record,
 };
@@ -49,9 +49,10 @@ async fn read_on_request(cx: &Context) {
         };
         let (cluster, trust) = (&cx.local.cluster, &cx.config.trust);
         if local.record.is_none()
-            && let Some(led) = cx.state.get().record
-            && led.leads(&cx.config.region)
-            && let Some(handed) = record::find_hand_over(cluster, trust, &led, local.revision).await
+            && let Some(saved) = cx.state.get().record
+            && saved.leads(&cx.config.region)
+            && let Some(handed) =
+                record::find_hand_over(cluster, trust, &saved, local.revision).await
         {
             cx.send(Event::PeerRecord(handed)).await;
         }
@@ -59,12 +60,13 @@ async fn read_on_request(cx: &Context) {
     }
 }
 
-/// Also reports when all other sites have responded, or `peer_wait` has passed. A record alone is not a
-/// response: this region's own gateways send the old one.
+/// Sends peers' records to the driver, and [`Event::PeersQueried`] once all other sites have responded or
+/// `peer_wait` has passed. A record alone does not count as a response, because this region's own gateways
+/// may send an outdated one.
 async fn forward_peer_records(cx: &Context) {
     let (mut records, mut responded) = (cx.hub.newest_record(), cx.hub.responded_sites());
     let sites = cx.config.sites.keys();
-    let others: Vec<&String> = sites.filter(|of| **of != cx.config.region).collect();
+    let others: Vec<&String> = sites.filter(|site| **site != cx.config.region).collect();
     let (mut is_reported, mut timed_out, mut forwarded) = (false, false, None);
     let mut peer_timeout = std::pin::pin!(sleep(cx.config.peer_wait));
     loop {
@@ -103,7 +105,7 @@ async fn poll_health(cx: &Context) {
 }
 
 /// Checks the members, the state directory and the hub's certificate now.
-pub(super) async fn refresh(cx: &Context) -> Fitness {
+pub(super) async fn refresh(cx: &Context) -> SiteHealth {
     let dir = cx.config.state_dir.clone();
     let disk = tokio::task::spawn_blocking(move || {
         let error = check_disk(&dir).err()?;
@@ -112,26 +114,26 @@ pub(super) async fn refresh(cx: &Context) -> Fitness {
     let members = join_all(cx.local.members.iter().map(member_health));
     let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
     refresh_certificate(cx);
-    let mut fitness = cx.fitness.lock();
-    fitness.set_members(members);
-    fitness.disk_problem = match disk {
+    let mut health = cx.health.lock();
+    health.set_members(members);
+    health.disk_problem = match disk {
         Ok(Ok(problem)) => problem,
         Ok(Err(_)) | Err(_) => Some("move.state_dir: the disk does not respond".to_owned()),
     };
-    fitness.clone()
+    health.clone()
 }
 
 /// Checks the hub's certificate now. Unlike [`refresh`], it does not wait for the members or the disk.
-pub(super) fn refresh_certificate(cx: &Context) -> Fitness {
-    let mut trial = record_of(&cx.snapshot.lock().role).cloned();
+pub(super) fn refresh_certificate(cx: &Context) -> SiteHealth {
+    let mut trial = record_of(&cx.driver_state.lock().role).cloned();
     if let Some(trial) = &mut trial {
         trial.home.clone_from(&cx.config.region);
     }
     let rejection =
         trial.and_then(|trial| cx.config.trust.sign(trial, KeyVersion::default()).err());
-    let mut fitness = cx.fitness.lock();
-    fitness.signing_problem = rejection.map(|reason| reason.to_string());
-    fitness.clone()
+    let mut health = cx.health.lock();
+    health.signing_problem = rejection.map(|reason| reason.to_string());
+    health.clone()
 }
 
 fn check_disk(dir: &Path) -> std::io::Result<()> {
@@ -160,14 +162,14 @@ pub(super) async fn member_health(member: &Cluster) -> Result<MemberHealth, Stri
 async fn poll_auth(cx: &Context) {
     loop {
         let local = auth_enabled(&cx.local.cluster).await;
-        cx.fitness.lock().auth = local;
+        cx.health.lock().auth = local;
         cx.arbiter.set_auth(local);
         if cx.lag().is_some()
             && let Some(enabled) = auth_enabled(&cx.hub.source().home).await
         {
             *cx.home_auth.lock() = Some(enabled);
         }
-        // Query the home as soon as it is reachable: it is gone by the time a failover needs the result.
+        // Query the home as soon as it is reachable: it is down by the time a failover needs the result.
         let first_contact = async {
             sleep(AUTH_RETRY_DELAY).await;
             while cx.home_auth.lock().is_some() || cx.lag().is_none() {
@@ -192,7 +194,7 @@ async fn measure_promotion(cx: &Context) {
             && leases.len() > promotion_cost::SAMPLE as usize
         {
             let measured = promotion_cost::measure(cluster, Hold::of(cx.config.lease_hold)).await;
-            cx.fitness.lock().per_lease = measured.ok();
+            cx.health.lock().per_lease = measured.ok();
             sleep(MEASURE_INTERVAL).await;
         }
     }

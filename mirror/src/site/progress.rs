@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::{Phase, Role, Topology};
+use meridian_runtime::unix_secs;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -13,8 +14,6 @@ use super::{
     machine::{Machine, Stage},
     promotion_cost::PromotionCost,
 };
-
-use crate::status::unix_now;
 
 /// How long a command waits for the new home to take over. The move itself continues afterwards.
 pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,17 +47,20 @@ pub enum MoveStep {
     /// Waiting for the target to catch up.
     Mirror,
     /// Handing over to the target.
-    Hand,
+    #[serde(rename = "hand")]
+    HandOver,
     /// Claiming the next epoch at the arbiter.
     Claim,
     /// Stopping the mirror.
     Stop,
     /// Writing the record of the new epoch.
-    Take,
+    #[serde(rename = "take")]
+    TakeOver,
     /// Restoring the leases' original TTLs.
     Promote,
     /// Rolling back.
-    Undo,
+    #[serde(rename = "undo")]
+    Rollback,
 }
 
 /// One line of a move's output.
@@ -122,14 +124,14 @@ pub struct MoveStatus {
 
 /// A failed check.
 #[derive(Debug)]
-pub(super) struct Refused {
+pub(super) struct Refusal {
     pub(super) reason: String,
     pub(super) fix: String,
 }
 
-pub(super) fn refuse<T>(reason: impl Into<String>, fix: impl Into<String>) -> Result<T, Refused> {
+pub(super) fn refuse<T>(reason: impl Into<String>, fix: impl Into<String>) -> Result<T, Refusal> {
     let (reason, fix) = (reason.into(), fix.into());
-    Err(Refused { reason, fix })
+    Err(Refusal { reason, fix })
 }
 
 /// A move, from its request to its outcome.
@@ -157,7 +159,7 @@ impl Move {
             kind,
             to: to.to_owned(),
             id: format!("{:016x}", fastrand::u64(..)),
-            begun_unix: unix_now(),
+            begun_unix: unix_secs(),
             steps: Vec::new(),
             ended: None,
         };
@@ -186,7 +188,7 @@ impl Move {
     }
 
     /// Reports the result of a check.
-    pub(super) fn note(&mut self, text: impl Into<String>) {
+    pub(super) fn add_check(&mut self, text: impl Into<String>) {
         self.step(MoveStep::Check, text);
     }
 
@@ -290,7 +292,7 @@ impl Move {
         match written.map(|record| &record.phase) {
             Some(Phase::Fenced { .. }) => self.step(MoveStep::Drain, "pause recorded in etcd"),
             Some(Phase::HandedOver { .. }) => {
-                self.step(MoveStep::Hand, format!("handed over to {to}"));
+                self.step(MoveStep::HandOver, format!("handed over to {to}"));
                 self.deadline = Instant::now() + TAKEOVER_TIMEOUT;
             }
             Some(Phase::Open) | None => {}
@@ -298,11 +300,11 @@ impl Move {
         let reason = self.failure.as_deref().unwrap_or("the pause timed out");
         let rollback = format!("rolled back: {reason}");
         if matches!(role, Role::Leading(_)) && self.paused_since.take().is_some() {
-            self.step(MoveStep::Undo, format!("{rollback}; writes resumed"));
+            self.step(MoveStep::Rollback, format!("{rollback}; writes resumed"));
             self.deadline = Instant::now() + ROLLBACK_TIMEOUT;
         }
         match (stage, role) {
-            (Stage::Following | Stage::Leaving | Stage::Reading, Role::Standby(new)) if machine.record().is_none_or(|own| new.epoch > own.epoch) => match new.home == to {
+            (Stage::Following | Stage::SteppingDown | Stage::Reading, Role::Standby(new)) if machine.record().is_none_or(|own| new.epoch > own.epoch) => match new.home == to {
                 true => self.succeed(Some(new)),
                 false => self.fail(format!("{} became the home instead (epoch {})", new.home, new.epoch), "Repeat the command against its hub"),
             },
@@ -313,8 +315,12 @@ impl Move {
 
     fn observe_failover(&mut self, before: Stage, written: Option<&Topology>, machine: &Machine) {
         match (before, machine.stage()) {
-            (Stage::Following, Stage::Taking) => self.step(MoveStep::Stop, "stopping the mirror"),
-            (Stage::Taking, Stage::Writing) => self.step(MoveStep::Take, "starting a new epoch"),
+            (Stage::Following, Stage::TakingOver) => {
+                self.step(MoveStep::Stop, "stopping the mirror")
+            }
+            (Stage::TakingOver, Stage::Writing) => {
+                self.step(MoveStep::TakeOver, "starting a new epoch")
+            }
             (_, Stage::Promoting) if written.is_some() => {
                 self.step(MoveStep::Promote, "restoring the original lease TTLs")
             }

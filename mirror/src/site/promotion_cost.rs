@@ -14,7 +14,7 @@ use crate::leases::{Hold, standby_ttl};
 
 /// Leases in one measurement. A standby that has fewer is not measured.
 pub(super) const SAMPLE: u32 = 32;
-/// As in a promotion.
+/// The same concurrency as in a promotion.
 const CONCURRENCY: usize = 16;
 
 /// Assumed without a measurement: a slow network disk.
@@ -56,8 +56,8 @@ pub(super) async fn count_keys(
         .await
 }
 
-/// Makes the calls of a promotion on leases without keys, which creates no revision. The mirror removes
-/// any that are left behind.
+/// Measures the time to restore one lease. It makes a promotion's calls on new leases without keys, which
+/// creates no revision. The mirror revokes any of them that are left behind.
 pub(super) async fn measure(cluster: &Cluster, hold: Hold) -> Result<Duration, CallError> {
     let start = Instant::now();
     let cycle = |_| async move {

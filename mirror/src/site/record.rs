@@ -1,7 +1,7 @@
 //! Reads, writes and watches the topology record in the site's own cluster.
 //!
-//! Every write is a compare-and-swap and is sent once. It also deletes the mirror's guard, so that
-//! mirrors restart the guard's sequence at that revision.
+//! Every write is a compare-and-swap and is sent once. It also deletes the mirror's guard key (see
+//! `parity::guard`), so that mirrors restart the guard's sequence at that revision.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use crate::{
 /// etcd gives up on a proposal after 7 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How far back an overwritten hand-over is searched. Only direct writers add revisions after one.
+/// How many revisions to search for an overwritten hand-over. Only direct writes can follow a hand-over.
 const SEARCHED_REVISIONS: i64 = 1_000;
 
 /// The site's own cluster as it was at one revision.
@@ -41,7 +41,7 @@ pub(crate) struct LocalState {
 
 impl LocalState {
     /// Returns the last mirrored revision, if someone else has written later ones.
-    pub(super) fn foreign_since(&self) -> Option<Revision> {
+    pub(super) fn direct_writes_after(&self) -> Option<Revision> {
         let mirrored = self.guard.mod_revision;
         (mirrored > Revision::ZERO && mirrored < self.revision).then_some(mirrored)
     }
@@ -80,21 +80,21 @@ pub(super) async fn is_standby(cluster: &Cluster) -> Result<bool, CallError> {
         .is_some())
 }
 
-/// Searches etcd's history up to `last` for a hand-over of the epoch `led` that was deleted or overwritten
-/// before the site saved it. The target has seen that hand-over, so this site must not lead again.
+/// Searches etcd's history up to `last` for a hand-over in `saved`'s epoch that was deleted or overwritten
+/// before the site stored it. The target has seen that hand-over, so this site must not lead again.
 pub(super) async fn find_hand_over(
     cluster: &Cluster,
     trust: &Trust,
-    led: &Topology,
+    saved: &Topology,
     last: Revision,
 ) -> Option<Topology> {
     let hand_over = |event: &meridian_keyspace::Event| {
         let record = Topology::parse(event.record.fields().value).ok()?;
-        let counts = record.epoch == led.epoch
-            && !record.leads(&led.home)
+        let is_hand_over = record.epoch == saved.epoch
+            && !record.leads(&saved.home)
             && record.signature.as_ref()?.key == KeyVersion::of(&event.record)
             && trust.check(&record, Validity::WhenSigned).is_ok();
-        counts.then_some(record)
+        is_hand_over.then_some(record)
     };
     let search = async {
         let oldest = cluster.compacted_revision().await.ok()?.next();
@@ -148,7 +148,7 @@ pub(super) async fn sign(
         // The signature covers the create revision, which is not known before the key exists.
         None => {
             let created =
-                with_timeout(cluster.step(&[&replace_record(Bytes::new(), expect)])).await?;
+                with_timeout(cluster.commit_step(&[&replace_record(Bytes::new(), expect)])).await?;
             if created.committed_step.is_none() {
                 return Ok(None);
             }
@@ -199,7 +199,7 @@ pub(super) async fn write(
     let mut step = replace_record(record.to_bytes().into(), expect);
     step.expect
         .extend(guard.into_iter().flat_map(Guard::conditions));
-    match with_timeout(cluster.step(&[&step])).await {
+    match with_timeout(cluster.commit_step(&[&step])).await {
         Ok(stepped) if stepped.committed_step.is_some() => {
             (WriteOutcome::Applied(stepped.header.revision), None)
         }
@@ -374,15 +374,15 @@ mod tests {
         site.write(&first(), Revision::ZERO, None).await;
         let local = read(&site.cluster).await.unwrap();
         let (record, at) = local.record.clone().unwrap();
-        let due = local.revision.next();
+        let base = local.revision.next();
         // The lost home rolled back a move and then took a write. Only that write is still in flight.
-        let rollback = commit(due, (KEY, &record.with_phase(Phase::Open).to_bytes()));
+        let rollback = commit(base, (KEY, &record.with_phase(Phase::Open).to_bytes()));
         let rollback = PlannedRevision::new(&rollback, &local.guard);
-        let late = PlannedRevision::new(&commit(due.next(), (b"late", b"x")), &rollback.after);
-        let next = record.successor("eu", due, true);
+        let late = PlannedRevision::new(&commit(base.next(), (b"late", b"x")), &rollback.after);
+        let next = record.successor("eu", base, true);
         let taken = site.write(&next, at, Some(&local.guard)).await;
-        assert_eq!(taken, WriteOutcome::Applied(due));
-        let stepped = site.cluster.step(&[&late.step]).await.unwrap();
+        assert_eq!(taken, WriteOutcome::Applied(base));
+        let stepped = site.cluster.commit_step(&[&late.step]).await.unwrap();
         assert_eq!(stepped.committed_step, None);
         site.stop().await;
     }

@@ -68,8 +68,8 @@ impl StateDir {
             file.save_record(record).await?;
         }
         file.update(move |own| {
-            own.promoted = own.promoted.max(site.promoted.min(own.epoch));
-            (own.unheld, own.mismatch) = (site.unheld, site.mismatch);
+            own.promoted_epoch = own.promoted_epoch.max(site.promoted_epoch.min(own.epoch));
+            (own.leases_without_hold, own.mismatch) = (site.leases_without_hold, site.mismatch);
         })
         .await?;
         let Some(text) = copy.verification else {
@@ -114,8 +114,11 @@ mod tests {
             .unwrap();
         let file = elected.open().await.unwrap();
         let change = |state: &mut Contents| {
-            (state.promoted, state.unheld, state.mismatch) =
-                (1, [(5, 9_000)].into(), Some("differs".into()))
+            (
+                state.promoted_epoch,
+                state.leases_without_hold,
+                state.mismatch,
+            ) = (1, [(5, 9_000)].into(), Some("differs".into()))
         };
         file.update(change).await.unwrap();
         waiting
@@ -125,6 +128,6 @@ mod tests {
         assert_eq!(waiting.open().await.unwrap().get(), file.get());
         waiting.import(old).await.unwrap();
         let state = waiting.open().await.unwrap().get();
-        assert_eq!((state.epoch, state.promoted), (2, 1));
+        assert_eq!((state.epoch, state.promoted_epoch), (2, 1));
     }
 }

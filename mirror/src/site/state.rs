@@ -31,17 +31,19 @@ pub(super) struct Contents {
     /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
     #[serde(rename = "no_copy")]
     pub(super) mismatch: Option<String>,
-    /// TTLs, by id, of a former home's leases that are so long that they seem to include `lease_hold`.
-    #[serde(default)]
-    pub(super) unheld: BTreeMap<i64, i64>,
+    /// The TTLs, by lease id, of a former home's leases that exceed `lease_hold` but were never extended by
+    /// it. A promotion must not shorten them.
+    #[serde(default, rename = "unheld")]
+    pub(super) leases_without_hold: BTreeMap<i64, i64>,
     /// The last epoch in which this site finished a promotion.
-    #[serde(default)]
-    pub(super) promoted: u64,
+    #[serde(default, rename = "promoted")]
+    pub(super) promoted_epoch: u64,
 }
 
 impl Contents {
-    /// Within an epoch, a later open record replaces this one: it may have a newer certificate. So does
-    /// a hand-over: a former home must not lead again if the record in its cluster becomes unusable.
+    /// Whether `record` should replace the saved one. Within an epoch, a later open record does, because it
+    /// may have a newer certificate. So does a hand-over, because a former home must not lead again if the
+    /// record in its cluster becomes unusable. A fence does not.
     pub(super) fn is_older_than(&self, record: &Topology) -> bool {
         let is_later = self
             .record
@@ -113,7 +115,7 @@ impl StateFile {
         }
         self.update(move |contents| {
             contents.v = VERSION;
-            contents.promoted = 0;
+            contents.promoted_epoch = 0;
             contents.epoch = record.as_ref().map_or(1, |record| record.epoch);
             contents.record = record;
         })
@@ -143,10 +145,10 @@ impl StateFile {
         self.contents.lock().mismatch.clone()
     }
 
-    pub(crate) fn unheld(&self) -> BTreeMap<LeaseId, i64> {
+    pub(crate) fn leases_without_hold(&self) -> BTreeMap<LeaseId, i64> {
         let contents = self.contents.lock();
-        let unheld = contents.unheld.iter();
-        unheld.map(|(id, ttl)| (LeaseId::new(*id), *ttl)).collect()
+        let ttls = contents.leases_without_hold.iter();
+        ttls.map(|(id, ttl)| (LeaseId::new(*id), *ttl)).collect()
     }
 
     /// Saves `record`, unless the file has a newer one.
@@ -219,13 +221,16 @@ mod tests {
         assert_eq!(state.get().epoch, 0);
         state.save_record(record(4)).await.unwrap();
         state.save_record(record(3)).await.unwrap();
-        let unheld = BTreeMap::from([(LeaseId::new(-7), 3600)]);
+        let leases_without_hold = BTreeMap::from([(LeaseId::new(-7), 3600)]);
         state
-            .update(|state| state.unheld = [(-7, 3600)].into())
+            .update(|state| state.leases_without_hold = [(-7, 3600)].into())
             .await
             .unwrap();
         let again = StateFile::open(&dir.path().join("deep/er")).unwrap();
-        assert_eq!((again.get().epoch, again.unheld()), (4, unheld));
+        assert_eq!(
+            (again.get().epoch, again.leases_without_hold()),
+            (4, leases_without_hold)
+        );
         assert_eq!(again.get().record, Some(record(4)));
         // An interrupted write is ignored.
         fs::write(dir.path().join("deep/er/site.json.new"), b"{").unwrap();
@@ -235,7 +240,7 @@ mod tests {
         assert!(!dir.path().join("deep/er/site.json.new").exists());
     }
 
-    /// That release rejects unknown fields, so a new one would prevent a rollback.
+    /// The previous release rejects unknown fields, so a new field would prevent a downgrade.
     #[test]
     fn file_of_the_previous_release_is_written_back_unchanged() {
         let text = include_str!("../../../tests/previous-release/site.json");

@@ -13,7 +13,7 @@ use crate::status::{Mode, StatusTracker, VerifySummary};
 pub(super) const FILE: &str = "verified.json";
 
 #[derive(Serialize, Deserialize)]
-struct Saved {
+struct SavedVerification {
     cluster_id: Option<u64>,
     #[serde(flatten)]
     verification: Option<VerifySummary>,
@@ -30,7 +30,8 @@ impl LastVerification {
     pub(super) fn open(dir: &Path) -> Self {
         let path = dir.join(FILE);
         let read = std::fs::read(&path).ok();
-        let saved: Option<Saved> = read.and_then(|bytes| crate::versioned::decode(&bytes[..]).ok());
+        let saved: Option<SavedVerification> =
+            read.and_then(|bytes| crate::versioned::decode(&bytes[..]).ok());
         let tracker = StatusTracker::new("verification", Mode::Parity);
         if let Some(id) = saved.as_ref().and_then(|saved| saved.cluster_id) {
             tracker.set_standby_id(id);
@@ -56,7 +57,7 @@ impl LastVerification {
         if last == *self.on_disk.lock() {
             return;
         }
-        let saved = Saved {
+        let saved = SavedVerification {
             cluster_id: self.tracker.standby_id(),
             verification: last.clone(),
         };

@@ -25,14 +25,14 @@ use super::{
 use crate::{
     Mirror, MirrorConfig, MirrorMode,
     leases::{self, Hold},
-    promote::{self, PromoteError, PromoteOptions, Promoted},
+    promote::{self, PromoteError, PromoteOptions, PromotionReport},
 };
 
 /// Enough to renew 100,000 leases.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const RENEW_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Renewals after the mirror has taken over the leases, which it checks only every two seconds.
+/// Extra renewals after the mirror has taken over the leases, because it checks them only every two seconds.
 const OVERLAPPING_RENEWALS: u32 = 3;
 const DIVERGED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MISMATCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -168,8 +168,8 @@ impl Worker {
             return Ok(());
         }
         if self.mirror.is_none() {
-            let renew_interval = self.save_unheld().await?;
-            self.cx.lockout.settle().await;
+            let renew_interval = self.save_leases_without_hold().await?;
+            self.cx.lockout.wait_until_applied().await;
             self.start_mirror(renew_interval);
         }
         self.set_problem(None);
@@ -179,7 +179,7 @@ impl Worker {
 
     /// Renews a former home's leases, and saves those whose TTL could be mistaken for an extended one.
     /// Returns how often to renew them until the mirror takes over, if that is needed.
-    async fn save_unheld(&self) -> Result<Option<Duration>, String> {
+    async fn save_leases_without_hold(&self) -> Result<Option<Duration>, String> {
         let cluster = &self.cx.local.cluster;
         let hold = leases::current_hold(cluster).await.map_err(etcd_problem)?;
         if hold.is_some() {
@@ -192,8 +192,12 @@ impl Worker {
         let hold = Hold::of(self.cx.config.lease_hold);
         let shortest = renewed.iter().map(|(_, ttl)| ttl.unsigned_abs()).min();
         let long = renewed.into_iter().filter(|(_, ttl)| *ttl > hold.seconds());
-        let unheld = long.map(|(id, ttl)| (id.get(), ttl)).collect();
-        let saved = self.cx.state.update(|state| state.unheld = unheld).await;
+        let leases_without_hold = long.map(|(id, ttl)| (id.get(), ttl)).collect();
+        let saved = self
+            .cx
+            .state
+            .update(|state| state.leases_without_hold = leases_without_hold)
+            .await;
         saved.map_err(|error| error.to_string())?;
         let interval = shortest.map(|ttl| Duration::from_secs(ttl) / 3);
         Ok(interval.map(|interval| interval.clamp(RENEW_INTERVAL_MIN, RENEW_INTERVAL_MAX)))
@@ -214,19 +218,19 @@ impl Worker {
             tokio::join!(
                 report_position(position, &cx),
                 save_mismatch(&cx.state, || cx.mismatch()),
-                renew_unheld(&cx.local.cluster, renew_interval),
+                renew_until_mirrored(&cx.local.cluster, renew_interval),
             );
         });
         self.mirror = Some((mirror, helpers));
     }
 
     /// Retries until the promotion is complete. Each attempt resumes the previous one.
-    async fn promote_leases(&self, resume_from: Revision) -> Promoted {
-        let mut all = Promoted::default();
+    async fn promote_leases(&self, resume_from: Revision) -> PromotionReport {
+        let mut all = PromotionReport::default();
         let mut backoff = backoff();
         let cluster = &self.cx.local.cluster;
         let options = PromoteOptions {
-            without_hold: self.cx.state.unheld(),
+            without_hold: self.cx.state.leases_without_hold(),
             is_fenced: true,
             resume_from,
             ..PromoteOptions::default()
@@ -255,7 +259,7 @@ impl Worker {
     }
 }
 
-/// The error's own message is for `mirror promote`, and asks the operator to run that command again.
+/// Describes a failed promotion. The error's own message would tell the operator to rerun `mirror promote`.
 fn promotion_problem(error: &PromoteError) -> String {
     let reason = match error {
         PromoteError::Call(error) => error.to_string(),
@@ -275,12 +279,12 @@ fn promotion_problem(error: &PromoteError) -> String {
 fn has_failed_over(since: Option<&Topology>, newest: Option<&Topology>) -> bool {
     let since = since.map_or(0, |since| since.epoch);
     let mut epochs = newest.iter().flat_map(|newest| &newest.succession);
-    epochs.any(|of| of.epoch > since && of.lossy)
+    epochs.any(|entry| entry.epoch > since && entry.lossy)
 }
 
-/// Renews a former home's leases until its mirror does, which needs the new home to respond. An expired
-/// lease would delete its keys only here, and the cluster would diverge.
-async fn renew_unheld(cluster: &Cluster, interval: Option<Duration>) {
+/// Renews a former home's leases until its mirror can, which requires a response from the new home. An
+/// expired lease would delete its keys only here, and the cluster would diverge.
+async fn renew_until_mirrored(cluster: &Cluster, interval: Option<Duration>) {
     let Some(interval) = interval else { return };
     let mut left = OVERLAPPING_RENEWALS;
     while left > 0 {

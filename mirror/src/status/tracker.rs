@@ -3,11 +3,12 @@
 use std::{
     collections::VecDeque,
     sync::Arc,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use meridian_keyspace::Revision;
 use meridian_revlog::{Epoch, Position};
+use meridian_runtime::unix_secs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -95,7 +96,7 @@ pub enum VerifyVerdict {
     Unproven,
 }
 
-/// The result of a verification, in short.
+/// A summary of a verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifySummary {
     /// When it ended, in Unix seconds.
@@ -163,7 +164,8 @@ pub struct MirrorStatus {
     /// The last verification.
     pub last_verify: Option<VerifySummary>,
     /// The home's compactions.
-    pub hold: CompactionStatus,
+    #[serde(rename = "hold")]
+    pub compaction: CompactionStatus,
 }
 
 /// The status shared by a mirror's tasks. Clones refer to the same status.
@@ -173,7 +175,7 @@ pub struct StatusTracker(Arc<Mutex<Inner>>);
 #[derive(Default)]
 struct Inner {
     status: MirrorStatus,
-    /// The standby needs a bootstrap only because the home has compacted its next revision.
+    /// Whether the standby needs a bootstrap only because the home has compacted its next revision.
     is_too_far_behind: bool,
     /// The id of the standby cluster that the last verification applies to.
     standby_id: Option<u64>,
@@ -183,7 +185,7 @@ struct Inner {
     /// The result and send time of each probe that the standby has not caught up with.
     probes: VecDeque<(i64, Instant)>,
     last_probe: Option<Instant>,
-    /// The standby has everything that the home had at this time.
+    /// The standby has all writes that the home had committed at this time.
     complete_at: Option<Instant>,
     /// The time of the home's last response, or of the first failure if there was none.
     silent_since: Option<Instant>,
@@ -211,8 +213,8 @@ impl StatusTracker {
         self.0.lock().position.subscribe()
     }
 
-    /// Like [`Self::position`], with the epoch of the standby's topology record.
-    pub(crate) fn stored(&self) -> Position {
+    /// Returns the current value of [`Self::position`], with the epoch of the standby's topology record.
+    pub(crate) fn standby_position(&self) -> Position {
         let inner = self.0.lock();
         Position {
             epoch: inner.epoch,
@@ -290,7 +292,8 @@ impl StatusTracker {
         self.set_standby_position(None, mirrored, own);
     }
 
-    /// Like [`Self::set_standby_revision`]. `epoch` is that of a topology record among the applied revisions.
+    /// Like [`Self::set_standby_revision`]. `epoch` is set if the applied revisions include a
+    /// topology record.
     pub(crate) fn set_standby_position(
         &self,
         epoch: Option<Epoch>,
@@ -313,7 +316,7 @@ impl StatusTracker {
     }
 
     pub(crate) fn set_compaction(&self, compaction: CompactionStatus) {
-        self.0.lock().status.hold = compaction;
+        self.0.lock().status.compaction = compaction;
     }
 
     pub(crate) fn add_refused(&self, count: usize) {
@@ -340,8 +343,7 @@ impl StatusTracker {
         });
     }
 
-    /// Records the standby's cluster id. A rebuilt cluster has a new one, and has not been
-    /// verified.
+    /// Records the standby's cluster id. A new id means a rebuild, and clears the last verification.
     pub(crate) fn set_standby_id(&self, id: u64) {
         let mut inner = self.0.lock();
         if inner.standby_id.replace(id).is_some_and(|old| old != id) {
@@ -371,7 +373,7 @@ impl StatusTracker {
         result: impl Into<String>,
     ) {
         self.set_last_verification(VerifySummary {
-            at_unix: unix_now(),
+            at_unix: unix_secs(),
             revision: revision.get(),
             differences,
             verdict,
@@ -477,12 +479,6 @@ impl Rate {
             _ => 0.0,
         }
     }
-}
-
-/// Returns the current Unix time in seconds.
-pub fn unix_now() -> u64 {
-    let elapsed = SystemTime::UNIX_EPOCH.elapsed();
-    elapsed.map_or(0, |elapsed| elapsed.as_secs())
 }
 
 #[cfg(test)]

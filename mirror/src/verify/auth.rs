@@ -28,7 +28,8 @@ pub enum AuthComparison {
         drift: Vec<String>,
     },
     /// One cluster could not be read.
-    Unread {
+    #[serde(rename = "unread")]
+    Unreadable {
         /// That cluster.
         #[serde(rename = "place")]
         side: Side,
@@ -41,15 +42,15 @@ const DRIFT_MAX: usize = 200;
 
 pub(super) async fn compare_auth(home: &Cluster, standby: &Cluster) -> AuthComparison {
     let (home, standby) = tokio::join!(home.auth_inventory(), standby.auth_inventory());
-    let unread = |side: Side, error: &dyn Display| AuthComparison::Unread {
+    let unreadable = |side: Side, error: &dyn Display| AuthComparison::Unreadable {
         side,
         reason: format!(
             "{error}. If authentication is enabled, give the mirror's user the root role"
         ),
     };
     match (home, standby) {
-        (Err(error), _) => unread(Side::Home, &error),
-        (_, Err(error)) => unread(Side::Standby, &error),
+        (Err(error), _) => unreadable(Side::Home, &error),
+        (_, Err(error)) => unreadable(Side::Standby, &error),
         (Ok(home), Ok(standby)) => AuthComparison::Compared {
             home_users: home.users.len() as u64,
             standby_users: standby.users.len() as u64,

@@ -13,20 +13,20 @@ use meridian_home::{
     cluster::{Cluster, Step, StepResult, WriteOp, is_compacted},
 };
 use meridian_keyspace::Revision;
+use meridian_runtime::unix_secs;
 use serde::{Deserialize, Serialize};
 
 use super::progress::{OnProgress, Progress, VerifyError, current_revision};
 use crate::{
     clusters::{Side, get_at, modified_at, put_op},
-    reserved::{GUARD, MARK},
+    reserved::{GUARD, VERIFY_MARK},
     retry::Retry,
-    status::tracker::unix_now,
 };
 
 /// An attempt fails after a write with an unknown outcome, or a concurrent compaction.
 const RETRY: Retry = Retry::POLL.attempts(4);
 
-/// Concurrent guard writes per round. Four suffice on an idle home, and 64 among 60 other writers.
+/// Concurrent guard writes per round. Four suffice on an idle home, and 64 with 60 other writers.
 const GUARD_WRITES: [usize; 6] = [4, 8, 16, 32, 64, 64];
 
 /// One connection to each member whose hash is compared.
@@ -263,18 +263,18 @@ async fn compare_once(
 ///
 /// Other writes can come in between, so this toggles the guard several times concurrently.
 async fn recreate_guard(home: &Cluster) -> Result<Revision, VerifyError> {
-    let put = |key| put_op(key, format!("verified at {} s since 1970", unix_now()));
+    let put = |key| put_op(key, format!("verified at {} s since 1970", unix_secs()));
     let create = Step {
         expect: vec![modified_at(GUARD, Revision::ZERO)],
         ops: vec![put(GUARD)],
     };
     let delete = Step {
         expect: Vec::new(),
-        ops: vec![WriteOp::Delete { key: GUARD.into() }, put(MARK)],
+        ops: vec![WriteOp::Delete { key: GUARD.into() }, put(VERIFY_MARK)],
     };
     let toggle = [&create, &delete];
     for count in GUARD_WRITES {
-        let writes = try_join_all((0..count).map(|_| home.step(&toggle))).await;
+        let writes = try_join_all((0..count).map(|_| home.commit_step(&toggle))).await;
         let writes = writes.map_err(VerifyError::call(Side::Home, "write the guard"))?;
         let (puts, deletes): (Vec<&StepResult>, Vec<_>) =
             writes.iter().partition(|w| w.committed_step == Some(0));

@@ -69,7 +69,7 @@ fn options(release: &'static Release, dir: &Path, members: Vec<Member>) -> Boots
 async fn bootstrap(
     options: &BootstrapOptions,
     home: &Cluster,
-) -> Result<Bootstrapped, BootstrapError> {
+) -> Result<BootstrapReport, BootstrapError> {
     bootstrap_from(options, home, &DirectSnapshots(home.clone())).await
 }
 
@@ -77,7 +77,7 @@ async fn bootstrap_from(
     options: &BootstrapOptions,
     home: &Cluster,
     source: &dyn SnapshotSource,
-) -> Result<Bootstrapped, BootstrapError> {
+) -> Result<BootstrapReport, BootstrapError> {
     options.clone().plan(home).await?.run(source, &Quiet).await
 }
 
@@ -138,7 +138,7 @@ async fn standby_passes_the_check_until_it_differs() {
         fill(&home).await;
         let done = bootstrap(&options, &home).await.unwrap();
         assert_eq!(
-            (done.ready.revision, done.ready.leases),
+            (done.snapshot.revision, done.snapshot.leases),
             (home.revision().await, 301)
         );
         assert_eq!(done.commands[0].restore, None);
@@ -213,7 +213,7 @@ async fn killed_bootstrap_can_be_run_again() {
         .env("BOOTSTRAP_DIR", standby.dir())
         .env("BOOTSTRAP_MEMBERS", Vec::from_iter(members).join(","))
         .stdout(Stdio::null());
-    // Each run lives a little longer than the one before.
+    // Each run is killed a little later than the one before.
     for kills in 0.. {
         let mut child = command.spawn().unwrap();
         let lifetime = Duration::from_millis(20).mul_f64(1.2_f64.powi(kills));
@@ -254,7 +254,7 @@ async fn new_run_replaces_data_directories_unless_etcd_has_used_them() {
     // A completed run is not resumed, although the home still has the history since its snapshot.
     let revision = home.put("k", "v").await;
     assert_eq!(
-        bootstrap(&options, &home).await.unwrap().ready.revision,
+        bootstrap(&options, &home).await.unwrap().snapshot.revision,
         revision
     );
     let _standby = start_and_check(&home, standby).await;
@@ -290,13 +290,13 @@ async fn members_on_several_machines_use_one_snapshot() {
     assert!(matches!(error, BootstrapError::BadCopy(_)), "{error}");
     fs::write(&copy.file, bytes).unwrap();
     let done = bootstrap(&copy, &home).await.unwrap();
-    assert_eq!((done.ready, done.restored.len()), (fetched.ready, 1));
+    assert_eq!((done.snapshot, done.restored.len()), (fetched.snapshot, 1));
 }
 
 #[tokio::test]
 async fn no_member_of_the_home_is_accepted_as_its_standby() {
     let home = TestCluster::with_members(newest(), 3).await;
-    // A home that has moved presents the cluster id of its predecessor.
+    // After a move, the new home reports the former home's cluster id.
     let moved = VirtualCluster::new(home.home().clone(), home.as_source().log);
     moved.set_cluster_id(7);
     let moved = Source {

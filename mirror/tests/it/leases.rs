@@ -41,7 +41,7 @@ async fn lease_keeps_its_id_and_gets_an_extended_ttl() {
             standby.granted(9).await == Some(3630)
         })
         .await;
-        eventually("all are held", async || keeper.held() == 3).await;
+        eventually("all are renewed", async || keeper.lease_count() == 3).await;
         stop_tasks(tasks).await;
         // The `lease_hold` stored in the marker lease overrides the configured value.
         let tasks = TaskGroup::root("mirror");
@@ -50,7 +50,10 @@ async fn lease_keeps_its_id_and_gets_an_extended_ttl() {
         keeper.ensure(&[id(10), id(7)]).await.unwrap();
         assert_eq!(standby.granted(10).await, Some(3620));
         assert_eq!(keeper.hold(), Some(seconds(3600)));
-        eventually("existing leases are adopted", async || keeper.held() == 4).await;
+        eventually("existing leases are adopted", async || {
+            keeper.lease_count() == 4
+        })
+        .await;
         assert_eq!(
             standby.revision().await,
             before,
@@ -115,7 +118,7 @@ async fn leases_are_renewed_while_the_mirror_runs() {
     home.grant(7, 2).await;
     keeper.ensure(&[id(7)]).await.unwrap();
     standby.put_leased("a", "1", 7).await;
-    // A timer that outlasts both leases on the standby.
+    // Lease 8 is a timer that outlasts both leases on the standby.
     home.grant(8, 10).await;
     eventually("the home's leases expire", async || {
         home.lease(8).await.is_none()
@@ -144,7 +147,7 @@ async fn unchecked_cluster_is_not_touched() {
     .await;
     assert_eq!(standby.lease(7).await, None);
     assert_eq!(standby.lease(MARKER.get()).await, None);
-    keeper.admit();
+    keeper.mark_checked();
     eventually("leases are granted", async || {
         standby.granted(7).await == Some(160)
     })
@@ -171,7 +174,7 @@ async fn client_leases_are_released_after_divergence() {
                 .await,
         );
         drop(standby.lease_keep_alive(&[id(50)]).await);
-        keeper.held() == 2
+        keeper.lease_count() == 2
     })
     .await;
     keeper.mark_diverged();
@@ -180,7 +183,7 @@ async fn client_leases_are_released_after_divergence() {
     })
     .await;
     assert_eq!(standby.granted(7).await, Some(160));
-    keeper.admit();
+    keeper.mark_checked();
     home.grant(8, 60).await;
     eventually("new leases are copied again", async || {
         standby.granted(8).await == Some(160)
@@ -208,7 +211,7 @@ async fn logical_mirror_ignores_foreign_leases() {
     .await;
     assert_eq!(standby.granted(51).await, Some(600));
     assert_eq!(standby.granted(8).await, None, "no key of it is mirrored");
-    assert_eq!(keeper.held(), 1);
+    assert_eq!(keeper.lease_count(), 1);
     assert_eq!(standby.lease(MARKER.get()).await, None,);
     let marker = standby.granted(LOGICAL_MARKER.get()).await.unwrap();
     assert_eq!(hold_of_marker(marker).seconds(), 100);
@@ -228,9 +231,9 @@ async fn restarted_logical_mirror_adopts_only_its_own_leases() {
         home.grant(lease, 60).await;
     }
     let keeper = LeaseKeeper::start(Some("one"), &home, &standby, seconds(100), &tasks);
-    keeper.admit_under(&["b/".to_owned()]);
-    eventually("a lease is adopted", async || keeper.held() > 0).await;
-    assert_eq!(keeper.held(), 1);
+    keeper.mark_checked_with_targets(&["b/".to_owned()]);
+    eventually("a lease is adopted", async || keeper.lease_count() > 0).await;
+    assert_eq!(keeper.lease_count(), 1);
     stop_tasks(tasks).await;
 }
 
@@ -270,7 +273,7 @@ async fn ended_lease_is_revoked_only_once_it_has_no_keys() {
     .await;
     assert_eq!(standby.revision().await, before);
     assert!(standby.lease(9).await.is_some());
-    assert_eq!(keeper.held(), 1);
+    assert_eq!(keeper.lease_count(), 1);
     // A swept lease is granted again if a revision needs it.
     keeper.ensure(&ids[..1]).await.unwrap();
     assert!(standby.lease(7).await.is_some());

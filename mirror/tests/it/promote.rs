@@ -14,7 +14,7 @@ use meridian_home::cluster::{Cluster, ExpectedKey, Step, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
 use meridian_mirror::{
     leases::{Hold, LOGICAL_MARKER, LeaseKeeper, MARKER, marker_ttl},
-    promote::{self, LogicalScope, Progress, PromoteError, PromoteOptions, Promoted},
+    promote::{self, LogicalScope, Progress, PromoteError, PromoteOptions, PromotionReport},
     reserved,
 };
 use meridian_revlog::topology::{KEY, Topology};
@@ -45,7 +45,7 @@ async fn fill_standby(standby: &TestCluster) {
     }
 }
 
-async fn run(standby: &Cluster) -> Result<Promoted, PromoteError> {
+async fn run(standby: &Cluster) -> Result<PromotionReport, PromoteError> {
     promote::run(standby, &PromoteOptions::default(), &|_| {}).await
 }
 
@@ -53,11 +53,11 @@ async fn run_logical(
     standby: &Cluster,
     mirror: &str,
     within: &[KeyRange],
-) -> Result<Promoted, PromoteError> {
+) -> Result<PromotionReport, PromoteError> {
     let options = PromoteOptions {
         logical: Some(LogicalScope {
             mirror: mirror.to_owned(),
-            within: within.to_vec(),
+            ranges: within.to_vec(),
         }),
         ..PromoteOptions::default()
     };
@@ -113,7 +113,7 @@ async fn promotion_restores_ttls_and_keeps_keys_attached() {
         let record = |event: Progress| events.lock().unwrap().push(event);
         let options = PromoteOptions::default();
         let promoted = promote::run(&standby, &options, &record).await.unwrap();
-        let expected = Promoted {
+        let expected = PromotionReport {
             leases: 4,
             keys: 4,
             keys_skipped: 0,
@@ -256,7 +256,7 @@ async fn late_mirror_transaction_is_refused_after_promotion() {
         // The first transaction after a restore expects no guard.
         let unguarded = mirror_txn(Revision::ZERO);
         run(&standby).await.unwrap();
-        let late = standby.step(&[&unguarded]).await.unwrap();
+        let late = standby.commit_step(&[&unguarded]).await.unwrap();
         assert_eq!(late.committed_step, None);
         assert!(standby.has("plain").await);
     }
@@ -266,7 +266,7 @@ async fn late_mirror_transaction_is_refused_after_promotion() {
         standby.put(&guard, "").await;
         let guarded = mirror_txn(standby.revision().await);
         run(&standby).await.unwrap();
-        let late = standby.step(&[&guarded]).await.unwrap();
+        let late = standby.commit_step(&[&guarded]).await.unwrap();
         assert_eq!(late.committed_step, None);
         assert!(standby.has("plain").await);
     }
@@ -296,7 +296,7 @@ async fn promotion_key_of_another_cluster_is_ignored() {
         let tasks = TaskGroup::root("mirror");
         let home = TestCluster::embedded();
         let keeper = LeaseKeeper::start(None, &home, &standby, TIMEOUT, &tasks);
-        eventually("leases are held", async || keeper.held() == 4).await;
+        eventually("leases are held", async || keeper.lease_count() == 4).await;
         stop_tasks(tasks).await;
         assert_eq!(run(&standby).await.unwrap().leases, 4);
         assert_promoted(&standby).await;
@@ -453,7 +453,7 @@ async fn restored_leases_are_renewed_until_the_promotion_ends() {
     let all = KeyRange::from_wire(b"a", b"b");
     let scope = LogicalScope {
         mirror: "one".to_owned(),
-        within: vec![all],
+        ranges: vec![all],
     };
     let each = [None, Some(scope)].map(async |scope| {
         let standby = TestCluster::etcd(newest()).await;
@@ -512,12 +512,12 @@ async fn lease_id_reused_while_the_mirror_is_down_gets_the_new_ttl() {
         let before = standby.revision().await;
         let tasks = TaskGroup::root("mirror");
         let keeper = start_keeper(&tasks);
-        keeper.admit();
+        keeper.mark_checked();
         eventually("the override exists", async || {
             standby.leases().await.unwrap().1.len() == 4
         })
         .await;
-        assert_eq!(keeper.held(), 2);
+        assert_eq!(keeper.lease_count(), 2);
         assert_eq!(
             standby.revision().await,
             before,

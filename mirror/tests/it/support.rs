@@ -138,7 +138,11 @@ impl TestCluster {
     /// Runs one transaction and returns its revision.
     pub(crate) async fn write(&self, ops: Vec<WriteOp>) -> Revision {
         let expect = vec![];
-        let stepped = self.cluster.step(&[&Step { expect, ops }]).await.unwrap();
+        let stepped = self
+            .cluster
+            .commit_step(&[&Step { expect, ops }])
+            .await
+            .unwrap();
         stepped.header.revision
     }
 

@@ -7,7 +7,7 @@ use meridian_etcd_api::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use meridian_tests::{
     client::Client,
     consul::Consul,
-    deployment::{Deployment, Part, poll},
+    deployment::{Component, Deployment, poll},
     linearize::{self, Histories, Operation},
     regions::{Watcher, compare, home_events},
     registers::{self, Registers},
@@ -68,7 +68,7 @@ impl Clients {
         let start = (from, keyspace(sites, home, from).await?);
         let (mut etcd, mut watchers) = (Vec::new(), Vec::new());
         for (region, name) in REGIONS.iter().enumerate() {
-            for part in [Part::Gateway, Part::Hub(rng.usize(..2))] {
+            for part in [Component::Gateway, Component::Hub(rng.usize(..2))] {
                 let url = sites.url(region, part);
                 watchers.push(Watcher::start(
                     &format!("the watch at {part:?} in {name}"),
@@ -105,7 +105,7 @@ impl Clients {
         let mut inserts = JoinSet::new();
         for (region, address) in sites.consul.iter().enumerate() {
             let (etcd, consul) = (
-                sites.connect(region, Part::Gateway)?,
+                sites.connect(region, Component::Gateway)?,
                 Consul { address: *address },
             );
             inserts.spawn(insert(
@@ -198,8 +198,13 @@ impl Clients {
             }
         }
 
-        let events =
-            home_events(&sites.connect(home, Part::Etcd)?, &self.prefix, from, until).await?;
+        let events = home_events(
+            &sites.connect(home, Component::Etcd)?,
+            &self.prefix,
+            from,
+            until,
+        )
+        .await?;
         count(counts, "watch events", events.len() * self.watchers.len());
         let checks = self.watchers.into_iter().map(async |watcher| {
             let (name, reached) = (watcher.name.clone(), watcher.wait_for(until, TIMEOUT).await);
@@ -216,7 +221,7 @@ impl Clients {
 
         // Keeps the cost of a round constant.
         let (etcd, consul) = (
-            sites.connect(home, Part::Gateway)?,
+            sites.connect(home, Component::Gateway)?,
             Consul {
                 address: sites.consul[home],
             },
@@ -265,7 +270,7 @@ async fn insert(
 
 /// Waits until a site's cluster has `revision`, and returns the clients' keys at that revision.
 async fn keyspace(sites: &Deployment, region: usize, revision: i64) -> Result<Vec<KeyValue>> {
-    let client = sites.connect(region, Part::Etcd)?;
+    let client = sites.connect(region, Component::Etcd)?;
     poll(
         &format!("{} reaches revision {revision}", REGIONS[region]),
         || async {

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use anyhow::Result;
 use meridian_tests::{
-    deployment::{Deployment, Network, Part, Roles},
+    deployment::{Component, Deployment, Network, Roles},
     sites::REGIONS,
 };
 
@@ -145,7 +145,7 @@ impl Fault {
             Kind::FullDisk => {
                 sites.fill_disk(region)?;
                 // etcd reuses free pages, so small writes would succeed for a long time.
-                let client = sites.connect(region, Part::Gateway)?;
+                let client = sites.connect(region, Component::Gateway)?;
                 for _ in 0..BALLAST_WRITES {
                     let write = client.write("ballast", vec![b'x'; BALLAST_BYTES]);
                     if !matches!(
@@ -157,7 +157,7 @@ impl Fault {
                 }
             }
             Kind::RollingRestart => {
-                for part in sites.hubs().chain([Part::Gateway]) {
+                for part in sites.hubs().chain([Component::Gateway]) {
                     sites.server(region, part).restart().await?;
                 }
             }
@@ -165,24 +165,24 @@ impl Fault {
         Ok(())
     }
 
-    async fn victims(self, scope: Scope, sites: &Deployment) -> Vec<(usize, Part)> {
+    async fn victims(self, scope: Scope, sites: &Deployment) -> Vec<(usize, Component)> {
         let parts = match scope {
             Scope::ElectedHub => vec![
                 sites
                     .status(self.region)
                     .await
-                    .map_or(Part::Hub(0), |(hub, _)| hub),
+                    .map_or(Component::Hub(0), |(hub, _)| hub),
             ],
             Scope::Hubs => sites.hubs().collect(),
-            Scope::Etcd => vec![Part::Etcd],
-            Scope::Gateway => vec![Part::Gateway],
+            Scope::Etcd => vec![Component::Etcd],
+            Scope::Gateway => vec![Component::Gateway],
             Scope::Region => sites
                 .hubs()
-                .chain([Part::Etcd, Part::Gateway, Part::Arbiter])
+                .chain([Component::Etcd, Component::Gateway, Component::Arbiter])
                 .collect(),
             Scope::Arbiter => {
                 return (0..REGIONS.len())
-                    .map(|region| (region, Part::Arbiter))
+                    .map(|region| (region, Component::Arbiter))
                     .collect();
             }
         };

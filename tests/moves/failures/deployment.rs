@@ -13,7 +13,7 @@ use meridian_tests::{
     release::Release,
     request, standby,
     wait::{TIMEOUT, eventually, within},
-    wan::{Conditions, UdpWan, Wan},
+    wan::{Conditions, TcpWan, UdpWan},
 };
 use tempfile::TempDir;
 
@@ -34,7 +34,7 @@ pub(super) struct Deployment {
     /// The member of `us` that led at the start.
     pub(super) leader: usize,
     /// Forwarders between a hub and the etcd members that are to be cut off.
-    pub(super) etcd_paths: Vec<Wan>,
+    pub(super) etcd_paths: Vec<TcpWan>,
     pub(super) disk: Option<SmallDisk>,
     authority: Authority,
     pub(super) dir: TempDir,
@@ -93,7 +93,7 @@ impl Deployment {
         };
         let home = Cluster::start(&plan(&[Target::Member, Target::Leader])?).await?;
         home.connect(0)?.put(request::put("first", "")).await?;
-        let standby = standby::restored(&home, &plan(&[Target::StandbyQuorum])?).await?;
+        let standby = standby::start_from_snapshot(&home, &plan(&[Target::StandbyQuorum])?).await?;
         let leader = home.leader().await?;
         let direct = match scenario.steps.contains(&Step::Restore(Target::Home)) {
             true => Some(Gateway::start(&GatewayPlan::new(home.endpoints())).await?),
@@ -131,7 +131,7 @@ impl Deployment {
             this.prepare(target, fault).await?;
         }
         this.wait_healthy().await?;
-        if this.nodes[0].machine.link().await?.role()? != "delegate" {
+        if this.nodes[0].process.link().await?.role()? != "delegate" {
             this.nodes.swap(0, 1);
         }
         Ok(this)
@@ -151,17 +151,17 @@ impl Deployment {
     }
 
     /// The Meridian process that is, or is next to, `target`.
-    pub(super) fn machine(&mut self, target: Target) -> &mut NodeProcess {
+    pub(super) fn process(&mut self, target: Target) -> &mut NodeProcess {
         match target {
-            Target::Delegate => &mut self.nodes[0].machine,
-            Target::Gateway => &mut self.nodes[1].machine,
-            _ => &mut self.sites[target.site()].machine,
+            Target::Delegate => &mut self.nodes[0].process,
+            Target::Gateway => &mut self.nodes[1].process,
+            _ => &mut self.sites[target.site()].process,
         }
     }
 
-    pub(super) fn machines(&self) -> impl Iterator<Item = &NodeProcess> {
-        let sites = self.sites.iter().map(|site| &site.machine);
-        sites.chain(self.nodes.iter().map(|node| &node.machine))
+    pub(super) fn processes(&self) -> impl Iterator<Item = &NodeProcess> {
+        let sites = self.sites.iter().map(|site| &site.process);
+        sites.chain(self.nodes.iter().map(|node| &node.process))
     }
 
     /// Every forwarder between Meridian processes.
@@ -176,12 +176,12 @@ impl Deployment {
     /// Waits until every node is ready and reports no problem.
     pub(super) async fn wait_healthy(&self) -> Result<()> {
         poll("every node is healthy", async || {
-            for machine in self.machines() {
-                let problems = problems(machine.admin).await;
+            for process in self.processes() {
+                let problems = problems(process.admin).await;
                 ensure!(
                     problems.as_ref().is_ok_and(Vec::is_empty),
                     "{problems:?}\n{}",
-                    machine.log_tail()
+                    process.log_tail()
                 );
             }
             Ok(())
@@ -197,9 +197,9 @@ impl Deployment {
 
     /// Checks that every replica and the standby hold the same keys as the home.
     pub(super) async fn check_copies(&self) -> Result<()> {
-        for machine in self.machines() {
-            let rewinds = machine.log().matches("watches_canceled=").count();
-            ensure!(rewinds <= 1, "{} applied a lost tail again", machine.name);
+        for process in self.processes() {
+            let rewinds = process.log().matches("watches_canceled=").count();
+            ensure!(rewinds <= 1, "{} applied a lost tail again", process.name);
         }
         let (home, standby) = self.roles().await?;
         let home = home.cluster.connect(0)?;
@@ -226,7 +226,7 @@ impl Deployment {
 
     /// Replaces text in the configuration of a process, for its next start.
     pub(super) fn reconfigure(&mut self, target: Target, from: &str, to: &str) -> Result<()> {
-        let file = self.machine(target).file();
+        let file = self.process(target).file();
         Ok(fs::write(
             file,
             fs::read_to_string(file)?.replace(from, to),

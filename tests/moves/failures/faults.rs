@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use meridian_etcd_api::etcdserverpb::{
     AlarmRequest, AlarmType, StatusRequest, alarm_request::AlarmAction,
 };
-use meridian_tests::wan::{Conditions, Gate, Wan};
+use meridian_tests::wan::{Conditions, Gate, TcpWan};
 
 use super::deployment::Deployment;
 
@@ -113,7 +113,7 @@ impl Deployment {
             match fault {
                 Fault::CutInbound | Fault::CutOutbound if !members.is_empty() => {
                     let address = self.sites[target.site()].cluster.address(members[0]);
-                    let path = Wan::start(address).await?;
+                    let path = TcpWan::start(address).await?;
                     self.reconfigure(target, &address.to_string(), &path.address().to_string())?;
                     self.etcd_paths.push(path);
                 }
@@ -123,7 +123,7 @@ impl Deployment {
                     }
                     let state = format!("{}-state", self.sites[target.site()].region);
                     self.reconfigure(target, &state, "disk/state")?;
-                    let log = self.machine(target).file().with_extension("log");
+                    let log = self.process(target).file().with_extension("log");
                     fs::remove_file(&log)?;
                     symlink(
                         dir.join("disk")
@@ -140,10 +140,10 @@ impl Deployment {
                         fs::exists(&library)?,
                         "{library} is missing: install libfaketime"
                     );
-                    let machine = self.machine(target);
-                    let offset = machine.file().with_extension("clock");
+                    let process = self.process(target);
+                    let offset = process.file().with_extension("clock");
                     fs::write(&offset, "+0")?;
-                    machine.env = vec![
+                    process.env = vec![
                         ("LD_PRELOAD", library),
                         ("FAKETIME_TIMESTAMP_FILE", offset.display().to_string()),
                         ("FAKETIME_CACHE_DURATION", "1".to_owned()),
@@ -152,8 +152,8 @@ impl Deployment {
                 }
                 _ => return Ok(()),
             }
-            self.machine(target).kill();
-            self.machine(target).launch()?;
+            self.process(target).kill();
+            self.process(target).launch()?;
         }
         Ok(())
     }
@@ -181,32 +181,32 @@ impl Deployment {
             );
             return Ok(());
         }
-        let machine = self.machine(target);
+        let process = self.process(target);
         match (fault, active) {
-            (Fault::Crash, true) => machine.kill(),
+            (Fault::Crash, true) => process.kill(),
             (Fault::Terminate, true) => {
-                machine.terminate()?;
-                machine.stopped().await?;
+                process.terminate()?;
+                process.wait_stopped().await?;
             }
-            (Fault::Freeze, true) => machine.freeze()?,
-            (Fault::Freeze, false) => machine.thaw()?,
+            (Fault::Freeze, true) => process.freeze()?,
+            (Fault::Freeze, false) => process.thaw()?,
             (Fault::Clock(offset), true) => {
-                fs::write(machine.file().with_extension("clock"), offset)?
+                fs::write(process.file().with_extension("clock"), offset)?
             }
             (Fault::Clock(_), false) => {
                 // The clock stays wrong: the process must also be able to rejoin with it.
-                machine.kill();
-                machine.launch()?;
+                process.kill();
+                process.launch()?;
             }
             (Fault::FullDisk, _) => {
                 if active {
-                    machine.kill();
-                    fs::write(machine.file().with_extension("log"), "")?;
+                    process.kill();
+                    fs::write(process.file().with_extension("log"), "")?;
                 }
                 self.disk.as_ref().context("no tmpfs")?.set_full(active)?;
-                self.machine(target).launch()?;
+                self.process(target).launch()?;
             }
-            _ => machine.launch()?,
+            _ => process.launch()?,
         }
         Ok(())
     }
@@ -254,16 +254,16 @@ impl Deployment {
 
     /// Drops the datagrams to and from a process, or between the sites.
     fn cut(&mut self, target: Target, inbound: bool, outbound: bool) {
-        let own = self.machine(target).udp_addresses();
+        let own = self.process(target).udp_addresses();
         if target == Target::Link {
-            for address in self.sites[1].machine.udp_addresses() {
+            for address in self.sites[1].process.udp_addresses() {
                 self.sites[0]
                     .wan
                     .sever_directions(address, inbound, outbound);
             }
         }
         for forwarder in self.forwarders() {
-            if target != Target::Link && own.contains(&forwarder.far()) {
+            if target != Target::Link && own.contains(&forwarder.server()) {
                 forwarder.set_directions(path(inbound), path(outbound));
             }
             for address in &own {

@@ -134,11 +134,11 @@ impl Observer {
             journal.clone(),
         ));
         journal.wait_for_writes().await?;
-        for (name, machine) in ["us", "eu", "delegate", "gateway"]
+        for (name, process) in ["us", "eu", "delegate", "gateway"]
             .into_iter()
-            .zip(deployment.machines())
+            .zip(deployment.processes())
         {
-            tasks.spawn(sample_status(name, machine.admin, journal.clone()));
+            tasks.spawn(sample_status(name, process.admin, journal.clone()));
         }
         Ok(Self {
             journal: journal.clone(),

@@ -62,7 +62,7 @@ impl Deployment {
             Step::Hold(seconds) => tokio::time::sleep(Duration::from_secs(seconds)).await,
             Step::Writes => journal.wait_for_writes().await?,
             Step::Reports(target, text) => {
-                let admin = self.machine(target).admin;
+                let admin = self.process(target).admin;
                 poll(text, async || {
                     let problems = problems(admin).await?;
                     ensure!(
@@ -75,14 +75,14 @@ impl Deployment {
             }
             Step::MirrorState(target, state, value) => {
                 let line = format!("state=\"{state}\"}} {value}");
-                let metrics = plain_http::get(self.machine(target).admin, "/metrics").await?;
+                let metrics = plain_http::get(self.process(target).admin, "/metrics").await?;
                 ensure!(
                     String::from_utf8_lossy(&metrics.body).contains(&line),
                     "no metric {line}"
                 );
             }
             Step::Run(target, command, text) | Step::Fails(target, command, text) => {
-                let command = format!("{command} --admin http://{}", self.machine(target).admin);
+                let command = format!("{command} --admin http://{}", self.process(target).admin);
                 let (succeeded, output) = meridian(&command, journal).await?;
                 ensure!(
                     succeeded == matches!(step, Step::Run(..)) && output.contains(text),
@@ -108,7 +108,7 @@ impl Deployment {
                 let site = &self.sites[target.site()];
                 let (name, peer) = &site.cluster.members()[0];
                 let (config, data) = (
-                    site.machine.file().display(),
+                    site.process.file().display(),
                     self.data_dir(target).with_extension("new"),
                 );
                 let command = format!(
@@ -120,7 +120,7 @@ impl Deployment {
             }
             Step::JoinRegion => {
                 self.add_node()?;
-                self.nodes[2].machine.ready().await?;
+                self.nodes[2].process.ready().await?;
             }
             Step::Survey => {
                 let command = format!(
@@ -138,7 +138,7 @@ impl Deployment {
             Step::Drill => {
                 let command = format!(
                     "move drill --config {}",
-                    self.sites[1].machine.file().display()
+                    self.sites[1].process.file().display()
                 );
                 ensure!(meridian(&command, journal).await?.0, "the drill failed");
             }
@@ -209,23 +209,23 @@ impl Deployment {
 
     async fn bootstrap_and_promote(&self, journal: &Journal) -> Result<()> {
         let home = &self.sites[0].cluster;
-        let standby = standby::restored(home, &cluster_plan(1)?).await?;
+        let standby = standby::start_from_snapshot(home, &cluster_plan(1)?).await?;
         let mut mirror =
             Mirror::prepare(&MirrorPlan::new("copy"), home, &standby, self.dir.path()).await?;
-        mirror.machine.launch()?;
+        mirror.process.launch()?;
         mirror.wait_for_state("following", TIMEOUT).await?;
         journal.wait_for_writes().await?;
         let command = format!(
             "mirror promote --config {}",
-            mirror.machine.file().display()
+            mirror.process.file().display()
         );
         ensure!(
             !meridian(&command, journal).await?.0,
             "promoted while the mirror runs"
         );
-        mirror.machine.kill();
+        mirror.process.kill();
         ensure!(meridian(&command, journal).await?.0, "the promotion failed");
-        mirror.machine.launch()?;
+        mirror.process.launch()?;
         let reason = mirror.wait_for_state("needs-bootstrap", TIMEOUT).await?["reason"].to_string();
         ensure!(reason.contains("has been promoted"), "{reason}");
         Ok(())

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use meridian_revlog::topology;
 use meridian_tests::{
-    deployment::{Deployment, Part, poll},
+    deployment::{Component, Deployment, poll},
     sites::{REGIONS, Sites, SitesPlan},
     wan::{Conditions, Gate},
 };
@@ -15,9 +15,9 @@ use tokio::net::TcpStream;
 use super::{clients::Frontends, prometheus::Prometheus, restart_with};
 
 async fn monitor(sites: &Sites) -> Result<Prometheus> {
-    let hubs = sites.sites.iter().map(|site| site.machine.admin);
+    let hubs = sites.sites.iter().map(|site| site.process.admin);
     Prometheus::start(
-        hubs.chain(sites.nodes.iter().map(|node| node.machine.admin))
+        hubs.chain(sites.nodes.iter().map(|node| node.process.admin))
             .collect(),
     )
     .await
@@ -40,21 +40,21 @@ async fn faults_of_gateways_fire_their_alerts() -> Result<()> {
             identity.key.display().to_string(),
         ),
     ];
-    restart_with(&mut sites.nodes[0].machine, &tls).await?;
+    restart_with(&mut sites.nodes[0].process, &tls).await?;
     let limit = (
         "MERIDIAN__GATEWAY__LIMITS__CONNECTIONS__PER_CLIENT",
         CONNECTIONS_MAX.to_string(),
     );
-    sites.nodes[2].machine.env.push(limit);
+    sites.nodes[2].process.env.push(limit);
     let frontends = Frontends::enable(&mut sites.nodes[2]).await?;
     let _clients = frontends.start_clients();
     let prometheus = monitor(&sites).await?;
 
-    sites.nodes[1].machine.kill();
+    sites.nodes[1].process.kill();
     prometheus
-        .expect(&[&format!("NodeDown {}", sites.nodes[1].machine.admin)])
+        .expect(&[&format!("NodeDown {}", sites.nodes[1].process.admin)])
         .await?;
-    sites.nodes[1].machine.launch()?;
+    sites.nodes[1].process.launch()?;
 
     sites.authority.issue_named("gateway", 13)?;
     prometheus.expect(&["CertificateExpiring us gw-0"]).await?;
@@ -110,15 +110,15 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
     let prometheus = monitor(&sites).await?;
 
-    sites.site_mut("us").machine.kill();
+    sites.site_mut("us").process.kill();
     prometheus.expect(&["NoHome"]).await?;
-    sites.site_mut("us").machine.launch()?;
+    sites.site_mut("us").process.launch()?;
     prometheus.expect_no_alerts().await?;
 
     // One standby loses its hub, and the other its etcd.
-    sites.site_mut("eu").machine.kill();
+    sites.site_mut("eu").process.kill();
     sites.site_mut("ap").cluster.stop(0).await?;
-    sites.mark("us").await?;
+    sites.write_marker("us").await?;
     prometheus
         .expect(&[
             "EtcdMemberUnhealthy ap",
@@ -135,7 +135,7 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
     }
     fs::write(file, bytes)?;
     sites.site_mut("ap").cluster.restart(0)?;
-    sites.site_mut("eu").machine.launch()?;
+    sites.site_mut("eu").process.launch()?;
     prometheus.expect_no_alerts().await?;
     ensure!(!sites.site("ap").run_verify().await?.success);
     prometheus.expect(&["StandbyDiffers ap"]).await?;
@@ -146,7 +146,7 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
         .connect(0)?
         .write("intruder", "x")
         .await?;
-    sites.mark("us").await?;
+    sites.write_marker("us").await?;
     prometheus.expect(&["MirrorStopped ap"]).await?;
 
     sites
@@ -167,20 +167,20 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
 async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_data() -> Result<()> {
     let _permits = crate::all_permits().await;
     let mut deployment = Deployment::start(2, "durability = \"standby\"", None).await?;
-    let gateway = deployment.server(2, Part::Gateway);
+    let gateway = deployment.server(2, Component::Gateway);
     let (frontends, settings) = Frontends::new(gateway.client)?;
     gateway.command.envs(settings);
     gateway.restart().await?;
     let _clients = frontends.start_clients();
     let nodes = deployment
         .hubs()
-        .chain([Part::Gateway])
+        .chain([Component::Gateway])
         .flat_map(|part| [0, 1, 2].map(|region| deployment.admin(region, part)));
     let prometheus = Prometheus::start(nodes.collect()).await?;
     let home = deployment.settle().await?.home;
 
     for standby in (0..REGIONS.len()).filter(|region| *region != home) {
-        deployment.server(standby, Part::Etcd).kill();
+        deployment.server(standby, Component::Etcd).kill();
         prometheus
             .expect(&[&format!("NoElectedHub {}", REGIONS[standby])])
             .await?;
@@ -193,7 +193,7 @@ async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_da
         ])
         .await?;
 
-    deployment.server(0, Part::Arbiter).kill();
+    deployment.server(0, Component::Arbiter).kill();
     prometheus
         .expect(&[
             "ArbiterUnreachable",

@@ -56,7 +56,7 @@ impl Frontends {
     /// Restarts `node` with all frontends.
     pub(super) async fn enable(node: &mut Node) -> Result<Self> {
         let (this, settings) = Self::new(node.client)?;
-        super::restart_with(&mut node.machine, &settings).await?;
+        super::restart_with(&mut node.process, &settings).await?;
         Ok(this)
     }
 

@@ -36,7 +36,7 @@ pub(super) fn address(region: usize) -> IpAddr {
 }
 
 /// Returns `command`, changed to run in the region's namespace.
-pub(super) fn inside(region: usize, command: &Command) -> Command {
+pub(super) fn in_namespace(region: usize, command: &Command) -> Command {
     let mut wrapped = crate::process::clean_command("nsenter".as_ref());
     wrapped.arg(format!("--net=/run/netns/{}", REGIONS[region]));
     wrapped.arg(command.get_program()).args(command.get_args());
@@ -89,7 +89,7 @@ impl Network {
     fn start(delay: Duration, seed: u64) -> Result<Self> {
         stdout_of(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]))?;
         fs::create_dir_all("/run/netns")?;
-        let ports = Arc::new((0..=TEST).map(connect).collect::<Result<Vec<_>>>()?);
+        let ports = Arc::new((0..=TEST).map(create_port).collect::<Result<Vec<_>>>()?);
         let (network, (queue, in_flight)) = (Self::default(), sync_channel(IN_FLIGHT_PACKETS_MAX));
         for from in 0..=TEST {
             let (ports, queue, loss) = (ports.clone(), queue.clone(), network.loss_percent.clone());
@@ -135,7 +135,7 @@ fn unshare() -> Command {
 }
 
 /// Creates a port of the router, and the namespace behind it.
-fn connect(port: usize) -> Result<Iface> {
+fn create_port(port: usize) -> Result<Iface> {
     let device =
         Iface::without_packet_info("wan", Mode::Tun).context("cannot create a TUN device")?;
     let mut shell = Command::new("sh");
@@ -151,7 +151,7 @@ fn connect(port: usize) -> Result<Iface> {
     if let Some(region) = REGIONS.get(port) {
         ip(&["netns", "add", region])?;
         ip(&["link", "set", "wan", "netns", region])?;
-        shell = inside(port, &shell);
+        shell = in_namespace(port, &shell);
     }
     stdout_of(&mut shell)?;
     Ok(device)

@@ -61,7 +61,7 @@ impl HubPlan {
 
 #[derive(Debug)]
 pub struct Hub {
-    pub machine: NodeProcess,
+    pub process: NodeProcess,
     /// The QUIC address.
     pub listen: SocketAddr,
 }
@@ -74,9 +74,9 @@ impl Hub {
         let [mut listen, admin] = ports::free()?;
         listen.set_ip(plan.address);
         let config = plan.config([listen, admin], &authority.file(), &identity);
-        let mut machine = NodeProcess::start((&plan.region, &plan.name), admin, &config, dir)?;
-        machine.ready().await?;
-        Ok(Self { machine, listen })
+        let mut process = NodeProcess::start((&plan.region, &plan.name), admin, &config, dir)?;
+        process.ready().await?;
+        Ok(Self { process, listen })
     }
 }
 

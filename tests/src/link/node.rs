@@ -54,7 +54,7 @@ impl NodePlan {
 
 #[derive(Debug)]
 pub struct Node {
-    pub machine: NodeProcess,
+    pub process: NodeProcess,
     pub region: String,
     pub name: String,
     pub client: SocketAddr,
@@ -65,7 +65,7 @@ pub struct Node {
     /// The emulator through which other nodes of the region reach this one.
     pub lan: UdpWan,
     conditions: Conditions,
-    has_users: bool,
+    as_root: bool,
 }
 
 impl Node {
@@ -85,17 +85,17 @@ impl Node {
                 ..plan.clone()
             },
         };
-        Self::launch_trusting(&plan, hubs, &authority.file(), dir)
+        Self::launch_with_ca_file(&plan, hubs, &authority.file(), dir)
     }
 
     /// Like [`Self::launch`], but needs only the CA's certificate. `plan.identity` must be set.
-    pub fn launch_trusting(
+    pub fn launch_with_ca_file(
         plan: &NodePlan,
         hubs: &[SocketAddr],
         ca: &Path,
         dir: &Path,
     ) -> Result<Self> {
-        let identity = plan.identity.as_ref().context("a certificate")?;
+        let identity = plan.identity.as_ref().context("plan.identity is not set")?;
         let [client, admin, mut listen] = ports::free::<3>()?;
         listen.set_ip(plan.direct.unwrap_or(listen.ip()));
         let mut wans = Vec::new();
@@ -123,7 +123,7 @@ impl Node {
         let config = plan.config(&addresses, ca, identity);
         let id = (plan.region.as_str(), plan.name.as_str());
         Ok(Self {
-            machine: NodeProcess::start(id, admin, &config, dir)?,
+            process: NodeProcess::start(id, admin, &config, dir)?,
             region: plan.region.clone(),
             name: plan.name.clone(),
             client,
@@ -131,7 +131,7 @@ impl Node {
             wans,
             lan,
             conditions: plan.conditions,
-            has_users: false,
+            as_root: false,
         })
     }
 
@@ -141,12 +141,12 @@ impl Node {
 
     /// Adds root's credentials to [`Self::endpoint`].
     pub fn log_in_as_root(&mut self) {
-        self.has_users = true;
+        self.as_root = true;
     }
 
     pub fn endpoint(&self) -> String {
         let url = format!("http://{}", self.client);
-        match self.has_users {
+        match self.as_root {
             true => users::as_root(&url),
             false => url,
         }
@@ -167,7 +167,7 @@ impl Node {
     }
 
     /// Returns the WAN traffic so far: from the hubs, and to the hubs.
-    pub fn wan_load(&self) -> (Volume, Volume) {
+    pub fn wan_traffic(&self) -> (Volume, Volume) {
         let sum = |loads: Vec<Volume>| loads.into_iter().fold(Volume::default(), |a, b| a + b);
         (
             sum(self.wans.iter().map(|wan| wan.reverse().sent).collect()),

@@ -5,11 +5,13 @@ use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use anyhow::{Context, Result};
-use meridian_testkit::{process::Process, wait::TIMEOUT};
+use meridian_testkit::{
+    process::{Process, clean_command},
+    wait::TIMEOUT,
+};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -37,9 +39,9 @@ impl NodeProcess {
         config: &str,
         dir: &Path,
     ) -> Result<Self> {
-        let mut machine = Self::prepare(id, admin, config, dir)?;
-        machine.launch()?;
-        Ok(machine)
+        let mut node = Self::prepare(id, admin, config, dir)?;
+        node.launch()?;
+        Ok(node)
     }
 
     /// Writes the configuration file without starting the process.
@@ -50,7 +52,7 @@ impl NodeProcess {
         dir: &Path,
     ) -> Result<Self> {
         let stem = format!("{region}-{name}");
-        let machine = Self {
+        let node = Self {
             name: format!("{region}/{name}"),
             admin,
             env: Vec::new(),
@@ -60,8 +62,8 @@ impl NodeProcess {
             process: None,
             is_stopping: false,
         };
-        fs::write(&machine.file, config).context("write a configuration")?;
-        Ok(machine)
+        fs::write(&node.file, config).context("write a configuration")?;
+        Ok(node)
     }
 
     /// Returns the path of the configuration file.
@@ -72,7 +74,7 @@ impl NodeProcess {
     /// Starts the process unless it is running. Does not wait for it.
     pub fn launch(&mut self) -> Result<()> {
         if self.process.is_none() {
-            let mut command = Command::new(&self.program);
+            let mut command = clean_command(&self.program);
             command
                 .args(["run", "--config"])
                 .arg(&self.file)
@@ -102,7 +104,7 @@ impl NodeProcess {
     }
 
     /// After [`Self::terminate`], waits until the process has exited.
-    pub async fn stopped(&mut self) -> Result<()> {
+    pub async fn wait_stopped(&mut self) -> Result<()> {
         if self.is_stopping
             && let Some(mut process) = self.process.take()
         {
@@ -136,9 +138,9 @@ impl NodeProcess {
     }
 
     /// Whether the process exited on its own.
-    pub fn has_ended(&mut self) -> bool {
-        let ended = self.process.as_mut().map(Process::exit_status);
-        matches!(ended, Some(Ok(Some(_))))
+    pub fn has_exited(&mut self) -> bool {
+        let status = self.process.as_mut().map(Process::exit_status);
+        matches!(status, Some(Ok(Some(_))))
     }
 
     /// Returns `/status.json`.

@@ -26,7 +26,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 pub struct Site {
-    pub machine: NodeProcess,
+    pub process: NodeProcess,
     pub region: String,
     pub cluster: Cluster,
     /// The hub's QUIC address.
@@ -34,7 +34,7 @@ pub struct Site {
     /// The emulator through which all other nodes reach the hub.
     pub wan: UdpWan,
     client: SocketAddr,
-    /// The same for the site's second hub. See [`Site::swap_hubs`].
+    /// `process`, `listen`, `wan` and `client` of the site's second hub. See [`Site::swap_hubs`].
     other: Option<(NodeProcess, SocketAddr, UdpWan, SocketAddr)>,
 }
 
@@ -77,7 +77,7 @@ impl PreparedSite {
         .with_another_hub(conditions, seed)
     }
 
-    /// A site can have two hubs. They reach each other through their emulators too.
+    /// Adds a hub. A site can have two, which also reach each other through their emulators.
     pub fn with_another_hub(mut self, conditions: Conditions, seed: u64) -> Result<Self> {
         let ports = ports::free::<4>()?;
         let wan = UdpWan::start(ports[0], seed)?;
@@ -146,15 +146,16 @@ impl Site {
                         plan.move_lines,
                         sites.collect::<String>(),
                     );
-                    let mut machine = NodeProcess::prepare((&region, name), admin, &config, dir)?;
-                    machine.launch()?;
-                    anyhow::Ok((machine, listen, wan, client))
+                    let mut process = NodeProcess::prepare((&region, name), admin, &config, dir)?;
+                    process.launch()?;
+                    anyhow::Ok((process, listen, wan, client))
                 });
-            let (machine, listen, wan, client) = launched.next().context("a hub")??;
+            let (process, listen, wan, client) =
+                launched.next().context("the site has no hub")??;
             let other = launched.next().transpose()?;
             drop(launched);
             Ok(Self {
-                machine,
+                process,
                 region,
                 cluster: prepared.cluster,
                 listen,
@@ -168,16 +169,16 @@ impl Site {
 
     /// Makes all fields and methods refer to the site's other hub.
     pub fn swap_hubs(&mut self) {
-        let (machine, listen, wan, client) = self.other.as_mut().expect("the site has two hubs");
-        std::mem::swap(&mut self.machine, machine);
+        let (process, listen, wan, client) = self.other.as_mut().expect("the site has two hubs");
+        std::mem::swap(&mut self.process, process);
         std::mem::swap(&mut self.listen, listen);
         std::mem::swap(&mut self.wan, wan);
         std::mem::swap(&mut self.client, client);
     }
 
     /// Returns the processes of all hubs.
-    pub fn machines(&self) -> impl Iterator<Item = &NodeProcess> {
-        std::iter::once(&self.machine).chain(self.other.iter().map(|other| &other.0))
+    pub fn processes(&self) -> impl Iterator<Item = &NodeProcess> {
+        std::iter::once(&self.process).chain(self.other.iter().map(|other| &other.0))
     }
 
     /// Returns the URL of the hub's own etcd frontend.
@@ -192,8 +193,8 @@ impl Site {
 
     /// Returns `/move.json`.
     pub async fn status(&self) -> Result<Value> {
-        crate::expect::exact_numbers(
-            plain_http::admin_json(self.machine.admin, "/move.json").await?,
+        crate::expect::require_safe_integers(
+            plain_http::admin_json(self.process.admin, "/move.json").await?,
         )
     }
 
@@ -205,7 +206,7 @@ impl Site {
             anyhow::Ok(())
         })
         .await
-        .with_context(|| self.machine.log_tail())
+        .with_context(|| self.process.log_tail())
     }
 
     /// Runs `meridian move` against this site.
@@ -242,7 +243,7 @@ impl Site {
         command
             .args(args)
             .arg("--admin")
-            .arg(format!("http://{}", self.machine.admin))
+            .arg(format!("http://{}", self.process.admin))
             .stdin(Stdio::null())
             .kill_on_drop(true);
         command

@@ -65,22 +65,27 @@ pub struct Watcher {
 impl Watcher {
     /// Watches `prefix` at `url`, starting at revision `from`.
     pub fn start(name: &str, url: &str, prefix: &str, from: i64) -> Self {
-        Self::spawn(Streams::AsNeeded, (name, url), prefix, from)
+        Self::spawn(OnStreamEnd::Reopen, (name, url), prefix, from)
     }
 
     /// Like [`Self::start`], but fails if the stream ends.
     pub fn on_one_stream(name: &str, url: &str, prefix: &str, from: i64) -> Self {
-        Self::spawn(Streams::One, (name, url), prefix, from)
+        Self::spawn(OnStreamEnd::Fail, (name, url), prefix, from)
     }
 
-    fn spawn(streams: Streams, (name, url): (&str, &str), prefix: &str, from: i64) -> Self {
+    fn spawn(
+        on_stream_end: OnStreamEnd,
+        (name, url): (&str, &str),
+        prefix: &str,
+        from: i64,
+    ) -> Self {
         let (progress, latest) = watch::channel(from - 1);
         let stopped = Arc::new(AtomicBool::new(false));
         let task = WatchTask {
             url: url.to_owned(),
             prefix: Bytes::from(prefix.to_owned()),
             progress,
-            streams,
+            on_stream_end,
             stopped: stopped.clone(),
         };
         Self {
@@ -181,16 +186,16 @@ fn record(response: &WatchResponse, seen: &mut Vec<EventDigest>) -> Result<()> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Streams {
-    AsNeeded,
-    One,
+enum OnStreamEnd {
+    Reopen,
+    Fail,
 }
 
 struct WatchTask {
     url: String,
     prefix: Bytes,
     progress: watch::Sender<i64>,
-    streams: Streams,
+    on_stream_end: OnStreamEnd,
     stopped: Arc<AtomicBool>,
 }
 
@@ -212,7 +217,7 @@ impl WatchTask {
     async fn receive(&self, mut watching: WatchStream, seen: &mut Vec<EventDigest>) -> Result<()> {
         let mut last_response = Instant::now();
         let is_silent = |last_response: Instant| {
-            last_response.elapsed() >= IDLE_TIMEOUT && self.streams != Streams::One
+            last_response.elapsed() >= IDLE_TIMEOUT && self.on_stream_end != OnStreamEnd::Fail
         };
         while !self.stopped.load(Ordering::Relaxed) && !is_silent(last_response) {
             match tokio::time::timeout(POLL_INTERVAL, watching.stream.next_within(IDLE_TIMEOUT))
@@ -226,7 +231,7 @@ impl WatchTask {
                     }
                 }
                 // The stream ended, for example because its node was killed.
-                Ok(Err(_)) if self.streams == Streams::AsNeeded => return Ok(()),
+                Ok(Err(_)) if self.on_stream_end == OnStreamEnd::Reopen => return Ok(()),
                 Ok(Err(end)) => return Err(end),
                 Err(_) => {}
             }

@@ -37,13 +37,13 @@ const TTL_SECONDS: i64 = 3_600;
 #[derive(Debug)]
 pub struct Writers {
     stopped: Arc<AtomicBool>,
-    done: Arc<AtomicU64>,
+    acknowledged: Arc<AtomicU64>,
     task: JoinHandle<Result<()>>,
 }
 
 impl Writers {
     pub fn start(urls: &[String], writes_per_second: u32, seed: u64) -> Result<Self> {
-        let (stopped, done) = (
+        let (stopped, acknowledged) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
@@ -54,13 +54,13 @@ impl Writers {
             rng: fastrand::Rng::with_seed(seed),
             leases: Vec::new(),
             stopped: stopped.clone(),
-            done: done.clone(),
+            acknowledged: acknowledged.clone(),
         };
-        let every = Duration::from_secs(1) / writes_per_second.max(1);
-        let task = tokio::spawn(writer.run(every));
+        let interval = Duration::from_secs(1) / writes_per_second.max(1);
+        let task = tokio::spawn(writer.run(interval));
         Ok(Self {
             stopped,
-            done,
+            acknowledged,
             task,
         })
     }
@@ -69,11 +69,11 @@ impl Writers {
     pub async fn stop(self) -> Result<u64> {
         self.stopped.store(true, Ordering::Relaxed);
         within(TIMEOUT, "the writer ends", self.task).await???;
-        Ok(self.done.load(Ordering::Relaxed))
+        Ok(self.acknowledged.load(Ordering::Relaxed))
     }
 
     /// Writes a marker key through any member that responds, and returns its revision.
-    pub async fn mark(urls: &[String]) -> Result<i64> {
+    pub async fn write_marker(urls: &[String]) -> Result<i64> {
         eventually(TIMEOUT, "the home accepts a write", || async {
             let mut error = None;
             for url in urls {
@@ -82,7 +82,7 @@ impl Writers {
                 match within(Duration::from_millis(500), "a put", put).await {
                     Ok(Ok(response)) => return Ok(response.header.context("no header")?.revision),
                     Ok(Err(status)) => error = Some(anyhow::Error::from(status)),
-                    Err(late) => error = Some(late),
+                    Err(timeout) => error = Some(timeout),
                 }
             }
             Err(error.context("no member")?)
@@ -97,19 +97,19 @@ struct Writer {
     rng: fastrand::Rng,
     leases: Vec<i64>,
     stopped: Arc<AtomicBool>,
-    done: Arc<AtomicU64>,
+    acknowledged: Arc<AtomicU64>,
 }
 
 impl Writer {
-    async fn run(mut self, every: Duration) -> Result<()> {
-        let mut clock = tokio::time::interval(every);
+    async fn run(mut self, interval: Duration) -> Result<()> {
+        let mut clock = tokio::time::interval(interval);
         // Avoid a burst of writes after an election.
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !self.stopped.load(Ordering::Relaxed) {
             clock.tick().await;
             let written = tokio::time::timeout(WRITE_TIMEOUT, self.write()).await;
             if matches!(written, Ok(Ok(()))) {
-                self.done.fetch_add(1, Ordering::Relaxed);
+                self.acknowledged.fetch_add(1, Ordering::Relaxed);
             } else {
                 self.member += 1;
             }

@@ -51,7 +51,7 @@ impl Sub for Volume {
 /// The traffic in one direction so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Includes lost packets, as a network provider's bill would.
+    /// Includes lost packets.
     pub sent: Volume,
     pub lost: Volume,
     /// Includes duplicates.

@@ -81,16 +81,19 @@ pub enum Network {
 
 impl From<Network> for Conditions {
     fn from(network: Network) -> Self {
-        let clear = Self::default();
+        let unimpaired = Self::default();
         match network {
-            Network::Normal => clear,
-            Network::Delay(delay) => Self { delay, ..clear },
+            Network::Normal => unimpaired,
+            Network::Delay(delay) => Self {
+                delay,
+                ..unimpaired
+            },
             Network::Slow(bytes) => Self {
                 bytes_per_second: Some(u64::try_from(bytes).unwrap_or(u64::MAX)),
-                ..clear
+                ..unimpaired
             },
-            Network::Blackhole => clear.with_gate(Gate::Blackhole),
-            Network::Cut => clear.with_gate(Gate::Cut),
+            Network::Blackhole => unimpaired.with_gate(Gate::Blackhole),
+            Network::Cut => unimpaired.with_gate(Gate::Cut),
         }
     }
 }
@@ -169,9 +172,9 @@ impl PathModel {
         if start - now > QUEUE_DELAY_MAX {
             return None;
         }
-        let left = start + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
-        self.free_at = Some(left);
-        Some(left)
+        let departure = start + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
+        self.free_at = Some(departure);
+        Some(departure)
     }
 
     pub(super) fn happens(&mut self, fraction: f64) -> bool {
@@ -270,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_line_spaces_packets_and_drops_what_its_buffer_cannot_hold() {
+    fn bandwidth_limit_spaces_packets_and_drops_on_queue_overflow() {
         // 100 packets of 1,250 bytes a second; the buffer holds a quarter of a second.
         let conditions = Conditions {
             bytes_per_second: Some(125_000),

@@ -39,37 +39,37 @@ const MATHIS: f64 = 1.22;
 
 /// A TCP proxy for one server.
 #[derive(Debug)]
-pub struct Wan {
+pub struct TcpWan {
     address: SocketAddr,
     directions: watch::Sender<Directions>,
     counters: Arc<[Counters; 2]>,
-    accepting: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
 }
 
-impl Wan {
-    /// Starts an unimpaired proxy for the server at `far`.
-    pub async fn start(far: SocketAddr) -> Result<Self> {
-        Self::start_seeded(far, 0).await
+impl TcpWan {
+    /// Starts an unimpaired proxy for the server at `server`.
+    pub async fn start(server: SocketAddr) -> Result<Self> {
+        Self::start_seeded(server, 0).await
     }
 
-    pub async fn start_seeded(far: SocketAddr, seed: u64) -> Result<Self> {
+    pub async fn start_seeded(server: SocketAddr, seed: u64) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
             .await
             .context("bind the proxy")?;
         let address = listener.local_addr().context("read the bound port")?;
-        let (directions, seen) = watch::channel([Conditions::default(); 2]);
+        let (directions, receiver) = watch::channel([Conditions::default(); 2]);
         let counters = Arc::new([Counters::tcp(), Counters::tcp()]);
         let proxy = Proxy {
-            far,
-            directions: seen,
+            server,
+            directions: receiver,
             counters: counters.clone(),
         };
-        let accepting = tokio::spawn(proxy.accept(listener, seed));
+        let accept_task = tokio::spawn(proxy.accept(listener, seed));
         Ok(Self {
             address,
             directions,
             counters,
-            accepting,
+            accept_task,
         })
     }
 
@@ -100,11 +100,11 @@ impl Wan {
     }
 }
 
-impl Drop for Wan {
+impl Drop for TcpWan {
     fn drop(&mut self) {
         let cut = Conditions::default().with_gate(Gate::Cut);
         self.directions.send_replace([cut, cut]);
-        self.accepting.abort();
+        self.accept_task.abort();
     }
 }
 
@@ -116,7 +116,7 @@ fn is_cut(directions: &Directions) -> bool {
 
 #[derive(Clone, Debug)]
 struct Proxy {
-    far: SocketAddr,
+    server: SocketAddr,
     directions: watch::Receiver<Directions>,
     counters: Arc<[Counters; 2]>,
 }
@@ -125,26 +125,26 @@ impl Proxy {
     async fn accept(self, listener: TcpListener, seed: u64) {
         let mut seeds = fastrand::Rng::with_seed(seed);
         loop {
-            let Ok((near, _)) = listener.accept().await else {
+            let Ok((client, _)) = listener.accept().await else {
                 return;
             };
             if !is_cut(&self.directions.borrow()) {
-                tokio::spawn(self.clone().serve(near, [seeds.u64(..), seeds.u64(..)]));
+                tokio::spawn(self.clone().serve(client, [seeds.u64(..), seeds.u64(..)]));
             }
         }
     }
 
-    async fn serve(self, near: TcpStream, seeds: [u64; 2]) {
-        let Ok(far) = TcpStream::connect(self.far).await else {
+    async fn serve(self, client: TcpStream, seeds: [u64; 2]) {
+        let Ok(server) = TcpStream::connect(self.server).await else {
             return;
         };
         // Nagle's algorithm would add delay of its own.
-        drop((near.set_nodelay(true), far.set_nodelay(true)));
-        let (near_in, near_out) = near.into_split();
-        let (far_in, far_out) = far.into_split();
+        drop((client.set_nodelay(true), server.set_nodelay(true)));
+        let (client_in, client_out) = client.into_split();
+        let (server_in, server_out) = server.into_split();
         let (forward, reverse) = (
-            self.pump(FORWARD, seeds[FORWARD], near_in, far_out),
-            self.pump(REVERSE, seeds[REVERSE], far_in, near_out),
+            self.pump(FORWARD, seeds[FORWARD], client_in, server_out),
+            self.pump(REVERSE, seeds[REVERSE], server_in, client_out),
         );
         let mut directions = self.directions.clone();
         tokio::select! {
@@ -204,20 +204,20 @@ impl Proxy {
         let mut free_at = Instant::now();
         while let Some(chunk) = from.recv().await {
             sleep_until(chunk.due.into()).await;
-            let was_shut = directions.borrow()[direction].gate == Gate::Blackhole;
+            let was_blocked = directions.borrow()[direction].gate == Gate::Blackhole;
             let open =
                 directions.wait_for(|directions| directions[direction].gate != Gate::Blackhole);
-            let Ok(now) = open.await.map(|now| *now) else {
+            let Ok(conditions) = open.await.map(|conditions| *conditions) else {
                 return;
             };
-            if was_shut {
+            if was_blocked {
                 free_at = free_at.max(Instant::now());
             }
-            if let Some(rate) = rate(direction, &now) {
-                let fraction = Duration::from_secs_f64(chunk.bytes.len() as f64 / rate);
+            if let Some(rate) = rate(direction, &conditions) {
+                let transmit_time = Duration::from_secs_f64(chunk.bytes.len() as f64 / rate);
                 // Count from the due time, not from now. The timer rounds up to milliseconds, which would
                 // throttle small chunks.
-                free_at = free_at.max(chunk.due) + fraction;
+                free_at = free_at.max(chunk.due) + transmit_time;
                 sleep_until(free_at.into()).await;
             }
             // Retransmissions overlap: two losses in one window cost one round trip.
@@ -284,21 +284,21 @@ mod tests {
 
     use super::{super::model::Network, *};
 
-    async fn connect() -> Result<(Wan, TcpStream, TcpStream)> {
+    async fn connect() -> Result<(TcpWan, TcpStream, TcpStream)> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let wan = Wan::start_seeded(listener.local_addr()?, 5).await?;
-        let near = TcpStream::connect(wan.address()).await?;
-        let (far, _) = listener.accept().await?;
-        Ok((wan, near, far))
+        let wan = TcpWan::start_seeded(listener.local_addr()?, 5).await?;
+        let client = TcpStream::connect(wan.address()).await?;
+        let (server, _) = listener.accept().await?;
+        Ok((wan, client, server))
     }
 
     #[tokio::test]
     async fn bytes_are_counted_per_direction() -> Result<()> {
-        let (wan, mut near, mut far) = connect().await?;
-        near.write_all(&[1; 3_000]).await?;
-        far.read_exact(&mut [0; 3_000]).await?;
-        far.write_all(&[2; 10]).await?;
-        near.read_exact(&mut [0; 10]).await?;
+        let (wan, mut client, mut server) = connect().await?;
+        client.write_all(&[1; 3_000]).await?;
+        server.read_exact(&mut [0; 3_000]).await?;
+        server.write_all(&[2; 10]).await?;
+        client.read_exact(&mut [0; 10]).await?;
         assert_eq!(wan.forward().sent.bytes, 3_000);
         assert_eq!(wan.reverse().sent.bytes, 10);
         assert_eq!(wan.reverse().sent.wire_bytes, 62);
@@ -306,13 +306,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lost_segment_holds_the_stream_for_a_round_trip() -> Result<()> {
-        let (wan, mut near, mut far) = connect().await?;
+    async fn lost_segment_stalls_the_stream_for_a_round_trip() -> Result<()> {
+        let (wan, mut client, mut server) = connect().await?;
         let half = Conditions::half_of(Duration::from_millis(60));
         wan.set(half.with_loss(1.0));
         let started = Instant::now();
-        near.write_all(&[1; 100]).await?;
-        far.read_exact(&mut [0; 100]).await?;
+        client.write_all(&[1; 100]).await?;
+        server.read_exact(&mut [0; 100]).await?;
         ensure!(
             started.elapsed() >= Duration::from_millis(90),
             "{:?}",
@@ -323,10 +323,10 @@ mod tests {
 
     #[tokio::test]
     async fn cut_closes_open_connections() -> Result<()> {
-        let (wan, mut near, _far) = connect().await?;
+        let (wan, mut client, _server) = connect().await?;
         wan.set(Network::Cut);
         ensure!(
-            !matches!(near.read(&mut [0; 1]).await, Ok(1..)),
+            !matches!(client.read(&mut [0; 1]).await, Ok(1..)),
             "received data after the cut"
         );
         Ok(())

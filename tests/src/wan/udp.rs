@@ -38,8 +38,8 @@ pub struct UdpWan {
 
 #[derive(Debug)]
 struct Shared {
-    far: SocketAddr,
-    near: Arc<Socket>,
+    server: SocketAddr,
+    listener: Arc<Socket>,
     directions: watch::Sender<Directions>,
     queues: [Queue; 2],
     counters: [Counters; 2],
@@ -51,13 +51,13 @@ struct Shared {
 }
 
 impl UdpWan {
-    /// Starts an unimpaired proxy for the server at `far`.
-    pub fn start(far: SocketAddr, seed: u64) -> Result<Self> {
-        let near = Arc::new(Socket::bind()?);
-        let address = near.address()?;
+    /// Starts an unimpaired proxy for the server at `server`.
+    pub fn start(server: SocketAddr, seed: u64) -> Result<Self> {
+        let listener = Arc::new(Socket::bind()?);
+        let address = listener.address()?;
         let shared = Arc::new(Shared {
-            far,
-            near,
+            server,
+            listener,
             directions: watch::Sender::new([Conditions::default(); 2]),
             queues: [Queue::new(seed), Queue::new(!seed)],
             counters: [Counters::udp(), Counters::udp()],
@@ -69,8 +69,8 @@ impl UdpWan {
             let shared = shared.clone();
             spawn("wan-out", move || shared.deliver_loop(direction))?;
         }
-        let taking = shared.clone();
-        spawn("wan-in", move || taking.receive_loop())?;
+        let receiver = shared.clone();
+        spawn("wan-in", move || receiver.receive_loop())?;
         Ok(Self { address, shared })
     }
 
@@ -78,8 +78,8 @@ impl UdpWan {
         self.address
     }
 
-    pub fn far(&self) -> SocketAddr {
-        self.shared.far
+    pub fn server(&self) -> SocketAddr {
+        self.shared.server
     }
 
     /// Sets the conditions of both directions.
@@ -163,14 +163,14 @@ impl Shared {
     fn receive_loop(self: &Arc<Self>) {
         let mut buffer = ReceiveBuffer::default();
         while !self.is_stopped() {
-            let Some(batch) = self.near.receive(&mut buffer) else {
+            let Some(batch) = self.listener.receive(&mut buffer) else {
                 continue;
             };
             let is_severed = lock(&self.severed[FORWARD]).contains(&batch.from);
             if !is_severed && let Some(socket) = self.session(batch.from) {
-                self.forward(FORWARD, &batch, &socket, self.far);
+                self.forward(FORWARD, &batch, &socket, self.server);
             } else {
-                self.lose(FORWARD, &batch);
+                self.count_as_lost(FORWARD, &batch);
             }
         }
     }
@@ -205,14 +205,14 @@ impl Shared {
                 continue;
             };
             if lock(&self.severed[REVERSE]).contains(&client) {
-                self.lose(REVERSE, &batch);
-            } else if batch.from == self.far {
-                self.forward(REVERSE, &batch, &self.near, client);
+                self.count_as_lost(REVERSE, &batch);
+            } else if batch.from == self.server {
+                self.forward(REVERSE, &batch, &self.listener, client);
             }
         }
     }
 
-    fn lose(&self, direction: usize, batch: &Batch<'_>) {
+    fn count_as_lost(&self, direction: usize, batch: &Batch<'_>) {
         self.counters[direction].sent(batch.packets(), batch.bytes.len());
         self.counters[direction].lost(batch.packets(), batch.bytes.len());
     }
@@ -249,17 +249,17 @@ impl Shared {
         batch: &Batch<'_>,
         packet: impl Fn(Vec<u8>) -> Packet,
     ) {
-        let mut left = Vec::with_capacity(batch.bytes.len());
+        let mut surviving = Vec::with_capacity(batch.bytes.len());
         for datagram in batch.datagrams() {
             if in_flight.path.loses(conditions) {
                 self.counters[direction].lost(1, datagram.len());
             } else {
-                left.extend_from_slice(datagram);
+                surviving.extend_from_slice(datagram);
             }
         }
-        if !left.is_empty() {
+        if !surviving.is_empty() {
             let due = in_flight.path.arrival(Instant::now(), conditions);
-            self.push(direction, in_flight, due, packet(left));
+            self.push(direction, in_flight, due, packet(surviving));
         }
     }
 

@@ -204,7 +204,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// Kills member `n` if it runs, and starts it with its existing data. Does not wait for it.
+    /// Kills member `n` if it is running, and starts it with its existing data. Does not wait for it.
     pub fn restart(&mut self, n: usize) -> Result<()> {
         self.kill(n);
         let (member, release) = (&self.members[n], self.release());

@@ -44,12 +44,12 @@ pub(super) struct Watch {
     from: Revision,
     pub(super) reconnects: u32,
     changes: RangeChanges,
-    waiting: VecDeque<Change>,
+    buffered: VecDeque<Change>,
 }
 
 impl Watch {
     /// Watches from now on.
-    pub(super) async fn of(client: &Cluster, key: &str) -> Result<Self> {
+    pub(super) async fn start(client: &Cluster, key: &str) -> Result<Self> {
         let from = client.read_index().await?.revision.next();
         let range = KeyRange::from_wire(key.as_bytes(), b"");
         Ok(Self {
@@ -58,12 +58,12 @@ impl Watch {
             range,
             from,
             reconnects: 0,
-            waiting: VecDeque::new(),
+            buffered: VecDeque::new(),
         })
     }
 
     pub(super) async fn next(&mut self) -> Result<(Revision, String)> {
-        while self.waiting.is_empty() {
+        while self.buffered.is_empty() {
             let batch = timeout(TIMEOUT, self.changes.next()).await?;
             match batch.context("the watch ended")? {
                 // This watch requires a leader, so the gateway ends it if a move takes over 3 s.
@@ -72,11 +72,11 @@ impl Watch {
                     let home = self.client.home();
                     self.changes = home.watch_range(self.range.clone(), self.from).await?;
                 }
-                batch => self.waiting.extend(batch?.changes),
+                batch => self.buffered.extend(batch?.changes),
             }
         }
         let change = self
-            .waiting
+            .buffered
             .pop_front()
             .context("the watch returned no change")?;
         self.from = change.revision.next();

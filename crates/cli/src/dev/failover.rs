@@ -22,8 +22,8 @@ use tokio::{
 
 use super::{
     clients::put,
-    live::Live,
-    region::{Ports, Region, RegionPlan},
+    live::StatusDisplay,
+    region::{Region, RegionPlan, RegionPorts},
     sites::{Demo, Failover, POLL_INTERVAL, REGIONS, STEP_TIMEOUT, is_following},
 };
 use crate::{
@@ -55,9 +55,9 @@ pub(super) async fn request_kill(dir: &Path) -> Result<Exit> {
 pub(super) async fn run(
     dir: &Path,
     round_trip: Duration,
-    ports: [Ports; 3],
+    ports: [RegionPorts; 3],
     progress_interval: Duration,
-    live: &Live,
+    display: &StatusDisplay,
 ) -> Result<Exit> {
     let mut signals = Signals::listen()?;
     let (listener, _lock) =
@@ -100,7 +100,7 @@ pub(super) async fn run(
         std::path::absolute(dir)?,
     );
     let page = regions[1].admin_address;
-    live.print(&format!(
+    display.print(&format!(
         r#"Three sites and an arbiter, with synchronous writes. us is the home. The data is deleted at exit.
 
   region  etcd endpoint             Consul HTTP               admin
@@ -120,9 +120,9 @@ Press Ctrl-C to stop.
         _ = signals.next() => Ok(Exit::Success),
         failure = root.failed() => Err(anyhow::anyhow!("{failure}")),
         Err(error) = serve(&listener, &mut demo, &regions) => Err(error),
-        never = live.run([0, 1, 2].map(|n| &regions[n])) => match never {},
+        never = display.run([0, 1, 2].map(|n| &regions[n])) => match never {},
     };
-    live.close();
+    display.close();
     let stopping = async {
         let stopped = join_all(
             regions
@@ -216,7 +216,7 @@ async fn kill_home(
 
     demo.sites[home].start_cluster().await?;
     demo.start_hub(home).await?;
-    let returned = |status: &Value| {
+    let has_rejoined = |status: &Value| {
         is_following(status)
             || !status["divergence"].is_null()
             || matches!(
@@ -224,7 +224,11 @@ async fn kill_home(
                 Some("diverged" | "needs-bootstrap")
             )
     };
-    if !is_following(&demo.sites[home].wait_until("it returns", returned).await?) {
+    if !is_following(
+        &demo.sites[home]
+            .wait_until("it rejoins", has_rejoined)
+            .await?,
+    ) {
         step(format!(
             "rebuilding {name}: it has revisions that were never acknowledged"
         ))

@@ -10,7 +10,7 @@ use meridian_runtime::TaskGroup;
 
 use super::wan::{self, ANY_PORT};
 use crate::{
-    pki::{CaDirectory, Existing, NODE_DAYS, NodeFiles, Privilege, Subject},
+    pki::{CaDirectory, IfExists, NODE_DAYS, NodeFiles, Privilege, Subject},
     wire::Upstream,
 };
 
@@ -24,11 +24,11 @@ pub(super) struct Links {
 impl Links {
     /// Creates a CA in `dir`.
     pub(super) fn new(dir: &Path, tasks: TaskGroup) -> Result<Self> {
-        let authority = CaDirectory::create(&dir.join("pki"), Existing::Replace)?;
+        let authority = CaDirectory::create(&dir.join("pki"), IfExists::Replace)?;
         Ok(Self { authority, tasks })
     }
 
-    pub(super) fn hub(&self, region: &str, home: Arc<EmbeddedHome>) -> Result<Upstream> {
+    pub(super) fn start_hub(&self, region: &str, home: Arc<EmbeddedHome>) -> Result<Upstream> {
         let (me, link) = self.identity(region, Privilege::Hub)?;
         let config = HubConfig {
             me,
@@ -38,24 +38,25 @@ impl Links {
         };
         let hub =
             Hub::start(config, home.clone(), home, &self.tasks).context("cannot start the hub")?;
-        Ok(Upstream::of_hub(Arc::new(hub)))
+        Ok(Upstream::from_hub(Arc::new(hub)))
     }
 
-    pub(super) async fn region(
+    pub(super) async fn start_region(
         &self,
         region: &str,
         hub: &Upstream,
         round_trip: Duration,
     ) -> Result<Upstream> {
         let Some(hub) = hub.links.as_ref().and_then(|links| links.hub()) else {
-            anyhow::bail!("only a hub can be linked to");
+            anyhow::bail!("the upstream is not a hub");
         };
         let proxy = wan::start(ANY_PORT, hub.local_addr(), round_trip / 2, &self.tasks).await?;
-        self.node(region, vec![proxy.to_string()], round_trip).await
+        self.start_node(region, vec![proxy.to_string()], round_trip)
+            .await
     }
 
     /// Starts a node behind `hubs`, which are addresses of proxies that add the delay.
-    pub(super) async fn node(
+    pub(super) async fn start_node(
         &self,
         region: &str,
         hubs: Vec<String>,
@@ -71,10 +72,10 @@ impl Links {
             window_bytes: WINDOW_BYTES,
         };
         let node = Node::start(config, &self.tasks).context("cannot start the link")?;
-        // Other regions measure the same round trip to this one.
+        // Other regions measure their round trip to this node through a proxy with the same delay.
         let proxy = wan::start(ANY_PORT, node.local_addr(), round_trip / 2, &self.tasks);
         node.set_rtt_address(proxy.await?.to_string());
-        Ok(Upstream::of_node(node))
+        Ok(Upstream::from_node(node))
     }
 
     fn identity(&self, region: &str, privilege: Privilege) -> Result<(NodeName, LinkConfig)> {
@@ -88,7 +89,7 @@ impl Links {
             days: NODE_DAYS,
             hosts: Vec::new(),
         };
-        let NodeFiles { ca, cert, key } = self.authority.issue(&subject, Existing::Replace)?;
+        let NodeFiles { ca, cert, key } = self.authority.issue(&subject, IfExists::Replace)?;
         let link = LinkConfig {
             crl: None,
             ca,

@@ -12,11 +12,11 @@ use tokio::time::sleep;
 use super::region::Region;
 use crate::command::{is_json, show};
 
-/// As a writer, it sends log lines to stderr without disturbing the status lines.
+/// Shows the status lines. As a writer, it sends log lines to stderr without disturbing the status lines.
 #[derive(Clone)]
-pub(super) struct Live(ProgressBar);
+pub(super) struct StatusDisplay(ProgressBar);
 
-impl Live {
+impl StatusDisplay {
     pub(super) fn open() -> Self {
         let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
         Self(ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout()).with_style(style))
@@ -47,7 +47,7 @@ impl Live {
     }
 }
 
-impl Write for Live {
+impl Write for StatusDisplay {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.suspend(|| io::stderr().write(bytes))
     }

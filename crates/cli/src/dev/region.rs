@@ -21,11 +21,9 @@ use meridian_runtime::{
 use tokio::net::TcpListener;
 
 use crate::wire::{
-    ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView, Upstream,
-    ZooKeeperPlan, named, page,
+    ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView,
+    READY_STALENESS, Upstream, ZooKeeperPlan, label_bind_error, page,
 };
-
-const READY_STALENESS: Duration = Duration::from_secs(10);
 
 const US: SocketAddr = loopback(2379);
 const EU: SocketAddr = loopback(12_379);
@@ -36,7 +34,7 @@ const fn loopback(port: u16) -> SocketAddr {
 }
 
 #[derive(Args)]
-pub(super) struct RegionPorts {
+pub(super) struct PortOptions {
     /// etcd client address of region us
     #[arg(long, value_name = "ADDRESS", default_value_t = US)]
     us_listen: SocketAddr,
@@ -77,15 +75,15 @@ pub(super) struct RegionPorts {
 }
 
 /// The open ports of one region.
-pub(super) struct Ports {
+pub(super) struct RegionPorts {
     etcd: TcpListener,
     admin: TcpListener,
     consul: ConsulPorts,
     zookeeper: ZooKeeperPlan,
 }
 
-impl RegionPorts {
-    pub(super) fn open(&self) -> Result<[Ports; 3]> {
+impl PortOptions {
+    pub(super) fn open(&self) -> Result<[RegionPorts; 3]> {
         let is_default = (self.us_listen, self.eu_listen) == (US, EU);
         let ap = self
             .ap_listen
@@ -105,9 +103,9 @@ impl RegionPorts {
         etcd: SocketAddr,
         admin: Option<SocketAddr>,
         consul: Option<SocketAddr>,
-    ) -> Result<Ports> {
+    ) -> Result<RegionPorts> {
         let offset = default.port() - US.port();
-        let port = |in_us| if etcd == default { in_us + offset } else { 0 };
+        let port = |us_port| if etcd == default { us_port + offset } else { 0 };
         let admin = admin.unwrap_or(loopback(port(2378)));
         let http = consul.unwrap_or(SocketAddr::new(etcd.ip(), port(8500)));
         let mut dns = http;
@@ -128,7 +126,9 @@ impl RegionPorts {
             );
             Ok(format!("--{region}-{name}"))
         };
-        let bind = |name, at| named(&checked_flag(name, at)?, accept::bind(at)).map_err(Error::msg);
+        let bind = |name, at| {
+            label_bind_error(&checked_flag(name, at)?, accept::bind(at)).map_err(Error::msg)
+        };
         let (etcd, admin) = (bind("listen", etcd)?, bind("admin", admin)?);
         let flag = checked_flag("consul", http)?;
         let consul = ConsulPorts::open(http, Some(dns), [&flag, &flag]).map_err(Error::msg)?;
@@ -143,7 +143,7 @@ impl RegionPorts {
             ZooKeeperPlan::open(&conf, "ZooKeeper port").map_err(Error::msg)
         })?;
         zookeeper.config.super_digest = self.zookeeper_super_digest.clone();
-        Ok(Ports {
+        Ok(RegionPorts {
             etcd,
             admin,
             consul,
@@ -152,7 +152,7 @@ impl RegionPorts {
     }
 }
 
-impl Ports {
+impl RegionPorts {
     pub(super) fn client_url(&self) -> Result<String> {
         Ok(format!("http://{}", self.etcd.local_addr()?))
     }
@@ -160,7 +160,7 @@ impl Ports {
 
 pub(super) struct RegionPlan {
     pub(super) name: &'static str,
-    pub(super) ports: Ports,
+    pub(super) ports: RegionPorts,
     pub(super) upstream: Upstream,
     pub(super) progress_interval: Duration,
     pub(super) mirror: Option<MirrorView>,
@@ -185,7 +185,7 @@ impl Region {
             mirror,
         } = plan;
         let client_url = ports.client_url()?;
-        let Ports {
+        let RegionPorts {
             etcd,
             admin,
             consul,
@@ -208,7 +208,7 @@ impl Region {
                     ..ApiConfig::default()
                 },
             }),
-            consul: ConsulPlan::of_dev(name, consul),
+            consul: ConsulPlan::for_dev(name, consul),
             zookeeper: Some(zookeeper),
             mirror,
             moving: None,

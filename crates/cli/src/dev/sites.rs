@@ -1,4 +1,4 @@
-//! Three sites in one process. An embedded home behind an etcd frontend stands in for each site's cluster, so
+//! Three sites in one process. An embedded home behind an etcd frontend simulates each site's cluster, so
 //! that the hub and the cluster can be restarted separately.
 
 use std::{
@@ -28,15 +28,17 @@ use crate::{
         region::open_home,
         wan::{self, ANY_PORT},
     },
-    pki::{CaDirectory, Existing, NODE_DAYS, NodeFiles, Privilege, Subject},
+    pki::{CaDirectory, IfExists, NODE_DAYS, NodeFiles, Privilege, Subject},
     status::fetch::{self, AdminClient},
-    wire::{self, COMPONENT_STOP_TIMEOUT, EtcdPlan, Gateway, GatewayPlan, Node, Ports, Upstream},
+    wire::{
+        self, COMPONENT_STOP_TIMEOUT, EtcdPlan, Gateway, GatewayPlan, Node, Ports, READY_STALENESS,
+        Upstream,
+    },
 };
 
 /// The first one is the initial home.
 pub(super) const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
-const READY_STALENESS: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,7 +64,7 @@ pub(super) struct Site {
     dir: PathBuf,
     files: NodeFiles,
     /// The TOML text that all sites share: the last keys of `[move]`, and its subtables.
-    table: String,
+    shared_toml: String,
     /// The address of the proxy in front of the hub.
     public_address: SocketAddr,
     proxy: Option<TaskGroup>,
@@ -74,7 +76,7 @@ pub(super) struct Site {
     pub(super) admin: AdminClient,
     cluster: Option<(Gateway, TaskGroup)>,
     hub: Option<(Node, TaskGroup)>,
-    calls: TaskGroup,
+    client_tasks: TaskGroup,
 }
 
 impl Demo {
@@ -86,18 +88,18 @@ impl Demo {
         root: &TaskGroup,
     ) -> Result<Self> {
         let links = Links::new(&dir, root.child("links"))?;
-        let (mut addresses, mut table, mut arbiter) = (Vec::new(), String::new(), None);
+        let (mut addresses, mut shared_toml, mut arbiter) = (Vec::new(), String::new(), None);
         if failover == Failover::Automatic {
             let (address, _) = reserve_tcp(ANY_PORT)?;
             arbiter = Some(start_cluster("arbiter", dir.join("arbiter"), address).await?);
-            table = format!(
+            shared_toml = format!(
                 "durability = \"standby\"\n[move.arbiter]\nendpoints = [\"http://{address}\"]\n"
             );
         }
-        table += "[move.sites]\n";
+        shared_toml += "[move.sites]\n";
         for region in REGIONS {
             let public_address = free_udp()?;
-            table += &format!("{region} = [\"{public_address}\"]\n");
+            shared_toml += &format!("{region} = [\"{public_address}\"]\n");
             addresses.push((region, public_address));
         }
         let mut sites = Vec::new();
@@ -105,7 +107,7 @@ impl Demo {
             sites.push(Site::new(
                 region,
                 public_address,
-                (&dir, &links.authority, &table),
+                (&dir, &links.authority, &shared_toml),
                 root,
             )?);
         }
@@ -152,7 +154,7 @@ impl Demo {
             .iter()
             .map(|site| site.public_address.to_string());
         self.links
-            .node(region, hubs.collect(), self.one_way * 2)
+            .start_node(region, hubs.collect(), self.one_way * 2)
             .await
     }
 
@@ -160,7 +162,7 @@ impl Demo {
         for mut site in self.sites {
             site.stop_hub().await;
             site.kill().await;
-            site.calls.stop(COMPONENT_STOP_TIMEOUT).await;
+            site.client_tasks.stop(COMPONENT_STOP_TIMEOUT).await;
         }
         stop_cluster(self.arbiter, DRAIN_TIMEOUT).await;
     }
@@ -170,7 +172,7 @@ impl Site {
     fn new(
         region: &'static str,
         public_address: SocketAddr,
-        (dir, ca, table): (&std::path::Path, &CaDirectory, &str),
+        (dir, ca, shared_toml): (&std::path::Path, &CaDirectory, &str),
         root: &TaskGroup,
     ) -> Result<Self> {
         let subject = Subject {
@@ -182,7 +184,7 @@ impl Site {
             days: NODE_DAYS,
             hosts: Vec::new(),
         };
-        let files = ca.issue(&subject, Existing::Replace)?;
+        let files = ca.issue(&subject, IfExists::Replace)?;
         let ports = [
             reserve_tcp(ANY_PORT)?,
             reserve_tcp(ANY_PORT)?,
@@ -193,7 +195,7 @@ impl Site {
             region,
             dir: dir.join(region),
             files,
-            table: table.to_owned(),
+            shared_toml: shared_toml.to_owned(),
             public_address,
             proxy: None,
             cluster_address,
@@ -203,7 +205,7 @@ impl Site {
             admin: AdminClient::new(admin_address.to_string().parse()?),
             cluster: None,
             hub: None,
-            calls: root.child("calls"),
+            client_tasks: root.child("calls"),
         })
     }
 
@@ -212,7 +214,7 @@ impl Site {
             region,
             dir,
             files: NodeFiles { ca, cert, key },
-            table,
+            shared_toml,
             cluster_address,
             gateway_address,
             admin_address,
@@ -224,7 +226,7 @@ impl Site {
              [home]\nendpoints = [\"http://{cluster_address}\"]\n\n[hub]\nlisten = \"{hub}\"\n\n\
              [link]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n\
              [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{node}\"\npeer_wait = \"1s\"\n\n\
-             {table}\n[gateway.etcd]\nlisten = \"{gateway_address}\"\n\n\
+             {shared_toml}\n[gateway.etcd]\nlisten = \"{gateway_address}\"\n\n\
              [admin]\nlisten = \"{admin_address}\"\n",
             REGIONS[0],
         );
@@ -309,7 +311,7 @@ impl Site {
 
     pub(super) fn client(&self, at: SocketAddr) -> Result<Cluster> {
         let config = RemoteConfig::of([format!("http://{at}")]);
-        let home = RemoteHome::connect(config, &self.calls)?;
+        let home = RemoteHome::connect(config, &self.client_tasks)?;
         Ok(Cluster::new(home, None))
     }
 }
@@ -338,7 +340,7 @@ async fn start_cluster(
             tls: None,
             browsers: Default::default(),
             advertise: vec![url],
-            // This port stands in for the site's etcd cluster.
+            // This port simulates the site's etcd cluster.
             api: ApiConfig {
                 expose_reserved_keys: true,
                 ..ApiConfig::default()

@@ -24,7 +24,7 @@ pub(super) fn mirror(upstream: &Upstream, standby: Arc<dyn Home>, tasks: &TaskGr
             mode: MirrorMode::Parity,
             lease_hold: LEASE_HOLD,
         },
-        verification: Verification::of_parity(&ends),
+        verification: Verification::for_parity(&ends),
         ends,
     };
     MirrorView::start(plan, tasks)

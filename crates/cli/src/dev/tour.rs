@@ -61,31 +61,31 @@ async fn run_sites(
         "Three regions, {apart} apart, each with its own cluster. us is the home; eu and ap are standbys."
     ));
     let mut demo = Demo::start(dir, round_trip, Failover::Manual, metrics, root).await?;
-    let result = steps(&mut demo).await;
+    let result = run_steps(&mut demo).await;
     demo.stop().await;
     result
 }
 
-async fn steps(demo: &mut Demo) -> Result<()> {
+async fn run_steps(demo: &mut Demo) -> Result<()> {
     wait_settled(demo, US, &[EU, AP]).await?;
-    writes_and_watches(demo).await?;
+    write_and_watch(demo).await?;
     let writer = Writer::start(demo.sites[AP].gateway_client()?);
     switchover(demo, &writer).await?;
     let lost = failover(demo, &writer).await?;
-    return_of_old_home(demo, lost).await?;
+    restart_former_home(demo, lost).await?;
     rebuild(demo).await?;
     check_clusters_equal(demo, writer.next_write().await?.written).await
 }
 
-async fn writes_and_watches(demo: &Demo) -> Result<()> {
+async fn write_and_watch(demo: &Demo) -> Result<()> {
     show("\n1. A write in one region, watches in the others");
-    let eu = Watch::of(&demo.sites[EU].gateway_client()?, "greeting").await?;
-    let ap = Watch::of(&demo.sites[AP].gateway_client()?, "greeting").await?;
+    let eu = Watch::start(&demo.sites[EU].gateway_client()?, "greeting").await?;
+    let ap = Watch::start(&demo.sites[AP].gateway_client()?, "greeting").await?;
     let (start, client) = (Instant::now(), demo.sites[US].gateway_client()?);
     let revision = put(&client, "greeting", "hello").await?;
     show(&format!(
         "   us   put greeting=hello: revision {revision}, {} ms",
-        ms(start)
+        elapsed_ms(start)
     ));
     for (name, mut watch) in [("eu", eu), ("ap", ap)] {
         let (at, value) = watch.next().await?;
@@ -95,7 +95,7 @@ async fn writes_and_watches(demo: &Demo) -> Result<()> {
         );
         show(&format!(
             "   {name}   watch received {value}: revision {at}, {} ms after the put started",
-            ms(start)
+            elapsed_ms(start)
         ));
     }
     Ok(())
@@ -103,7 +103,7 @@ async fn writes_and_watches(demo: &Demo) -> Result<()> {
 
 async fn switchover(demo: &Demo, writer: &Writer) -> Result<()> {
     show("\n2. Switchover from us to eu, while a client in ap keeps writing");
-    let mut watch = Watch::of(&demo.sites[US].gateway_client()?, COUNTER).await?;
+    let mut watch = Watch::start(&demo.sites[US].gateway_client()?, COUNTER).await?;
     sleep(WARM_UP).await;
     run_move(demo, US, "switchover&to=eu").await?;
     wait_settled(demo, EU, &[US, AP]).await?;
@@ -135,7 +135,7 @@ async fn failover(demo: &mut Demo, writer: &Writer) -> Result<u64> {
     writer.next_write().await?;
     show(&format!(
         "   ap   writes resumed {} ms after the command",
-        ms(start)
+        elapsed_ms(start)
     ));
     // The lost revisions may include a last write from the client in ap.
     let status = demo.sites[AP].status().await;
@@ -143,7 +143,7 @@ async fn failover(demo: &mut Demo, writer: &Writer) -> Result<u64> {
     Ok((newest.get() + 1 - base.context("ap has no topology record")?).unsigned_abs())
 }
 
-async fn return_of_old_home(demo: &mut Demo, lost: u64) -> Result<()> {
+async fn restart_former_home(demo: &mut Demo, lost: u64) -> Result<()> {
     show("\n4. eu returns, steps down before it serves a request, and lists its lost writes");
     demo.start_hub(EU).await?;
     wait_for_stage(demo, EU, "following").await?;
@@ -167,7 +167,7 @@ async fn rebuild(demo: &mut Demo) -> Result<()> {
     wait_settled(demo, AP, &[US, EU]).await?;
     show(&format!(
         "   eu   caught up {} ms after its hub started",
-        ms(start)
+        elapsed_ms(start)
     ));
     Ok(())
 }
@@ -187,8 +187,10 @@ async fn check_clusters_equal(demo: &Demo, written: u64) -> Result<()> {
         };
         let records = site.cluster_client()?.range(read).await?.records;
         // The mirrors' own keys differ by design.
-        let own = |key: &[u8]| key.starts_with(b"meridian/v1/mirror/");
-        let records = records.into_iter().filter(|record| !own(record.key()));
+        let is_mirror_key = |key: &[u8]| key.starts_with(b"meridian/v1/mirror/");
+        let records = records
+            .into_iter()
+            .filter(|record| !is_mirror_key(record.key()));
         all.push(records.collect::<Vec<_>>());
     }
     ensure!(
@@ -247,6 +249,6 @@ async fn run_move(demo: &Demo, site: usize, query: &str) -> Result<u64> {
     Ok(lost)
 }
 
-fn ms(since: Instant) -> u128 {
+fn elapsed_ms(since: Instant) -> u128 {
     since.elapsed().as_millis()
 }

@@ -53,15 +53,15 @@ impl Check {
     }
 
     pub(super) fn warning(self, message: impl Into<String>, fix: &str) -> Finding {
-        self.rated(Level::Warning, message, fix)
+        self.finding(Level::Warning, message, fix)
     }
 
     pub(super) fn error(self, message: impl Into<String>, fix: &str) -> Finding {
-        self.rated(Level::Error, message, fix)
+        self.finding(Level::Error, message, fix)
     }
 
     /// Returns a finding that includes `fix` unless the check passed.
-    pub(super) fn rated(self, level: Level, message: impl Into<String>, fix: &str) -> Finding {
+    pub(super) fn finding(self, level: Level, message: impl Into<String>, fix: &str) -> Finding {
         Finding {
             level,
             fix: (level != Level::Ok).then(|| fix.to_owned()),
@@ -81,7 +81,7 @@ impl Level {
 }
 
 impl Finding {
-    pub(super) fn at(self, node: &str) -> Self {
+    pub(super) fn on_node(self, node: &str) -> Self {
         Self {
             node: Some(node.to_owned()),
             ..self

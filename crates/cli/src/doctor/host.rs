@@ -14,7 +14,7 @@ use anyhow::Result;
 use indicatif::HumanBytes;
 use meridian_conf::Conf;
 use meridian_delegate::SPOOL_DIR;
-use meridian_runtime::{TaskGroup, tls::pem};
+use meridian_runtime::{TaskGroup, tls::pem, unix_ms};
 use parking_lot::Mutex;
 use rustix::fs::{Access, access, statvfs};
 use serde::{Deserialize, Serialize};
@@ -67,10 +67,6 @@ impl HostMonitor {
     }
 }
 
-pub(super) fn unix_ms() -> i64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64
-}
-
 /// Checks the files and directories that `conf` names. Blocks the thread.
 pub(super) fn inspect(conf: &Conf) -> HostReport {
     let mut report = HostReport {
@@ -80,9 +76,9 @@ pub(super) fn inspect(conf: &Conf) -> HostReport {
     for (key, value) in settings(conf) {
         let path = Path::new(&value);
         let result = match key.rsplit('.').next().unwrap_or_default() {
-            "ca" | "client_ca" | "cert" => certificate(&key, path).map(Some),
-            "key" | "password_file" | "token_file" => secret(&key, path),
-            "state_dir" | "drill_record" => disk(&key, path).map(Some),
+            "ca" | "client_ca" | "cert" => check_certificate(&key, path).map(Some),
+            "key" | "password_file" | "token_file" => check_secret(&key, path),
+            "state_dir" | "drill_record" => check_disk(&key, path).map(Some),
             "first" | "durability" | "home_lease" | "on_standby_loss" => {
                 report.shared_settings.insert(key, value);
                 continue;
@@ -95,7 +91,7 @@ pub(super) fn inspect(conf: &Conf) -> HostReport {
         }));
     }
     if conf.roles.hub().is_some() {
-        let found = disk(SPOOL_DIR, Path::new(SPOOL_DIR));
+        let found = check_disk(SPOOL_DIR, Path::new(SPOOL_DIR));
         report.findings.extend(found.map(|found| Finding {
             level: found.level.min(Level::Warning),
             ..found
@@ -135,19 +131,19 @@ fn settings(conf: &Conf) -> BTreeMap<String, String> {
     settings
 }
 
-fn certificate(key: &str, path: &Path) -> Result<Finding> {
+fn check_certificate(key: &str, path: &Path) -> Result<Finding> {
     let mut findings = Vec::new();
     for der in pem::certificates(path)? {
         let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
         let [from, until] = [parsed.validity().not_before, parsed.validity().not_after];
-        findings.push(validity(
+        findings.push(check_validity(
             key,
             from.timestamp(),
             until.timestamp(),
             unix_ms() / 1000,
         ));
     }
-    // A chain needs all of its certificates. A CA bundle may contain retired ones.
+    // Report the worst result for a chain, and the best for a CA bundle, which may contain expired CAs.
     findings.sort_by_key(|finding| finding.level);
     Ok(findings.swap_remove(if key.ends_with("cert") {
         findings.len() - 1
@@ -156,8 +152,8 @@ fn certificate(key: &str, path: &Path) -> Result<Finding> {
     }))
 }
 
-/// Rates a certificate. All times are Unix seconds.
-fn validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
+/// Checks a certificate's validity period. All times are Unix seconds.
+fn check_validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
     let fix = match key {
         "link.cert" => {
             "Renew it, for example with `meridian pki issue --force`. The node reloads it."
@@ -178,17 +174,17 @@ fn validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
     } else {
         // Short-lived certificates are normally renewed after two thirds of their lifetime.
         let level = Level::warning_if(left < RENEWAL_SECONDS.min((until - from) / 4));
-        Check::Certificates.rated(level, format!("{key} expires at {date}"), fix)
+        Check::Certificates.finding(level, format!("{key} expires at {date}"), fix)
     }
 }
 
-fn secret(key: &str, path: &Path) -> Result<Option<Finding>> {
+fn check_secret(key: &str, path: &Path) -> Result<Option<Finding>> {
     let is_public = fs::metadata(path)?.permissions().mode() & 0o006 != 0;
     let message = format!("all users have access to the file in {key}");
     Ok(is_public.then(|| Check::Certificates.warning(message, "Run `chmod o= FILE`.")))
 }
 
-fn disk(key: &str, path: &Path) -> Result<Finding> {
+fn check_disk(key: &str, path: &Path) -> Result<Finding> {
     // The node creates missing directories.
     let existing = path.ancestors().find(|path| path.exists()).unwrap_or(path);
     if let Err(error) = access(existing, Access::WRITE_OK) {
@@ -209,7 +205,7 @@ fn disk(key: &str, path: &Path) -> Result<Finding> {
         HumanBytes(free),
         HumanBytes(total)
     );
-    Ok(Check::Disk.rated(
+    Ok(Check::Disk.finding(
         level,
         message,
         "Free space on that file system, or enlarge it.",
@@ -217,7 +213,7 @@ fn disk(key: &str, path: &Path) -> Result<Finding> {
 }
 
 /// Checks that a stopped node could bind its ports.
-pub(super) fn free_ports(conf: &Conf) -> Vec<Finding> {
+pub(super) fn check_ports_free(conf: &Conf) -> Vec<Finding> {
     let check = |(key, value): (String, String)| {
         let address: SocketAddr = value.parse().ok()?;
         let (tcp, udp) = (
@@ -255,7 +251,7 @@ mod tests {
             (7, 4, Level::Ok),
             (7, 6, Level::Warning),
         ] {
-            let found = validity("link.cert", 0, lifetime * DAY_SECONDS, day * DAY_SECONDS);
+            let found = check_validity("link.cert", 0, lifetime * DAY_SECONDS, day * DAY_SECONDS);
             assert_eq!(found.level, level, "day {day} of {lifetime}");
         }
     }

@@ -48,15 +48,16 @@ impl Peers {
         }
     }
 
-    /// `local` is a node's name and the checks that this command ran for it. They replace the node's own.
+    /// Returns the findings for all nodes. `local` is a node's name and the checks that this command ran for it.
+    /// Of the checks that this node reports itself, only errors are kept.
     pub(super) fn evaluate(&self, local: Option<(String, HostReport)>) -> Vec<Finding> {
         let (mut findings, mut hosts) = (Vec::new(), Vec::new());
-        let mut versions = Groups::from([(
+        let mut versions = NodesByValue::from([(
             env!("CARGO_PKG_VERSION").to_owned(),
             ["this command".to_owned()].into(),
         )]);
         for (node, Response { status, during }) in &self.0 {
-            let mut add = |finding: Finding| findings.push(finding.at(node));
+            let mut add = |finding: Finding| findings.push(finding.on_node(node));
             let status = match status {
                 Ok(status) => status,
                 Err(error) => {
@@ -71,19 +72,19 @@ impl Peers {
                 .entry(text(&status["version"]).to_owned())
                 .or_default()
                 .insert(node.clone());
-            health(status)
+            check_health(status)
                 .into_iter()
-                .chain(mtu(status))
+                .chain(check_mtu(status))
                 .for_each(&mut add);
             let Ok(mut host) = HostReport::deserialize(&status["host"]) else {
-                add(Check::Versions.rated(
+                add(Check::Versions.finding(
                     Level::Skipped,
                     "does not report its clock, certificates and disk",
                     "Upgrade it.",
                 ));
                 continue;
             };
-            add(clock(host.time_ms, during));
+            add(check_clock(host.time_ms, during));
             if local.as_ref().is_some_and(|(name, _)| name == node) {
                 // The node's user may lack permissions that this command has.
                 host.findings
@@ -91,9 +92,13 @@ impl Peers {
             }
             hosts.push((node.clone(), host));
         }
-        let mut settings = BTreeMap::<String, Groups>::new();
+        let mut settings = BTreeMap::<String, NodesByValue>::new();
         for (node, host) in hosts.into_iter().chain(local) {
-            findings.extend(host.findings.into_iter().map(|finding| finding.at(&node)));
+            findings.extend(
+                host.findings
+                    .into_iter()
+                    .map(|finding| finding.on_node(&node)),
+            );
             for (key, value) in host.shared_settings {
                 settings
                     .entry(key)
@@ -103,7 +108,7 @@ impl Peers {
                     .insert(node.clone());
             }
         }
-        findings.push(agreement(
+        findings.push(check_agreement(
             Check::Versions,
             "Meridian",
             &versions,
@@ -113,16 +118,16 @@ impl Peers {
         findings.extend(
             settings
                 .iter()
-                .map(|(key, values)| agreement(Check::Configuration, key, values, fix)),
+                .map(|(key, values)| check_agreement(Check::Configuration, key, values, fix)),
         );
         findings
     }
 }
 
 /// The nodes that report each value.
-type Groups = BTreeMap<String, BTreeSet<String>>;
+type NodesByValue = BTreeMap<String, BTreeSet<String>>;
 
-fn agreement(check: Check, name: &str, groups: &Groups, fix: &str) -> Finding {
+fn check_agreement(check: Check, name: &str, groups: &NodesByValue, fix: &str) -> Finding {
     let describe = |(value, nodes): (&String, &BTreeSet<String>)| {
         format!(
             "{value} ({})",
@@ -130,14 +135,14 @@ fn agreement(check: Check, name: &str, groups: &Groups, fix: &str) -> Finding {
         )
     };
     let values = Vec::from_iter(groups.iter().map(describe)).join(" but ");
-    check.rated(
+    check.finding(
         Level::warning_if(groups.len() > 1),
         format!("{name} is {values}"),
         fix,
     )
 }
 
-fn health(status: &Value) -> Vec<Finding> {
+fn check_health(status: &Value) -> Vec<Finding> {
     let mut findings = vec![match status["ready"] == true {
         true => Check::Health.ok("ready"),
         false => Check::Health.error(
@@ -165,19 +170,19 @@ pub(super) fn etcd_bugs(url: &str, bugs: &str) -> Finding {
     )
 }
 
-fn mtu(status: &Value) -> impl Iterator<Item = Finding> {
+fn check_mtu(status: &Value) -> impl Iterator<Item = Finding> {
     items(&status["link"]["peers"]).filter_map(|link| {
         let bytes = link["mtu"].as_u64()?;
         let message = format!(
             "the link to {} carries UDP payloads of {bytes} bytes",
             text(&link["peer"])
         );
-        Some(Check::Mtu.rated(Level::warning_if(bytes < UDP_PAYLOAD_LOW), message, MTU_FIX))
+        Some(Check::Mtu.finding(Level::warning_if(bytes < UDP_PAYLOAD_LOW), message, MTU_FIX))
     })
 }
 
 /// The node read its clock at some point of the request, so only a time outside `during` proves a skew.
-fn clock(time_ms: i64, during: &RangeInclusive<i64>) -> Finding {
+fn check_clock(time_ms: i64, during: &RangeInclusive<i64>) -> Finding {
     let (ahead, behind) = (
         time_ms.saturating_sub(*during.end()),
         during.start().saturating_sub(time_ms),

@@ -10,13 +10,12 @@ use futures_util::future::join_all;
 use indicatif::HumanBytes;
 use meridian_conf::{Cluster, Conf};
 use meridian_home::{cluster::MemberStatus, remote::version};
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{TaskGroup, unix_ms};
 use rustix::net::sockopt;
 use tokio::net::{TcpStream, lookup_host};
 
 use super::{
     finding::{Check, Finding, Level},
-    host::unix_ms,
     peers::{MTU_FIX, Peers, etcd_bugs},
 };
 use crate::wire;
@@ -25,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_MIN: u32 = 1280;
 
 /// Probes every hub, and adds the nodes that it reports to `peers`.
-pub(super) async fn hubs(
+pub(super) async fn probe_hubs(
     conf: &Conf,
     is_stopped: bool,
     peers: &mut Peers,
@@ -54,7 +53,7 @@ pub(super) async fn hubs(
     {
         Some(Ok(client)) => client,
         Some(Err(error)) => {
-            return vec![Check::Ports.rated(
+            return vec![Check::Ports.finding(
                 Level::Skipped,
                 format!("cannot probe the hubs: {error}"),
                 "Correct [link].",
@@ -68,16 +67,16 @@ pub(super) async fn hubs(
         (
             result,
             started..=unix_ms(),
-            within(route_mtu(address)).await,
+            with_timeout(route_mtu(address)).await,
         )
     });
     let mut findings = Vec::new();
-    // One address of its own site belongs to the stopped node.
+    // If the node is stopped, one unreachable address of its site is its own, and is not an error.
     let mut own_site = is_stopped.then(|| format!("move.sites.{}", conf.node.region));
     for ((key, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
         if let Ok(mtu) = mtu {
             let message = format!("the route to {address} has an MTU of {mtu}");
-            findings.push(Check::Mtu.rated(Level::error_if(mtu < MTU_MIN), message, MTU_FIX));
+            findings.push(Check::Mtu.finding(Level::error_if(mtu < MTU_MIN), message, MTU_FIX));
         }
         let (hub, nodes) = match result {
             Ok(response) => response,
@@ -93,14 +92,14 @@ pub(super) async fn hubs(
             .strip_prefix("move.sites.")
             .is_some_and(|region| region != hub.region);
         let message = format!("hub {hub} responds at {address} ({key})");
-        findings.push(Check::Ports.rated(
+        findings.push(Check::Ports.finding(
             Level::error_if(is_misplaced),
             message,
             "List each hub under its own region.",
         ));
         if nodes.is_empty() {
             let fix = "Run this on a node whose certificate is not restricted to key prefixes.";
-            findings.push(Check::Health.rated(
+            findings.push(Check::Health.finding(
                 Level::Skipped,
                 format!("hub {hub} did not list its nodes"),
                 fix,
@@ -144,7 +143,7 @@ async fn route_mtu(address: &str) -> Result<u32> {
 }
 
 /// Probes the home, the standby and the arbiter.
-pub(super) async fn clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Finding> {
+pub(super) async fn probe_clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Finding> {
     let roles = &conf.roles;
     let clusters = [
         (Check::Etcd, "home", roles.home()),
@@ -161,7 +160,7 @@ pub(super) async fn clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Finding> {
     ];
     let probes = clusters.map(async |(check, key, settings)| {
         let mut findings = Vec::new();
-        let id = cluster(check, key, settings?, &mut findings, tasks).await;
+        let id = probe_cluster(check, key, settings?, &mut findings, tasks).await;
         Some((check, key, id, findings))
     });
     let (mut findings, mut ids) = (Vec::new(), Vec::new());
@@ -185,20 +184,20 @@ pub(super) async fn clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Finding> {
 }
 
 /// Returns the cluster's id, if it serves linearizable reads.
-async fn cluster(
+async fn probe_cluster(
     check: Check,
     key: &str,
     settings: &Cluster,
     findings: &mut Vec<Finding>,
     tasks: &TaskGroup,
 ) -> Result<u64> {
-    let clients = wire::standby(settings, tasks)?;
+    let clients = wire::connect_cluster(settings, tasks)?;
     let peer_ports = settings
         .peers
         .iter()
         .flat_map(|peers| &peers.endpoints)
         .map(
-            async |url| match within(TcpStream::connect(url.address().to_string())).await {
+            async |url| match with_timeout(TcpStream::connect(url.address().to_string())).await {
                 Ok(_) => Check::Ports.ok(format!("{url} ({key}.peers) accepts connections")),
                 Err(error) => Check::Ports.warning(
                     format!("cannot connect to {url} ({key}.peers): {error}"),
@@ -207,9 +206,14 @@ async fn cluster(
             },
         );
     let (statuses, read, members, peer_ports) = tokio::join!(
-        join_all(clients.members.iter().map(|member| within(member.status()))),
-        within(clients.cluster.read_index()),
-        within(clients.cluster.members_serializable()),
+        join_all(
+            clients
+                .members
+                .iter()
+                .map(|member| with_timeout(member.status()))
+        ),
+        with_timeout(clients.cluster.read_index()),
+        with_timeout(clients.cluster.members_serializable()),
         join_all(peer_ports),
     );
     findings.extend(peer_ports);
@@ -224,7 +228,7 @@ async fn cluster(
                     "List the members of one cluster.",
                 ));
             }
-            Ok(status) => findings.extend(member(check, &url.to_string(), &status)),
+            Ok(status) => findings.extend(check_member(check, &url.to_string(), &status)),
             Err(error) => findings.push(check.error(
                 format!("cannot query {url} ({key}.endpoints): {error}"),
                 "Check that this member is running, and check the firewall and the TLS settings.",
@@ -234,7 +238,7 @@ async fn cluster(
     if let (Check::Arbiter, Ok(members)) = (check, members) {
         let voters = members.iter().filter(|member| !member.is_learner).count();
         let listed = settings.endpoints.len();
-        findings.push(check.rated(
+        findings.push(check.finding(
             Level::warning_if(voters.min(listed) < 3),
             format!("voting members of the arbiter: {voters}, configured endpoints: {listed}"),
             "Run three members in three locations, and list all of them in move.arbiter.endpoints.",
@@ -243,7 +247,7 @@ async fn cluster(
     Ok(read?.cluster_id)
 }
 
-fn member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> {
+fn check_member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> {
     let fix = "Check the member's log and `etcdctl alarm list`.";
     let mut findings = Vec::from_iter(
         status
@@ -260,7 +264,7 @@ fn member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> {
     );
     if let Some(quota) = status.db_quota {
         let [used, total] = [status.db_size, quota].map(|bytes| HumanBytes(bytes.unsigned_abs()));
-        findings.push(Check::Disk.rated(
+        findings.push(Check::Disk.finding(
             Level::warning_if(status.db_size > quota / 5 * 4),
             format!("{url} uses {used} of its quota of {total}"),
             "Compact and defragment the cluster, or raise --quota-backend-bytes.",
@@ -269,7 +273,9 @@ fn member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> {
     findings
 }
 
-async fn within<T, E: Into<anyhow::Error>>(call: impl Future<Output = Result<T, E>>) -> Result<T> {
+async fn with_timeout<T, E: Into<anyhow::Error>>(
+    call: impl Future<Output = Result<T, E>>,
+) -> Result<T> {
     let result = tokio::time::timeout(TIMEOUT, call).await;
     result
         .with_context(|| format!("no response within {TIMEOUT:?}"))?

@@ -10,7 +10,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_conf::{Cluster, Conf};
 use meridian_mirror::bootstrap::{
-    BootstrapOptions, Bootstrapped, Commands, Fetch, LocalMembers, Member, Plan, Progress,
+    BootstrapOptions, BootstrapReport, Commands, Fetch, LocalMembers, Member, Plan, Progress,
 };
 use meridian_runtime::TaskGroup;
 use serde_json::{Value, json};
@@ -52,7 +52,7 @@ pub(crate) struct Options {
         requires = "data_dir"
     )]
     only: Vec<String>,
-    /// Start of the standby's cluster token; the snapshot's checksum is appended [default: from the
+    /// Prefix of the standby's cluster token; the snapshot's checksum is appended [default: from the
     /// region]
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
@@ -75,7 +75,7 @@ pub(crate) struct Options {
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
     with_config(&options.config, async |conf, tasks| {
-        let target = Target::of(conf).with_context(|| {
+        let target = TargetCluster::from_conf(conf).with_context(|| {
             let file = options.config.display();
             format!("{file} has no [mirror] or [move] section. Use the standby node's file")
         })?;
@@ -84,10 +84,10 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
 }
 
 /// The cluster to create.
-pub(crate) struct Target {
+pub(crate) struct TargetCluster {
     name: String,
-    /// Must differ from the home's token. With the same peer URLs, the ids would be equal
-    /// otherwise.
+    /// The initial cluster token. It must differ from the home's, or equal peer URLs would
+    /// result in equal ids.
     token: String,
     hold: Duration,
     client_urls: Vec<String>,
@@ -95,9 +95,9 @@ pub(crate) struct Target {
     endpoints_key: &'static str,
 }
 
-impl Target {
+impl TargetCluster {
     /// Returns a mirror's standby, or a site's own cluster.
-    pub(crate) fn of(conf: &Conf) -> Option<Self> {
+    pub(crate) fn from_conf(conf: &Conf) -> Option<Self> {
         let urls = |cluster: &Cluster| cluster.endpoints.iter().map(ToString::to_string).collect();
         let (roles, region) = (&conf.roles, &conf.node.region);
         let mirror = roles.mirror().map(|mirror| Self {
@@ -122,7 +122,7 @@ impl Target {
 pub(crate) async fn run(
     options: &Options,
     conf: &Conf,
-    target: &Target,
+    target: &TargetCluster,
     tasks: &TaskGroup,
 ) -> Result<Exit> {
     let client = HomeClient::open(conf, tasks)?;
@@ -150,10 +150,10 @@ pub(crate) async fn run(
     let result = json!({
         "dry_run": false,
         "snapshot": done.file.to_string_lossy(),
-        "revision": done.ready.revision.get(),
-        "bytes": done.ready.size,
-        "sha256": done.ready.sha256,
-        "leases": done.ready.leases,
+        "revision": done.snapshot.revision.get(),
+        "bytes": done.snapshot.size,
+        "sha256": done.snapshot.sha256,
+        "leases": done.snapshot.leases,
         "data_dirs": paths_to_json(&done.restored),
         "commands": done.commands,
         "warning": warning,
@@ -172,11 +172,11 @@ fn paths_to_json(paths: &[PathBuf]) -> Value {
     paths.iter().map(|path| path.to_string_lossy()).collect()
 }
 
-fn bootstrap_options(options: &Options, target: &Target) -> BootstrapOptions {
+fn bootstrap_options(options: &Options, target: &TargetCluster) -> BootstrapOptions {
     let name = format!("meridian-{}.snapshot.db", target.name);
     let parent_dir = options.data_dir.as_ref().and_then(|dir| dir.parent());
-    let named = options.snapshot.as_ref().or(options.to.as_ref());
-    let file = named
+    let given = options.snapshot.as_ref().or(options.to.as_ref());
+    let file = given
         .cloned()
         .unwrap_or_else(|| parent_dir.unwrap_or(Path::new("")).join(name));
     BootstrapOptions {
@@ -234,9 +234,9 @@ fn describe_plan(plan: &Plan, options: &BootstrapOptions) -> String {
     lines.join("\n")
 }
 
-fn describe_result(done: &Bootstrapped, config: &Path, endpoints_key: &str) -> String {
-    let Bootstrapped {
-        ready,
+fn describe_result(done: &BootstrapReport, config: &Path, endpoints_key: &str) -> String {
+    let BootstrapReport {
+        snapshot,
         file,
         restored,
         commands,
@@ -245,12 +245,12 @@ fn describe_result(done: &Bootstrapped, config: &Path, endpoints_key: &str) -> S
         format!(
             "snapshot: {} at revision {}, {}, {} leases with TTLs extended by {}",
             file.display(),
-            ready.revision,
-            indicatif::HumanBytes(ready.size),
-            ready.leases,
-            humantime::format_duration(ready.hold.duration())
+            snapshot.revision,
+            indicatif::HumanBytes(snapshot.size),
+            snapshot.leases,
+            humantime::format_duration(snapshot.hold.duration())
         ),
-        format!("sha256: {}", ready.sha256),
+        format!("sha256: {}", snapshot.sha256),
     ];
     let dirs = restored.iter();
     lines.extend(dirs.map(|dir| format!("restored: {}", dir.display())));
@@ -258,7 +258,7 @@ fn describe_result(done: &Bootstrapped, config: &Path, endpoints_key: &str) -> S
         lines.push(format!(
             "copy {} (sha256 {}) to each machine; all members must use the same file",
             file.display(),
-            ready.sha256
+            snapshot.sha256
         ));
     }
     lines.extend(member_commands(commands));
@@ -266,7 +266,7 @@ fn describe_result(done: &Bootstrapped, config: &Path, endpoints_key: &str) -> S
         "{endpoints_key} in {0} must list the members' client URLs. Unless the node is already \
          running, start it before the home compacts revision {1}:\n  meridian run --config {0}",
         config.display(),
-        ready.revision.next()
+        snapshot.revision.next()
     ));
     lines.join("\n")
 }
@@ -393,7 +393,7 @@ mod tests {
             fs::copy(from.join(file), &path).unwrap();
             let conf = meridian_conf::load(&path).unwrap();
             let options = parse(&format!("--config c.toml --member a=http://h:1 {words}"));
-            bootstrap_options(&options.unwrap(), &Target::of(&conf).unwrap()).token
+            bootstrap_options(&options.unwrap(), &TargetCluster::from_conf(&conf).unwrap()).token
         };
         assert_eq!(token("site-us.toml", ""), "meridian-us");
         assert_eq!(token("site-eu.toml", ""), "meridian-eu");

@@ -16,7 +16,7 @@ use crate::{
     wire::{self, HomeClient},
 };
 
-pub(crate) async fn show_start(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
+pub(crate) async fn show_startup_plan(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let mirror = conf.roles.mirror();
     let mirror = mirror.context("--dry-run needs a configuration with a [mirror] section")?;
     let home = HomeClient::open(conf, tasks)?.home;
@@ -25,7 +25,8 @@ pub(crate) async fn show_start(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
         home,
         trust: wire::trust(conf)?,
     };
-    let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+    let standby =
+        wire::connect_cluster(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
     if let MirrorMode::Logical(config) = wire::mirror_config(mirror)?.mode {
         let report = logical::dry_run(config, source, standby).await;
         let report = report.map_err(anyhow::Error::msg)?;

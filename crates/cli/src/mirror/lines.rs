@@ -17,7 +17,7 @@ pub(crate) enum Line {
 }
 
 impl Line {
-    pub(crate) fn ended(result: &Result<Report, VerifyError>) -> Self {
+    pub(crate) fn from_result(result: &Result<Report, VerifyError>) -> Self {
         match result {
             Ok(report) => Self::Ended {
                 report: Box::new(report.clone()),
@@ -28,7 +28,7 @@ impl Line {
         }
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn to_json(&self) -> String {
         let json = serde_json::to_string(self).expect("plain structs serialize");
         json + "\n"
     }
@@ -46,7 +46,7 @@ mod tests {
             r#"{"line":"hash","step":"compacting"}"#,
         ] {
             let line: Line = serde_json::from_str(json).unwrap();
-            assert_eq!(line.text(), format!("{json}\n"));
+            assert_eq!(line.to_json(), format!("{json}\n"));
         }
     }
 }

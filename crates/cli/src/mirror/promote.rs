@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_conf::Conf;
-use meridian_mirror::promote::{self, Progress, PromoteOptions, Promoted, Step};
+use meridian_mirror::promote::{self, Progress, PromoteOptions, PromotionReport, Step};
 use meridian_runtime::TaskGroup;
 
 use super::status::PATH;
@@ -55,7 +55,8 @@ async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> 
         ),
         Err(_) => {}
     }
-    let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+    let standby =
+        wire::connect_cluster(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
     let style = ProgressStyle::with_template("{msg} {bar:30} {pos}/{len}")?;
     let bar = ProgressBar::new(0).with_style(style);
     let promoted = promote::run(&standby.cluster, &promotion, &|progress| {
@@ -79,8 +80,8 @@ fn draw(bar: &ProgressBar, progress: Progress) {
     bar.set_position(done);
 }
 
-fn describe(promoted: &Promoted) -> String {
-    let Promoted { leases, keys, .. } = promoted;
+fn describe(promoted: &PromotionReport) -> String {
+    let PromotionReport { leases, keys, .. } = promoted;
     let mut text = format!("promoted: restored the TTLs of {leases} leases with {keys} keys");
     if let count @ 1.. = promoted.keys_skipped {
         text += &format!("\nskipped {count} keys that clients wrote during the promotion");

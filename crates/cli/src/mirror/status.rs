@@ -44,7 +44,7 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     })
 }
 
-/// Fails if an operator has to act, so that scripts notice.
+/// Returns a failure if the mirror needs an operator.
 fn exit_code(document: &str) -> Exit {
     let status = serde_json::from_str::<MirrorStatus>(document);
     match status.is_ok_and(|status| status.state.needs_operator()) {

@@ -82,7 +82,7 @@ async fn verify_on_node(
     printer: &mut Printer,
 ) -> Result<()> {
     let path = format!("/mirror/verify?{}", request.query());
-    fetch::lines(admin, &path, &mut |line| printer.print(line)).await
+    fetch::stream_lines(admin, &path, &mut |line| printer.print(line)).await
 }
 
 async fn verify_from_config(
@@ -112,7 +112,7 @@ fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Resul
     let HomeClient { home, .. } = HomeClient::open(conf, tasks)?;
     if let Some(mirror) = conf.roles.mirror() {
         let standby =
-            wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+            wire::connect_cluster(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
         let at_home = (conf.roles.home(), wire::home_login(conf)?);
         return Verification::new(mirror, at_home, &home, &standby);
     }
@@ -239,7 +239,7 @@ fn describe(report: &Report) -> String {
             lines.push("users and roles differ. They are not mirrored; fix them manually:".into());
             lines.extend(drift.iter().map(indented));
         }
-        AuthComparison::Unread { side, reason } => lines.push(format!(
+        AuthComparison::Unreadable { side, reason } => lines.push(format!(
             "cannot read the {side}'s users and roles: {reason}"
         )),
     }
@@ -279,9 +279,9 @@ mod tests {
     #[test]
     fn only_complete_and_equal_reports_succeed() {
         let mut report = Report::default();
-        let equal = Line::ended(&Ok(report.clone())).text();
+        let equal = Line::from_result(&Ok(report.clone())).to_json();
         report.counts.keys = 1;
-        let different = Line::ended(&Ok(report)).text();
+        let different = Line::from_result(&Ok(report)).to_json();
         let progress = r#"{"line":"compared","keys":3,"differences":0}"#;
         let failed = r#"{"line":"failed","reason":"down"}"#;
         assert_eq!(

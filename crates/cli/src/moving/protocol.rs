@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr, time::Duration};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
 use meridian_mirror::site::{
-    Blob, Loss, LostRevision, LostTailError, MoveRequest, Progress, SiteHandle,
+    AcceptedLoss, Blob, LostRevision, LostTailError, MoveRequest, Progress, SiteHandle,
 };
 use meridian_runtime::TaskGroup;
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ pub(crate) struct Failover {
     /// Accept the loss of at most this many revisions (1000revs), this much time (30s), or set both
     /// limits (1000revs,30s). "any" accepts every loss, even an unknown one
     #[arg(long, value_name = "LOSS", value_parser = parse_loss)]
-    accept_loss: Option<Loss>,
+    accept_loss: Option<AcceptedLoss>,
     /// Proceed although the home responds. Writes that it acknowledges during the failover are lost too
     #[arg(long)]
     force: bool,
@@ -117,29 +117,29 @@ impl fmt::Display for Query {
     }
 }
 
-fn parse_loss(text: &str) -> Result<Loss, String> {
+fn parse_loss(text: &str) -> Result<AcceptedLoss, String> {
     let time = |text| humantime::parse_duration(text).ok();
     let count = |text: &str| {
         let number = text.strip_suffix("revs").or(text.strip_suffix("rev"))?;
         number.trim().parse().ok()
     };
-    let both = |first, second| Some(Loss::Both(count(first)?, time(second)?));
+    let both = |first, second| Some(AcceptedLoss::Both(count(first)?, time(second)?));
     let loss = match text.split_once(',') {
-        _ if text == "any" => Some(Loss::Any),
+        _ if text == "any" => Some(AcceptedLoss::Any),
         Some((first, second)) => both(first, second).or(both(second, first)),
         None => count(text)
-            .map(Loss::Revisions)
-            .or(time(text).map(Loss::Age)),
+            .map(AcceptedLoss::Revisions)
+            .or(time(text).map(AcceptedLoss::Age)),
     };
     loss.ok_or("expected revisions (1000revs), a time (30s), both (1000revs,30s) or any".into())
 }
 
-fn format_loss(loss: Loss) -> String {
+fn format_loss(loss: AcceptedLoss) -> String {
     match loss {
-        Loss::Revisions(revisions) => format!("{revisions}revs"),
-        Loss::Age(time) => format!("{}ms", time.as_millis()),
-        Loss::Both(revisions, time) => format!("{revisions}revs,{}ms", time.as_millis()),
-        Loss::Any => "any".to_owned(),
+        AcceptedLoss::Revisions(revisions) => format!("{revisions}revs"),
+        AcceptedLoss::Age(time) => format!("{}ms", time.as_millis()),
+        AcceptedLoss::Both(revisions, time) => format!("{revisions}revs,{}ms", time.as_millis()),
+        AcceptedLoss::Any => "any".to_owned(),
     }
 }
 
@@ -148,7 +148,7 @@ fn format_loss(loss: Loss) -> String {
 #[serde(tag = "line", rename_all = "kebab-case")]
 pub(crate) enum Line {
     Lost(LostRevision),
-    /// The lost tail is complete.
+    /// The last line of a complete lost tail.
     End {
         revisions: u64,
         keys: u64,
@@ -235,7 +235,7 @@ pub(crate) fn serve(
                 max_pause: args.max_pause,
                 allow_direct_writes: args.allow_direct_writes,
             };
-            site.begin(request, args.dry_run)
+            site.start_move(request, args.dry_run)
         }
         Query::Failover(args) => {
             let (here, to) = (site.status().region, args.to);
@@ -245,7 +245,7 @@ pub(crate) fn serve(
                 ));
             }
             let (accept_loss, force) = (args.accept_loss, args.force);
-            site.begin(MoveRequest::Failover { accept_loss, force }, args.dry_run)
+            site.start_move(MoveRequest::Failover { accept_loss, force }, args.dry_run)
         }
         Query::LostTail => {
             let (task, stop) = (send_lost_tail(site.clone(), output), tasks.token());

@@ -1,4 +1,4 @@
-//! `meridian move survey`: shows what each member of a cluster without a quorum has, and how to recover.
+//! `meridian move survey`: shows the state of each member of a cluster without a quorum, and how to recover.
 //! It changes nothing.
 
 mod members;
@@ -72,7 +72,7 @@ struct Report<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     standby_error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    changed: Option<Result<Changed, String>>,
+    changed: Option<Result<ChangedKeys, String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rebuild: Option<[recovery::Procedure; 2]>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,7 +81,7 @@ struct Report<'a> {
 
 /// Existing keys that were written after the standby's revision.
 #[derive(Serialize)]
-struct Changed {
+struct ChangedKeys {
     keys: Vec<String>,
     more: bool,
 }
@@ -122,10 +122,10 @@ pub(super) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     Ok(exit)
 }
 
-async fn changed_since(member: &Cluster, revision: Revision) -> Result<Changed, String> {
+async fn changed_since(member: &Cluster, revision: Revision) -> Result<ChangedKeys, String> {
     let page = with_timeout(member.changed_since(revision, KEYS_SHOWN)).await?;
     let keys = page.records.iter().map(|record| record.key());
-    Ok(Changed {
+    Ok(ChangedKeys {
         keys: keys.map(|key| key.escape_ascii().to_string()).collect(),
         more: page.more,
     })
@@ -164,7 +164,7 @@ fn connect(options: &Options, urls: &[Endpoint], tasks: &TaskGroup) -> Result<Cl
 impl fmt::Display for Report<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for probe in self.probes {
-            match &probe.answer {
+            match &probe.response {
                 Ok(state) => writeln!(f, "{}  {}", probe.endpoint, describe_member(state))?,
                 Err(error) => writeln!(f, "{}  does not respond: {error}", probe.endpoint)?,
             }
@@ -195,7 +195,7 @@ impl fmt::Display for Report<'_> {
             }
         }
         match &self.changed {
-            Some(Ok(Changed { keys, more })) => {
+            Some(Ok(ChangedKeys { keys, more })) => {
                 for key in keys {
                     writeln!(f, "  written since: {key}")?;
                 }
@@ -234,7 +234,7 @@ fn describe_member(state: &MemberState) -> String {
 }
 
 fn describe_quorum(loss: &QuorumLoss) -> String {
-    let (voters, quorum, up) = (loss.voters, loss.quorum, loss.answered);
+    let (voters, quorum, up) = (loss.voters, loss.quorum, loss.responding_voters);
     if voters == 0 {
         format!("No leader; {up} voters responded.")
     } else if up < quorum {

@@ -1,13 +1,13 @@
-//! Lists what needs attention, each with the command or page that helps.
+//! Lists what needs attention, with a suggested command or a link to the docs.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use meridian_mirror::status::{State, VerifyVerdict};
 
 use super::{
+    installation::{HomeState, InstallationState, is_behind},
     model::{Finding, Help, Level, Standby, revisions},
     report::ObservedNode,
-    situation::{HomeState, InstallationState, is_behind},
 };
 
 const FINDINGS_MAX: usize = 50;
@@ -75,18 +75,18 @@ impl Finding {
     }
 }
 
-pub(super) fn findings(situation: &InstallationState<'_>) -> Vec<Finding> {
-    let observation = situation.observation;
-    let mut all = Vec::from_iter(of_home(situation));
-    for (region, standby) in &situation.standbys {
-        of_standby(situation, region, standby, &mut all);
+pub(super) fn findings(installation: &InstallationState<'_>) -> Vec<Finding> {
+    let observation = installation.observation;
+    let mut all = Vec::from_iter(home_finding(installation));
+    for (region, standby) in &installation.standbys {
+        add_standby_findings(installation, region, standby, &mut all);
     }
-    // Hubs first, so that gateways cannot displace their findings.
+    // Hubs first, so that their findings are kept if there are too many.
     let mut nodes = Vec::from_iter(observation.nodes.values());
     nodes.sort_by_key(|node| !node.is_hub());
     for node in nodes {
         all.extend(
-            of_node(situation, node)
+            node_findings(installation, node)
                 .into_iter()
                 .map(|finding| finding.about(&node.name)),
         );
@@ -111,9 +111,9 @@ pub(super) fn findings(situation: &InstallationState<'_>) -> Vec<Finding> {
     merged
 }
 
-fn of_home(situation: &InstallationState<'_>) -> Option<Finding> {
+fn home_finding(installation: &InstallationState<'_>) -> Option<Finding> {
     let critical = |text: &str, section| Finding::new(Level::Critical, text, section);
-    Some(match (situation.state, situation.takeover()) {
+    Some(match (installation.home_state, installation.takeover()) {
         (_, Some(next)) if next.lacks_arbiter => {
             critical("Restore the arbiter, or the connection to it.", ARBITER)
                 .command("doctor")
@@ -142,7 +142,9 @@ fn of_home(situation: &InstallationState<'_>) -> Option<Finding> {
         (HomeState::Down | HomeState::Unreachable, _) => {
             critical("Check the home's hubs, its etcd and the network.", RESTORE).command("doctor")
         }
-        (HomeState::Up, None) if situation.sites.is_empty() && situation.standbys.is_empty() => {
+        (HomeState::Up, None)
+            if installation.sites.is_empty() && installation.standbys.is_empty() =>
+        {
             critical(
                 "No standby is connected. Start its mirror, or add a site in another region.",
                 ADD_SITE,
@@ -152,13 +154,13 @@ fn of_home(situation: &InstallationState<'_>) -> Option<Finding> {
     })
 }
 
-fn of_standby(
-    situation: &InstallationState<'_>,
+fn add_standby_findings(
+    installation: &InstallationState<'_>,
     region: &str,
     standby: &Standby,
     all: &mut Vec<Finding>,
 ) {
-    let (node, observation) = (&standby.node, situation.observation);
+    let (node, observation) = (&standby.node, installation.observation);
     let report = &observation.nodes[node].report;
     let Some(mirror) = &report.mirror else { return };
     if let Some(obstacle) = &standby.obstacle {
@@ -175,7 +177,7 @@ fn of_standby(
             .command(command)
             .run_on(node),
         );
-    } else if situation.state == HomeState::Up {
+    } else if installation.home_state == HomeState::Up {
         if is_behind(standby) {
             let text = format!(
                 "{region} is not keeping up: it is {} behind.",
@@ -217,18 +219,19 @@ fn of_standby(
     }
 }
 
-fn of_node(situation: &InstallationState<'_>, node: &ObservedNode) -> Vec<Finding> {
-    let (report, is_up) = (&node.report, situation.state == HomeState::Up);
+fn node_findings(installation: &InstallationState<'_>, node: &ObservedNode) -> Vec<Finding> {
+    let (report, is_up) = (&node.report, installation.home_state == HomeState::Up);
     if !node.responds {
         // Gateways can be queried only through the home's hub.
-        let is_missing = node.is_hub() || situation.home_hub.is_some();
+        let is_missing = node.is_hub() || installation.home_hub.is_some();
         return Vec::from_iter(
             is_missing
                 .then(|| Finding::new(Level::Warning, "no response", FAILURES).command("doctor")),
         );
     }
-    // The verdict covers an outage of the home. Only its own hub has more to report about it.
-    let is_remote = situation.state == HomeState::Down && Some(&*node.region) != situation.home;
+    // The verdict already reports an outage of the home, so hide its effects on nodes in other regions.
+    let is_remote =
+        installation.home_state == HomeState::Down && Some(&*node.region) != installation.home;
     let is_consequence = |text: &str| {
         is_remote
             && (text.starts_with("the home is unavailable")
@@ -257,10 +260,13 @@ fn of_node(situation: &InstallationState<'_>, node: &ObservedNode) -> Vec<Findin
         };
         Finding::new(level, &one.message, DOCTOR).command("doctor")
     }));
-    if node.is_hub() && report.link.hub_role == "leading" && Some(&*node.region) != situation.home {
+    if node.is_hub()
+        && report.link.hub_role == "leading"
+        && Some(&*node.region) != installation.home
+    {
         let text = format!(
-            "acts as the home, although {} is. If this lasts, one of them accepts writes that will be lost",
-            situation.home_name()
+            "acts as the home, but the home is {}. If this lasts, one of them accepts writes that will be lost",
+            installation.home_name()
         );
         all.push(Finding::new(Level::Critical, text, RESTORE).command("status"));
     }

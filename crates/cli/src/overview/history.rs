@@ -61,8 +61,8 @@ impl History {
             .push_back((now_unix, [new.lag_ms, new.staleness_ms, writes, reads, wan]));
     }
 
-    /// Reduces the rows to as many as a chart shows.
-    pub(crate) fn summary(&self, now_unix: u64) -> Self {
+    /// Downsamples the rows to the resolution of a chart.
+    pub(crate) fn downsample(&self, now_unix: u64) -> Self {
         Self(
             self.by_interval(step(self.age(now_unix)), now_unix)
                 .collect(),
@@ -79,7 +79,7 @@ impl History {
         })
     }
 
-    /// Keeps the maximum of a lag, so that no peak disappears, and the mean of a rate.
+    /// Merges the rows of each interval: the maximum of a lag, so that no peak disappears, and the mean of a rate.
     fn by_interval(&self, step: u64, now_unix: u64) -> impl Iterator<Item = Row> {
         let period = now_unix.saturating_sub(PERIOD_SECONDS)..=now_unix;
         let mut intervals = BTreeMap::<_, Vec<_>>::new();

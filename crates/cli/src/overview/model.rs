@@ -13,7 +13,8 @@ pub(crate) struct Overview {
     pub(crate) epoch: u64,
     pub(crate) revision: i64,
     pub(crate) verdict: Verdict,
-    pub(crate) facts: Vec<Fact>,
+    #[serde(rename = "facts")]
+    pub(crate) key_figures: Vec<KeyFigure>,
     /// The most severe first.
     pub(crate) attention: Vec<Finding>,
     /// The home first.
@@ -37,7 +38,7 @@ pub(crate) enum Level {
 /// Whether the service would survive the loss of a region now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Answer {
+pub(crate) enum Survivability {
     Automatic,
     Manual,
     No,
@@ -47,19 +48,19 @@ pub(crate) enum Answer {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Verdict {
-    pub(crate) answer: Answer,
+    pub(crate) answer: Survivability,
     /// The region that would take over.
     pub(crate) successor: Option<String>,
-    /// Whether that is certain to lose no acknowledged write.
+    /// Whether the takeover is certain to lose no acknowledged write.
     pub(crate) lossless: bool,
     pub(crate) level: Level,
     pub(crate) title: String,
     pub(crate) detail: String,
 }
 
-/// One of the figures below the verdict.
+/// A labeled value below the verdict, such as the home region.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Fact {
+pub(crate) struct KeyFigure {
     pub(crate) level: Level,
     pub(crate) label: String,
     pub(crate) value: String,
@@ -73,7 +74,7 @@ pub(crate) struct Finding {
     pub(crate) text: String,
     /// The nodes that report it.
     pub(crate) nodes: Vec<String>,
-    /// Never contains text from another node, apart from valid region names.
+    /// A suggested command. It never contains text from another node, apart from valid region names.
     pub(crate) command: Option<String>,
     pub(crate) run_on: Option<String>,
     pub(crate) help: Help,
@@ -114,15 +115,15 @@ pub(crate) struct Link {
 pub(crate) struct Standby {
     /// The node that runs its mirror.
     pub(crate) node: String,
-    /// False for a `[mirror]`, which clients do not follow by themselves.
+    /// False for a `[mirror]`, whose promotion requires reconfiguring the clients.
     pub(crate) is_site: bool,
     /// Why it cannot take over.
     pub(crate) obstacle: Option<String>,
-    /// Whether the arbiter's record names it.
+    /// Whether the arbiter records it as the standby that may take over.
     pub(crate) in_sync: bool,
     pub(crate) revision: i64,
     pub(crate) lag_revisions: u64,
-    /// It has every write that is older than this.
+    /// The standby has every write that is older than this.
     pub(crate) loss_seconds: Option<f64>,
     pub(crate) can_drill: bool,
     pub(crate) last_drill: Option<String>,

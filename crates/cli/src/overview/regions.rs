@@ -5,52 +5,52 @@ use std::{collections::BTreeSet, net::IpAddr};
 use meridian_mirror::site::{MoveKind, Progress};
 
 use super::{
+    installation::{HomeState, InstallationState, is_behind},
     model::{Level, Link, Move, Node, Region, duration, revisions},
     report::{MOVES_MAX, Observation, ObservedNode},
-    situation::{HomeState, InstallationState, is_behind},
 };
 
-pub(super) fn regions(situation: &InstallationState<'_>) -> Vec<Region> {
-    let observed = situation
+pub(super) fn regions(installation: &InstallationState<'_>) -> Vec<Region> {
+    let observed = installation
         .observation
         .nodes
         .values()
         .map(|node| &*node.region);
     let names = BTreeSet::from_iter(
         observed
-            .chain(situation.home)
-            .chain(situation.sites.iter().copied()),
+            .chain(installation.home)
+            .chain(installation.sites.iter().copied()),
     );
-    let mut regions = Vec::from_iter(names.into_iter().map(|name| region(situation, name)));
+    let mut regions = Vec::from_iter(names.into_iter().map(|name| region(installation, name)));
     regions.sort_by_key(|region| (region.role != "home", region.role != "standby"));
     regions
 }
 
-fn region(situation: &InstallationState<'_>, name: &str) -> Region {
-    let all = situation
+fn region(installation: &InstallationState<'_>, name: &str) -> Region {
+    let all = installation
         .observation
         .nodes
         .values()
         .filter(|node| node.region == name);
     let responding = Vec::from_iter(all.clone().filter(|node| node.responds));
-    let mut nodes = Vec::from_iter(all.map(|one| node(situation, one)));
+    let mut nodes = Vec::from_iter(all.map(|one| node(installation, one)));
     nodes.sort_by_key(|node| !node.is_hub);
     let (standby, is_home, is_up) = (
-        situation.standbys.get(name),
-        situation.home == Some(name),
-        situation.state == HomeState::Up,
+        installation.standbys.get(name),
+        installation.home == Some(name),
+        installation.home_state == HomeState::Up,
     );
-    let is_site = situation.sites.contains(&name);
-    let (level, state) = match (standby, situation.state) {
-        (_, HomeState::Up) if is_home && situation.moving_to.is_some() => {
+    let is_site = installation.sites.contains(&name);
+    let (level, state) = match (standby, installation.home_state) {
+        (_, HomeState::Up) if is_home && installation.moving_to.is_some() => {
             (Level::Notice, "Writes are paused".to_owned())
         }
         (_, HomeState::Up)
-            if is_home && situation.needs_standby && situation.takeover().is_none() =>
+            if is_home && installation.needs_standby && installation.takeover().is_none() =>
         {
             (Level::Critical, "Writes wait for a standby".to_owned())
         }
-        (_, HomeState::Up) if is_home => match situation
+        (_, HomeState::Up) if is_home => match installation
             .home_hub
             .and_then(|hub| hub.report.fitness.as_ref()?.takeover_problem(name))
         {
@@ -60,13 +60,15 @@ fn region(situation: &InstallationState<'_>, name: &str) -> Region {
         (_, HomeState::Down) if is_home => (Level::Critical, "Unavailable".to_owned()),
         (Some(standby), _) => match &standby.obstacle {
             Some(obstacle) => (Level::Critical, format!("Cannot take over: {obstacle}")),
-            None if situation.failover.automatic && !situation.failover.arbiter_reachable => (
-                Level::Warning,
-                format!(
-                    "Needs the arbiter to take over at revision {}",
-                    standby.revision
-                ),
-            ),
+            None if installation.failover.automatic && !installation.failover.arbiter_reachable => {
+                (
+                    Level::Warning,
+                    format!(
+                        "Needs the arbiter to take over at revision {}",
+                        standby.revision
+                    ),
+                )
+            }
             None if !is_up => (
                 Level::Ok,
                 format!("Can take over at revision {}", standby.revision),
@@ -95,14 +97,14 @@ fn region(situation: &InstallationState<'_>, name: &str) -> Region {
         }
         _ => (Level::Warning, "No gateway is ready".to_owned()),
     };
-    let if_lost = match situation.takeover() {
-        _ if !is_home => situation
+    let if_lost = match installation.takeover() {
+        _ if !is_home => installation
             .dependence_on(name)
             .map_or("writes continue", |_| "writes stop")
             .to_owned(),
         Some(next)
             if next.lacks_arbiter
-                || (situation.needs_standby && situation.candidates().count() < 2) =>
+                || (installation.needs_standby && installation.candidates().count() < 2) =>
         {
             "writes stop".to_owned()
         }
@@ -124,13 +126,13 @@ fn region(situation: &InstallationState<'_>, name: &str) -> Region {
         state,
         if_lost: (is_up && !responding.is_empty()).then_some(if_lost),
         staleness_ms: nodes.iter().filter_map(|node| node.staleness_ms).max(),
-        link: (situation.home.is_some() && !is_home).then(|| link(situation, &responding)),
+        link: (installation.home.is_some() && !is_home).then(|| link(installation, &responding)),
         standby: standby.cloned(),
         nodes,
     }
 }
 
-fn link(situation: &InstallationState<'_>, nodes: &[&ObservedNode]) -> Link {
+fn link(installation: &InstallationState<'_>, nodes: &[&ObservedNode]) -> Link {
     let links = nodes.iter().map(|node| &node.report.link);
     let to_hub = links.filter_map(|link| {
         link.peers
@@ -143,7 +145,7 @@ fn link(situation: &InstallationState<'_>, nodes: &[&ObservedNode]) -> Link {
         .filter_map(|node| node.report.overview.history.last_wan_rate());
     let level = match rtt_ms {
         Some(_) => Level::Ok,
-        None if nodes.is_empty() && situation.home_hub.is_none() => Level::Unknown,
+        None if nodes.is_empty() && installation.home_hub.is_none() => Level::Unknown,
         None => Level::Critical,
     };
     Link {
@@ -153,10 +155,10 @@ fn link(situation: &InstallationState<'_>, nodes: &[&ObservedNode]) -> Link {
     }
 }
 
-fn node(situation: &InstallationState<'_>, node: &ObservedNode) -> Node {
+fn node(installation: &InstallationState<'_>, node: &ObservedNode) -> Node {
     let (last, current) = (&node.report, node.responds.then_some(&node.report));
     let (level, state) = match current {
-        None if !node.is_hub() && situation.home_hub.is_none() => (Level::Unknown, "no status"),
+        None if !node.is_hub() && installation.home_hub.is_none() => (Level::Unknown, "no status"),
         None => (Level::Critical, "no response"),
         Some(report) if report.not_ready.is_some() => (Level::Warning, "not ready"),
         Some(report) if !report.problems.is_empty() => (Level::Warning, "degraded"),
@@ -204,8 +206,11 @@ fn page_url(node: &ObservedNode) -> Option<String> {
         .as_ref()
         .filter(|_| node.is_hub())?
         .rsplit_once(':')?;
-    let extra = &node.report.overview;
-    let (admin, scheme) = (extra.admin?, if extra.admin_tls { "https" } else { "http" });
+    let overview = &node.report.overview;
+    let (admin, scheme) = (
+        overview.admin?,
+        if overview.admin_tls { "https" } else { "http" },
+    );
     let is_reachable = !admin.ip().is_loopback() || host.parse::<IpAddr>() == Ok(admin.ip());
     is_reachable.then(|| format!("{scheme}://{host}:{}/", admin.port()))
 }
@@ -217,7 +222,7 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
         .values()
         .filter(|node| node.is_hub())
         .map(|hub| &hub.report.overview.journal);
-    let performed = journals
+    let journal_moves = journals
         .clone()
         .flat_map(|journal| journal.moves.iter().take(MOVES_MAX));
     let kind = |is_failover| {
@@ -241,7 +246,7 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
             .filter_map(|journal| journal.epochs.get(&new.epoch).copied())
             .min();
         let mut result = format!("continued at revision {}", new.base);
-        for status in performed.clone() {
+        for status in journal_moves.clone() {
             if let Some(Progress::Done {
                 epoch, pause_ms, ..
             }) = status.ended
@@ -265,7 +270,7 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
             result,
         });
     }
-    for status in performed {
+    for status in journal_moves {
         if let Some(Progress::Failed { why, .. }) = &status.ended {
             let (kind, at_unix) = (
                 kind(status.kind == MoveKind::Failover),

@@ -1,18 +1,19 @@
-//! What the overview reads from the status documents of other nodes, which may be older or hostile.
+//! The parts of other nodes' status documents that the overview uses. Those nodes may run an older release or
+//! be compromised.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use meridian_delegate::NodeDocument;
 use meridian_mirror::{
     drill::Record,
-    site::{FailoverStatus, Fitness, MoveStatus},
+    site::{FailoverStatus, MoveStatus, SiteHealth},
     status::MirrorStatus,
 };
 use meridian_revlog::topology::Topology;
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
-use crate::printable::{parse, printable};
+use crate::printable::{parse_printable, printable_truncated};
 
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 const PROBLEMS_MAX: usize = 16;
@@ -22,12 +23,12 @@ pub(crate) const MOVES_MAX: usize = 32;
 /// How long a node that has disappeared is still listed.
 const MISSING_SECONDS_MAX: u64 = 600;
 
-/// Everything that one node has collected.
+/// The reports that one node, the observer, has collected.
 #[derive(Default)]
 pub(crate) struct Observation {
     pub(crate) now_unix: u64,
     pub(crate) observer: String,
-    /// The observer's own verified record.
+    /// The observer's own verified topology record.
     pub(crate) topology: Option<Topology>,
     pub(crate) nodes: BTreeMap<String, ObservedNode>,
 }
@@ -43,6 +44,7 @@ pub(crate) struct ObservedNode {
     /// Whether it responded to the last query. If not, `report` is empty or outdated.
     pub(super) responds: bool,
     pub(super) report: Report,
+    /// When a query last listed it.
     listed_unix: u64,
 }
 
@@ -60,10 +62,10 @@ pub(super) struct Report {
     pub(super) home_has_leader: bool,
     pub(super) link: LinkReport,
     pub(super) mirror: Option<MirrorStatus>,
-    pub(super) fitness: Option<Fitness>,
+    pub(super) fitness: Option<SiteHealth>,
     pub(super) election: Option<ElectionReport>,
     pub(super) host: HostReport,
-    pub(super) overview: Supplement,
+    pub(super) overview: OverviewData,
 }
 
 /// The node's checks of its own certificates, disks and configuration.
@@ -102,7 +104,7 @@ pub(super) struct ElectionReport {
 /// What a node adds to its status for the overview of other nodes.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Supplement {
+pub(crate) struct OverviewData {
     pub(crate) admin: Option<SocketAddr>,
     pub(crate) admin_tls: bool,
     /// Present on the elected hub of a site.
@@ -142,7 +144,7 @@ impl Observation {
             document,
         } in documents
         {
-            let name = printable(&node.to_string());
+            let name = printable_truncated(&node.to_string());
             if self
                 .nodes
                 .get(&name)
@@ -152,11 +154,13 @@ impl Observation {
             }
             let entry = self.nodes.entry(name.clone()).or_default();
             (entry.name, entry.region, entry.listed_unix) =
-                (name, printable(&node.region), now_unix);
+                (name, printable_truncated(&node.region), now_unix);
             let document = document
                 .ok()
                 .filter(|text| text.len() <= DOCUMENT_BYTES_MAX);
-            if let Some(mut report) = document.and_then(|text| parse::<Report>(&text).ok()) {
+            if let Some(mut report) =
+                document.and_then(|text| parse_printable::<Report>(&text).ok())
+            {
                 report.problems.truncate(PROBLEMS_MAX);
                 report
                     .host
@@ -172,7 +176,7 @@ impl Observation {
         self.nodes.values().filter(|node| node.responds)
     }
 
-    /// The nodes whose statements about the home and the sites count: hubs and the observer itself.
+    /// The nodes whose reports about the home and the sites are trusted: hubs and the observer itself.
     pub(super) fn trusted(&self) -> impl Iterator<Item = &ObservedNode> + Clone {
         self.responding()
             .filter(|node| node.has_hub_right || node.name == self.observer)

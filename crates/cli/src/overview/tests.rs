@@ -1,4 +1,4 @@
-//! The conclusions that the overview draws from status documents.
+//! Tests the overview that is built from status documents.
 
 use meridian_delegate::{NodeDocument, NodeName};
 use meridian_home::release::Durability;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     history::{History, Sample},
-    model::{Answer, Level},
+    model::{Level, Survivability},
     *,
 };
 
@@ -103,7 +103,7 @@ fn synchronous(waits_for_standby: bool) -> FailoverStatus {
 fn check(
     failover: &FailoverStatus,
     fault: impl Fn(&mut Hubs),
-    expected: (Answer, Level, &str, bool),
+    expected: (Survivability, Level, &str, bool),
 ) {
     let mut hubs = healthy(failover);
     fault(&mut hubs);
@@ -119,7 +119,11 @@ fn check(
 #[test]
 fn only_a_usable_standby_counts() {
     let plain = &FailoverStatus::default();
-    check(plain, |_| {}, (Answer::Manual, Level::Ok, "eu", false));
+    check(
+        plain,
+        |_| {},
+        (Survivability::Manual, Level::Ok, "eu", false),
+    );
     for (pointer, value) in [
         ("", Value::Null),
         ("/mirror/state", json!("diverged")),
@@ -137,19 +141,23 @@ fn only_a_usable_standby_counts() {
         check(
             plain,
             |hubs| damage(&mut hubs[EU]),
-            (Answer::Manual, Level::Ok, "ap", false),
+            (Survivability::Manual, Level::Ok, "ap", false),
         );
         check(
             plain,
             |hubs| hubs[EU..].iter_mut().for_each(damage),
-            (Answer::No, Level::Critical, "", false),
+            (Survivability::No, Level::Critical, "", false),
         );
     }
     let lag = |hubs: &mut Hubs| {
         hubs.iter_mut()
             .for_each(|hub| hub["overview"]["incomplete_seconds"] = json!(60))
     };
-    check(plain, lag, (Answer::Manual, Level::Warning, "eu", false));
+    check(
+        plain,
+        lag,
+        (Survivability::Manual, Level::Warning, "eu", false),
+    );
 }
 
 #[test]
@@ -160,23 +168,35 @@ fn automatic_failover_needs_the_arbiter_and_the_standby_that_it_names() {
             hubs[index]["overview"]["failover"]["arbiter_reachable"] = json!(false)
         }
     };
-    check(arbiter, |_| {}, (Answer::Automatic, Level::Ok, "ap", true));
+    check(
+        arbiter,
+        |_| {},
+        (Survivability::Automatic, Level::Ok, "ap", true),
+    );
     check(
         arbiter,
         |hubs| hubs[AP] = Value::Null,
-        (Answer::Manual, Level::Warning, "eu", false),
+        (Survivability::Manual, Level::Warning, "eu", false),
     );
     check(
         arbiter,
         |hubs| hubs[AP]["overview"]["failover"]["in_sync"] = Value::Null,
-        (Answer::Manual, Level::Warning, "ap", true),
+        (Survivability::Manual, Level::Warning, "ap", true),
     );
-    check(arbiter, cut(AP), (Answer::No, Level::Critical, "ap", true));
-    check(arbiter, cut(US), (Answer::No, Level::Warning, "ap", true));
+    check(
+        arbiter,
+        cut(AP),
+        (Survivability::No, Level::Critical, "ap", true),
+    );
+    check(
+        arbiter,
+        cut(US),
+        (Survivability::No, Level::Warning, "ap", true),
+    );
     check(
         arbiter,
         lose_home,
-        (Answer::HomeDown, Level::Critical, "ap", true),
+        (Survivability::HomeDown, Level::Critical, "ap", true),
     );
     let asynchronous = FailoverStatus {
         durability: Durability::Home,
@@ -185,21 +205,21 @@ fn automatic_failover_needs_the_arbiter_and_the_standby_that_it_names() {
     check(
         &asynchronous,
         |_| {},
-        (Answer::Automatic, Level::Ok, "ap", false),
+        (Survivability::Automatic, Level::Ok, "ap", false),
     );
 }
 
 #[test]
-fn without_an_arbiter_no_loss_is_promised_unless_it_is_certain() {
+fn without_an_arbiter_failover_is_lossless_only_if_every_standby_is_usable_and_synchronous() {
     check(
         &synchronous(true),
         |_| {},
-        (Answer::Manual, Level::Ok, "eu", true),
+        (Survivability::Manual, Level::Ok, "eu", true),
     );
     check(
         &synchronous(true),
         |hubs| hubs[AP] = Value::Null,
-        (Answer::No, Level::Warning, "eu", false),
+        (Survivability::No, Level::Warning, "eu", false),
     );
     let catch_up = |hubs: &mut Hubs| {
         hubs.iter_mut()
@@ -208,7 +228,7 @@ fn without_an_arbiter_no_loss_is_promised_unless_it_is_certain() {
     check(
         &synchronous(false),
         catch_up,
-        (Answer::Manual, Level::Warning, "eu", false),
+        (Survivability::Manual, Level::Warning, "eu", false),
     );
     let outage = |hubs: &mut Hubs| {
         hubs[AP]["mirror"]["mirrored_revision"] = json!(49);
@@ -217,12 +237,12 @@ fn without_an_arbiter_no_loss_is_promised_unless_it_is_certain() {
     check(
         &synchronous(true),
         outage,
-        (Answer::HomeDown, Level::Critical, "ap", true),
+        (Survivability::HomeDown, Level::Critical, "ap", true),
     );
     check(
         &synchronous(false),
         outage,
-        (Answer::HomeDown, Level::Critical, "ap", false),
+        (Survivability::HomeDown, Level::Critical, "ap", false),
     );
 }
 
@@ -238,9 +258,15 @@ fn a_home_without_its_role_or_lease_is_down_only_when_reads_fail() {
     for fault in faults {
         let mut hubs = healthy(&with_arbiter());
         fault(&mut hubs);
-        assert_eq!(observe(&hubs, Vec::new()).verdict.answer, Answer::Unknown);
+        assert_eq!(
+            observe(&hubs, Vec::new()).verdict.answer,
+            Survivability::Unknown
+        );
         hubs[US]["home_has_leader"] = json!(false);
-        assert_eq!(observe(&hubs, Vec::new()).verdict.answer, Answer::HomeDown);
+        assert_eq!(
+            observe(&hubs, Vec::new()).verdict.answer,
+            Survivability::HomeDown
+        );
     }
 }
 
@@ -249,12 +275,12 @@ fn a_partitioned_node_does_not_report_that_the_home_is_down() {
     check(
         &with_arbiter(),
         |hubs| hubs[US] = Value::Null,
-        (Answer::Unknown, Level::Unknown, "", false),
+        (Survivability::Unknown, Level::Unknown, "", false),
     );
     check(
         &with_arbiter(),
         |hubs| hubs.fill(Value::Null),
-        (Answer::Unknown, Level::Critical, "", false),
+        (Survivability::Unknown, Level::Critical, "", false),
     );
 }
 
@@ -268,7 +294,7 @@ fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
     let overview = observe(&[home, Value::Null, Value::Null], others.into());
     assert_eq!(
         (overview.verdict.answer, overview.home_hub.as_deref()),
-        (Answer::No, Some("us/hub"))
+        (Survivability::No, Some("us/hub"))
     );
     let json = serde_json::to_string(&overview).unwrap();
     assert!(
@@ -291,7 +317,7 @@ fn charts_cover_an_hour_keep_peaks_and_add_up_rates() {
     for time in (NOW - 7200..=NOW).step_by(2) {
         history.push(time, sample(time - 2), sample(time), 2.0);
     }
-    let sent = history.summary(NOW);
+    let sent = history.downsample(NOW);
     let all = history::charts(vec![("eu", &sent), ("eu", &sent)], NOW);
     assert_eq!((all.times[0], all.times.len()), (NOW - 3600, 120));
     assert!(all.charts[0].series[0].values.contains(&Some(900.0)));

@@ -3,16 +3,25 @@
 use meridian_home::release::Durability;
 
 use super::{
-    model::{Answer, Fact, Level, Verdict, duration, revisions},
-    situation::{HomeState, InstallationState, Takeover, is_behind},
+    installation::{HomeState, InstallationState, Takeover, is_behind},
+    model::{KeyFigure, Level, Survivability, Verdict, duration, revisions},
 };
 
-pub(super) fn verdict(situation: &InstallationState<'_>) -> Verdict {
-    let (home, takeover) = (situation.home_name(), situation.takeover());
+pub(super) fn verdict(installation: &InstallationState<'_>) -> Verdict {
+    let (home, takeover) = (installation.home_name(), installation.takeover());
     let unknown = |level, title: &str, detail: &str| {
-        (Answer::Unknown, level, title.to_owned(), detail.to_owned())
+        (
+            Survivability::Unknown,
+            level,
+            title.to_owned(),
+            detail.to_owned(),
+        )
     };
-    let (answer, level, title, detail) = match (situation.state, situation.moving_to, &takeover) {
+    let (answer, level, title, detail) = match (
+        installation.home_state,
+        installation.moving_to,
+        &takeover,
+    ) {
         (HomeState::Unreachable, ..) => unknown(
             Level::Critical,
             "This node cannot reach the home",
@@ -23,25 +32,25 @@ pub(super) fn verdict(situation: &InstallationState<'_>) -> Verdict {
                 Some(next) if next.is_automatic => format!(
                     "{} takes over when the home's lease has expired. {}",
                     next.region,
-                    loss(next)
+                    describe_loss(next)
                 ),
                 Some(next) if next.lacks_arbiter => format!(
                     "{} cannot take over until it reaches the arbiter. {}",
                     next.region,
-                    loss(next)
+                    describe_loss(next)
                 ),
                 Some(next) => format!(
                     "An operator must restore {home} or fail over to {}. {}",
                     next.region,
-                    loss(next)
+                    describe_loss(next)
                 ),
-                None if situation.needs_standby && situation.home_hub.is_some() => {
+                None if installation.needs_standby && installation.home_hub.is_some() => {
                     "Writes wait for a standby, and none is available.".to_owned()
                 }
                 None => "No standby is ready to take over.".to_owned(),
             };
             (
-                Answer::HomeDown,
+                Survivability::HomeDown,
                 Level::Critical,
                 "The home is unavailable".to_owned(),
                 detail,
@@ -57,19 +66,21 @@ pub(super) fn verdict(situation: &InstallationState<'_>) -> Verdict {
             "Unknown: the home's hub is changing its role",
             "This is normal for a second after a move or a restart.",
         ),
-        (HomeState::Unconfirmed, ..) if situation.home.is_some() || takeover.is_none() => unknown(
-            Level::Unknown,
-            "Unknown: no status from the home's hub",
-            "The hub may just have failed. A node that connects directly to etcd or has a restricted certificate never gets this status: query a hub or mirror.",
-        ),
-        (.., None) if situation.needs_standby => (
-            Answer::No,
+        (HomeState::Unconfirmed, ..) if installation.home.is_some() || takeover.is_none() => {
+            unknown(
+                Level::Unknown,
+                "Unknown: no status from the home's hub",
+                "The hub may just have failed. A node that connects directly to etcd or has a restricted certificate never gets this status: query a hub or mirror.",
+            )
+        }
+        (.., None) if installation.needs_standby => (
+            Survivability::No,
             Level::Critical,
             "No: writes wait for a standby".to_owned(),
             "No standby is ready to store them, or to take over.".to_owned(),
         ),
         (.., None) => (
-            Answer::No,
+            Survivability::No,
             Level::Critical,
             "No: no standby can take over".to_owned(),
             format!(
@@ -77,18 +88,18 @@ pub(super) fn verdict(situation: &InstallationState<'_>) -> Verdict {
             ),
         ),
         (.., Some(next)) if next.lacks_arbiter => (
-            Answer::No,
+            Survivability::No,
             Level::Critical,
             "No: a failover needs the arbiter".to_owned(),
             format!(
                 "If region {home} is lost, writes stop until {} reaches the arbiter. {}",
                 next.region,
-                loss(next)
+                describe_loss(next)
             ),
         ),
-        (.., Some(next)) => survival(situation, next),
+        (.., Some(next)) => verdict_with_standby(installation, next),
     };
-    let takeover = takeover.filter(|_| answer != Answer::Unknown);
+    let takeover = takeover.filter(|_| answer != Survivability::Unknown);
     let successor = takeover.as_ref().map(|next| next.region.to_owned());
     Verdict {
         answer,
@@ -100,25 +111,25 @@ pub(super) fn verdict(situation: &InstallationState<'_>) -> Verdict {
     }
 }
 
-fn survival(
-    situation: &InstallationState<'_>,
+fn verdict_with_standby(
+    installation: &InstallationState<'_>,
     next: &Takeover<'_>,
-) -> (Answer, Level, String, String) {
-    let (home, region) = (situation.home_name(), next.region);
+) -> (Survivability, Level, String, String) {
+    let (home, region) = (installation.home_name(), next.region);
     let (mut answer, title, action) = if next.is_automatic {
         (
-            Answer::Automatic,
+            Survivability::Automatic,
             "Yes, automatically",
             format!("{region} takes over by itself"),
         )
     } else if next.standby.is_site {
-        let target = if situation.candidates().count() > 1 && !next.standby.in_sync {
+        let target = if installation.candidates().count() > 1 && !next.standby.in_sync {
             "the standby with the highest revision"
         } else {
             region
         };
         (
-            Answer::Manual,
+            Survivability::Manual,
             "Yes, after a manual failover",
             format!("writes stop until an operator fails over to {target}"),
         )
@@ -126,7 +137,11 @@ fn survival(
         let action = format!(
             "writes stop until an operator promotes the standby in {region} and points the nodes at it"
         );
-        (Answer::Manual, "Yes, after a manual promotion", action)
+        (
+            Survivability::Manual,
+            "Yes, after a manual promotion",
+            action,
+        )
     };
     let mut title = format!(
         "{title}{}",
@@ -136,27 +151,30 @@ fn survival(
             ", but recent writes could be lost"
         }
     );
-    let mut detail = format!("If region {home} is lost, {action}. {}", loss(next));
-    let mut level = loss_level(situation, next).max(failover_level(situation, next));
-    let dependence = situation
+    let mut detail = format!(
+        "If region {home} is lost, {action}. {}",
+        describe_loss(next)
+    );
+    let mut level = loss_level(installation, next).max(failover_level(installation, next));
+    let dependence = installation
         .sites
         .iter()
-        .find_map(|site| Some((site, situation.dependence_on(site)?)));
+        .find_map(|site| Some((site, installation.dependence_on(site)?)));
     if let Some((site, reason)) = dependence {
         (answer, level, title) = (
-            Answer::No,
+            Survivability::No,
             Level::Warning,
             format!("No: writes depend on {site}"),
         );
         detail = format!(
             "If region {site} is lost, writes stop because {reason}. If {home} is lost, {region} can take over. {}",
-            loss(next)
+            describe_loss(next)
         );
     }
     (answer, level, title, detail)
 }
 
-fn loss(next: &Takeover<'_>) -> String {
+fn describe_loss(next: &Takeover<'_>) -> String {
     match next.standby.loss_seconds {
         _ if next.is_lossless => "No acknowledged write would be lost.".to_owned(),
         Some(seconds) => format!("Writes from the last {} could be lost.", duration(seconds)),
@@ -168,9 +186,9 @@ fn loss(next: &Takeover<'_>) -> String {
 }
 
 /// Warns if a failover could lose writes, and either synchronous mode is configured or the standby lags.
-fn loss_level(situation: &InstallationState<'_>, next: &Takeover<'_>) -> Level {
+fn loss_level(installation: &InstallationState<'_>, next: &Takeover<'_>) -> Level {
     let is_unexpected =
-        situation.failover.durability == Durability::Standby || is_behind(next.standby);
+        installation.failover.durability == Durability::Standby || is_behind(next.standby);
     if is_unexpected && !next.is_lossless {
         Level::Warning
     } else {
@@ -178,40 +196,40 @@ fn loss_level(situation: &InstallationState<'_>, next: &Takeover<'_>) -> Level {
     }
 }
 
-fn failover_level(situation: &InstallationState<'_>, next: &Takeover<'_>) -> Level {
-    if situation.failover.automatic && !next.is_automatic {
+fn failover_level(installation: &InstallationState<'_>, next: &Takeover<'_>) -> Level {
+    if installation.failover.automatic && !next.is_automatic {
         Level::Warning
     } else {
         Level::Ok
     }
 }
 
-pub(super) fn facts(situation: &InstallationState<'_>) -> Vec<Fact> {
+pub(super) fn key_figures(installation: &InstallationState<'_>) -> Vec<KeyFigure> {
     let InstallationState {
-        state,
+        home_state,
         epoch,
         revision,
         failover,
         ..
-    } = situation;
-    let fact = |level, label: &str, value: &str, detail: &str| Fact {
+    } = installation;
+    let figure = |level, label: &str, value: &str, detail: &str| KeyFigure {
         level,
         label: label.to_owned(),
         value: value.to_owned(),
         detail: detail.to_owned(),
     };
-    let is_down = matches!(state, HomeState::Down | HomeState::Unreachable);
+    let is_down = matches!(home_state, HomeState::Down | HomeState::Unreachable);
     let (level, home) = (
         if is_down { Level::Critical } else { Level::Ok },
-        situation.home.unwrap_or("Unknown"),
+        installation.home.unwrap_or("Unknown"),
     );
-    let mut facts = vec![fact(
+    let mut key_figures = vec![figure(
         level,
         "Home",
         home,
         &format!("epoch {epoch}, revision {revision}"),
     )];
-    match situation.takeover() {
+    match installation.takeover() {
         Some(next) => {
             let how = if next.is_automatic {
                 "automatically"
@@ -221,7 +239,7 @@ pub(super) fn facts(situation: &InstallationState<'_>) -> Vec<Fact> {
                 "on an operator's command"
             };
             let mut regions = Vec::from_iter(
-                situation
+                installation
                     .candidates()
                     .filter(|(_, other)| !is_behind(other))
                     .map(|(region, _)| region),
@@ -229,8 +247,8 @@ pub(super) fn facts(situation: &InstallationState<'_>) -> Vec<Fact> {
             if is_down || next.standby.in_sync || regions.is_empty() {
                 regions = vec![next.region];
             }
-            facts.push(fact(
-                failover_level(situation, &next),
+            key_figures.push(figure(
+                failover_level(installation, &next),
                 "Would take over",
                 &regions.join(" or "),
                 how,
@@ -256,28 +274,28 @@ pub(super) fn facts(situation: &InstallationState<'_>) -> Vec<Fact> {
                     ),
                 ),
             };
-            facts.push(fact(
-                loss_level(situation, &next),
+            key_figures.push(figure(
+                loss_level(installation, &next),
                 "Would be lost",
                 value,
                 &detail,
             ));
         }
         None if matches!(
-            state,
+            home_state,
             HomeState::Changing | HomeState::Unconfirmed | HomeState::Unreachable
         ) =>
         {
             return Vec::new();
         }
         None => {
-            facts.push(fact(
+            key_figures.push(figure(
                 Level::Critical,
                 "Would take over",
                 "No region",
                 "no standby is ready",
             ));
-            facts.push(fact(
+            key_figures.push(figure(
                 Level::Critical,
                 "Would be lost",
                 "All writes",
@@ -289,15 +307,15 @@ pub(super) fn facts(situation: &InstallationState<'_>) -> Vec<Fact> {
         "{} is in sync",
         failover.in_sync.as_deref().unwrap_or("no standby")
     );
-    facts.push(match (failover.automatic, failover.arbiter_reachable) {
-        (false, _) => fact(Level::Ok, "Arbiter", "None", "failover is manual"),
-        (true, true) => fact(Level::Ok, "Arbiter", "Available", &in_sync),
-        (true, false) => fact(
+    key_figures.push(match (failover.automatic, failover.arbiter_reachable) {
+        (false, _) => figure(Level::Ok, "Arbiter", "None", "failover is manual"),
+        (true, true) => figure(Level::Ok, "Arbiter", "Available", &in_sync),
+        (true, false) => figure(
             Level::Warning,
             "Arbiter",
             "Unavailable",
             "every failover needs it",
         ),
     });
-    facts
+    key_figures
 }

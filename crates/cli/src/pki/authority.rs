@@ -16,7 +16,7 @@ pub(super) const AUTHORITY_DAYS: u32 = 3650;
 const AUTHORITY_NAME: &str = "Meridian development authority";
 
 /// Certificates are backdated for nodes whose clocks are behind.
-const CLOCK_SLACK: Duration = Duration::from_secs(3600);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -46,7 +46,7 @@ impl Privilege {
             GeneralName::URI(uri) if uri.starts_with(&prefix_uri(b"")) => Some(*uri),
             _ => None,
         }));
-        // Each byte is encoded separately, so the URIs compare like the prefixes.
+        // Each byte is encoded separately, so a URI starts with another exactly if its prefix does.
         let is_allowed = |prefix: &String| {
             let uri = prefix_uri(prefix.as_bytes());
             allowed.iter().any(|old| uri.starts_with(*old))
@@ -83,7 +83,7 @@ pub(super) fn host(text: &str) -> Result<SanType> {
 }
 
 /// A certificate and its key, as PEM.
-pub(crate) struct Issued {
+pub(crate) struct PemPair {
     pub(crate) cert: String,
     pub(crate) key: String,
 }
@@ -94,13 +94,13 @@ pub(super) struct Authority {
 }
 
 impl Authority {
-    pub(super) fn create() -> Result<(Self, Issued)> {
+    pub(super) fn create() -> Result<(Self, PemPair)> {
         let key = new_key()?;
         let params = authority_params()?;
         let cert = params
             .self_signed(&key)
             .context("cannot sign the CA certificate")?;
-        let issued = Issued {
+        let issued = PemPair {
             cert: cert.pem(),
             key: key.serialize_pem(),
         };
@@ -109,7 +109,7 @@ impl Authority {
     }
 
     /// Loads a CA that [`Authority::create`] created, and checks that the key matches the certificate.
-    pub(super) fn open(files: &Issued) -> Result<Self> {
+    pub(super) fn open(files: &PemPair) -> Result<Self> {
         let key = KeyPair::from_pem(&files.key).context("cannot read the CA key")?;
         let cert = CertificateDer::from_pem_slice(files.cert.as_bytes())
             .context("cannot read the CA certificate")?;
@@ -156,7 +156,7 @@ impl Authority {
                 .context("cannot parse the certificate")?;
             let (_, parsed) = x509_parser::parse_x509_certificate(&der)
                 .context("cannot parse the certificate")?;
-            let new = entry(parsed.raw_serial(), validity.not_before + CLOCK_SLACK);
+            let new = entry(parsed.raw_serial(), validity.not_before + CLOCK_SKEW_MAX);
             if revoked_certs
                 .iter()
                 .all(|old| old.serial_number != new.serial_number)
@@ -167,7 +167,7 @@ impl Authority {
         let list = CertificateRevocationListParams {
             this_update: validity.not_before,
             next_update: validity.not_after,
-            // Entries are never removed, so their number identifies the version.
+            // Entries are never removed, so their count serves as the version number.
             crl_number: (revoked_certs.len() as u64 + 1).into(),
             issuing_distribution_point: None,
             revoked_certs,
@@ -178,7 +178,7 @@ impl Authority {
     }
 
     /// Issues a node certificate with a new key.
-    pub(super) fn issue(&self, subject: &Subject) -> Result<Issued> {
+    pub(super) fn issue(&self, subject: &Subject) -> Result<PemPair> {
         let Subject {
             node,
             privilege,
@@ -210,7 +210,7 @@ impl Authority {
         let cert = params
             .signed_by(&key, &self.issuer)
             .with_context(|| format!("cannot sign the certificate of {node}"))?;
-        Ok(Issued {
+        Ok(PemPair {
             cert: cert.pem(),
             key: key.serialize_pem(),
         })
@@ -233,7 +233,7 @@ fn params(name: &str, days: u32) -> Result<CertificateParams> {
     let mut params = CertificateParams::default();
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + now.saturating_sub(CLOCK_SLACK);
+    params.not_before = epoch + now.saturating_sub(CLOCK_SKEW_MAX);
     params.not_after = epoch + now + DAY * days;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);

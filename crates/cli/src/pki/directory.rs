@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use super::authority::{Authority, Issued, Subject};
+use super::authority::{Authority, PemPair, Subject};
 
 const KEY_MODE: u32 = 0o600;
 const CERT_MODE: u32 = 0o644;
@@ -21,15 +21,14 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// What to do if a file exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Existing {
-    /// Fail without writing.
-    Keep,
+pub(crate) enum IfExists {
+    Fail,
     Replace,
 }
 
-impl Existing {
+impl IfExists {
     pub(super) fn from_force(force: bool) -> Self {
-        if force { Self::Replace } else { Self::Keep }
+        if force { Self::Replace } else { Self::Fail }
     }
 }
 
@@ -48,19 +47,23 @@ pub(crate) struct CaDirectory {
 
 impl CaDirectory {
     /// Fails if creating a CA and certificates for `nodes` would overwrite a file.
-    pub(super) fn check_free(dir: &Path, nodes: &[Subject], existing: Existing) -> Result<()> {
+    pub(super) fn check_no_overwrite(
+        dir: &Path,
+        nodes: &[Subject],
+        if_exists: IfExists,
+    ) -> Result<()> {
         let nodes = nodes.iter().map(|subject| files_of(dir, subject));
         let all = nodes.flat_map(|files| [files.cert, files.key]);
-        refuse_existing([ca(dir), ca_key(dir)].into_iter().chain(all), existing)
+        refuse_existing([ca(dir), ca_key(dir)].into_iter().chain(all), if_exists)
             .context("cannot create a CA (`meridian pki issue` adds a node to an existing one)")
     }
 
-    pub(crate) fn create(dir: &Path, existing: Existing) -> Result<Self> {
-        refuse_existing([ca(dir), ca_key(dir)], existing)?;
+    pub(crate) fn create(dir: &Path, if_exists: IfExists) -> Result<Self> {
+        refuse_existing([ca(dir), ca_key(dir)], if_exists)?;
         let (authority, files) = Authority::create()?;
-        write_pair(&ca(dir), &ca_key(dir), &files, existing)?;
+        write_pair(&ca(dir), &ca_key(dir), &files, if_exists)?;
         let empty = authority.revocation_list(None, None)?;
-        write(&crl(dir), &empty, CERT_MODE, Existing::Replace)?;
+        write(&crl(dir), &empty, CERT_MODE, IfExists::Replace)?;
         let dir = dir.to_owned();
         Ok(Self { dir, authority })
     }
@@ -68,7 +71,7 @@ impl CaDirectory {
     pub(crate) fn open(dir: &Path) -> Result<Self> {
         let shown = dir.display();
         let missing = || format!("no CA in {shown} (create one with `meridian pki init`)");
-        let files = Issued {
+        let files = PemPair {
             cert: read(&ca(dir)).with_context(missing)?,
             key: read(&ca_key(dir)).with_context(missing)?,
         };
@@ -79,11 +82,11 @@ impl CaDirectory {
         Ok(Self { dir, authority })
     }
 
-    pub(crate) fn issue(&self, subject: &Subject, existing: Existing) -> Result<NodeFiles> {
+    pub(crate) fn issue(&self, subject: &Subject, if_exists: IfExists) -> Result<NodeFiles> {
         let files = files_of(&self.dir, subject);
-        refuse_existing([files.cert.clone(), files.key.clone()], existing)?;
+        refuse_existing([files.cert.clone(), files.key.clone()], if_exists)?;
         let issued = self.authority.issue(subject)?;
-        write_pair(&files.cert, &files.key, &issued, existing)?;
+        write_pair(&files.cert, &files.key, &issued, if_exists)?;
         Ok(files)
     }
 
@@ -100,7 +103,7 @@ impl CaDirectory {
         let previous = path.exists().then(|| read(&path)).transpose()?;
         let list =
             (self.authority).revocation_list(previous.as_deref(), Some(&read(certificate)?))?;
-        write(&path, &list, CERT_MODE, Existing::Replace)
+        write(&path, &list, CERT_MODE, IfExists::Replace)
     }
 
     pub(super) fn crl(&self) -> PathBuf {
@@ -139,13 +142,13 @@ fn files_of(dir: &Path, subject: &Subject) -> NodeFiles {
     }
 }
 
-fn refuse_existing(paths: impl IntoIterator<Item = PathBuf>, existing: Existing) -> Result<()> {
+fn refuse_existing(paths: impl IntoIterator<Item = PathBuf>, if_exists: IfExists) -> Result<()> {
     let conflicts: Vec<String> = paths
         .into_iter()
         .filter(|path| path.symlink_metadata().is_ok())
         .map(|path| path.display().to_string())
         .collect();
-    if conflicts.is_empty() || existing == Existing::Replace {
+    if conflicts.is_empty() || if_exists == IfExists::Replace {
         return Ok(());
     }
     bail!(
@@ -163,25 +166,25 @@ fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(context)
 }
 
-fn write_pair(cert: &Path, key: &Path, issued: &Issued, existing: Existing) -> Result<()> {
+fn write_pair(cert: &Path, key: &Path, issued: &PemPair, if_exists: IfExists) -> Result<()> {
     if let Some(parent) = cert.parent() {
         fs::create_dir_all(parent)
             .with_context(|| format!("cannot create {}", parent.display()))?;
     }
-    write(key, &issued.key, KEY_MODE, existing)?;
-    write(cert, &issued.cert, CERT_MODE, existing)
+    write(key, &issued.key, KEY_MODE, if_exists)?;
+    write(cert, &issued.cert, CERT_MODE, if_exists)
 }
 
-fn write(path: &Path, text: &str, mode: u32, existing: Existing) -> Result<()> {
+fn write(path: &Path, text: &str, mode: u32, if_exists: IfExists) -> Result<()> {
     let write = || -> io::Result<fs::File> {
         let mut file = tempfile::Builder::new()
             .permissions(Permissions::from_mode(mode))
             .tempfile_in(path.parent().unwrap_or(path))?;
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
-        Ok(match existing {
-            Existing::Replace => file.persist(path)?,
-            Existing::Keep => file.persist_noclobber(path)?,
+        Ok(match if_exists {
+            IfExists::Replace => file.persist(path)?,
+            IfExists::Fail => file.persist_noclobber(path)?,
         })
     };
     write().with_context(|| format!("cannot write {}", path.display()))?;

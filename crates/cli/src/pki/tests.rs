@@ -75,9 +75,9 @@ fn contains(path: &Path, text: &str) -> bool {
 #[test]
 fn only_hub_certificates_have_the_hub_name() {
     let dir = tempfile::tempdir().unwrap();
-    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
-    let hub = ca.issue(&hub(), Existing::Keep).unwrap();
-    let gateway = ca.issue(&gateway(), Existing::Keep).unwrap();
+    let ca = CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
+    let hub = ca.issue(&hub(), IfExists::Fail).unwrap();
+    let gateway = ca.issue(&gateway(), IfExists::Fail).unwrap();
     for (files, uri) in [
         (&hub, "meridian://us/hub-1"),
         (&gateway, "meridian://eu/gateway-1"),
@@ -108,8 +108,8 @@ fn only_hub_certificates_have_the_hub_name() {
 #[test]
 fn certificates_expire() {
     let dir = tempfile::tempdir().unwrap();
-    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
-    let files = ca.issue(&gateway(), Existing::Keep).unwrap();
+    let ca = CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
+    let files = ca.issue(&gateway(), IfExists::Fail).unwrap();
     let name = "node.meridian.internal";
     assert!(is_valid_server(&files.ca, &files.cert, name, 29));
     assert!(!is_valid_server(&files.ca, &files.cert, name, 31));
@@ -120,18 +120,18 @@ fn other_ca_rejects_the_certificate() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let [one, other] = dirs
         .each_ref()
-        .map(|dir| CaDirectory::create(dir.path(), Existing::Keep).unwrap());
-    let files = one.issue(&gateway(), Existing::Keep).unwrap();
+        .map(|dir| CaDirectory::create(dir.path(), IfExists::Fail).unwrap());
+    let files = one.issue(&gateway(), IfExists::Fail).unwrap();
     assert!(!is_valid_client(&other.ca(), &files.cert));
 }
 
 #[test]
 fn reopened_ca_issues_valid_certificates() {
     let dir = tempfile::tempdir().unwrap();
-    let first = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
-    let before = first.issue(&hub(), Existing::Keep).unwrap();
+    let first = CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
+    let before = first.issue(&hub(), IfExists::Fail).unwrap();
     let again = CaDirectory::open(dir.path()).unwrap();
-    let after = again.issue(&gateway(), Existing::Keep).unwrap();
+    let after = again.issue(&gateway(), IfExists::Fail).unwrap();
     assert!(is_valid_client(&before.ca, &after.cert));
     meridian_runtime::tls::server_config(&after.cert, &after.key, Some(&after.ca)).unwrap();
 }
@@ -139,9 +139,9 @@ fn reopened_ca_issues_valid_certificates() {
 #[test]
 fn only_the_owner_reads_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
-    let files = ca.issue(&hub(), Existing::Keep).unwrap();
-    let again = ca.issue(&hub(), Existing::Replace).unwrap();
+    let ca = CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
+    let files = ca.issue(&hub(), IfExists::Fail).unwrap();
+    let again = ca.issue(&hub(), IfExists::Replace).unwrap();
     assert_eq!(files, again);
     for key in [ca.ca_key(), files.key] {
         let mode = fs::metadata(&key).unwrap().permissions().mode();
@@ -152,8 +152,8 @@ fn only_the_owner_reads_keys() {
 #[test]
 fn files_are_overwritten_only_with_force() {
     let dir = tempfile::tempdir().unwrap();
-    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
-    let files = ca.issue(&hub(), Existing::Keep).unwrap();
+    let ca = CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
+    let files = ca.issue(&hub(), IfExists::Fail).unwrap();
     let all = [ca.ca(), ca.ca_key(), files.cert, files.key];
     let read = || all.each_ref().map(|path| fs::read(path).unwrap());
     let before = read();
@@ -171,7 +171,7 @@ fn files_are_overwritten_only_with_force() {
         assert!(text.contains(path.to_str().unwrap()), "{text}");
     }
     assert!(text.contains("--force overwrites"), "{text}");
-    assert!(ca.issue(&hub(), Existing::Keep).is_err());
+    assert!(ca.issue(&hub(), IfExists::Fail).is_err());
     assert_eq!(read(), before);
     assert!(!dir.path().join("eu").exists());
 
@@ -190,7 +190,7 @@ fn files_are_overwritten_only_with_force() {
 fn mismatched_ca_key_is_rejected() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     for dir in &dirs {
-        CaDirectory::create(dir.path(), Existing::Keep).unwrap();
+        CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
     }
     let [one, other] = &dirs;
     fs::copy(one.path().join("ca.key"), other.path().join("ca.key")).unwrap();
@@ -244,15 +244,15 @@ fn nodes_are_named_by_region_and_name() {
 #[test]
 fn renewal_that_widens_a_prefix_restriction_is_detected() {
     let dir = tempfile::tempdir().unwrap();
-    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
+    let ca = CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
     let restricted = |prefixes: &str| Subject {
         privilege: Privilege::Restricted(prefixes.split(',').map(str::to_owned).collect()),
         ..gateway()
     };
     assert!(!ca.would_widen(&gateway()));
-    ca.issue(&gateway(), Existing::Keep).unwrap();
+    ca.issue(&gateway(), IfExists::Fail).unwrap();
     assert!(!ca.would_widen(&gateway()));
-    ca.issue(&restricted("a/,b c/"), Existing::Replace).unwrap();
+    ca.issue(&restricted("a/,b c/"), IfExists::Replace).unwrap();
     assert!(ca.would_widen(&gateway()));
     for (prefixes, widens) in [
         ("a/,b c/", false),
@@ -267,11 +267,11 @@ fn renewal_that_widens_a_prefix_restriction_is_detected() {
 #[test]
 fn hosts_are_valid_server_names_and_cannot_grant_the_hub_right() {
     let dir = tempfile::tempdir().unwrap();
-    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
+    let ca = CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
     let names = ["10.1.0.21", "::1", "etcd.example.org"];
     let hosts = names.map(|name| authority::host(name).unwrap()).into();
     let files = ca
-        .issue(&Subject { hosts, ..gateway() }, Existing::Keep)
+        .issue(&Subject { hosts, ..gateway() }, IfExists::Fail)
         .unwrap();
     let der = cert(&files.cert);
     let parsed = rustls::server::ParsedCertificate::try_from(&der).unwrap();

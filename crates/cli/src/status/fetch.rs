@@ -48,21 +48,21 @@ pub(crate) struct Denied;
 
 /// Returns the document at `path`.
 pub(crate) async fn get(admin: &AdminClient, path: &str) -> Result<String> {
-    let request = async { exchange(admin.connect().await?, Method::GET, path, text).await };
+    let request = async { exchange(admin.connect().await?, Method::GET, path, read_text).await };
     let response = tokio::time::timeout(TIMEOUT, request).await;
     response
         .unwrap_or_else(|_| Err(TimedOut.into()))
         .map_err(|error| {
             let hint = match error.is::<Denied>() {
                 true => "",
-                false => "; check that the node is running, that this is its admin.listen, and that it has this version",
+                false => "; check that the node is running, that this is its admin.listen, and that it runs the same release",
             };
             error.context(format!("cannot query {admin}{hint}"))
         })
 }
 
 /// Starts the action at `path` and passes each line of its output to `each`.
-pub(crate) async fn lines(
+pub(crate) async fn stream_lines(
     admin: &AdminClient,
     path: &str,
     each: &mut (dyn FnMut(&str) -> Result<()> + Send),
@@ -125,7 +125,7 @@ async fn exchange<T, F: Future<Output = Result<T>>>(
         if status == StatusCode::OK {
             return read(response.into_body()).await;
         }
-        let reason = text(response.into_body()).await?;
+        let reason = read_text(response.into_body()).await?;
         let error = anyhow!("{} ({status})", reason.trim_end());
         Err(match status {
             StatusCode::UNAUTHORIZED => error.context(Denied),
@@ -142,7 +142,7 @@ async fn exchange<T, F: Future<Output = Result<T>>>(
     }
 }
 
-async fn text(body: Incoming) -> Result<String> {
+async fn read_text(body: Incoming) -> Result<String> {
     let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
     let body = body
         .map_err(|error| anyhow!(error))
@@ -165,7 +165,7 @@ pub(crate) struct AdminClient {
     /// Admin port of the node: HOST:PORT, a URL or unix:PATH. HOST:PORT uses TLS unless it is a
     /// loopback address [default: admin.listen of the given configuration, or 127.0.0.1:19379]
     #[arg(long, value_name = "ADDRESS", env = "MERIDIAN_ADMIN")]
-    admin: Option<Target>,
+    admin: Option<AdminTarget>,
     /// File with an operator token; not needed as the node's user on its machine
     #[arg(long, value_name = "FILE", env = "MERIDIAN_ADMIN_TOKEN_FILE")]
     admin_token_file: Option<PathBuf>,
@@ -192,13 +192,13 @@ pub(crate) struct AdminClient {
 
 /// The value of `--admin`.
 #[derive(Clone, Debug)]
-pub(crate) enum Target {
+pub(crate) enum AdminTarget {
     Url(Endpoint),
     HostPort(HostPort),
     Unix(PathBuf),
 }
 
-impl FromStr for Target {
+impl FromStr for AdminTarget {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -225,7 +225,7 @@ struct Channel {
 }
 
 impl AdminClient {
-    pub(crate) fn new(target: Target) -> Self {
+    pub(crate) fn new(target: AdminTarget) -> Self {
         Self {
             admin: Some(target),
             ..Self::default()
@@ -236,7 +236,7 @@ impl AdminClient {
     pub(crate) fn or_configured(&self, admin: &Admin) -> Result<Self> {
         let target = match (&self.admin, &admin.listen) {
             (Some(given), _) => given.clone(),
-            (None, AdminAddress::Unix(path)) => Target::Unix(path.clone()),
+            (None, AdminAddress::Unix(path)) => AdminTarget::Unix(path.clone()),
             (None, AdminAddress::Tcp(listen)) => {
                 let ip = match listen.ip() {
                     ip if !ip.is_unspecified() => ip,
@@ -256,7 +256,7 @@ impl AdminClient {
         })
     }
 
-    fn target(&self) -> Target {
+    fn target(&self) -> AdminTarget {
         let default = || {
             "127.0.0.1:19379"
                 .parse()
@@ -273,9 +273,9 @@ impl AdminClient {
             .transpose()
             .context(Denied)?;
         let (scheme, endpoint) = match self.target() {
-            Target::Url(url) => (Some(url.scheme()), url.address().clone()),
-            Target::HostPort(address) => (None, address),
-            Target::Unix(path) => {
+            AdminTarget::Url(url) => (Some(url.scheme()), url.address().clone()),
+            AdminTarget::HostPort(address) => (None, address),
+            AdminTarget::Unix(path) => {
                 let stream =
                     UnixStream::connect(&path)
                         .await
@@ -337,9 +337,9 @@ impl AdminClient {
 impl fmt::Display for AdminClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.target() {
-            Target::Url(url) => url.fmt(f),
-            Target::HostPort(address) => address.fmt(f),
-            Target::Unix(path) => write!(f, "unix:{}", path.display()),
+            AdminTarget::Url(url) => url.fmt(f),
+            AdminTarget::HostPort(address) => address.fmt(f),
+            AdminTarget::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
 }

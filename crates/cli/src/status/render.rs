@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use meridian_mirror::status::{MirrorStatus, State};
+use meridian_runtime::unix_secs;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -114,7 +115,7 @@ pub(super) fn page(status: &Value) -> Option<String> {
         page.peers(&status["link"]);
     }
     if let Ok(mirror) = MirrorStatus::deserialize(&status["mirror"]) {
-        for (name, value) in mirror_page::rows(&mirror, meridian_mirror::status::unix_now()) {
+        for (name, value) in mirror_page::rows(&mirror, unix_secs()) {
             page.row(name, value);
         }
     }
@@ -171,13 +172,13 @@ impl Page {
         self.row("wan", fill(link, "{wan_in_bytes} in, {wan_out_bytes} out"));
         self.row("lan", fill(link, "{lan_in_bytes} in, {lan_out_bytes} out"));
         self.row("log readers", fill(link, "{subscribers}"));
-        let (readers, their) = match link["direct_members"].as_u64() {
+        let (readers, pronoun) = match link["direct_members"].as_u64() {
             None | Some(0) => (None, ""),
             Some(1) => (Some("1 gateway reads".to_owned()), "its"),
             Some(count) => (Some(format!("{count} gateways read")), "their"),
         };
         let cause =
-            format!(" directly from the hub, because {their} region's delegate is unreachable");
+            format!(" directly from the hub, because {pronoun} region's delegate is unreachable");
         self.row("", readers.map(|readers| readers + &cause));
         let compression = "{compression_ratio} ({raw_bytes} to {coded_bytes})";
         self.row("compression", fill(link, compression));

@@ -14,7 +14,7 @@ use meridian_home::{
     cluster::Credentials,
     remote::{RemoteConfig, RemoteTls},
 };
-use meridian_keyspace::{KeyScope, WindowLimits};
+use meridian_keyspace::{HistoryLimits, KeyScope};
 use meridian_revlog::topology::Trust;
 use meridian_runtime::{
     limits::{ClientLimits, Limit, Resource},
@@ -101,7 +101,7 @@ pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
         ready_staleness: _,
     } = gateway.replica;
     EngineConfig {
-        history: WindowLimits {
+        history: HistoryLimits {
             bytes: to_usize(history_bytes),
             revisions: to_usize(history_revisions),
         },
@@ -173,9 +173,9 @@ pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
 
 /// The login of mirrors and commands at the home: that of `[mirror.home]`, otherwise that of `[home]`.
 pub(crate) fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
-    let of_mirror = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
-    let of_node = || conf.roles.home().and_then(|home| home.login.as_ref());
-    read_login(of_mirror.or_else(of_node)).context("cannot log in at the home")
+    let mirror_login = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
+    let node_login = || conf.roles.home().and_then(|home| home.login.as_ref());
+    read_login(mirror_login.or_else(node_login)).context("cannot log in at the home")
 }
 
 /// The etcd user of the Consul frontend: its own, or that of `[home]` if its clients need a token.
@@ -183,9 +183,10 @@ pub(super) fn consul_login(conf: &Conf) -> Result<Option<Credentials>> {
     let Some(consul) = conf.roles.gateway().and_then(|g| g.consul.as_ref()) else {
         return Ok(None);
     };
-    let of_node = conf.roles.home().and_then(|home| home.login.as_ref());
-    let of_node = of_node.filter(|_| !consul.tokens.is_empty());
-    read_login(consul.login.as_ref().or(of_node)).context("cannot read the Consul frontend's login")
+    let node_login = conf.roles.home().and_then(|home| home.login.as_ref());
+    let node_login = node_login.filter(|_| !consul.tokens.is_empty());
+    read_login(consul.login.as_ref().or(node_login))
+        .context("cannot read the Consul frontend's login")
 }
 
 /// Reports a configuration in which Consul clients without a token would act as the node's user.
@@ -233,8 +234,8 @@ fn credentials(login: &Login) -> Result<Credentials> {
         password_file,
     } = login;
     let shown = password_file.display();
-    let bytes = fs::metadata(password_file).with_context(|| format!("cannot read {shown}"))?;
-    if bytes.len() > PASSWORD_BYTES_MAX {
+    let metadata = fs::metadata(password_file).with_context(|| format!("cannot read {shown}"))?;
+    if metadata.len() > PASSWORD_BYTES_MAX {
         bail!("{shown} is too large for a password file; it must contain only the password");
     }
     let text = fs::read_to_string(password_file).with_context(|| format!("cannot read {shown}"))?;

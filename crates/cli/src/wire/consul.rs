@@ -8,11 +8,11 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use meridian_conf::{Consul, ConsulChecks, ConsulQuery, ConsulZone, Roles, Secret, StaleRegions};
-use meridian_engine::{Derived, Engine, Reader};
+use meridian_engine::{DerivedState, Engine, Reader};
 use meridian_gateway_consul::{
     CheckRules, FrontendConfig, FrontendHandle, Regions, RegionsConfig, Settings, StalePolicy,
     catalog::Catalog,
-    dns::{DnsServer, Ports as DnsPorts, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
+    dns::{DnsPorts, DnsServer, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
     rtt::RttSource,
 };
 use meridian_runtime::{
@@ -24,7 +24,7 @@ use tokio::net::TcpListener;
 
 use super::{
     config::to_usize,
-    listener::{self, named},
+    listener::{self, label_bind_error},
 };
 
 /// Consul's default timeout for a DNS recursor.
@@ -45,7 +45,7 @@ impl ConsulPorts {
         dns: Option<SocketAddr>,
         keys: [&str; 2],
     ) -> Result<Self, String> {
-        let http = named(keys[0], accept::bind(http))?;
+        let http = label_bind_error(keys[0], accept::bind(http))?;
         let dns = dns
             .map(|dns| DnsPorts::open(dns).map_err(|error| format!("{}: {dns}: {error}", keys[1])));
         Ok(Self {
@@ -62,7 +62,8 @@ impl ConsulPorts {
             |files, protocol| listener::tls(files, protocol).map_err(|error| error.to_string());
         self.tls = load(consul.tls.as_ref(), Protocol::Http1)?;
         if let Some(dns) = &consul.dns_tls {
-            let listener = named("gateway.consul.dns_tls.listen", accept::bind(dns.listen))?;
+            let listener =
+                label_bind_error("gateway.consul.dns_tls.listen", accept::bind(dns.listen))?;
             self.dns_tls =
                 load(Some(&dns.tls), Protocol::Dns)?.map(|tls| TlsPort { listener, tls });
         }
@@ -80,7 +81,7 @@ pub(crate) struct ConsulPlan {
 
 impl ConsulPlan {
     /// Returns `None` if the listener has no local address.
-    pub(crate) fn of(consul: &Consul, node: &str, ports: ConsulPorts) -> Option<Self> {
+    pub(crate) fn new(consul: &Consul, node: &str, ports: ConsulPorts) -> Option<Self> {
         let Consul {
             tls,
             browsers,
@@ -153,28 +154,14 @@ impl ConsulPlan {
         })
     }
 
-    /// Keeps health checks away from the etcd clusters and link ports that the node is configured with.
-    pub(crate) fn protecting(mut self, roles: &Roles) -> Self {
-        let protected = &mut self.settings.checks.protected;
-        let standby = roles.mirror().map(|mirror| &mirror.standby);
-        for cluster in roles.home().into_iter().chain(standby) {
-            let peers = cluster.peers.iter().flat_map(|peers| &peers.endpoints);
-            protected.extend(
-                cluster
-                    .endpoints
-                    .iter()
-                    .chain(peers)
-                    .map(ToString::to_string),
-            );
-        }
-        protected.extend(roles.hub().map(|hub| hub.listen.to_string()));
-        protected.extend(roles.uplink().map(|uplink| uplink.listen.to_string()));
-        protected.extend(roles.moving().map(|moving| moving.listen.to_string()));
+    /// Forbids health checks against the configured etcd clusters and link ports.
+    pub(crate) fn with_protected_addresses(mut self, roles: &Roles) -> Self {
+        self.settings.checks.protected = protected_addresses(roles);
         self
     }
 
     /// The defaults, for `meridian dev`.
-    pub(crate) fn of_dev(region: &str, ports: ConsulPorts) -> Option<Self> {
+    pub(crate) fn for_dev(region: &str, ports: ConsulPorts) -> Option<Self> {
         let kv_prefix = meridian_gateway_consul::keys::KV_PREFIX.to_owned();
         let http = ports.http.local_addr().ok()?;
         let consul = Consul {
@@ -203,7 +190,7 @@ impl ConsulPlan {
             query: ConsulQuery::default(),
             zone: ConsulZone::default(),
         };
-        Self::of(&consul, &format!("meridian-{region}"), ports)
+        Self::new(&consul, &format!("meridian-{region}"), ports)
     }
 
     /// Creates the catalog index. The engine must maintain it from its start.
@@ -217,9 +204,9 @@ pub(crate) struct ConsulFrontend {
     pub(crate) dns: Option<SocketAddr>,
 }
 
-pub(crate) fn derived(catalog: Option<&Arc<Catalog>>) -> Vec<Arc<dyn Derived>> {
+pub(crate) fn derived(catalog: Option<&Arc<Catalog>>) -> Vec<Arc<dyn DerivedState>> {
     catalog
-        .map(|catalog| Arc::clone(catalog) as Arc<dyn Derived>)
+        .map(|catalog| Arc::clone(catalog) as Arc<dyn DerivedState>)
         .into_iter()
         .collect()
 }
@@ -289,6 +276,27 @@ impl ConsulFrontend {
     }
 }
 
+fn protected_addresses(roles: &Roles) -> Vec<String> {
+    let clusters = [
+        roles.home(),
+        roles.mirror().map(|mirror| &mirror.standby),
+        roles.moving().and_then(|moving| moving.arbiter.as_ref()),
+    ];
+    let endpoints = clusters.into_iter().flatten().flat_map(|cluster| {
+        let peers = cluster.peers.iter().flat_map(|peers| &peers.endpoints);
+        cluster.endpoints.iter().chain(peers)
+    });
+    let links = [
+        roles.hub().map(|hub| hub.listen),
+        roles.uplink().map(|uplink| uplink.listen),
+        roles.moving().map(|moving| moving.listen),
+    ];
+    endpoints
+        .map(ToString::to_string)
+        .chain(links.iter().flatten().map(ToString::to_string))
+        .collect()
+}
+
 fn regions_config(query: &ConsulQuery) -> RegionsConfig {
     let ConsulQuery {
         staleness_max,
@@ -327,5 +335,38 @@ fn zone_config(zone: &ConsulZone, region: &str, agent: &str) -> ZoneConfig {
         truncate: *truncate,
         node_meta_txt: *node_meta_txt,
         ..ZoneConfig::new(region, agent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_cannot_reach_any_etcd_in_the_configuration() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path();
+        let common = "node = { name = 'hub', region = 'us' }
+            home = { endpoints = ['http://10.0.0.1:2379'] }";
+        let site = format!(
+            "hub = {{ listen = '127.0.0.1:7379' }}
+            link = {{ ca = {path:?}, cert = {path:?}, key = {path:?} }}
+            [move]
+            first = 'us'
+            state_dir = '/tmp/site'
+            sites = {{ us = ['10.0.0.1:7379'], eu = ['10.0.1.1:7379'] }}
+            arbiter = {{ endpoints = ['http://10.0.2.1:2379', 'http://10.0.2.2:2379'] }}"
+        );
+        let mirror = "[mirror.standby]
+            endpoints = ['http://10.0.3.1:2379']
+            peers = { endpoints = ['http://10.0.3.1:2380'] }";
+        for tables in [&site, mirror] {
+            let text = format!("{common}\n{tables}");
+            let conf = meridian_conf::parse(&text, path, Default::default()).unwrap();
+            let protected = protected_addresses(&conf.roles);
+            for url in text.split('\'').filter(|part| part.starts_with("http://")) {
+                assert!(protected.contains(&url.to_owned()), "{url}: {protected:?}");
+            }
+        }
     }
 }

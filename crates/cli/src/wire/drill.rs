@@ -27,7 +27,8 @@ pub(crate) async fn prepare(conf: &Conf, tasks: &TaskGroup) -> Result<(Standby, 
             ..PromoteOptions::default()
         };
         return Ok((
-            standby::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?,
+            standby::connect_cluster(&mirror.standby, tasks)
+                .context("cannot use [mirror.standby]")?,
             promote,
         ));
     }

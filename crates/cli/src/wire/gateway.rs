@@ -18,10 +18,7 @@ use meridian_gateway_consul::{
 };
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendStatus};
 use meridian_gateway_zookeeper::FrontendHandle as ZooKeeperHandle;
-use meridian_mirror::{
-    site::SiteStatus,
-    status::{MirrorStatus, unix_now},
-};
+use meridian_mirror::{site::SiteStatus, status::MirrorStatus};
 use meridian_runtime::{
     TaskGroup,
     admin::{PageRoutes, Readiness, Routes},
@@ -29,12 +26,13 @@ use meridian_runtime::{
     limits::{ClientLimits, Limiter},
     telemetry::Metrics,
     tls::ReloadableServer,
+    unix_secs,
 };
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use super::{
-    COMPONENT_STOP_TIMEOUT, ConsulPlan, MirrorView, MoveView, Upstream,
+    COMPONENT_STOP_TIMEOUT, ConsulPlan, MirrorView, SiteView, Upstream,
     consul::{ConsulFrontend, derived},
     metrics::{self, LinkGauges},
     status::{self, ConsulReport, NodeStatus, all_ended, with_link_advice},
@@ -43,7 +41,7 @@ use super::{
 };
 use crate::doctor::host::HostMonitor;
 use crate::{
-    overview::report::Supplement,
+    overview::report::OverviewData,
     status::all::{AllNodes, NodeResponse},
 };
 
@@ -60,7 +58,7 @@ pub(crate) struct GatewayPlan {
     pub(crate) zookeeper: Option<ZooKeeperPlan>,
     pub(crate) mirror: Option<MirrorView>,
     /// Present on a site.
-    pub(crate) moving: Option<MoveView>,
+    pub(crate) moving: Option<SiteView>,
     /// The maximum staleness at which the node is ready.
     pub(crate) ready_staleness: Duration,
 }
@@ -71,7 +69,7 @@ pub(crate) struct EtcdPlan {
     pub(crate) browsers: BrowserPolicy,
     /// The client URLs for the member list.
     pub(crate) advertise: Vec<String>,
-    /// The gateways that the links report are added to its `peers`.
+    /// The region's other gateways, as discovered through the links, are added to `api.peers`.
     pub(crate) api: ApiConfig,
 }
 
@@ -79,7 +77,7 @@ pub(crate) struct Gateway {
     view: GatewayView,
     etcd: Option<FrontendHandle>,
     consul: Option<ConsulHandle>,
-    core: TaskGroup,
+    engine_tasks: TaskGroup,
 }
 
 /// Reads a gateway's status, even after it has stopped.
@@ -92,18 +90,18 @@ pub(crate) struct GatewayView {
     consul: Option<ConsulView>,
     zookeeper: Option<ZooKeeperHandle>,
     mirror: Option<MirrorView>,
-    moving: Option<MoveView>,
+    moving: Option<SiteView>,
     ready_staleness: Duration,
     started: Instant,
     pub(super) host: HostMonitor,
     stopping: Arc<AtomicBool>,
-    /// What the status page records about this node.
-    pub(super) supplement: Arc<Mutex<Supplement>>,
+    /// This node's data for the status page.
+    pub(super) overview_data: Arc<Mutex<OverviewData>>,
 }
 
 #[derive(Clone)]
 struct ConsulView {
-    reader: ConsulHandle,
+    frontend: ConsulHandle,
     http: SocketAddr,
     dns: Option<SocketAddr>,
 }
@@ -120,7 +118,7 @@ impl Gateway {
             moving,
             ready_staleness,
         } = plan;
-        let core = tasks.child("gateway");
+        let engine_tasks = tasks.child("gateway");
         let catalog = consul.as_ref().map(ConsulPlan::catalog);
         let mut derived = derived(catalog.as_ref());
         derived.extend(zookeeper.as_ref().map(ZooKeeperPlan::derived));
@@ -133,11 +131,11 @@ impl Gateway {
             upstream.home.clone(),
             upstream.log.clone(),
             derived,
-            &core,
+            &engine_tasks,
         );
         let mut rtt: Arc<dyn RttSource> = Arc::new(NoRttSource);
         if let Some(links) = &upstream.links {
-            links.clone().attach(&engine, &core);
+            links.clone().attach(&engine, &engine_tasks);
             rtt = Arc::new(LinkRtt(links.clone()));
         }
         let limiter = Limiter::new(limits.fit_to_process());
@@ -157,7 +155,7 @@ impl Gateway {
             upstream,
             etcd: etcd.as_ref().map(|(etcd, listen)| (etcd.clone(), *listen)),
             consul: consul.as_ref().map(|consul| ConsulView {
-                reader: consul.http.clone(),
+                frontend: consul.http.clone(),
                 http: consul.http.listen(),
                 dns: consul.dns,
             }),
@@ -167,7 +165,7 @@ impl Gateway {
             started: Instant::now(),
             host: HostMonitor::default(),
             stopping: Arc::default(),
-            supplement: Arc::default(),
+            overview_data: Arc::default(),
         };
         if let Some(links) = &view.upstream.links {
             if let Some(mirror) = view.mirror.clone() {
@@ -180,7 +178,7 @@ impl Gateway {
             view,
             etcd: etcd.map(|(etcd, _)| etcd),
             consul: consul.map(|consul| consul.http),
-            core,
+            engine_tasks,
         })
     }
 
@@ -195,7 +193,7 @@ impl Gateway {
             view,
             etcd,
             consul,
-            core,
+            engine_tasks,
         } = self;
         view.stopping.store(true, Ordering::Relaxed);
         let etcd = async {
@@ -221,7 +219,7 @@ impl Gateway {
         if let Some(links) = &view.upstream.links {
             links.drain(drain).await;
         }
-        let engine = all_ended("engine", &core.stop(COMPONENT_STOP_TIMEOUT).await);
+        let engine = all_ended("engine", &engine_tasks.stop(COMPONENT_STOP_TIMEOUT).await);
         etcd && consul && zookeeper && engine
     }
 }
@@ -240,7 +238,7 @@ impl GatewayView {
     pub(crate) async fn seed_demo(&self, subnet: u8) {
         let Some(consul) = &self.consul else { return };
         for _ in 0..DEMO_ATTEMPTS {
-            match consul.reader.seed_demo(subnet).await {
+            match consul.frontend.seed_demo(subnet).await {
                 Ok(()) => return,
                 Err(error) => tracing::debug!(error, "cannot register the demo catalog yet"),
             }
@@ -294,14 +292,14 @@ impl GatewayView {
             }),
             metrics: Box::new(metrics.with_collector(move || health.publish_metrics(&links))),
             mirror: (self.mirror.as_ref().map(MirrorView::routes))
-                .or_else(|| self.moving.as_ref().map(MoveView::mirror_routes)),
-            moving: self.moving.as_ref().map(MoveView::routes),
+                .or_else(|| self.moving.as_ref().map(SiteView::mirror_routes)),
+            moving: self.moving.as_ref().map(SiteView::routes),
             status: Box::new(move || status.status().to_json()),
             status_all: Box::new(move || {
                 let all = all.clone();
                 // The links belong to the main runtime, not to the admin thread's.
-                let gathering = runtime.spawn(async move { all.gather().await });
-                Box::pin(async move { gathering.await.map_err(|error| error.to_string())? })
+                let task = runtime.spawn(async move { all.collect_all_statuses().await });
+                Box::pin(async move { task.await.map_err(|error| error.to_string())? })
             }),
         }
     }
@@ -321,7 +319,7 @@ impl GatewayView {
                 .inspect(|path| metrics::publish_drill(path));
         }
         if let Some(moving) = &self.moving {
-            let site = moving.site().map(|site| site.status());
+            let site = moving.driver().map(|site| site.status());
             metrics::publish_site(
                 site.as_ref(),
                 moving.is_elected(),
@@ -349,7 +347,7 @@ impl GatewayView {
     }
 
     /// Collects the status of all nodes, or only this one's if it has no links.
-    async fn gather(&self) -> Result<String, String> {
+    async fn collect_all_statuses(&self) -> Result<String, String> {
         let nodes = match &self.upstream.links {
             Some(links) => links
                 .status_all()
@@ -368,13 +366,13 @@ impl GatewayView {
         Ok(AllNodes { nodes }.to_json())
     }
 
-    /// The status document for other nodes, with what their overview needs.
+    /// The status document for other nodes, which includes the data for their overview.
     pub(super) fn peer_status(&self) -> String {
-        let mut supplement = self.supplement.lock().clone();
-        supplement.history = supplement.history.summary(unix_now());
-        supplement.failover = self.site_status().map(|site| site.failover);
-        supplement.incomplete_seconds = self.incomplete_seconds();
-        let overview = serde_json::value::to_raw_value(&supplement).ok();
+        let mut overview_data = self.overview_data.lock().clone();
+        overview_data.history = overview_data.history.downsample(unix_secs());
+        overview_data.failover = self.site_status().map(|site| site.failover);
+        overview_data.incomplete_seconds = self.incomplete_seconds();
+        let overview = serde_json::value::to_raw_value(&overview_data).ok();
         NodeStatus {
             overview,
             ..self.status()
@@ -383,7 +381,7 @@ impl GatewayView {
     }
 
     pub(super) fn site_status(&self) -> Option<SiteStatus> {
-        Some(self.moving.as_ref()?.site()?.status())
+        Some(self.moving.as_ref()?.driver()?.status())
     }
 
     /// Time since this node's standby was last known to have every write.
@@ -397,7 +395,7 @@ impl GatewayView {
     /// The status of the `[mirror]`, or of the site's own mirror.
     pub(super) fn mirror_status(&self) -> Option<MirrorStatus> {
         let configured = self.mirror.as_ref().map(MirrorView::status);
-        configured.or_else(|| self.moving.as_ref()?.site()?.standby_status())
+        configured.or_else(|| self.moving.as_ref()?.driver()?.standby_status())
     }
 
     fn problems(&self) -> Vec<String> {
@@ -417,7 +415,7 @@ impl GatewayView {
         {
             all.extend(status::member_problems("local etcd", &members));
         }
-        all.extend(self.moving.iter().flat_map(MoveView::problems));
+        all.extend(self.moving.iter().flat_map(SiteView::problems));
         all.extend(self.zookeeper.as_ref().and_then(ZooKeeperHandle::problem));
         all
     }
@@ -444,7 +442,7 @@ impl GatewayView {
             consul: self.consul.as_ref().map(|consul| ConsulReport {
                 http: consul.http,
                 dns: consul.dns,
-                frontend: consul.reader.status(),
+                frontend: consul.frontend.status(),
             }),
             zookeeper: self.zookeeper.as_ref().map(ZooKeeperHandle::status),
             rejected_topology_records: self.engine.trust().rejected(),
@@ -454,10 +452,10 @@ impl GatewayView {
             fitness: self
                 .moving
                 .as_ref()
-                .and_then(MoveView::site)
-                .map(|site| site.fitness()),
-            election: self.moving.as_ref().map(MoveView::election),
-            failover: self.moving.as_ref().and_then(MoveView::failover),
+                .and_then(SiteView::driver)
+                .map(|site| site.health()),
+            election: self.moving.as_ref().map(SiteView::election),
+            failover: self.moving.as_ref().and_then(SiteView::failover),
         }
     }
 }

@@ -11,7 +11,7 @@ use meridian_delegate::{NodeName, PeerClient, SpoolError, SpoolOffset};
 use meridian_home::{
     Home,
     cluster::{Cluster, Credentials},
-    durability::MirrorHome,
+    durability::UngatedHome,
     remote::RemoteHome,
 };
 use meridian_mirror::bootstrap::{
@@ -21,7 +21,7 @@ use meridian_runtime::TaskGroup;
 
 use super::{
     config::{self, link_config, node_name, remote_config},
-    site::hubs_elsewhere,
+    site::other_sites_hubs,
 };
 
 pub(crate) struct HomeClient {
@@ -42,7 +42,7 @@ impl HomeClient {
                 moving: Some(moving),
                 ..
             } => {
-                let hubs = hubs_elsewhere(moving, &me.region);
+                let hubs = other_sites_hubs(moving, &me.region);
                 Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open [link]")
             }
             Roles::Direct { home, .. }
@@ -73,7 +73,7 @@ impl HomeClient {
         let peer = PeerClient::open(&link_config(link), me, hubs, tasks)?;
         // A site must be able to rebuild its standby while the home waits for one.
         let home = match peer.is_hub() {
-            true => Arc::new(MirrorHome(peer.home(tasks))),
+            true => Arc::new(UngatedHome(peer.home(tasks))),
             false => peer.home(tasks),
         };
         let home = Cluster::new(home, home_login);

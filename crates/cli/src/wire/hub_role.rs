@@ -43,7 +43,7 @@ pub(super) fn hub_role(record: &Topology, region: &str) -> Role {
 
 pub(super) struct NoResponse;
 
-/// Sets the hub's role from `first`, the result of [`read_record`] before the hub started. The log would
+/// Sets the hub's role from `first_read`, the result of [`read_record`] before the hub started. The log would
 /// deliver the record too late: clients could already have seen the wrong cluster id.
 ///
 /// Pauses writes while the cluster does not respond, because it may no longer be the home.
@@ -51,7 +51,7 @@ pub(super) fn set_initial_role(
     hub: &Arc<Hub>,
     region: &str,
     home: Cluster,
-    first: Result<Option<Record>, NoResponse>,
+    first_read: Result<Option<Record>, NoResponse>,
     tasks: &TaskGroup,
 ) {
     let (hub, region) = (Arc::clone(hub), region.to_owned());
@@ -63,7 +63,7 @@ pub(super) fn set_initial_role(
             hub.set_role(&hub_role(&record, &region));
         }
     };
-    if let Ok(stored) = first {
+    if let Ok(stored) = first_read {
         return apply(&hub, stored);
     }
     let (pause, stop) = (hub.pause_writes(), tasks.token());

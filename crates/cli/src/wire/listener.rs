@@ -55,7 +55,7 @@ pub(super) fn etcd_browsers(etcd: &Etcd) -> BrowserPolicy {
 
 pub(super) fn bind_admin(address: &AdminAddress) -> Result<Listener, String> {
     match address {
-        AdminAddress::Tcp(address) => named("admin.listen", accept::bind(*address)).map(Listener::Tcp),
+        AdminAddress::Tcp(address) => label_bind_error("admin.listen", accept::bind(*address)).map(Listener::Tcp),
         AdminAddress::Unix(path) => Socket::bind(path).map(Listener::Unix).map_err(|error| {
             format!("admin.listen: cannot bind {address}: {error}; choose an unused path in a writable directory")
         }),
@@ -109,7 +109,7 @@ pub(super) fn problems(conf: &Conf) -> Vec<String> {
 }
 
 /// Adds the configuration key or flag to a bind error.
-pub(crate) fn named(
+pub(crate) fn label_bind_error(
     key: &str,
     bound: Result<TcpListener, BindError>,
 ) -> Result<TcpListener, String> {

@@ -20,7 +20,7 @@ use meridian_runtime::{TaskGroup, admin::MirrorRoutes};
 
 use super::{
     MirrorEnds, Upstream,
-    standby::{self, source, standby},
+    standby::{self, connect_cluster, source},
     verification::{Verification, VerifyRequest},
 };
 
@@ -51,7 +51,8 @@ impl MirrorPlan {
     ) -> Result<Self> {
         let ends = MirrorEnds {
             source: source(upstream, home_login.clone()),
-            standby: standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?,
+            standby: connect_cluster(&mirror.standby, tasks)
+                .context("cannot use [mirror.standby]")?,
         };
         Ok(Self {
             config: mirror_config(mirror)?,

@@ -34,19 +34,19 @@ pub(crate) const NO_HASHKV: &str = "--hashkv is not supported on a site, because
 
 const NO_ELECTED_HUB: &str = "no elected hub of this site responds";
 
-// The commands that are relayed, each followed by its query.
+// Prefixes of relayed requests. The query follows the prefix.
 const MOVE: &str = "move?";
 const VERIFY: &str = "verify?";
 
 /// A shared handle to a site.
 #[derive(Clone)]
-pub(crate) struct MoveView {
+pub(crate) struct SiteView {
     site: Arc<Site>,
     pub(super) drill_record: Arc<Path>,
     tasks: TaskGroup,
 }
 
-impl MoveView {
+impl SiteView {
     pub(super) fn new(site: Arc<Site>, drill_record: PathBuf, tasks: &TaskGroup) -> Self {
         let view = Self {
             site,
@@ -57,12 +57,12 @@ impl MoveView {
         view
     }
 
-    /// The site's driver. `None` unless this hub is elected.
-    pub(super) fn site(&self) -> Option<SiteHandle> {
+    /// The driver, which runs the site's mirror and performs moves. `None` unless this hub is elected.
+    pub(super) fn driver(&self) -> Option<SiteHandle> {
         self.site.driver()
     }
 
-    /// Whether this hub's election is valid now. Its driver keeps running while etcd is down.
+    /// Whether this hub's election is valid now. While etcd is down, this is false although the driver runs.
     pub(super) fn is_elected(&self) -> bool {
         meridian_mirror::site::SiteHub::is_elected(&*self.site)
     }
@@ -101,14 +101,14 @@ impl MoveView {
         if request.hashkv {
             return Err(NO_HASHKV.to_owned());
         }
-        let verifiable = site.verifiable().ok_or_else(|| {
+        let inputs = site.verification_inputs().ok_or_else(|| {
             let home = site.status().home;
             format!(
                 "this site is not a standby{}. Run the command against a standby site's hub",
-                home.map_or_else(String::new, |home| format!("; {home} is home"))
+                home.map_or_else(String::new, |home| format!("; the home is {home}"))
             )
         })?;
-        let (source, standby, status) = verifiable;
+        let (source, standby, status) = inputs;
         let verification = Verification::between(&source.home, &standby);
         Ok(verification.start(request, &status, &self.tasks))
     }
@@ -128,7 +128,7 @@ impl MoveView {
                 }
                 format!("{status:#}")
             }),
-            act: Box::new(move |query| {
+            action: Box::new(move |query| {
                 // Spawn on the main runtime, not on the admin thread's.
                 let _entered = runtime.enter();
                 mover.dispatch(format!("{MOVE}{query}"))
@@ -136,7 +136,7 @@ impl MoveView {
         }
     }
 
-    /// The elected hub's documents, or else what this hub can report.
+    /// The elected hub's status documents, or placeholders if no elected hub responds.
     fn site_documents(&self) -> ElectedHubStatus {
         let relayed = || Some(self.site.siblings.elected()?.1);
         self.documents().or_else(relayed).unwrap_or_else(|| {
@@ -145,18 +145,18 @@ impl MoveView {
             let problem = self.site.election_problem().unwrap_or(NO_ELECTED_HUB.to_owned());
             let region = &self.site.region;
             ElectedHubStatus {
-                site: object(json!({
+                site: into_object(json!({
                     "region": region, "stage": Stage::Reading, "home": home, "epoch": epoch.unwrap_or(0),
                     "position": 0, "problem": problem,
                 })),
-                mirror: mirror_document(&idle(region, &problem)),
+                mirror: mirror_document(&idle_mirror_status(region, &problem)),
                 problems: Vec::new(),
             }
         })
     }
 
     fn run_here(&self, request: &str) -> Result<Lines, String> {
-        let site = self.site().ok_or_else(|| {
+        let site = self.driver().ok_or_else(|| {
             let problem = self
                 .site
                 .election_problem()
@@ -176,7 +176,7 @@ impl MoveView {
             .site
             .siblings
             .elected()
-            .filter(|_| self.site().is_none())
+            .filter(|_| self.driver().is_none())
         else {
             return self.run_here(&request);
         };
@@ -198,11 +198,11 @@ impl MoveView {
     }
 }
 
-impl AdminService for MoveView {
+impl AdminService for SiteView {
     fn documents(&self) -> Option<ElectedHubStatus> {
-        let site = self.site()?;
+        let site = self.driver()?;
         let at_home = || {
-            idle(
+            idle_mirror_status(
                 &self.site.region,
                 "this site is the home, so nothing is mirrored into its cluster",
             )
@@ -214,7 +214,7 @@ impl AdminService for MoveView {
                 .flat_map(mirror_problems)
                 .chain(site.problems())
                 .collect(),
-            site: object(json!(site.status())),
+            site: into_object(json!(site.status())),
             mirror: mirror_document(&mirror.unwrap_or_else(at_home)),
         })
     }
@@ -224,7 +224,7 @@ impl AdminService for MoveView {
             let (output, lines) = mpsc::channel(1);
             let what_to_do = "Nothing was changed".to_owned();
             let _ = output.try_send(match request.starts_with(VERIFY) {
-                true => lines::Line::Failed { reason }.text(),
+                true => lines::Line::Failed { reason }.to_json(),
                 false => protocol::Line::Progress(Progress::Failed {
                     why: reason,
                     what_to_do,
@@ -237,7 +237,7 @@ impl AdminService for MoveView {
     }
 }
 
-fn object(value: Value) -> Map<String, Value> {
+fn into_object(value: Value) -> Map<String, Value> {
     serde_json::from_value(value).unwrap_or_default()
 }
 
@@ -246,7 +246,7 @@ fn mirror_document(status: &MirrorStatus) -> String {
 }
 
 /// The mirror status of a site that runs no mirror.
-fn idle(region: &str, reason: &str) -> MirrorStatus {
+fn idle_mirror_status(region: &str, reason: &str) -> MirrorStatus {
     MirrorStatus {
         state: State::Waiting,
         reason: reason.to_owned(),

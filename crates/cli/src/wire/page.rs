@@ -4,18 +4,14 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, Instant, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use futures_util::future::join_all;
 use meridian_conf::{AdminAddress, Conf};
 use meridian_delegate::{NodeDocument, NodeName};
-use meridian_mirror::{
-    drill::Record,
-    site::MoveStatus,
-    status::{State, unix_now},
-};
-use meridian_runtime::{TaskGroup, admin::PageRoutes, replace_file};
+use meridian_mirror::{drill::Record, site::MoveStatus, status::State};
+use meridian_runtime::{TaskGroup, admin::PageRoutes, replace_file, unix_secs, unix_time};
 use tokio::sync::Mutex;
 
 use super::{GatewayView, drill, site::drill_record};
@@ -75,19 +71,21 @@ pub(crate) fn start(view: &GatewayView, conf: Option<&Conf>, tasks: &TaskGroup) 
         .or_else(|| drill::result_file(conf?).ok());
     let journal_file = site.map(|site| site.state_dir.join("moves.json"));
     if let Some(conf) = conf {
-        let mut supplement = view.supplement.lock();
+        let mut overview_data = view.overview_data.lock();
         if let AdminAddress::Tcp(address) = conf.admin.listen {
-            (supplement.admin, supplement.admin_tls) = (Some(address), conf.admin.tls.is_some());
+            (overview_data.admin, overview_data.admin_tls) =
+                (Some(address), conf.admin.tls.is_some());
         }
-        supplement.can_drill = drill_file.is_some();
+        overview_data.can_drill = drill_file.is_some();
     }
     let drill = conf
         .filter(|_| drill_file.is_some())
         .map(|conf| drill::action(conf, tasks));
-    let recording =
-        tasks
-            .token()
-            .run_until_cancelled_owned(record(view.clone(), drill_file, journal_file));
+    let recording = tasks.token().run_until_cancelled_owned(record_history(
+        view.clone(),
+        drill_file,
+        journal_file,
+    ));
     tasks.spawn("history", async move {
         recording.await;
     });
@@ -104,8 +102,8 @@ pub(crate) fn start(view: &GatewayView, conf: Option<&Conf>, tasks: &TaskGroup) 
             let (collector, runtime) = (collector.clone(), runtime.clone());
             Box::pin(async move {
                 let mut collector = collector.lock_owned().await;
-                // The links belong to the main runtime, not to the admin thread's. The task outlives a cancelled
-                // request, which could otherwise bypass the cache.
+                // The links belong to the main runtime, not to the admin thread's. The task fills the cache even
+                // if the request is cancelled, so cancelling cannot cause extra queries.
                 runtime
                     .spawn(async move { collector.overview().await })
                     .await
@@ -165,7 +163,7 @@ impl Collector {
         };
         (observation.observer, observation.topology) = (own.node.to_string(), topology());
         observation.update(
-            unix_now(),
+            unix_secs(),
             [own]
                 .into_iter()
                 .chain(hubs)
@@ -181,7 +179,11 @@ impl Collector {
     }
 }
 
-async fn record(view: GatewayView, drill_file: Option<PathBuf>, journal_file: Option<PathBuf>) {
+async fn record_history(
+    view: GatewayView,
+    drill_file: Option<PathBuf>,
+    journal_file: Option<PathBuf>,
+) {
     let stored = journal_file
         .as_ref()
         .and_then(|file| serde_json::from_slice(&fs::read(file).ok()?).ok());
@@ -193,43 +195,40 @@ async fn record(view: GatewayView, drill_file: Option<PathBuf>, journal_file: Op
         let seconds = std::mem::replace(&mut previous_time, Instant::now())
             .elapsed()
             .as_secs_f64();
-        view.supplement.lock().history.push(
-            unix_now(),
+        view.overview_data.lock().history.push(
+            unix_secs(),
             std::mem::replace(&mut previous, sample),
             sample,
             seconds,
         );
         if let Some(drill_file) = drill_file.clone() {
             // A hub that had no contact with the home cannot determine when an epoch began.
-            let began = last_epoch
+            let new_epoch = last_epoch
                 .is_some_and(|last| 0 < last && last < engine.epoch)
                 .then_some(engine.epoch);
             last_epoch = engine.home_has_leader.then_some(engine.epoch);
             let is_changed = update_journal(
                 &mut journal,
-                began,
+                new_epoch,
                 view.site_status().and_then(|site| site.moving),
             );
-            let (file, journal, supplement) = (
+            let (file, journal, overview_data) = (
                 journal_file.clone().filter(|_| is_changed),
                 journal.clone(),
-                view.supplement.clone(),
+                view.overview_data.clone(),
             );
             let storing = tokio::task::spawn_blocking(move || {
                 if let Some(Err(error)) = file.map(|file| save(&file, &journal)) {
                     tracing::warn!(%error, "cannot store the history of moves");
                 }
                 let drill = Record::load(&drill_file).ok().flatten();
-                let mut supplement = supplement.lock();
-                (supplement.journal, supplement.drill) = (journal, drill);
+                let mut overview_data = overview_data.lock();
+                (overview_data.journal, overview_data.drill) = (journal, drill);
             });
             let _ = storing.await;
         }
         // Sampling at the start of an interval gives each interval one sample, even with delays.
-        let (now, interval) = (
-            UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
-            SAMPLE_SECONDS * 1000,
-        );
+        let (now, interval) = (unix_time().as_millis() as u64, SAMPLE_SECONDS * 1000);
         tokio::time::sleep(Duration::from_millis(interval - now % interval)).await;
     }
 }
@@ -274,7 +273,7 @@ fn update_journal(
         ..status
     }));
     moves.drain(..moves.len().saturating_sub(MOVES_MAX));
-    epochs.extend(new_epoch.map(|epoch| (epoch, unix_now())));
+    epochs.extend(new_epoch.map(|epoch| (epoch, unix_secs())));
     if epochs.len() > MOVES_MAX {
         epochs.pop_first();
     }

@@ -1,7 +1,8 @@
 //! Connects a site's hub, node and driver.
 //!
 //! The hub serves other nodes while the site is the home, and the node follows another site otherwise. The
-//! driver in `meridian_mirror::site` decides which applies. It runs only on the site's elected hub.
+//! driver (`meridian_mirror::site`) switches between the two, runs the mirror and performs moves. It runs only
+//! on the site's elected hub.
 
 mod log;
 pub(super) mod siblings;
@@ -25,14 +26,15 @@ use meridian_home::release::{Durability, ReleasePolicy};
 use meridian_home::{
     DirectWrite, Home, HomeStatus, Tenure,
     cluster::{Cluster, Credentials},
-    durability::{LeaseChange, MirrorHome},
+    durability::{LeaseChange, UngatedHome},
     remote::RemoteHome,
 };
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     Source,
     site::{
-        FailoverConfig, Fitness, SiteConfig, SiteHandle, SiteHub, StateDir, WritePause as SitePause,
+        FailoverConfig, SiteConfig, SiteHandle, SiteHealth, SiteHub, StateDir,
+        WritePause as SitePause,
     },
 };
 use meridian_revlog::{
@@ -86,7 +88,7 @@ impl Site {
         tasks: &TaskGroup,
     ) -> Result<Arc<Self>> {
         let region = config.me.region.clone();
-        let hubs = hubs_elsewhere(moving, &region);
+        let hubs = other_sites_hubs(moving, &region);
         let node_config = NodeConfig {
             me: config.me.clone(),
             hubs: hubs.clone(),
@@ -148,10 +150,10 @@ impl Site {
             stop.run_until_cancelled(sharing.share_records()).await;
         });
         let home = conf.roles.home().context("a site requires [home]")?;
-        let own = standby::standby(home, tasks).context("cannot use [home]")?;
+        let own = standby::connect_cluster(home, tasks).context("cannot use [home]")?;
         let arbiter = match &moving.arbiter {
             Some(arbiter) => {
-                standby::standby(arbiter, tasks)
+                standby::connect_cluster(arbiter, tasks)
                     .context("cannot use [move.arbiter]")?
                     .members
             }
@@ -183,7 +185,7 @@ impl Site {
 
     fn set_location(&self, location: HomeLocation) {
         self.location
-            .send_if_modified(|now| std::mem::replace(now, location) != location);
+            .send_if_modified(|current| std::mem::replace(current, location) != location);
     }
 
     pub(super) fn upstream(self: &Arc<Self>) -> Upstream {
@@ -204,17 +206,18 @@ impl Site {
         let (mut hub, mut node) = (self.hub.topologies(), self.node.topologies());
         let mut confirmed = self.node.confirmed_regions();
         loop {
-            // Read first and published last, so that a region's record is known before it counts as
-            // responding.
+            // The regions are read first and published last, so that a region's topology record is
+            // known before the region counts as responding.
             let regions = confirmed.borrow_and_update().clone();
-            let records = [&mut hub, &mut node].map(|of| of.borrow_and_update().clone());
+            let records =
+                [&mut hub, &mut node].map(|receiver| receiver.borrow_and_update().clone());
             for record in records.iter().flatten() {
                 self.broadcast(record);
             }
-            self.responding_regions.send_if_modified(|now| {
-                let has_more = *now != regions;
-                *now = regions;
-                has_more
+            self.responding_regions.send_if_modified(|current| {
+                let is_changed = *current != regions;
+                *current = regions;
+                is_changed
             });
             tokio::select! {
                 Ok(()) = confirmed.changed() => {}
@@ -268,7 +271,7 @@ impl Links for Site {
 
     fn resign(&self, limit: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            // The election and the standbys' links continue meanwhile, because responses wait for both.
+            // The election and the standbys' links continue meanwhile, because the writes in flight need both.
             let pause = self.hub.pause_writes();
             pause.drained(Instant::now() + limit).await;
             self.election_tasks
@@ -297,7 +300,7 @@ pub(crate) fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfi
         name: conf.node.name.clone(),
         region: conf.node.region.clone(),
         first_home: moving.first.clone(),
-        sites: hubs_of(moving),
+        sites: hubs_by_region(moving),
         state_dir: moving.state_dir.clone(),
         max_pause: moving.max_pause,
         peer_wait: moving.peer_wait,
@@ -330,13 +333,13 @@ pub(crate) fn drill_record(moving: &Move) -> PathBuf {
 }
 
 /// The hubs of all sites but this region's.
-pub(super) fn hubs_elsewhere(moving: &Move, region: &str) -> Vec<String> {
+pub(super) fn other_sites_hubs(moving: &Move, region: &str) -> Vec<String> {
     let elsewhere = moving.sites.iter().filter(|(name, _)| *name != region);
     let hubs = elsewhere.flat_map(|(_, hubs)| hubs);
     hubs.map(ToString::to_string).collect()
 }
 
-fn hubs_of(moving: &Move) -> std::collections::BTreeMap<String, Vec<String>> {
+fn hubs_by_region(moving: &Move) -> std::collections::BTreeMap<String, Vec<String>> {
     let each = moving.sites.iter();
     each.map(|(region, hubs)| {
         let hubs = hubs.iter().map(ToString::to_string).collect();
@@ -348,7 +351,7 @@ fn hubs_of(moving: &Move) -> std::collections::BTreeMap<String, Vec<String>> {
 /// The part of another site's status document that a switchover needs.
 #[derive(Deserialize)]
 struct SiteReport {
-    fitness: Option<Fitness>,
+    fitness: Option<SiteHealth>,
 }
 
 #[async_trait]
@@ -376,7 +379,9 @@ impl SiteHub for Site {
         self.hub.observe_topology(record);
         self.node.observe_topology(record);
         self.newest_record.send_if_modified(|newest| {
-            let is_newer = newest.as_ref().is_none_or(|now| record.supersedes(now));
+            let is_newer = newest
+                .as_ref()
+                .is_none_or(|current| record.supersedes(current));
             if is_newer {
                 *newest = Some(record.clone());
             }
@@ -408,7 +413,7 @@ impl SiteHub for Site {
         self.hub.site_mirror_position(region)
     }
 
-    async fn fitness(&self, region: &str) -> Option<Fitness> {
+    async fn site_health(&self, region: &str) -> Option<SiteHealth> {
         let all = self.hub.status_all().await;
         let hubs = all
             .into_iter()
@@ -428,7 +433,7 @@ impl SiteHub for Site {
         Source {
             log: self.node.unreleased_log(),
             home: Cluster::new(
-                Arc::new(MirrorHome(self.node.home())),
+                Arc::new(UngatedHome(self.node.home())),
                 self.home_login.clone(),
             ),
             trust: self.hub.trust().clone(),
@@ -451,7 +456,7 @@ impl SiteHub for Site {
 #[async_trait]
 impl SiteService for Site {
     fn position(&self) -> Option<Position> {
-        Some(self.driver()?.stored())
+        Some(self.driver()?.stored_position())
     }
 
     fn answer_heartbeat(&self, region: &str, request: &[u8]) -> Option<Bytes> {
@@ -465,6 +470,7 @@ impl SiteService for Site {
         driver.store_lease(change, at).await
     }
 }
+
 struct HubWritePause(WritePause);
 
 #[async_trait]

@@ -51,12 +51,12 @@ pub(crate) fn embedded_standby(home: Arc<dyn Home>) -> Standby {
 /// Connects to the site's own cluster. Returns `None` if `conf` is not a site's.
 pub(crate) fn site_cluster(conf: &Conf, tasks: &TaskGroup) -> Result<Option<Standby>> {
     let own = conf.roles.home().filter(|_| conf.roles.moving().is_some());
-    own.map(|own| standby(own, tasks).context("cannot use [home]"))
+    own.map(|own| connect_cluster(own, tasks).context("cannot use [home]"))
         .transpose()
 }
 
 /// Connects to the cluster as a whole, and to each member separately.
-pub(crate) fn standby(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standby> {
+pub(crate) fn connect_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standby> {
     let connect = |config: RemoteConfig| -> Result<Cluster> {
         let credentials = config.credentials.clone();
         let home = RemoteHome::connect(config, tasks)?;
@@ -120,7 +120,7 @@ pub(crate) fn logical_scope(mirror: &MirrorConf) -> Result<Option<LogicalScope>>
             let rules = rules(&logical.rules, &logical.exclude)?;
             Ok(Some(LogicalScope {
                 mirror: mirror.name.clone(),
-                within: rules.ranges(meridian_mirror::Side::Standby),
+                ranges: rules.ranges(meridian_mirror::Side::Standby),
             }))
         }
     }

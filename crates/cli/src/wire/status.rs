@@ -11,7 +11,7 @@ use meridian_gateway_consul::FrontendStatus as ConsulStatus;
 use meridian_gateway_etcd::FrontendStatus;
 use meridian_home::HomeStatus;
 use meridian_mirror::{
-    site::{FailoverStatus, Fitness},
+    site::{FailoverStatus, SiteHealth},
     status::{MirrorStatus, State, VerifyVerdict},
 };
 use meridian_revlog::topology::{Phase, RejectedRecords};
@@ -58,7 +58,7 @@ pub(super) struct NodeStatus {
     pub(super) mirror: Option<MirrorStatus>,
     /// Whether this site's cluster could become the home. The home's hub reads this before a switchover.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) fitness: Option<Fitness>,
+    pub(super) fitness: Option<SiteHealth>,
     /// Present on the hubs of a site.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) election: Option<ElectionStatus>,
@@ -102,7 +102,7 @@ pub(crate) fn all_ended(component: &str, report: &StopReport) -> bool {
         tracing::warn!(
             component,
             count = aborted.len(),
-            tasks = first(aborted),
+            tasks = join_first_names(aborted),
             "tasks aborted at the deadline"
         );
     }
@@ -110,14 +110,14 @@ pub(crate) fn all_ended(component: &str, report: &StopReport) -> bool {
         tracing::error!(
             component,
             count = stuck.len(),
-            tasks = first(stuck),
+            tasks = join_first_names(stuck),
             "tasks did not stop"
         );
     }
     stuck.is_empty()
 }
 
-fn first(names: &[String]) -> String {
+fn join_first_names(names: &[String]) -> String {
     names[..names.len().min(8)].join(",")
 }
 
@@ -140,7 +140,7 @@ pub(super) fn home_problems(engine: &Engine, lacks_hub: bool) -> Vec<String> {
     vec![format!("the home is unavailable: {error}. {advice}")]
 }
 
-/// One problem for each unhealthy member of the cluster with this `role`.
+/// One problem for each unhealthy member of `cluster`. `role` names the cluster in the messages.
 pub(super) fn member_problems(role: &str, cluster: &HomeStatus) -> Vec<String> {
     let unhealthy = cluster.endpoints.iter().filter(|member| !member.healthy);
     unhealthy
@@ -166,7 +166,7 @@ pub(super) fn mirror_problems(mirror: &MirrorStatus) -> Vec<String> {
     }
     // The warning is refreshed twice a minute; the mirror may have caught up since.
     if mirror.eta_seconds != Some(0.0) {
-        problems.extend(mirror.hold.warning.clone());
+        problems.extend(mirror.compaction.warning.clone());
     }
     problems
 }

@@ -31,7 +31,7 @@ use tokio_util::either::Either;
 
 use super::config::{node_name, remote_tls};
 
-/// With the size of the queue, this limits the spans per second that clients can cause.
+/// Each export sends at most one full queue, so this also limits the spans exported per second.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 

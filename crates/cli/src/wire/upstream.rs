@@ -27,7 +27,7 @@ pub(crate) struct Upstream {
     pub(crate) links: Option<Arc<dyn Links>>,
 }
 
-/// The QUIC side of a process: a hub, a node behind hubs, or a site, which has both.
+/// The QUIC links of a process. Implemented by a hub, a node behind hubs, or a site, which has both.
 pub(crate) trait Links: Send + Sync {
     fn hub(&self) -> Option<&Hub> {
         None
@@ -37,7 +37,7 @@ pub(crate) trait Links: Send + Sync {
         None
     }
 
-    /// The side that currently leads to the home.
+    /// The hub or node through which this process currently reaches the home.
     fn active(&self) -> Side<'_>;
 
     /// The newest topology record that the links have received.
@@ -53,7 +53,7 @@ pub(crate) trait Links: Send + Sync {
         None
     }
 
-    /// Leaves a site to its other hubs, after waiting up to `limit` for the writes in flight.
+    /// Resigns as the elected hub of a site, after waiting up to `limit` for the writes in flight.
     fn resign(&self, _limit: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -73,7 +73,7 @@ impl Upstream {
         }
     }
 
-    pub(crate) fn of_hub(hub: Arc<Hub>) -> Self {
+    pub(crate) fn from_hub(hub: Arc<Hub>) -> Self {
         tracing::info!(listen = %hub.local_addr(), "hub started");
         Self {
             home: hub.home(),
@@ -82,7 +82,7 @@ impl Upstream {
         }
     }
 
-    pub(crate) fn of_node(node: Node) -> Self {
+    pub(crate) fn from_node(node: Node) -> Self {
         tracing::info!(listen = %node.local_addr(), "connecting to a hub");
         Self {
             home: node.home(),
@@ -114,23 +114,23 @@ impl dyn Links {
             |hub| hub.set_replica(replica.clone()),
             |node| node.set_replica(replica.clone()),
         );
-        let (mut received, mut logged, mut replaced) = (
+        let (mut from_links, mut from_log, mut replaced) = (
             self.newest_topology(),
             engine.topology(),
             engine.home_replaced(),
         );
-        received.mark_changed();
-        logged.mark_changed();
+        from_links.mark_changed();
+        from_log.mark_changed();
         let (engine, stop) = (Arc::clone(engine), tasks.token());
         let newest =
             |records: &mut watch::Receiver<Option<Topology>>| records.borrow_and_update().clone();
         tasks.spawn("topology", async move {
             loop {
                 tokio::select! {
-                    Ok(()) = received.changed() => if let Some(record) = newest(&mut received) {
+                    Ok(()) = from_links.changed() => if let Some(record) = newest(&mut from_links) {
                         engine.observe_topology(&record);
                     },
-                    Ok(()) = logged.changed() => if let Some(record) = newest(&mut logged) {
+                    Ok(()) = from_log.changed() => if let Some(record) = newest(&mut from_log) {
                         self.on_log_topology(&record, engine.region());
                     },
                     Ok(()) = replaced.changed() => self.for_each(Hub::home_replaced, Node::home_replaced),
@@ -214,7 +214,7 @@ impl Links for Hub {
         self.topologies()
     }
 
-    /// Only its own log can make a hub lead. A record from a link can only demote it.
+    /// A hub starts leading only on a record from its own log. A record from a link can only demote it.
     fn on_log_topology(&self, record: &Topology, region: &str) {
         self.set_role(&hub_role(record, region));
     }

@@ -77,7 +77,7 @@ impl FromStr for VerifyRequest {
             Self {
                 hashkv: true,
                 continuous: true,
-            } => Err("hashkv compacts both clusters: it cannot be continuous".to_owned()),
+            } => Err("hashkv compacts both clusters, so it cannot be continuous".to_owned()),
             request => Ok(request),
         }
     }
@@ -89,7 +89,7 @@ impl VerifyRequest {
         let params = [(hashkv, "hashkv"), (continuous, "continuous")];
         let params = params
             .into_iter()
-            .filter_map(|(request, word)| request.then_some(word));
+            .filter_map(|(is_set, word)| is_set.then_some(word));
         params.collect::<Vec<_>>().join("&")
     }
 }
@@ -117,7 +117,7 @@ impl Verification {
         })
     }
 
-    pub(crate) fn of_parity(ends: &MirrorEnds) -> Self {
+    pub(crate) fn for_parity(ends: &MirrorEnds) -> Self {
         let MirrorEnds { source, standby } = ends;
         Self::between(&source.home, standby)
     }
@@ -143,10 +143,9 @@ impl Verification {
         let (verification, status) = (self.clone(), status.clone());
         let (token, group) = (tasks.token(), tasks.child("verification"));
         tasks.spawn("verification", async move {
-            let unread = sender.clone();
             tokio::select! {
                 () = verification.run(request, &status, &sender, &group) => {}
-                () = unread.closed() => {}
+                () = sender.closed() => {}
                 () = token.cancelled() => {}
             }
             // Closes the connections to individual members.
@@ -176,12 +175,12 @@ impl Verification {
         if !request.continuous {
             let result = verify::run(home, standby, &options, &watcher).await;
             record_result(status, &result);
-            send_line(sender, &Line::ended(&result)).await;
+            send_line(sender, &Line::from_result(&result)).await;
             return;
         }
         let on_result = |result: &Result<Report, VerifyError>| {
             record_result(status, result);
-            match sender.try_send(Line::ended(result).text()) {
+            match sender.try_send(Line::from_result(result).to_json()) {
                 Ok(()) => ControlFlow::Continue(()),
                 // The client has read nothing since the previous run.
                 Err(_) => ControlFlow::Break(()),
@@ -247,7 +246,7 @@ impl<'a> ProgressReporter<'a> {
         if matches!(progress, Progress::Compared { .. }) && !self.is_due() {
             return;
         }
-        let _ = self.sender.try_send(Line::Progress(progress).text());
+        let _ = self.sender.try_send(Line::Progress(progress).to_json());
     }
 
     fn is_due(&self) -> bool {
@@ -271,7 +270,7 @@ fn record_result(status: &StatusTracker, result: &Result<Report, VerifyError>) {
 }
 
 async fn send_line(sender: &mpsc::Sender<String>, line: &Line) {
-    let _ = sender.send_timeout(line.text(), READER_TIMEOUT).await;
+    let _ = sender.send_timeout(line.to_json(), READER_TIMEOUT).await;
 }
 
 #[cfg(test)]

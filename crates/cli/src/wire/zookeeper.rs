@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use meridian_conf::{Conf, ZooKeeper};
-use meridian_engine::{Derived, Engine};
+use meridian_engine::{DerivedState, Engine};
 use meridian_gateway_zookeeper::{Config, FrontendHandle, State, serve};
 use meridian_keyspace::KeyScope;
 use meridian_runtime::{TaskGroup, accept, limits::Limiter, tls::Protocol};
@@ -47,7 +47,7 @@ impl ZooKeeperPlan {
         })
     }
 
-    pub(super) fn derived(&self) -> Arc<dyn Derived> {
+    pub(super) fn derived(&self) -> Arc<dyn DerivedState> {
         self.state.clone()
     }
 

@@ -25,10 +25,10 @@ use tonic::{Code, metadata::AsciiMetadataValue};
 use super::{Cluster, ReadRange, decode};
 use crate::{Call, CallError, Home, Outcome, Reply, ResponseHeader};
 
-/// Users or roles that are read concurrently.
+/// Maximum number of users or roles that are read concurrently.
 const CONCURRENT_CALLS: usize = 64;
 
-/// etcd holds a call whose token names a future raft index until the call's deadline.
+/// Needed because etcd blocks a call until its deadline if the token contains a future raft index.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Users and roles of a cluster.
@@ -197,7 +197,7 @@ impl Cluster {
     }
 
     /// Revokes a permission, if the role has it. etcd checks permissions when it applies a write, so no write
-    /// that depends on this one succeeds after the call returns.
+    /// that needs this permission succeeds after the call returns.
     pub async fn role_revoke(&self, name: &str, permission: &Permission) -> Result<(), CallError> {
         let request = AuthRoleRevokePermissionRequest {
             role: name.into(),

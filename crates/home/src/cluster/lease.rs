@@ -16,15 +16,15 @@ use tonic::Code;
 
 use super::{
     Cluster,
-    write::{delete_op, equals, inner, modified_at, operation, put_op},
+    write::{delete_op, equals, modified_at, nested_txn, operation, put_op},
 };
 use crate::{
     CallError, Outcome, ResponseHeader, StreamCall,
     keepalive::{self, Renewal},
 };
 
-/// Each key has its own nested transaction. The marker, 63 groups, 63 keys and one put add up to etcd's
-/// default `--max-txn-ops` of 128.
+/// A lease move has three levels of transactions: the marker and 63 groups, 63 keys per group, and one put per
+/// key. These widths add up to etcd's default `--max-txn-ops` of 128.
 const MOVE_GROUP_KEYS: usize = 63;
 
 /// Maximum number of keys in a [`LeaseMove`].
@@ -88,7 +88,7 @@ impl Cluster {
         }))
     }
 
-    /// Lists all leases but those of hub elections. The responding member may lag behind the leader.
+    /// Lists all leases except those of hub elections. The responding member may lag behind the leader.
     pub async fn leases(&self) -> Result<(ResponseHeader, Vec<LeaseId>), CallError> {
         let request = LeaseLeasesRequest {};
         let response: LeaseLeasesResponse = self.call(Method::LeaseLeases, &request).await?;
@@ -109,7 +109,7 @@ impl Cluster {
 
     /// Renews leases in order over one stream. A missing lease gets a TTL of zero.
     pub async fn lease_keep_alive(&self, ids: &[LeaseId]) -> Result<Vec<Renewal>, CallError> {
-        let requests: Vec<_> = ids.iter().copied().map(keepalive::request).collect();
+        let requests: Vec<_> = ids.iter().copied().map(keepalive::encode_request).collect();
         let call = StreamCall {
             method: Method::LeaseKeepAlive,
             metadata: self.login_metadata().await?,
@@ -119,7 +119,7 @@ impl Cluster {
             let mut replies = self.home().stream(call).await?.messages;
             let mut renewals = Vec::with_capacity(ids.len());
             while renewals.len() < ids.len() {
-                renewals.push(keepalive::renewal(
+                renewals.push(keepalive::decode_response(
                     &replies
                         .next()
                         .await
@@ -130,7 +130,7 @@ impl Cluster {
         };
         renew
             .await
-            .inspect_err(|error| _ = self.refresh_token(error))
+            .inspect_err(|error| _ = self.discard_rejected_token(error))
     }
 }
 
@@ -140,7 +140,7 @@ pub fn is_lease_missing(error: &CallError) -> bool {
 }
 
 /// Whether a grant failed because the id is in use.
-pub fn is_lease_present(error: &CallError) -> bool {
+pub fn is_lease_id_taken(error: &CallError) -> bool {
     error.is(EtcdError::LEASE_EXISTS)
 }
 
@@ -160,15 +160,15 @@ pub enum MoveMarker {
         key: Vec<u8>,
         /// Its new value.
         value: Vec<u8>,
-        /// Its expected `mod_revision`.
-        written: Revision,
+        /// The revision at which the key must have been last modified.
+        mod_revision: Revision,
     },
     /// Deletes the key.
     Remove {
         /// Its key.
         key: Vec<u8>,
-        /// Its expected `mod_revision`.
-        written: Revision,
+        /// The revision at which the key must have been last modified.
+        mod_revision: Revision,
     },
 }
 
@@ -183,7 +183,7 @@ pub enum KeyCondition {
 
 /// One key's new lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaseChange {
+pub struct KeyLeaseChange {
     /// The key.
     pub key: Vec<u8>,
     /// The key is skipped unless this holds.
@@ -198,13 +198,13 @@ pub struct LeaseMove {
     /// The guard of the whole move.
     pub marker: MoveMarker,
     /// At most one change per key.
-    pub changes: Vec<LeaseChange>,
+    pub changes: Vec<KeyLeaseChange>,
 }
 
 /// The result of a [`LeaseMove`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseMoveResult {
-    /// Has the revision of the move.
+    /// The response header, with the revision of the move.
     pub header: ResponseHeader,
     /// The number of keys that were not skipped.
     pub keys: usize,
@@ -215,9 +215,9 @@ impl Cluster {
     /// without changing anything if a new lease does not exist.
     pub async fn move_leases(
         &self,
-        moved: &LeaseMove,
+        lease_move: &LeaseMove,
     ) -> Result<Option<LeaseMoveResult>, CallError> {
-        let response: TxnResponse = self.call(Method::KvTxn, &move_request(moved)).await?;
+        let response: TxnResponse = self.call(Method::KvTxn, &move_request(lease_move)).await?;
         Ok(response.succeeded.then(|| LeaseMoveResult {
             header: ResponseHeader::from_etcd(response.header),
             keys: response.responses.iter().map(keys_moved).sum(),
@@ -225,10 +225,10 @@ impl Cluster {
     }
 }
 
-fn move_request(moved: &LeaseMove) -> TxnRequest {
+fn move_request(lease_move: &LeaseMove) -> TxnRequest {
     let bytes = Bytes::copy_from_slice;
     let put = |key, value| put_op(&bytes(key), &bytes(value), LeaseId::NONE);
-    let (guard, marker) = match &moved.marker {
+    let (guard, marker) = match &lease_move.marker {
         MoveMarker::Put { key, value } => (
             equals(&bytes(key), TargetUnion::CreateRevision(0)),
             put(key, value),
@@ -236,17 +236,17 @@ fn move_request(moved: &LeaseMove) -> TxnRequest {
         MoveMarker::Replace {
             key,
             value,
-            written,
-        } => (modified_at(&bytes(key), *written), put(key, value)),
-        MoveMarker::Remove { key, written } => (
-            modified_at(&bytes(key), *written),
+            mod_revision,
+        } => (modified_at(&bytes(key), *mod_revision), put(key, value)),
+        MoveMarker::Remove { key, mod_revision } => (
+            modified_at(&bytes(key), *mod_revision),
             delete_op(&bytes(key), &Bytes::new()),
         ),
     };
-    let groups = moved
+    let groups = lease_move
         .changes
         .chunks(MOVE_GROUP_KEYS)
-        .map(|group| inner(group.iter().map(move_key).collect()));
+        .map(|group| nested_txn(group.iter().map(move_key).collect()));
     TxnRequest {
         compare: vec![guard],
         success: std::iter::once(marker).chain(groups).collect(),
@@ -254,7 +254,7 @@ fn move_request(moved: &LeaseMove) -> TxnRequest {
     }
 }
 
-fn move_key(change: &LeaseChange) -> RequestOp {
+fn move_key(change: &KeyLeaseChange) -> RequestOp {
     let key = Bytes::copy_from_slice(&change.key);
     let guard = match change.only_if {
         KeyCondition::HasLease(lease) => equals(&key, TargetUnion::Lease(lease.get())),
@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     fn lease_move(keys: usize) -> LeaseMove {
-        let change = |n: usize| LeaseChange {
+        let change = |n: usize| KeyLeaseChange {
             key: format!("k{n}").into(),
             only_if: KeyCondition::HasLease(LeaseId::new(7)),
             lease: LeaseId::NONE,
@@ -302,9 +302,9 @@ mod tests {
     }
 
     /// The largest sum of widths on a path through nested transactions.
-    fn longest(request: &TxnRequest) -> usize {
+    fn total_width(request: &TxnRequest) -> usize {
         let below = request.success.iter().map(|op| match &op.request {
-            Some(Request::RequestTxn(nested)) => longest(nested),
+            Some(Request::RequestTxn(nested)) => total_width(nested),
             _ => 0,
         });
         let own = request.success.len().max(request.compare.len());
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn largest_lease_move_stays_within_max_txn_ops() {
-        assert_eq!(longest(&move_request(&lease_move(MOVE_KEYS_MAX))), 128);
+        assert_eq!(total_width(&move_request(&lease_move(MOVE_KEYS_MAX))), 128);
     }
 
     #[test]

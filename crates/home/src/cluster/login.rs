@@ -48,13 +48,13 @@ impl Login {
     /// Returns true, and makes the next call log in again, if `error` rejects the token. That happens when it
     /// expires, when the member restarts, or when authentication is enabled after the login.
     pub(crate) fn discard_rejected_token(&self, error: &CallError) -> bool {
-        let known = [
+        let token_errors = [
             EtcdError::INVALID_AUTH_TOKEN,
             EtcdError::AUTH_OLD_REVISION,
             EtcdError::USER_EMPTY,
         ];
         let is_rejected = (error.outcome, error.code) == (Outcome::Rejected, Code::Unauthenticated)
-            || known.into_iter().any(|known| error.is(known));
+            || token_errors.into_iter().any(|known| error.is(known));
         self.is_stale.fetch_or(is_rejected, Ordering::Release);
         is_rejected
     }
@@ -62,8 +62,8 @@ impl Login {
     /// Adds the token to `metadata`, and logs in through `unary` if necessary. Adds nothing if authentication
     /// is disabled.
     ///
-    /// A token is used for one [`generation`](crate::Home::generation). A rebuilt cluster does not reject an older
-    /// one, but blocks until it reaches the raft index in that token.
+    /// A token is used for one [`generation`](crate::Home::generation) only. A rebuilt cluster would not reject
+    /// an old token, but block the call until the cluster reaches the raft index in that token.
     pub(crate) async fn add_to(
         &self,
         metadata: &mut MetadataMap,

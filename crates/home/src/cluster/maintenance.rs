@@ -193,7 +193,7 @@ impl Cluster {
     pub async fn snapshot(&self) -> Result<SnapshotDownload, CallError> {
         let opened = self.snapshot_as(self.login_metadata().await?).await?;
         match &opened.first {
-            Some(Err(error)) if self.refresh_token(error) => {
+            Some(Err(error)) if self.discard_rejected_token(error) => {
                 self.snapshot_as(self.login_metadata().await?).await
             }
             _ => Ok(opened),

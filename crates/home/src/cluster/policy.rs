@@ -18,25 +18,26 @@ use crate::{
 /// Attempts to read users and roles without a concurrent change.
 const READ_ATTEMPTS: usize = 4;
 
-/// A proposal lost in a leader change must not block all polls until the permissions expire.
+/// AuthStatus is a raft proposal, which a leader change can drop. Without this timeout, all callers would wait
+/// for it until their cached permissions expire.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The test token's idle time doubles between these limits. The total stays below etcd's default TTL.
-const IDLE_FIRST: Duration = Duration::from_secs(4);
-const IDLE_LAST: Duration = Duration::from_secs(128);
+const IDLE_MIN: Duration = Duration::from_secs(4);
+const IDLE_MAX: Duration = Duration::from_secs(128);
 
 /// Pause between two measurements of the token TTL.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Shares reads of the policy between all callers, because each costs etcd raft proposals.
+/// Shares reads of the policy between all callers, because each read causes raft proposals in etcd.
 #[derive(Default)]
-pub(crate) struct PolicyCache(Mutex<(Option<CachedPolicy>, TokenTtl)>);
+pub(crate) struct PolicyCache(Mutex<(Option<CachedPolicy>, TokenTtlProbe)>);
 
 struct CachedPolicy {
     version: u64,
     revision: Option<AuthRevision>,
     inventory: AuthInventory,
-    confirmed: Instant,
+    confirmed_at: Instant,
 }
 
 /// The cluster id and etcd's count of changes to users and roles.
@@ -51,11 +52,11 @@ impl PolicyCache {
         let arrived = Instant::now();
         let max_age = Duration::from_millis(request.max_age_ms);
         let (cached, ttl) = &mut *self.0.lock().await;
-        let is_recent = |c: &&CachedPolicy| arrived.duration_since(c.confirmed) <= max_age;
+        let is_recent = |c: &&CachedPolicy| arrived.duration_since(c.confirmed_at) <= max_age;
         if let Some(recent) = cached.as_ref().filter(is_recent) {
             return Ok(recent.response(request, ttl));
         }
-        let current = read(cluster, cached.as_ref()).await?;
+        let current = read_policy(cluster, cached.as_ref()).await?;
         let current = cached.insert(current);
         ttl.measure(cluster).await;
         Ok(current.response(request, ttl))
@@ -64,8 +65,11 @@ impl PolicyCache {
 
 /// Reads until the auth revision is the same before and after. On etcd 3.4, two reads in a row must
 /// be equal instead.
-async fn read(cluster: &Cluster, cached: Option<&CachedPolicy>) -> Result<CachedPolicy, CallError> {
-    let confirmed = Instant::now();
+async fn read_policy(
+    cluster: &Cluster,
+    cached: Option<&CachedPolicy>,
+) -> Result<CachedPolicy, CallError> {
+    let confirmed_at = Instant::now();
     let mut last = cached.map(|c| (c.version, c.revision, c.inventory.clone()));
     for _ in 0..READ_ATTEMPTS {
         let revision = auth_revision(cluster).await?;
@@ -90,7 +94,7 @@ async fn read(cluster: &Cluster, cached: Option<&CachedPolicy>) -> Result<Cached
             version,
             revision,
             inventory,
-            confirmed,
+            confirmed_at,
         });
     }
     let text = "users or roles changed during each attempt to read them";
@@ -116,7 +120,7 @@ fn not_enabled() -> CallError {
 }
 
 impl CachedPolicy {
-    fn response(&self, request: PolicyRequest, ttl: &TokenTtl) -> AuthPolicy {
+    fn response(&self, request: PolicyRequest, ttl: &TokenTtlProbe) -> AuthPolicy {
         let mut policy = AuthPolicy {
             version: self.version,
             has_revision: self.revision.is_some(),
@@ -150,7 +154,7 @@ impl CachedPolicy {
 /// Measures how long an unused simple token stays valid, which no etcd API reports: it leaves a test
 /// token of this node idle for longer and longer times.
 #[derive(Default)]
-struct TokenTtl {
+struct TokenTtlProbe {
     seconds: u32,
     test: Option<TestToken>,
     next_step: Option<Instant>,
@@ -162,7 +166,7 @@ struct TestToken {
     survived_seconds: u32,
 }
 
-impl TokenTtl {
+impl TokenTtlProbe {
     async fn measure(&mut self, cluster: &Cluster) {
         if self.next_step.is_none_or(|due| due <= Instant::now()) {
             let delay = self.step(cluster).await.unwrap_or(MEASUREMENT_INTERVAL);
@@ -170,7 +174,7 @@ impl TokenTtl {
         }
     }
 
-    /// Returns the next idle time, or none when the measurement has ended.
+    /// Returns the next idle time, or `None` when the measurement has ended.
     async fn step(&mut self, cluster: &Cluster) -> Option<Duration> {
         let Some(mut test) = self.test.take() else {
             let second_login = cluster.with_home(cluster.home().clone());
@@ -183,9 +187,9 @@ impl TokenTtl {
                 last_used: Instant::now(),
                 survived_seconds: 0,
             });
-            return is_simple.then_some(IDLE_FIRST);
+            return is_simple.then_some(IDLE_MIN);
         };
-        let idle = test.last_used.elapsed().min(IDLE_LAST);
+        let idle = test.last_used.elapsed().min(IDLE_MAX);
         let (home, token) = (cluster.home().as_ref(), test.token.as_slice());
         if let Err(error) = (TokenCheck { home, token }).read_index(&[]).await {
             if error.code == Code::Unauthenticated {
@@ -197,7 +201,7 @@ impl TokenTtl {
         test.survived_seconds = (idle.as_secs() as u32).saturating_sub(1);
         test.last_used = Instant::now();
         self.seconds = self.seconds.max(test.survived_seconds);
-        self.test = (idle < IDLE_LAST).then_some(test);
-        self.test.is_some().then(|| (idle * 2).min(IDLE_LAST))
+        self.test = (idle < IDLE_MAX).then_some(test);
+        self.test.is_some().then(|| (idle * 2).min(IDLE_MAX))
     }
 }

@@ -26,12 +26,12 @@ pub enum ProposerError {
     /// There is no peer port.
     #[error("no peer port is configured")]
     NoPort,
-    /// A proposal must name its user. Only the client port derives the user from a certificate.
+    /// A proposal must contain a user name. Only the client port derives the user from a certificate.
     #[error("authentication is enabled, but no user and password are configured")]
     NoUser,
-    /// A proposal must name the auth revision.
+    /// A proposal must contain the auth revision.
     #[error("authentication is enabled, and etcd 3.4 does not report its auth revision")]
-    NoUserRevision,
+    NoAuthRevision,
     /// A call to the cluster failed.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -54,7 +54,8 @@ impl Cluster {
         }
     }
 
-    /// Creates a proposer for the member that sent the header. It is valid until users or roles change.
+    /// Creates a proposer for the member whose response header is `member`.
+    /// It is valid until users or roles change.
     pub async fn proposer(&self, member: ResponseHeader) -> Result<Proposer, ProposerError> {
         let port = self.peer_port.clone().ok_or(ProposerError::NoPort)?;
         let header = self.proposal_header().await?;
@@ -76,7 +77,7 @@ impl Cluster {
                 auth_revision,
                 ..RequestHeader::default()
             }),
-            Err(error) if error.code == Code::Unimplemented => Err(ProposerError::NoUserRevision),
+            Err(error) if error.code == Code::Unimplemented => Err(ProposerError::NoAuthRevision),
             Err(error) => Err(error.into()),
         }
     }
@@ -85,7 +86,7 @@ impl Cluster {
 impl Proposer {
     /// Proposes each step as its own transaction, in order. Later writes to the member's client port are
     /// ordered after them. Neither success nor an error shows which steps are committed.
-    pub async fn steps(&self, steps: &[&Step]) -> Result<(), PeerPortError> {
+    pub async fn propose(&self, steps: &[&Step]) -> Result<(), PeerPortError> {
         let entry = |step: &&Step| {
             let request = InternalRaftRequest {
                 txn: Some(write::steps_request(&[step])),

@@ -143,7 +143,7 @@ pub fn is_compacted(error: &CallError) -> bool {
 }
 
 /// Whether a read failed because the cluster has not reached its revision.
-pub fn is_future(error: &CallError) -> bool {
+pub fn is_future_revision(error: &CallError) -> bool {
     error.is(EtcdError::FUTURE_REVISION)
 }
 
@@ -248,8 +248,8 @@ impl KeyScan {
 impl Cluster {
     /// Returns the cluster's compacted revision, or zero if it was never compacted.
     ///
-    /// The only cheap way to get it is to watch a compacted revision. A watch of an existing one makes etcd
-    /// read its whole store, so a range request tests that first.
+    /// The only cheap way to get it is to watch revision 1 and read the error. If that revision is not compacted,
+    /// the watch makes etcd read its whole store, so a range request checks for that case first.
     pub async fn compacted_revision(&self) -> Result<Revision, CallError> {
         let result = timeout(COMPACTED_TIMEOUT, self.find_compacted_revision()).await;
         result.unwrap_or_else(|_| {

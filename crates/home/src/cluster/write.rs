@@ -15,17 +15,16 @@ use meridian_etcd_api::{
         response_op::Response,
     },
 };
-use meridian_keyspace::{LeaseId, Record, Revision};
+use meridian_keyspace::{LeaseId, Record, Revision, txn::TXN_OPS_MAX};
 
 use super::{Cluster, read::record};
 use crate::{CallError, ResponseHeader};
 
-/// etcd's default `--max-txn-ops`. A transaction's width is the length of its longest list of compares or
-/// operations. The widths of a transaction and of all that enclose it count towards this limit.
-const TXN_OPS: usize = 128;
+// A transaction's width is the length of its longest list of compares or operations. The widths of a
+// transaction and of all that enclose it count towards `TXN_OPS_MAX`.
 
 /// Leaves room for the checkpoint's put.
-const FLAT_OPS_MAX: usize = TXN_OPS - 1;
+const FLAT_OPS_MAX: usize = TXN_OPS_MAX - 1;
 
 /// 63 nested transactions and the checkpoint's put leave 64 operations for each.
 const TWO_LEVEL_WIDTH: usize = 64;
@@ -33,7 +32,7 @@ const TWO_LEVEL_WIDTH: usize = 64;
 /// The top level has 41 nested transactions and the checkpoint's put. That leaves a width of 43 for each of
 /// the two lower levels.
 const THREE_LEVEL_WIDTH: usize = 43;
-const THREE_LEVEL_TOP_WIDTH: usize = TXN_OPS - 2 * THREE_LEVEL_WIDTH;
+const THREE_LEVEL_TOP_WIDTH: usize = TXN_OPS_MAX - 2 * THREE_LEVEL_WIDTH;
 
 /// Maximum number of operations in a [`CheckpointedWrite`] or [`Step`] with etcd's default flags.
 pub const WRITE_OPS_MAX: usize =
@@ -41,9 +40,6 @@ pub const WRITE_OPS_MAX: usize =
 
 /// Approximate encoded size of an operation without its key and value.
 pub const WRITE_OP_BYTES: usize = 32;
-
-/// Maximum number of guards, and of operations, in [`Cluster::transact`] with etcd's default flags.
-pub const TRANSACT_MAX: usize = 128;
 
 /// A write within a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,12 +157,14 @@ pub(super) fn operations(ops: &[WriteOp]) -> Vec<RequestOp> {
         return leaves(ops);
     }
     let wide = runs(ops, TWO_LEVEL_WIDTH);
-    if wide.len() < TXN_OPS - TWO_LEVEL_WIDTH {
-        return nested(&wide);
+    if wide.len() < TXN_OPS_MAX - TWO_LEVEL_WIDTH {
+        return nest_runs(&wide);
     }
     let narrow = runs(ops, THREE_LEVEL_WIDTH);
     let branches = narrow.chunks(THREE_LEVEL_WIDTH);
-    branches.map(|branch| inner(nested(branch))).collect()
+    branches
+        .map(|branch| nested_txn(nest_runs(branch)))
+        .collect()
 }
 
 /// Returns how many of `ops` fit into a flat transaction. etcd rejects one that puts and deletes the same
@@ -194,11 +192,11 @@ fn runs(mut ops: &[WriteOp], max: usize) -> Vec<&[WriteOp]> {
     runs
 }
 
-fn nested(runs: &[&[WriteOp]]) -> Vec<RequestOp> {
-    runs.iter().map(|run| inner(leaves(run))).collect()
+fn nest_runs(runs: &[&[WriteOp]]) -> Vec<RequestOp> {
+    runs.iter().map(|run| nested_txn(leaves(run))).collect()
 }
 
-pub(super) fn inner(success: Vec<RequestOp>) -> RequestOp {
+pub(super) fn nested_txn(success: Vec<RequestOp>) -> RequestOp {
     operation(Request::RequestTxn(TxnRequest {
         success,
         ..Default::default()
@@ -274,7 +272,7 @@ pub enum Guard {
         revision: Revision,
     },
     /// No key in the range was written after this revision. Deletions are not detected.
-    NotAfter {
+    NotModifiedAfter {
         /// The first key.
         key: Bytes,
         /// The exclusive end.
@@ -303,7 +301,7 @@ impl Cluster {
         let request = TxnRequest {
             compare: guards.iter().map(compare).collect(),
             // Nest only if necessary: etcd subtracts the number of guards from a nested transaction's limit.
-            success: if ops.len() <= TRANSACT_MAX {
+            success: if ops.len() <= TXN_OPS_MAX {
                 leaves(ops)
             } else {
                 operations(ops)
@@ -321,7 +319,7 @@ impl Cluster {
 fn compare(guard: &Guard) -> Compare {
     match guard {
         Guard::ModifiedAt { key, revision } => modified_at(key, *revision),
-        Guard::NotAfter { key, end, revision } => Compare {
+        Guard::NotModifiedAfter { key, end, revision } => Compare {
             result: CompareResult::Less.into(),
             range_end: end.clone(),
             ..modified_at(key, revision.next())
@@ -351,7 +349,7 @@ pub struct Step {
     pub ops: Vec<WriteOp>,
 }
 
-/// The result of [`Cluster::step`].
+/// The result of [`Cluster::commit_step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StepResult {
     /// The response header. Its revision is the one at which a step was committed or none matched.
@@ -362,7 +360,7 @@ pub struct StepResult {
 
 impl Cluster {
     /// Commits the first of `steps` whose preconditions hold.
-    pub async fn step(&self, steps: &[&Step]) -> Result<StepResult, CallError> {
+    pub async fn commit_step(&self, steps: &[&Step]) -> Result<StepResult, CallError> {
         let response: TxnResponse = self.call(Method::KvTxn, &steps_request(steps)).await?;
         Ok(StepResult {
             header: ResponseHeader::from_etcd(response.header),
@@ -396,14 +394,14 @@ fn compares(expect: &ExpectedKey) -> impl Iterator<Item = Compare> {
 }
 
 fn committed_step(response: &TxnResponse) -> Option<usize> {
-    let mut at = response;
+    let mut txn = response;
     let mut depth = 0;
-    while !at.succeeded {
-        let nested = at.responses.first().and_then(|op| op.response.as_ref());
+    while !txn.succeeded {
+        let nested = txn.responses.first().and_then(|op| op.response.as_ref());
         let Some(Response::ResponseTxn(next)) = nested else {
             return None;
         };
-        at = next;
+        txn = next;
         depth += 1;
     }
     Some(depth)
@@ -453,7 +451,7 @@ mod tests {
         txn.success.iter().flat_map(of).collect()
     }
 
-    const TWO_LEVELS: usize = (TXN_OPS - TWO_LEVEL_WIDTH - 1) * TWO_LEVEL_WIDTH;
+    const TWO_LEVELS: usize = (TXN_OPS_MAX - TWO_LEVEL_WIDTH - 1) * TWO_LEVEL_WIDTH;
 
     #[test]
     fn nested_writes_stay_within_max_txn_ops() {
@@ -469,7 +467,7 @@ mod tests {
         for size in sizes {
             let batch = write(size);
             let request = checkpointed_request(&batch);
-            assert!(is_within(&request, TXN_OPS), "{size}");
+            assert!(is_within(&request, TXN_OPS_MAX), "{size}");
             let mut expected: Vec<Bytes> = batch.ops.iter().map(|op| op.key().clone()).collect();
             expected.push(batch.checkpoint.clone());
             assert_eq!(puts(&request), expected);
@@ -480,7 +478,7 @@ mod tests {
     fn write_ops_max_is_tight() {
         assert!(!is_within(
             &checkpointed_request(&write(WRITE_OPS_MAX + 1)),
-            TXN_OPS
+            TXN_OPS_MAX
         ));
     }
 

@@ -23,7 +23,7 @@ use crate::ResponseHeader;
 const LOG: TableDefinition<'_, i64, &[u8]> = TableDefinition::new("log");
 /// The live keys at the base revision.
 const BASE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("base");
-/// Lease to its TTL in seconds.
+/// Lease id to TTL in seconds.
 const LEASES: TableDefinition<'_, i64, i64> = TableDefinition::new("leases");
 const META: TableDefinition<'_, &str, i64> = TableDefinition::new("meta");
 

@@ -11,15 +11,16 @@ use meridian_etcd_api::{EtcdError, convert, etcdserverpb as pb, v3electionpb as 
 use meridian_keyspace::{
     Change, KeyRange, LeaseId, RangeQuery, Record, Revision, SortOrder, SortTarget,
     txn::{
-        Compare, CompareResult, CompareTarget, DeleteOp, Op, OpResult, PutOp, RangeOp, Txn, check,
+        Compare, CompareResult, CompareTarget, DeleteOp, Op, OpResult, PutOp, RangeOp, TXN_OPS_MAX,
+        Txn, check,
     },
 };
 use tokio::sync::oneshot;
 
 use super::{
     history, kv, lease,
-    node::{self, Node, TXN_OPS_MAX, check_size, decode, encode},
-    state::AppliedTxn,
+    node::{self, Node, check_size, decode, encode},
+    state::TxnOutput,
 };
 use crate::{CallError, Replies};
 
@@ -28,7 +29,7 @@ const SESSION_TTL_SECS: i64 = 60;
 
 pub(super) async fn campaign(node: &Arc<Node>, message: Bytes) -> Result<Bytes, CallError> {
     let request: epb::CampaignRequest = decode(message)?;
-    let lease = session(node, request.lease).await?;
+    let lease = session_lease(node, request.lease).await?;
     let candidate = Candidate::enter(node, &request.name, lease, request.value.clone()).await?;
     let is_other = |found: &Record| found.fields().value != &request.value[..];
     if candidate.existing.as_ref().is_some_and(is_other) {
@@ -48,7 +49,7 @@ pub(super) async fn campaign(node: &Arc<Node>, message: Bytes) -> Result<Bytes, 
         rev: candidate.created.get(),
         lease: candidate.lease.get(),
     };
-    let header = node.header_at(candidate.entered);
+    let header = node.header_at(candidate.entered_at);
     candidate.keep();
     Ok(encode(&epb::CampaignResponse {
         header,
@@ -59,7 +60,7 @@ pub(super) async fn campaign(node: &Arc<Node>, message: Bytes) -> Result<Bytes, 
 pub(super) async fn proclaim(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: epb::ProclaimRequest = decode(message)?;
     let leader = request.leader.ok_or_else(no_leader_key)?;
-    let lease = session(node, leader.lease).await?;
+    let lease = session_lease(node, leader.lease).await?;
     let put = PutOp {
         key: leader.key,
         value: request.value,
@@ -75,15 +76,15 @@ pub(super) async fn proclaim(node: &Node, message: Bytes) -> Result<Bytes, CallE
 async fn proclaim_as(node: &Node, created: Revision, put: PutOp) -> Result<Revision, CallError> {
     match put_if_created_at(node, created, put).await? {
         (true, revision) => Ok(revision),
-        (false, _) => Err(node::unknown("election: not leader")),
+        (false, _) => Err(node::unknown_error("election: not leader")),
     }
 }
 
 pub(super) async fn leader(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: epb::LeaderRequest = decode(message)?;
     let header = node.header();
-    let holder = holder(node, &prefix(&request.name)).await?;
-    let holder = holder.ok_or_else(|| node::unknown("election: no leader"))?;
+    let holder = oldest_candidate(node, &candidate_range(&request.name)).await?;
+    let holder = holder.ok_or_else(|| node::unknown_error("election: no leader"))?;
     Ok(encode(&epb::LeaderResponse {
         header,
         kv: Some(convert::key_value(&holder, false)),
@@ -94,7 +95,7 @@ pub(super) async fn leader(node: &Node, message: Bytes) -> Result<Bytes, CallErr
 pub(super) async fn resign(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: epb::ResignRequest = decode(message)?;
     let leader = request.leader.ok_or_else(no_leader_key)?;
-    session(node, leader.lease).await?;
+    session_lease(node, leader.lease).await?;
     let created = Revision::new(leader.rev);
     let revision = delete_if_created_at(node, &leader.key, created).await?;
     Ok(encode(&epb::ResignResponse {
@@ -103,19 +104,19 @@ pub(super) async fn resign(node: &Node, message: Bytes) -> Result<Bytes, CallErr
 }
 
 fn no_leader_key() -> CallError {
-    node::unknown("\"leader\" field must be provided")
+    node::unknown_error("\"leader\" field must be provided")
 }
 
 pub(super) async fn lock(node: &Arc<Node>, message: Bytes) -> Result<Bytes, CallError> {
     let request: v3lockpb::LockRequest = decode(message)?;
-    let lease = session(node, request.lease).await?;
+    let lease = session_lease(node, request.lease).await?;
     let candidate = Candidate::enter(node, &request.name, lease, Bytes::new()).await?;
-    let mut revision = candidate.entered;
+    let mut revision = candidate.entered_at;
     if candidate.wait_turn().await? {
         revision = node.committed.keyspace.revision();
         if kv::get(node, &candidate.key).is_none() {
             candidate.keep();
-            return Err(node::unknown("mutex: session is expired"));
+            return Err(node::unknown_error("mutex: session is expired"));
         }
     }
     let key = candidate.key.clone();
@@ -139,7 +140,7 @@ pub(super) async fn unlock(node: &Node, message: Bytes) -> Result<Bytes, CallErr
 }
 
 /// Renews the caller's lease, or grants one.
-async fn session(node: &Node, lease: i64) -> Result<LeaseId, CallError> {
+async fn session_lease(node: &Node, lease: i64) -> Result<LeaseId, CallError> {
     if lease == 0 {
         let granted = node
             .write(1, |state| state.grant(LeaseId::NONE, SESSION_TTL_SECS))
@@ -152,9 +153,9 @@ async fn session(node: &Node, lease: i64) -> Result<LeaseId, CallError> {
 }
 
 /// The range of all candidates of a name.
-fn prefix(name: &[u8]) -> KeyRange {
+fn candidate_range(name: &[u8]) -> KeyRange {
     let start = [name, b"/"].concat();
-    // The prefix ends with '/', so its last byte can be raised.
+    // The prefix ends with '/', and '0' is the next byte.
     let end = [name, b"0"].concat();
     KeyRange::from_wire(&start, &end)
 }
@@ -168,7 +169,7 @@ struct Candidate {
     /// The key's create revision, which orders the queue.
     created: Revision,
     /// The revision of the transaction that created or found the key.
-    entered: Revision,
+    entered_at: Revision,
     /// The key's record, if it already existed.
     existing: Option<Record>,
     is_kept: bool,
@@ -182,10 +183,10 @@ impl Candidate {
         lease: LeaseId,
         value: Bytes,
     ) -> Result<Self, CallError> {
-        let (entered, candidate) = oneshot::channel();
-        let entering = Self::enter_now(Arc::clone(node), prefix(name), lease, value);
+        let (sender, candidate) = oneshot::channel();
+        let entering = Self::enter_now(Arc::clone(node), candidate_range(name), lease, value);
         node.tasks.spawn("enter queue", async move {
-            let _ = entered.send(entering.await);
+            let _ = sender.send(entering.await);
         });
         candidate
             .await
@@ -210,7 +211,7 @@ impl Candidate {
             success: vec![Op::Put(put)],
             failure: vec![Op::Range(RangeOp::of(KeyRange::from_wire(&key, &[])))],
         };
-        let mut done = run(&node, txn).await?;
+        let mut done = run_txn(&node, txn).await?;
         let found = match done.response.results.pop() {
             Some(OpResult::Range {
                 mut records,
@@ -218,17 +219,17 @@ impl Candidate {
             }) => records.pop(),
             Some(OpResult::Put { .. } | OpResult::Delete { .. } | OpResult::Txn(_)) | None => None,
         };
-        let entered = done.revision;
+        let entered_at = done.revision;
         let created = found
             .as_ref()
-            .map_or(entered, |record| record.fields().create_revision);
+            .map_or(entered_at, |record| record.fields().create_revision);
         Ok(Self {
             node,
             prefix,
             key,
             lease,
             created,
-            entered,
+            entered_at,
             existing: found,
             is_kept: false,
         })
@@ -256,7 +257,7 @@ impl Candidate {
         query.sort_order = SortOrder::Descend;
         query.limit = 1;
         query.filter.max_create = until.get();
-        first(&self.node, query).await
+        first_match(&self.node, query).await
     }
 
     async fn wait_for_deletion(&self, key: &[u8], until: Revision) {
@@ -285,15 +286,15 @@ impl Drop for Candidate {
 }
 
 /// Returns the oldest candidate.
-async fn holder(node: &Node, prefix: &KeyRange) -> Result<Option<Record>, CallError> {
+async fn oldest_candidate(node: &Node, prefix: &KeyRange) -> Result<Option<Record>, CallError> {
     let mut query = RangeQuery::of(prefix.span());
     query.sort_target = SortTarget::Create;
     query.sort_order = SortOrder::Ascend;
     query.limit = 1;
-    first(node, query).await
+    first_match(node, query).await
 }
 
-async fn first(node: &Node, query: RangeQuery<'_>) -> Result<Option<Record>, CallError> {
+async fn first_match(node: &Node, query: RangeQuery<'_>) -> Result<Option<Record>, CallError> {
     let mut found = None;
     kv::scan(node, query, |record| found = Some(record.clone()))
         .await
@@ -313,7 +314,7 @@ async fn put_if_created_at(
         success: vec![Op::Put(put)],
         failure: Vec::new(),
     };
-    run(node, txn)
+    run_txn(node, txn)
         .await
         .map(|done| (done.response.succeeded, done.revision))
 }
@@ -334,20 +335,20 @@ async fn delete_if_created_at(
         success: vec![Op::Delete(delete)],
         failure: Vec::new(),
     };
-    run(node, txn).await.map(|done| done.revision)
+    run_txn(node, txn).await.map(|done| done.revision)
 }
 
 /// As in etcd, errors lose their gRPC code in these services.
-async fn run(node: &Node, txn: Txn) -> Result<AppliedTxn, CallError> {
+async fn run_txn(node: &Node, txn: Txn) -> Result<TxnOutput, CallError> {
     check(&txn, TXN_OPS_MAX).map_err(|refused| node::hide_code(EtcdError::from(refused)))?;
-    let bytes = txn.success.iter().map(payload).sum();
+    let bytes = txn.success.iter().map(payload_bytes).sum();
     check_size(bytes).map_err(node::hide_code)?;
     node.write(bytes, move |state| state.transact(&txn))
         .await
         .map_err(node::hide_code)
 }
 
-fn payload(op: &Op) -> usize {
+fn payload_bytes(op: &Op) -> usize {
     match op {
         Op::Put(put) => put.key.len() + put.value.len(),
         Op::Range(_) | Op::Delete(_) | Op::Txn(_) | Op::Invalid(_) => 1,
@@ -374,7 +375,7 @@ pub(super) fn observe(node: &Arc<Node>, message: Bytes) -> Result<Replies, CallE
     let request: epb::LeaderRequest = decode(message)?;
     let observer = Observer {
         node: Arc::clone(node),
-        candidates: prefix(&request.name),
+        candidates: candidate_range(&request.name),
         state: ObserverState::Unknown,
         pending: VecDeque::new(),
     };
@@ -391,7 +392,7 @@ struct Observer {
     pending: VecDeque<(Revision, Record)>,
 }
 
-/// The revisions are the next ones to read.
+/// Who leads the election. Each revision is the next one to read.
 enum ObserverState {
     Unknown,
     NoLeader(Revision),
@@ -409,16 +410,16 @@ impl Observer {
             self.state = match std::mem::replace(&mut self.state, ObserverState::Unknown) {
                 ObserverState::Unknown => self.find_leader().await?,
                 ObserverState::NoLeader(from) => {
-                    let Ok(changes) = history::next(&self.node.committed, from).await else {
+                    let Ok(changes) = history::next_batch(&self.node.committed, from).await else {
                         return Ok(None);
                     };
-                    self.find_first(&changes)
+                    self.find_first_candidate(&changes)
                 }
                 ObserverState::Leader(key, from) => {
-                    let Ok(changes) = history::next(&self.node.committed, from).await else {
+                    let Ok(changes) = history::next_batch(&self.node.committed, from).await else {
                         return Ok(None);
                     };
-                    self.read_leader(key, &changes)
+                    self.queue_leader_updates(key, &changes)
                 }
             };
         }
@@ -427,7 +428,7 @@ impl Observer {
     async fn find_leader(&mut self) -> Result<ObserverState, CallError> {
         // Read first, so that no change is missed.
         let revision = self.node.committed.keyspace.revision();
-        let Some(holder) = holder(&self.node, &self.candidates).await? else {
+        let Some(holder) = oldest_candidate(&self.node, &self.candidates).await? else {
             return Ok(ObserverState::NoLeader(revision.next()));
         };
         let revision = revision.max(holder.mod_revision());
@@ -440,7 +441,7 @@ impl Observer {
         ObserverState::Leader(key, revision.next())
     }
 
-    fn find_first(&mut self, changes: &[Arc<Change>]) -> ObserverState {
+    fn find_first_candidate(&mut self, changes: &[Arc<Change>]) -> ObserverState {
         for change in changes {
             let put = change.events.iter().find(|event| {
                 !event.record.is_tombstone() && self.candidates.contains(event.record.key())
@@ -452,7 +453,7 @@ impl Observer {
         ObserverState::NoLeader(history::last_revision(changes).next())
     }
 
-    fn read_leader(&mut self, key: Bytes, changes: &[Arc<Change>]) -> ObserverState {
+    fn queue_leader_updates(&mut self, key: Bytes, changes: &[Arc<Change>]) -> ObserverState {
         for change in changes {
             for event in change
                 .events

@@ -2,8 +2,8 @@
 //!
 //! etcd hashes its table name and its rows up to a revision with CRC-32C. A row's key is the revision (8
 //! bytes, big-endian), `_`, the index within the revision (8 bytes), and `t` for a delete. Its value is the
-//! `KeyValue`, which for a delete has only the key. Compacted rows count only if they are still their key's
-//! newest.
+//! `KeyValue`, which for a delete has only the key. A row at or before the compacted revision is hashed
+//! only if it is still the newest row of its key.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -59,10 +59,10 @@ struct History {
     /// The newest row of each live key.
     newest: HashMap<Vec<u8>, RowKey>,
     /// The rows that survived compaction.
-    past: BTreeMap<RowKey, Record>,
-    past_by_key: HashMap<Vec<u8>, RowKey>,
+    compacted_rows: BTreeMap<RowKey, Record>,
+    compacted_row_by_key: HashMap<Vec<u8>, RowKey>,
     /// The rows after the compacted revision.
-    recent: Vec<(RowKey, Record)>,
+    recent_rows: Vec<(RowKey, Record)>,
 }
 
 impl History {
@@ -79,9 +79,9 @@ impl History {
         }
         let key = record.key().to_vec();
         if at.0 <= self.compacted
-            && let Some(replaced) = self.past_by_key.remove(&key)
+            && let Some(replaced) = self.compacted_row_by_key.remove(&key)
         {
-            self.past.remove(&replaced);
+            self.compacted_rows.remove(&replaced);
         }
         if record.is_tombstone() {
             self.newest.remove(&key);
@@ -89,23 +89,23 @@ impl History {
             self.newest.insert(key.clone(), at);
         }
         if at.0 > self.compacted {
-            self.recent.push((at, record));
+            self.recent_rows.push((at, record));
         } else if !record.is_tombstone() {
-            self.past.insert(at, record);
-            self.past_by_key.insert(key, at);
+            self.compacted_rows.insert(at, record);
+            self.compacted_row_by_key.insert(key, at);
         }
     }
 
     fn hash(&self) -> u32 {
         let mut sum = crc32c::crc32c(TABLE);
-        for (at, record) in &self.past {
+        for (at, record) in &self.compacted_rows {
             // etcd skips superseded compacted rows, unless no key is live.
             let is_newest = self.newest.get(record.key()) == Some(at);
             if is_newest || self.newest.is_empty() {
                 sum = append_row(sum, *at, record);
             }
         }
-        for (at, record) in &self.recent {
+        for (at, record) in &self.recent_rows {
             sum = append_row(sum, *at, record);
         }
         sum

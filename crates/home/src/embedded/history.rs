@@ -16,12 +16,12 @@ const BATCH_CHANGES: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Compacted {
+pub(super) struct CompactedError {
     pub(super) compacted: Revision,
 }
 
-impl From<Compacted> for WatchError {
-    fn from(error: Compacted) -> Self {
+impl From<CompactedError> for WatchError {
+    fn from(error: CompactedError) -> Self {
         Self::Compacted {
             compacted: error.compacted,
         }
@@ -29,15 +29,15 @@ impl From<Compacted> for WatchError {
 }
 
 /// Returns the next batch of changes starting at `from`, which may be empty.
-pub(super) fn available(
+pub(super) fn try_next_batch(
     committed: &CommittedState,
     from: Revision,
-) -> Result<Vec<Arc<Change>>, Compacted> {
+) -> Result<Vec<Arc<Change>>, CompactedError> {
     committed.keyspace.read(|keyspace| {
         let compacted = keyspace.compacted();
         let from_change = from.max(Revision::new(FIRST_REVISION).next());
         if from < compacted || from_change < keyspace.first_change() {
-            return Err(Compacted { compacted });
+            return Err(CompactedError { compacted });
         }
         let mut bytes = 0;
         let batch = keyspace
@@ -52,13 +52,13 @@ pub(super) fn available(
     })
 }
 
-/// Like [`available`], but waits for a change.
-pub(super) async fn next(
+/// Like [`try_next_batch`], but waits for a change.
+pub(super) async fn next_batch(
     committed: &CommittedState,
     from: Revision,
-) -> Result<Vec<Arc<Change>>, Compacted> {
+) -> Result<Vec<Arc<Change>>, CompactedError> {
     loop {
-        let changes = available(committed, from)?;
+        let changes = try_next_batch(committed, from)?;
         if !changes.is_empty() {
             return Ok(changes);
         }
@@ -93,11 +93,11 @@ fn batches(
     committed: &Arc<CommittedState>,
     from: Revision,
 ) -> Result<impl Stream<Item = Result<Vec<Arc<Change>>, WatchError>> + use<>, WatchError> {
-    available(committed, from)?;
+    try_next_batch(committed, from)?;
     Ok(stream::try_unfold(
         (Arc::clone(committed), from),
         |(committed, from)| async move {
-            let batch = next(&committed, from).await?;
+            let batch = next_batch(&committed, from).await?;
             let from = last_revision(&batch).next();
             Ok(Some((batch, (committed, from))))
         },

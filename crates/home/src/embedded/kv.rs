@@ -8,13 +8,13 @@ use meridian_etcd_api::{EtcdError, convert, etcdserverpb as pb, mvccpb};
 use meridian_keyspace::{
     RangeQuery, RangeSummary, Record, Revision,
     shared::Step,
-    txn::{self, Op, OpResult},
+    txn::{self, Op, OpResult, TXN_OPS_MAX},
 };
 use prost::Message;
 use tonic::Code;
 
 use super::{
-    node::{Node, TXN_OPS_MAX, check_size, decode, encode},
+    node::{Node, check_size, decode, encode},
     state::single_op,
 };
 use crate::{CallError, Outcome, Replies};
@@ -99,7 +99,9 @@ async fn execute_single(
     txn::check(&txn, TXN_OPS_MAX).map_err(EtcdError::from)?;
     check_size(encoded)?;
     let mut done = node
-        .write(encoded, move |state| state.single(txn.success.remove(0)))
+        .write(encoded, move |state| {
+            state.execute_single(txn.success.remove(0))
+        })
         .await?;
     let response = done.response.results.remove(0);
     Ok((response, node.header_at(done.revision)))

@@ -26,9 +26,6 @@ pub(super) const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + (512 << 10);
 /// The id, tags and lengths that etcd adds to a request before it checks the size.
 const PROPOSAL_OVERHEAD_BYTES: usize = 18;
 
-/// etcd's default for `--max-txn-ops`.
-pub(super) const TXN_OPS_MAX: usize = 128;
-
 /// Maximum size of the requests that are queued for the writer.
 pub(super) const QUEUE_BYTES: usize = 48 * REQUEST_BYTES_MAX;
 
@@ -56,7 +53,7 @@ impl Node {
         self.submit(bytes, job).await
     }
 
-    /// Gives `work` exclusive access to the file, with all earlier changes in it.
+    /// Flushes all earlier changes, then gives `work` exclusive access to the file.
     pub(super) async fn with_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Disk, ResponseHeader) -> Result<Result<T, EtcdError>, redb::Error>
@@ -72,7 +69,8 @@ impl Node {
         self.submit(1, job).await
     }
 
-    /// Returns the current revision. With `physical`, waits until the history is deleted from the file.
+    /// Compacts the history and returns the current revision. With `physical`, waits until the history is
+    /// deleted from the file.
     pub(super) async fn compact(
         &self,
         revision: i64,
@@ -153,13 +151,13 @@ pub(super) fn check_size(encoded: usize) -> Result<(), EtcdError> {
 pub(super) fn hide_code(error: impl Into<CallError>) -> CallError {
     let error = error.into();
     if error.outcome == Outcome::Rejected {
-        unknown(&error.message)
+        unknown_error(&error.message)
     } else {
         error
     }
 }
 
-pub(super) fn unknown(text: &str) -> CallError {
+pub(super) fn unknown_error(text: &str) -> CallError {
     CallError::new(Code::Unknown, text, Outcome::Rejected)
 }
 

@@ -20,7 +20,7 @@ pub(super) async fn unary(
     method: Method,
     message: Bytes,
 ) -> Result<Bytes, CallError> {
-    let fixed = || unsupported("its membership cannot change");
+    let fixed_membership = || unsupported("its membership cannot change");
     match method {
         Method::KvRange => kv::range(node, message).await,
         Method::KvPut => kv::put(node, message).await,
@@ -31,16 +31,16 @@ pub(super) async fn unary(
         Method::LeaseRevoke => lease::revoke(node, message).await,
         Method::LeaseTimeToLive => lease::time_to_live(node, message),
         Method::LeaseLeases => lease::leases(node, message),
-        Method::ClusterMemberAdd => Err(fixed()),
+        Method::ClusterMemberAdd => Err(fixed_membership()),
         Method::ClusterMemberRemove => Err(member_error(
             node,
             decode::<pb::MemberRemoveRequest>(message)?.id,
-            fixed(),
+            fixed_membership(),
         )),
         Method::ClusterMemberUpdate => Err(member_error(
             node,
             decode::<pb::MemberUpdateRequest>(message)?.id,
-            fixed(),
+            fixed_membership(),
         )),
         Method::ClusterMemberList => maintenance::member_list(node, message),
         Method::ClusterMemberPromote => Err(member_error(

@@ -14,7 +14,7 @@ use meridian_keyspace::{
     lease::Leases,
     txn::{DeleteOp, Op, Txn},
 };
-use meridian_runtime::Level;
+use meridian_runtime::Watermark;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
@@ -27,13 +27,13 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 const TTL_SECS_MIN: i64 = 2;
 const TTL_SECS_MAX: i64 = 9_000_000_000;
 
-/// A write is acknowledged only after it appears here, so all reads are linearizable.
+/// The durable state. A write is acknowledged only after it appears here, so all reads are linearizable.
 pub(super) struct CommittedState {
     pub(super) identity: ResponseHeader,
     pub(super) keyspace: Arc<SharedKeyspace>,
     pub(super) leases: Mutex<Leases>,
     /// The revision of `keyspace`, to wait on.
-    pub(super) reached: Level,
+    pub(super) watermark: Watermark,
     /// The number of mutations so far.
     pub(super) index: AtomicU64,
     pub(super) file_bytes: AtomicU64,
@@ -53,12 +53,12 @@ impl CommittedState {
         leases: Leases,
         index: u64,
     ) -> Self {
-        let reached = Level::new(keyspace.revision().get());
+        let watermark = Watermark::new(keyspace.revision().get());
         Self {
             identity,
             keyspace,
             leases: Mutex::new(leases),
-            reached,
+            watermark,
             index: AtomicU64::new(index),
             file_bytes: AtomicU64::new(0),
             stored_bytes: AtomicU64::new(0),
@@ -115,14 +115,14 @@ impl CommittedState {
         self.index.store(index, Ordering::Release);
         #[cfg(test)]
         self.commits.fetch_add(1, Ordering::Relaxed);
-        self.reached.set(self.keyspace.revision().get());
+        self.watermark.advance(self.keyspace.revision().get());
     }
 
     /// Waits for `revision` without a timeout.
     pub(super) async fn wait_for(&self, revision: Revision) {
         while self
-            .reached
-            .reached(revision.get(), Instant::now() + LONG_TIMEOUT)
+            .watermark
+            .wait_for(revision.get(), Instant::now() + LONG_TIMEOUT)
             .await
             .is_err()
         {}
@@ -140,14 +140,14 @@ pub(super) fn update_attachments(leases: &mut Leases, change: &Change) {
     }
 }
 
-/// A put is evaluated with its lease present, and a revoke deletes the lease's keys first.
+/// The lease always exists: a put checks that, and a revocation deletes the lease's keys first.
 pub(super) fn attach(leases: &mut Leases, key: &[u8], lease: LeaseId) {
     leases
         .attach(key, lease)
         .expect("a key in the keyspace has a lease that exists");
 }
 
-pub(super) struct AppliedTxn {
+pub(super) struct TxnOutput {
     pub(super) response: meridian_keyspace::txn::TxnResult,
     pub(super) revision: Revision,
 }
@@ -179,7 +179,7 @@ impl PendingState {
     }
 
     /// Like etcd, checks a plain put's lease before its key. A transaction checks the key first.
-    pub(super) fn single(&mut self, op: Op) -> Result<AppliedTxn, EtcdError> {
+    pub(super) fn execute_single(&mut self, op: Op) -> Result<TxnOutput, EtcdError> {
         if let Op::Put(put) = &op
             && !put.lease.is_none()
             && !self.leases.exists(put.lease)
@@ -189,7 +189,7 @@ impl PendingState {
         self.transact(&single_op(op))
     }
 
-    pub(super) fn transact(&mut self, txn: &Txn) -> Result<AppliedTxn, EtcdError> {
+    pub(super) fn transact(&mut self, txn: &Txn) -> Result<TxnOutput, EtcdError> {
         let leases = &self.leases;
         let (response, change) = self
             .keyspace
@@ -198,7 +198,7 @@ impl PendingState {
         if let Some(change) = change {
             self.record(change);
         }
-        Ok(AppliedTxn {
+        Ok(TxnOutput {
             response,
             revision: self.revision(),
         })

@@ -19,7 +19,7 @@ use prost::Message;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 use super::{
-    history::{self, Compacted},
+    history::{self, CompactedError},
     node::{MESSAGE_BYTES_MAX, Node, decode, encode},
 };
 use crate::{CallError, Replies, StreamCall};
@@ -27,7 +27,7 @@ use crate::{CallError, Replies, StreamCall};
 /// etcd's default for `--watch-progress-notify-interval`.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
-/// About 30 MiB per stream.
+/// Limits the watchers of one stream to about 30 MiB of memory.
 const WATCHERS_MAX: usize = 100_000;
 
 /// The id in responses that belong to no single watcher.
@@ -52,7 +52,7 @@ struct WatchStream {
     half_closed: bool,
     outbox: VecDeque<pb::WatchResponse>,
     watchers: BTreeMap<i64, Watcher>,
-    /// Watchers that have been served up to `served`.
+    /// The synced watchers, which have received all changes up to `served`.
     index: WatchIndex<i64>,
     served: Revision,
     /// Watchers that are reading history, with their next revisions.
@@ -227,8 +227,8 @@ impl WatchStream {
         let served = self.served;
         let mut idle = Vec::new();
         for (id, watcher) in &mut self.watchers {
-            let was_busy = std::mem::take(&mut watcher.was_busy);
-            if watcher.progress_notify && !was_busy && watcher.from <= served.next() {
+            let sent_event = std::mem::take(&mut watcher.sent_event);
+            if watcher.progress_notify && !sent_event && watcher.from <= served.next() {
                 idle.push(*id);
             }
         }
@@ -250,7 +250,7 @@ impl WatchStream {
 
     /// Sends one batch of history to an unsynced watcher.
     fn serve_history(&mut self, id: i64, from: Revision) {
-        let changes = match history::available(&self.node.committed, from) {
+        let changes = match history::try_next_batch(&self.node.committed, from) {
             Ok(changes) => changes,
             Err(compacted) => return self.cancel_compacted(id, compacted),
         };
@@ -271,7 +271,7 @@ impl WatchStream {
 
     /// Sends one batch of new changes to the synced watchers.
     fn serve_new(&mut self) {
-        let changes = match history::available(&self.node.committed, self.served.next()) {
+        let changes = match history::try_next_batch(&self.node.committed, self.served.next()) {
             Ok(changes) => changes,
             Err(compacted) => return self.skip_compacted(compacted),
         };
@@ -294,7 +294,7 @@ impl WatchStream {
     }
 
     /// Cancels the watchers whose unsent changes were compacted.
-    fn skip_compacted(&mut self, compacted: Compacted) {
+    fn skip_compacted(&mut self, compacted: CompactedError) {
         let lost: Vec<i64> = self
             .watchers
             .iter()
@@ -307,7 +307,7 @@ impl WatchStream {
         self.served = self.served.max(compacted.compacted.previous());
     }
 
-    fn cancel_compacted(&mut self, id: i64, compacted: Compacted) {
+    fn cancel_compacted(&mut self, id: i64, compacted: CompactedError) {
         self.remove(id);
         let canceled = pb::WatchResponse {
             watch_id: id,
@@ -327,7 +327,7 @@ impl WatchStream {
         if events.is_empty() {
             return;
         }
-        watcher.was_busy = true;
+        watcher.sent_event = true;
         let header = self.node.header_at(change.revision);
         let response = pb::WatchResponse {
             header,
@@ -349,7 +349,7 @@ struct Watcher {
     fragment: bool,
     progress_notify: bool,
     /// Whether an event was sent since the last tick of the progress timer.
-    was_busy: bool,
+    sent_event: bool,
 }
 
 impl Watcher {
@@ -365,21 +365,17 @@ impl Watcher {
         if range.span().is_empty() {
             return None;
         }
-        let without = |filter: FilterType| request.filters.contains(&(filter as i32));
-        let starts = Revision::new(request.start_revision);
+        let has_filter = |filter: FilterType| request.filters.contains(&(filter as i32));
+        let start = Revision::new(request.start_revision);
         Some(Self {
             range,
-            from: if starts == Revision::ZERO {
-                next
-            } else {
-                starts
-            },
+            from: if start == Revision::ZERO { next } else { start },
             prev_kv: request.prev_kv,
-            puts: !without(FilterType::Noput),
-            deletes: !without(FilterType::Nodelete),
+            puts: !has_filter(FilterType::Noput),
+            deletes: !has_filter(FilterType::Nodelete),
             fragment: request.fragment,
             progress_notify: request.progress_notify,
-            was_busy: false,
+            sent_event: false,
         })
     }
 
@@ -388,12 +384,12 @@ impl Watcher {
             return Vec::new();
         }
         let requested = change.events.iter().filter(|event| {
-            let of_kind = if event.record.is_tombstone() {
+            let is_wanted = if event.record.is_tombstone() {
                 self.deletes
             } else {
                 self.puts
             };
-            of_kind && self.range.contains(event.record.key())
+            is_wanted && self.range.contains(event.record.key())
         });
         requested
             .map(|event| convert::event(event, self.prev_kv))
@@ -412,20 +408,20 @@ impl Watcher {
 /// Splits a response between events into parts below `bytes_max`.
 pub(super) fn fragments(response: pb::WatchResponse, bytes_max: usize) -> Vec<pb::WatchResponse> {
     let pb::WatchResponse { events, .. } = response;
-    let bare = pb::WatchResponse {
+    let template = pb::WatchResponse {
         events: Vec::new(),
         fragment: true,
         ..response
     };
     let mut parts = Vec::new();
-    let mut part = bare.clone();
-    let mut bytes = bare.encoded_len();
+    let mut part = template.clone();
+    let mut bytes = template.encoded_len();
     for event in events {
         // Tag and length of the event; a length has at most five bytes.
         let event_bytes = event.encoded_len() + 6;
         if !part.events.is_empty() && bytes + event_bytes >= bytes_max {
-            parts.push(std::mem::replace(&mut part, bare.clone()));
-            bytes = bare.encoded_len();
+            parts.push(std::mem::replace(&mut part, template.clone()));
+            bytes = template.encoded_len();
         }
         bytes += event_bytes;
         part.events.push(event);

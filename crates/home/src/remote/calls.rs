@@ -116,7 +116,7 @@ pub(super) async fn unary(
     call_timeout: Duration,
 ) -> Result<Reply, CallError> {
     let method = call.method;
-    call.metadata = forwarded(&call.metadata);
+    call.metadata = forwarded_metadata(&call.metadata);
     let mut span = call.start_span("call etcd");
     let result = match method {
         Method::MaintenanceDefragment => Box::pin(defragment(pool, call, call_timeout)).await,
@@ -127,7 +127,7 @@ pub(super) async fn unary(
 }
 
 /// Defragments every member, one at a time, because a gateway's clients cannot address a single one.
-/// A member stops serving meanwhile, so this ends as soon as any member is unreachable.
+/// A member does not serve while it is defragmented, so this fails as soon as any member is unreachable.
 async fn defragment(pool: &Pool, call: Call, call_timeout: Duration) -> Result<Reply, CallError> {
     let connected = |endpoint: &Arc<Endpoint>| {
         endpoint.connection().ok_or_else(|| {
@@ -165,23 +165,23 @@ async fn send_with_retries(
         Route::RoundRobin
     };
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
-    let mut failed_at: Option<Arc<Endpoint>> = None;
-    let mut sent = 0;
+    let mut failed_endpoint: Option<Arc<Endpoint>> = None;
+    let mut attempts_sent = 0;
     loop {
         let target = pool
-            .choose(route, failed_at.as_ref(), deadlines.connect_by)
+            .choose(route, failed_endpoint.as_ref(), deadlines.connect_by)
             .await;
         let target = target.ok_or_else(|| deadlines.unreachable())?;
         let error = match send(&target, &call, &deadlines).await {
             Ok(reply) => return Ok(reply),
             Err(error) => error,
         };
-        sent += u32::from(error.outcome != Outcome::NotSent);
-        if !may_retry(method, &error, sent) || !deadlines.has_time_left() {
+        attempts_sent += u32::from(error.outcome != Outcome::NotSent);
+        if !may_retry(method, &error, attempts_sent) || !deadlines.has_time_left() {
             return Err(error);
         }
-        metrics::resent(method);
-        failed_at = Some(target.endpoint);
+        metrics::call_retried(method);
+        failed_endpoint = Some(target.endpoint);
         backoff.pause().await;
     }
 }
@@ -219,18 +219,20 @@ pub(super) fn eject_if_unhealthy(endpoint: &Endpoint, (error, cause): grpc::Fail
     error
 }
 
-fn may_retry(method: Method, error: &CallError, sent: u32) -> bool {
+fn may_retry(method: Method, error: &CallError, attempts_sent: u32) -> bool {
     match error.outcome {
         Outcome::NotSent => true,
         Outcome::Rejected | Outcome::Unknown => {
-            method.is_repeatable() && error.code == Code::Unavailable && sent < READ_ATTEMPTS_MAX
+            method.is_repeatable()
+                && error.code == Code::Unavailable
+                && attempts_sent < READ_ATTEMPTS_MAX
         }
     }
 }
 
-/// Which side determines how fast a stream is read.
+/// Who consumes a stream's responses, and so determines how fast they are read.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Pace {
+pub(super) enum Consumer {
     /// This node reads everything promptly, so the stream shares a connection.
     Node,
     /// A client may read slowly, so the stream gets its own connection. On a shared one, a client that stops
@@ -238,30 +240,30 @@ pub(super) enum Pace {
     Client,
 }
 
-/// Opens a stream. Only the wait for a connection is limited, because etcd sends the response headers with
-/// its first message.
+/// Opens a stream. Only the wait for a connection has a timeout, because etcd sends no response headers until
+/// it has a message to send.
 pub(super) async fn open_stream(
     pool: &Pool,
     call: StreamCall,
     call_timeout: Duration,
 ) -> Result<Replies, CallError> {
-    let pace = match call.method {
-        Method::MaintenanceSnapshot | Method::KvRangeStream => Pace::Client,
-        _ => Pace::Node,
+    let consumer = match call.method {
+        Method::MaintenanceSnapshot | Method::KvRangeStream => Consumer::Client,
+        _ => Consumer::Node,
     };
-    open_within(pool, call, call_timeout, usize::MAX, pace).await
+    open_limited_stream(pool, call, call_timeout, usize::MAX, consumer).await
 }
 
-/// Like [`open_stream`], but a larger message ends the stream with `OUT_OF_RANGE` before it is read.
-pub(super) async fn open_within(
+/// Like [`open_stream`], but a message above `message_bytes_max` ends the stream with `OUT_OF_RANGE`.
+pub(super) async fn open_limited_stream(
     pool: &Pool,
     call: StreamCall,
     call_timeout: Duration,
     message_bytes_max: usize,
-    pace: Pace,
+    consumer: Consumer,
 ) -> Result<Replies, CallError> {
     let method = call.method;
-    let result = try_open(pool, call, call_timeout, message_bytes_max, pace).await;
+    let result = try_open(pool, call, call_timeout, message_bytes_max, consumer).await;
     metrics::call_ended(method, &result);
     result
 }
@@ -271,7 +273,7 @@ async fn try_open(
     call: StreamCall,
     call_timeout: Duration,
     message_bytes_max: usize,
-    pace: Pace,
+    consumer: Consumer,
 ) -> Result<Replies, CallError> {
     let StreamCall {
         method,
@@ -279,17 +281,17 @@ async fn try_open(
         requests,
     } = call;
     let connect_by = Instant::now() + call_timeout;
-    let metadata = forwarded(&metadata);
-    let requests = Requests(Arc::new(Mutex::new((requests, false))));
+    let metadata = forwarded_metadata(&metadata);
+    let requests = SharedRequests(Arc::new(Mutex::new((requests, false))));
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
-    let mut failed_at: Option<Arc<Endpoint>> = None;
+    let mut failed_endpoint: Option<Arc<Endpoint>> = None;
     loop {
         let target = pool
-            .choose(Route::Sticky, failed_at.as_ref(), connect_by)
+            .choose(Route::Sticky, failed_endpoint.as_ref(), connect_by)
             .await;
         let target = target.ok_or_else(CallError::no_connection)?;
-        let (client, driver): (_, Driver) = match pace {
-            Pace::Client => {
+        let (client, driver): (_, Driver) = match consumer {
+            Consumer::Client => {
                 let mut dialer = target.endpoint.dialer.clone();
                 if method == Method::Watch {
                     dialer.stream_window = CLIENT_WATCH_WINDOW_BYTES;
@@ -300,7 +302,7 @@ async fn try_open(
                     .map_err(|_| CallError::no_connection())?;
                 (connection.client, driver)
             }
-            Pace::Node => (target.connection.client, Box::pin(std::future::pending())),
+            Consumer::Node => (target.connection.client, Box::pin(std::future::pending())),
         };
         let client = client.max_decoding_message_size(message_bytes_max);
         let mut opening = std::pin::pin!(grpc::streaming(
@@ -330,17 +332,18 @@ async fn try_open(
         if !may_retry || Instant::now() >= connect_by {
             return Err(error);
         }
-        metrics::resent(method);
-        failed_at = Some(target.endpoint);
+        metrics::call_retried(method);
+        failed_endpoint = Some(target.endpoint);
         backoff.pause().await;
     }
 }
 
-/// A request stream that attempts share, and whether one has consumed an item. That rules out a retry.
+/// A request stream shared by all attempts. The flag is set once an attempt has read from it, which rules out a
+/// retry.
 #[derive(Clone)]
-struct Requests(Arc<Mutex<(BoxStream<'static, Bytes>, bool)>>);
+struct SharedRequests(Arc<Mutex<(BoxStream<'static, Bytes>, bool)>>);
 
-impl Stream for Requests {
+impl Stream for SharedRequests {
     type Item = Bytes;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
@@ -352,7 +355,7 @@ impl Stream for Requests {
 }
 
 /// Returns the part of a client's metadata that etcd receives.
-pub(super) fn forwarded(metadata: &MetadataMap) -> MetadataMap {
+pub(super) fn forwarded_metadata(metadata: &MetadataMap) -> MetadataMap {
     if metadata.is_empty() {
         return MetadataMap::new();
     }
@@ -401,7 +404,7 @@ mod tests {
             "x-data-bin",
             tonic::metadata::MetadataValue::from_bytes(&[0, 255]),
         );
-        let forwarded = forwarded(&metadata);
+        let forwarded = forwarded_metadata(&metadata);
         let mut names: Vec<_> = forwarded.as_ref().keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         assert_eq!(

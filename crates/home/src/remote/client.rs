@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     Call, CallError, Outcome, ResponseHeader,
-    cluster::{Credentials, Login, RangePage, RangeRead, is_compacted, is_future},
+    cluster::{Credentials, Login, RangePage, RangeRead, is_compacted, is_future_revision},
     paging::PageCursor,
     transport::{
         grpc,
@@ -81,7 +81,7 @@ impl NodeClient {
     }
 
     /// A copy whose calls are also served by a member that has no leader.
-    pub(super) fn without_leader(&self) -> Self {
+    pub(super) fn allowing_no_leader(&self) -> Self {
         Self {
             requires_leader: false,
             ..self.clone()
@@ -90,7 +90,7 @@ impl NodeClient {
 
     pub(super) async fn metadata(&self) -> Result<MetadataMap, CallError> {
         let mut metadata = if self.requires_leader {
-            with_leader()
+            require_leader_metadata()
         } else {
             MetadataMap::new()
         };
@@ -104,7 +104,7 @@ impl NodeClient {
     }
 
     /// Returns true if `error` rejects the token, so that a retry will log in again.
-    pub(super) fn refresh_token(&self, error: &CallError) -> bool {
+    pub(super) fn discard_rejected_token(&self, error: &CallError) -> bool {
         self.login
             .as_ref()
             .is_some_and(|login| login.discard_rejected_token(error))
@@ -121,7 +121,7 @@ impl NodeClient {
             calls::unary(&self.pool, call, self.call_timeout).await
         };
         let reply = match send().await {
-            Err(error) if self.refresh_token(&error) => send().await?,
+            Err(error) if self.discard_rejected_token(&error) => send().await?,
             reply => reply?,
         };
         decode::range_page(&reply.message).map_err(malformed)
@@ -135,13 +135,13 @@ impl NodeClient {
         };
         let read = || self.range(&request, READ_INDEX_TIMEOUT);
         let mut response = read().await;
-        if response.as_ref().is_err_and(is_future) {
+        if response.as_ref().is_err_and(is_future_revision) {
             tokio::time::sleep(MISSING_REVISION_DELAY).await;
             response = read().await;
         }
         match response {
             Ok(page) => Ok(!write.matches(page.records.first())),
-            Err(error) if is_future(&error) => Ok(true),
+            Err(error) if is_future_revision(&error) => Ok(true),
             Err(error) if is_compacted(&error) => Ok(false),
             Err(error) => Err(error),
         }
@@ -152,14 +152,14 @@ impl NodeClient {
             return read_index(&self.pool).await;
         }
         Ok(self
-            .range(&lowest_key_count(), READ_INDEX_TIMEOUT)
+            .range(&read_index_request(), READ_INDEX_TIMEOUT)
             .await?
             .header)
     }
 }
 
 /// Makes a member without a leader fail at once instead of waiting.
-pub(super) fn with_leader() -> MetadataMap {
+pub(super) fn require_leader_metadata() -> MetadataMap {
     let mut metadata = MetadataMap::with_capacity(1);
     metadata.insert("hasleader", MetadataValue::from_static("true"));
     metadata
@@ -174,7 +174,7 @@ pub(super) async fn read_index(pool: &Pool) -> Result<ResponseHeader, CallError>
 }
 
 async fn try_read_index(pool: &Pool, deadline: Instant) -> Result<ResponseHeader, CallError> {
-    let message = Bytes::from(lowest_key_count().encode_to_vec());
+    let message = Bytes::from(read_index_request().encode_to_vec());
     let mut failed: Option<(Arc<Endpoint>, CallError)> = None;
     loop {
         let avoid = failed.as_ref().map(|(endpoint, _)| endpoint);
@@ -193,7 +193,7 @@ async fn try_read_index(pool: &Pool, deadline: Instant) -> Result<ResponseHeader
 }
 
 /// The cheapest linearizable request.
-pub(super) fn lowest_key_count() -> pb::RangeRequest {
+pub(super) fn read_index_request() -> pb::RangeRequest {
     pb::RangeRequest {
         key: Bytes::from_static(LOWEST_KEY),
         limit: 1,
@@ -209,7 +209,7 @@ async fn read_index_at(
 ) -> Result<ResponseHeader, CallError> {
     let deadline = deadline.min(Instant::now() + READ_INDEX_ATTEMPT_TIMEOUT);
     let call = Call {
-        metadata: with_leader(),
+        metadata: require_leader_metadata(),
         ..Call::new(Method::KvRange, message)
     };
     let Ok(result) = timeout_at(
@@ -229,10 +229,10 @@ async fn read_index_at(
         .header)
 }
 
-/// etcd 3.4 has no AuthStatus, so there a read without credentials decides.
+/// Calls AuthStatus. etcd 3.4 lacks that method, so the fallback tests whether an anonymous read succeeds.
 pub(super) async fn auth_enabled(pool: &Pool, call_timeout: Duration) -> Result<bool, CallError> {
     let call = Call {
-        metadata: with_leader(),
+        metadata: require_leader_metadata(),
         ..Call::encode(Method::AuthStatus, &pb::AuthStatusRequest {})
     };
     let enabled = match calls::unary(pool, call, call_timeout).await {

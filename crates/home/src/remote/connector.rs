@@ -76,12 +76,12 @@ impl Connector {
         format!("{missed} consecutive health checks failed")
     }
 
-    /// An error from etcd itself counts as a response.
+    /// Requests the member's status. An error that etcd itself returns passes the check.
     async fn check_health(&self, client: &Client) -> Result<(), String> {
         let call = Call::new(Method::MaintenanceStatus, Bytes::new());
         match timeout(HEALTH_CHECK_TIMEOUT, grpc::unary(client, call)).await {
             Err(_) => Err(format!(
-                "no status within {} s",
+                "no status response within {} s",
                 HEALTH_CHECK_TIMEOUT.as_secs()
             )),
             Ok(Ok(reply)) => self.record_status(&reply.message),

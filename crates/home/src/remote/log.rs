@@ -36,15 +36,16 @@ const CATCH_UP_REVISIONS_MIN: i64 = 4 * SEGMENT_REVISIONS;
 /// Memory for all segments in flight.
 const BUDGET_BYTES: usize = 64 << 20;
 
-/// Minimum, initial and maximum reservation per segment: 32, 8 and 2 segments in parallel. More is better,
-/// because etcd rereads the history up to its newest revision in every round.
-const SEGMENT_BYTES: (usize, usize, usize) =
-    (BUDGET_BYTES / 32, BUDGET_BYTES / 8, BUDGET_BYTES / 2);
+/// The reservation per segment allows 32, 8 or 2 segments in parallel. More segments are faster, because etcd
+/// rereads the history up to its newest revision every 100 ms, once for all lagging watches.
+const SEGMENT_BYTES_MIN: usize = BUDGET_BYTES / 32;
+const SEGMENT_BYTES_INITIAL: usize = BUDGET_BYTES / 8;
+const SEGMENT_BYTES_MAX: usize = BUDGET_BYTES / 2;
 
-/// A segment reserves this multiple of the previous one's size, or half the multiple if it is large.
+/// A segment reserves this multiple of the previous segment's size, or half the multiple after a large one.
 const MARGIN: usize = 4;
 
-/// After an overflow, the minimum reservation shrinks by this fraction with each segment.
+/// After an overflow, the minimum reservation shrinks by 1/`FLOOR_DECAY` with each segment.
 const FLOOR_DECAY: usize = 16;
 
 pub(super) async fn follow(
@@ -96,7 +97,7 @@ impl LogReader {
                             self.single_watch_until =
                                 Some(Revision::new(self.expected.get() + SINGLE_WATCH_REVISIONS));
                         }
-                        *source = Source::Single(buffer(self.watch().await?, &self.tasks));
+                        *source = Source::Single(spawn_buffer(self.watch().await?, &self.tasks));
                         continue;
                     }
                 },
@@ -121,7 +122,7 @@ impl LogReader {
         if self.single_watch_until.is_some()
             || watch.head.get() - self.expected.get() < CATCH_UP_REVISIONS_MIN
         {
-            return Ok(Source::Single(buffer(watch, &self.tasks)));
+            return Ok(Source::Single(spawn_buffer(watch, &self.tasks)));
         }
         Ok(Source::Parallel(Box::new(CatchUp {
             client: self.client.clone(),
@@ -148,7 +149,7 @@ impl LogReader {
 type BufferedWatch = mpsc::Receiver<(Result<Vec<Commit>, WatchError>, OwnedSemaphorePermit)>;
 
 /// Reads `watch` into a buffer. Closes it when the buffer is full or the receiver is dropped.
-fn buffer(mut watch: HomeWatch, tasks: &TaskGroup) -> BufferedWatch {
+fn spawn_buffer(mut watch: HomeWatch, tasks: &TaskGroup) -> BufferedWatch {
     let (sender, receiver) = mpsc::channel(BUFFER_BATCHES);
     let (stop, budget) = (
         tasks.token(),
@@ -254,7 +255,7 @@ impl CatchUp {
 
     fn start_segment(&self, end: Revision, bytes_max: usize) -> PendingSegment {
         let (mut done, read) = oneshot::channel();
-        let reading = segment(self.client.clone(), (self.next, end), bytes_max);
+        let reading = read_segment(self.client.clone(), (self.next, end), bytes_max);
         let stop = self.tasks.token();
         self.tasks.spawn("home-read-ahead", async move {
             tokio::select! {
@@ -272,7 +273,7 @@ impl CatchUp {
 }
 
 /// Reads the revisions `from..end`. Fails with [`is_too_large`] if they exceed `bytes_max`.
-async fn segment(
+async fn read_segment(
     client: NodeClient,
     (from, end): (Revision, Revision),
     bytes_max: usize,
@@ -314,8 +315,8 @@ impl Default for MemoryBudget {
     fn default() -> Self {
         Self {
             reserved: 0,
-            per_segment: SEGMENT_BYTES.1,
-            floor: SEGMENT_BYTES.0,
+            per_segment: SEGMENT_BYTES_INITIAL,
+            floor: SEGMENT_BYTES_MIN,
         }
     }
 }
@@ -332,18 +333,18 @@ impl MemoryBudget {
     fn release(&mut self, reserved: usize, bytes: usize) {
         self.reserved -= reserved;
         let per_segment = (bytes * MARGIN)
-            .min(SEGMENT_BYTES.1)
+            .min(SEGMENT_BYTES_INITIAL)
             .max(bytes * MARGIN / 2);
-        self.per_segment = per_segment.clamp(self.floor, SEGMENT_BYTES.2);
-        self.floor = (self.floor - self.floor / FLOOR_DECAY).max(SEGMENT_BYTES.0);
+        self.per_segment = per_segment.clamp(self.floor, SEGMENT_BYTES_MAX);
+        self.floor = (self.floor - self.floor / FLOOR_DECAY).max(SEGMENT_BYTES_MIN);
     }
 
     /// Resets the budget after a segment has exceeded its reservation. Returns whether a larger one is
     /// possible.
     fn grow(&mut self, reserved: usize) -> bool {
-        (self.reserved, self.floor) = (0, SEGMENT_BYTES.1);
-        self.per_segment = (reserved * MARGIN).clamp(self.floor, SEGMENT_BYTES.2);
-        reserved < SEGMENT_BYTES.2
+        (self.reserved, self.floor) = (0, SEGMENT_BYTES_INITIAL);
+        self.per_segment = (reserved * MARGIN).clamp(self.floor, SEGMENT_BYTES_MAX);
+        reserved < SEGMENT_BYTES_MAX
     }
 }
 
@@ -381,7 +382,7 @@ mod tests {
     fn concurrency_drops_as_segments_grow() {
         let (mut budget, mut in_flight) = (MemoryBudget::default(), VecDeque::new());
         fill(&mut budget, &mut in_flight);
-        while in_flight.front() != Some(&SEGMENT_BYTES.0) {
+        while in_flight.front() != Some(&SEGMENT_BYTES_MIN) {
             budget.release(in_flight.pop_front().unwrap(), 0);
             fill(&mut budget, &mut in_flight);
         }

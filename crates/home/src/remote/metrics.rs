@@ -37,7 +37,7 @@ pub(super) fn call_ended<T>(method: Method, result: &Result<T, CallError>) {
     handle.increment(1);
 }
 
-pub(super) fn resent(method: Method) {
+pub(super) fn call_retried(method: Method) {
     counter!(RETRIES, "method" => method.name()).increment(1);
 }
 
@@ -52,7 +52,7 @@ pub(super) fn dial_failed() {
     counter!(DIALS_FAILED).increment(1);
 }
 
-/// Counts a connection as open for as long as it lives.
+/// Counts a connection as opened when created, and as closed when dropped.
 pub(super) struct OpenConnection(());
 
 impl OpenConnection {

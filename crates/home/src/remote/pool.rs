@@ -24,8 +24,8 @@ use crate::{
 
 pub(super) struct Pool {
     endpoints: Vec<Arc<Endpoint>>,
-    round: AtomicUsize,
-    for_streams: AtomicUsize,
+    round_robin_index: AtomicUsize,
+    sticky_index: AtomicUsize,
     /// Counts connections that became usable.
     connected: watch::Sender<u64>,
     generation: AtomicU64,
@@ -49,8 +49,8 @@ impl Pool {
     pub(super) fn new(endpoints: Vec<Arc<Endpoint>>) -> Self {
         Self {
             endpoints,
-            round: AtomicUsize::new(0),
-            for_streams: AtomicUsize::new(0),
+            round_robin_index: AtomicUsize::new(0),
+            sticky_index: AtomicUsize::new(0),
             connected: watch::Sender::new(0),
             generation: AtomicU64::new(0),
         }
@@ -107,15 +107,16 @@ impl Pool {
     fn try_choose(&self, route: Route, avoid: Option<&Arc<Endpoint>>) -> Option<Target> {
         let preferred = match route {
             Route::RoundRobin => None,
-            Route::Sticky => Some(self.for_streams.load(Ordering::Relaxed)),
+            Route::Sticky => Some(self.sticky_index.load(Ordering::Relaxed)),
             Route::Leader => self.endpoints.iter().position(|e| e.is_leader()),
         };
-        let first = preferred.unwrap_or_else(|| self.round.fetch_add(1, Ordering::Relaxed));
+        let first =
+            preferred.unwrap_or_else(|| self.round_robin_index.fetch_add(1, Ordering::Relaxed));
         let (index, connection) = self
             .first_healthy(first, avoid)
-            .or_else(|| self.least_bad(avoid))?;
+            .or_else(|| self.first_to_recover(avoid))?;
         if route == Route::Sticky {
-            self.for_streams.store(index, Ordering::Relaxed);
+            self.sticky_index.store(index, Ordering::Relaxed);
         }
         Some(Target {
             endpoint: self.endpoints[index].clone(),
@@ -133,7 +134,7 @@ impl Pool {
             .map(|i| first.wrapping_add(i) % count)
             .find_map(|index| {
                 let endpoint = &self.endpoints[index];
-                let avoided = is(endpoint, avoid) || !endpoint.ejected_for().is_zero();
+                let avoided = is_same(endpoint, avoid) || !endpoint.ejected_for().is_zero();
                 if avoided {
                     None
                 } else {
@@ -143,7 +144,7 @@ impl Pool {
     }
 
     /// Returns the connected endpoint whose ejection ends first.
-    fn least_bad(&self, avoid: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
+    fn first_to_recover(&self, avoid: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
         let connected = self
             .endpoints
             .iter()
@@ -151,14 +152,14 @@ impl Pool {
             .filter_map(|(index, e)| Some((index, e.connection()?)));
         connected.min_by_key(|(index, _)| {
             (
-                is(&self.endpoints[*index], avoid),
+                is_same(&self.endpoints[*index], avoid),
                 self.endpoints[*index].ejected_for(),
             )
         })
     }
 }
 
-fn is(endpoint: &Arc<Endpoint>, other: Option<&Arc<Endpoint>>) -> bool {
+fn is_same(endpoint: &Arc<Endpoint>, other: Option<&Arc<Endpoint>>) -> bool {
     other.is_some_and(|other| Arc::ptr_eq(endpoint, other))
 }
 
@@ -253,8 +254,8 @@ impl Endpoint {
         self.is_leader.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_leader(&self, leads: bool) {
-        self.is_leader.store(leads, Ordering::Relaxed);
+    pub(super) fn set_leader(&self, is_leader: bool) {
+        self.is_leader.store(is_leader, Ordering::Relaxed);
     }
 
     /// Stores the member's version, and logs it if it has changed.

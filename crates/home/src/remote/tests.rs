@@ -268,7 +268,7 @@ async fn non_grpc_response_reports_the_http_status() {
 #[tokio::test]
 async fn call_excluded_by_goaway_is_retried() {
     let behind = Member::start(Behavior::Answer).await;
-    let proxy = GoAwayProxy::before(&behind).await;
+    let proxy = GoAwayProxy::in_front_of(&behind).await;
     let healthy = Member::start(Behavior::Answer).await;
     let home = TestHome::of([proxy.url(), healthy.url()]).await;
     proxy.on_next_request(GoAway::ExcludingCall);
@@ -283,7 +283,7 @@ async fn call_excluded_by_goaway_is_retried() {
 #[tokio::test]
 async fn call_included_in_goaway_has_unknown_outcome() {
     let behind = Member::start(Behavior::Answer).await;
-    let proxy = GoAwayProxy::before(&behind).await;
+    let proxy = GoAwayProxy::in_front_of(&behind).await;
     let home = TestHome::of([proxy.url()]).await;
     proxy.on_next_request(GoAway::IncludingCall);
     let error = home.call(Method::KvPut).await.unwrap_err();

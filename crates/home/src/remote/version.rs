@@ -58,28 +58,28 @@ impl fmt::Display for Version {
 
 struct KnownBug {
     description: &'static str,
-    lines: &'static [(Version, Version)],
+    affected_ranges: &'static [(Version, Version)],
 }
 
 /// From etcd's changelogs: the first affected and the first fixed release of each minor version.
 const KNOWN_BUGS: [KnownBug; 4] = [
     KnownBug {
         description: "progress notifications may overtake events (etcd issue 15220)",
-        lines: &[
+        affected_ranges: &[
             (Version::new(3, 4, 0), Version::new(3, 4, 25)),
             (Version::new(3, 5, 0), Version::new(3, 5, 8)),
         ],
     },
     KnownBug {
         description: "idle watches get no progress notifications (etcd issue 17507)",
-        lines: &[
+        affected_ranges: &[
             (Version::new(3, 4, 0), Version::new(3, 4, 31)),
             (Version::new(3, 5, 0), Version::new(3, 5, 13)),
         ],
     },
     KnownBug {
         description: "a watch from a future revision delivers older events (etcd issue 20221)",
-        lines: &[
+        affected_ranges: &[
             (Version::new(3, 4, 0), Version::new(3, 4, 38)),
             (Version::new(3, 5, 0), Version::new(3, 5, 22)),
             (Version::new(3, 6, 0), Version::new(3, 6, 2)),
@@ -87,7 +87,7 @@ const KNOWN_BUGS: [KnownBug; 4] = [
     },
     KnownBug {
         description: "linearizable reads may be stale after a process was paused (etcd issue 20418)",
-        lines: &[
+        affected_ranges: &[
             (Version::new(3, 4, 20), Version::new(3, 4, 42)),
             (Version::new(3, 5, 0), Version::new(3, 5, 28)),
             (Version::new(3, 6, 0), Version::new(3, 6, 9)),
@@ -107,7 +107,7 @@ pub fn warning(version: Version) -> Option<String> {
     let mut bugs = Vec::new();
     let mut upgrade = version;
     for bug in &KNOWN_BUGS {
-        for (first, fixed) in bug.lines {
+        for (first, fixed) in bug.affected_ranges {
             if version.is_same_minor(*first) && (*first..*fixed).contains(&version) {
                 bugs.push(format!("{}, fixed in {fixed}", bug.description));
                 upgrade = upgrade.max(*fixed);

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use super::{
-    calls::{self, Pace},
+    calls::{self, Consumer},
     client::{LOWEST_KEY, NodeClient, malformed},
     decode::{self, WatchBatch},
     version,
@@ -26,7 +26,7 @@ use crate::{
     transport::{grpc, timeouts::WATCH_OPEN_TIMEOUT},
 };
 
-/// Short, because a client's watch waits for progress before it moves to the replica.
+/// Short, because a client's watch on the home needs a progress notification to switch to the replica.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long history is read from a member without a leader before another member is tried.
@@ -67,7 +67,7 @@ impl HomeWatch {
             opened.unwrap_or_else(|_| Err(grpc::timed_out().into()))
         };
         match open().await {
-            Err(WatchError::Call(error)) if client.refresh_token(&error) => open().await,
+            Err(WatchError::Call(error)) if client.discard_rejected_token(&error) => open().await,
             opened => opened,
         }
     }
@@ -78,14 +78,21 @@ impl HomeWatch {
         from: Revision,
     ) -> Result<Self, WatchError> {
         let all = KeySpan::ALL.to_owned();
-        let (range, bytes_max, pace, expected) = match kind {
-            WatchKind::Log { response_bytes_max } => (&all, response_bytes_max, Pace::Node, from),
+        let (range, bytes_max, consumer, expected) = match kind {
+            WatchKind::Log { response_bytes_max } => {
+                (&all, response_bytes_max, Consumer::Node, from)
+            }
             // Revision 1 is the empty keyspace and has no events.
-            WatchKind::AllKeys => (&all, usize::MAX, Pace::Client, from.max(Revision::new(2))),
-            WatchKind::Range(range) => (range, usize::MAX, Pace::Client, from),
+            WatchKind::AllKeys => (
+                &all,
+                usize::MAX,
+                Consumer::Client,
+                from.max(Revision::new(2)),
+            ),
+            WatchKind::Range(range) => (range, usize::MAX, Consumer::Client, from),
         };
         let (key, range_end) = range.to_wire();
-        let create = stream::iter([request(RequestUnion::CreateRequest(
+        let create = stream::iter([encode_request(RequestUnion::CreateRequest(
             pb::WatchCreateRequest {
                 key: Bytes::copy_from_slice(key.max(LOWEST_KEY)),
                 range_end: Bytes::copy_from_slice(range_end),
@@ -96,7 +103,7 @@ impl HomeWatch {
         ))]);
         let progress = stream::repeat(()).then(|()| async {
             sleep(PROGRESS_INTERVAL).await;
-            request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
+            encode_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
         });
         let is_range = matches!(kind, WatchKind::Range(_));
         let requests = if is_range {
@@ -109,8 +116,14 @@ impl HomeWatch {
             metadata: client.metadata().await?,
             requests,
         };
-        let mut replies =
-            calls::open_within(&client.pool, call, client.call_timeout, bytes_max, pace).await?;
+        let mut replies = calls::open_limited_stream(
+            &client.pool,
+            call,
+            client.call_timeout,
+            bytes_max,
+            consumer,
+        )
+        .await?;
         let first = receive(&mut replies).await?;
         let sequencer = Sequencer {
             expected,
@@ -215,7 +228,7 @@ pub(super) async fn watch_range(
     match open_range(client, range.clone(), from).await {
         // Committed history needs no leader. But the member may be partitioned and never catch up.
         Err(WatchError::Call(error)) if error.is(EtcdError::NO_LEADER) => {
-            let changes = open_range(&client.without_leader(), range, from).await?;
+            let changes = open_range(&client.allowing_no_leader(), range, from).await?;
             let changes = changes.take_until(tokio::time::sleep(LEADERLESS_WATCH_TIMEOUT));
             Ok(changes.chain(stream::iter([Err(error.into())])).boxed())
         }
@@ -248,10 +261,10 @@ async fn open_range(
 }
 
 async fn receive(replies: &mut Replies) -> Result<WatchBatch, WatchError> {
-    let message = replies.messages.next().await.ok_or_else(ended)??;
+    let message = replies.messages.next().await.ok_or_else(ended_error)??;
     let batch = decode::watch_batch(&message).map_err(malformed)?;
     if batch.canceled {
-        Err(canceled(&batch))
+        Err(cancel_error(&batch))
     } else {
         Ok(batch)
     }
@@ -261,7 +274,7 @@ pub(super) fn is_too_large(error: &WatchError) -> bool {
     matches!(error, WatchError::Call(error) if error.code == Code::OutOfRange)
 }
 
-fn request(union: RequestUnion) -> Bytes {
+fn encode_request(union: RequestUnion) -> Bytes {
     pb::WatchRequest {
         request_union: Some(union),
     }
@@ -269,7 +282,7 @@ fn request(union: RequestUnion) -> Bytes {
     .into()
 }
 
-fn canceled(batch: &WatchBatch) -> WatchError {
+fn cancel_error(batch: &WatchBatch) -> WatchError {
     if batch.compacted > Revision::ZERO {
         return WatchError::Compacted {
             compacted: batch.compacted,
@@ -277,7 +290,7 @@ fn canceled(batch: &WatchBatch) -> WatchError {
     }
     let reason = match &*batch.cancel_reason {
         "" => "the home canceled the watch without a reason",
-        reason => without_status(reason),
+        reason => strip_status_prefix(reason),
     };
     let known = EtcdError::from_message(reason);
     let code = known.map_or(Code::Cancelled, EtcdError::code);
@@ -285,13 +298,13 @@ fn canceled(batch: &WatchBatch) -> WatchError {
 }
 
 /// etcd formats authorization errors like a Go status: `rpc error: code = X desc = TEXT`.
-fn without_status(reason: &str) -> &str {
+fn strip_status_prefix(reason: &str) -> &str {
     let status = reason.strip_prefix("rpc error: code = ");
     let text = status.and_then(|status| status.split_once(" desc = "));
     text.map_or(reason, |(_, text)| text)
 }
 
-fn ended() -> CallError {
+fn ended_error() -> CallError {
     CallError::new(
         Code::Unavailable,
         "the home ended the watch",
@@ -310,13 +323,13 @@ mod tests {
             ..WatchBatch::default()
         };
         assert!(
-            matches!(canceled(&compacted), WatchError::Compacted { compacted } if compacted.get() == 9)
+            matches!(cancel_error(&compacted), WatchError::Compacted { compacted } if compacted.get() == 9)
         );
         let no_leader = WatchBatch {
             cancel_reason: "etcdserver: no leader".into(),
             ..WatchBatch::default()
         };
-        let WatchError::Call(error) = canceled(&no_leader) else {
+        let WatchError::Call(error) = cancel_error(&no_leader) else {
             panic!("not a call error")
         };
         assert_eq!(
@@ -333,7 +346,7 @@ mod tests {
                 "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token".into(),
             ..WatchBatch::default()
         };
-        let WatchError::Call(error) = canceled(&refused) else {
+        let WatchError::Call(error) = cancel_error(&refused) else {
             panic!("not a call error")
         };
         assert_eq!(error.code, Code::Unauthenticated);

@@ -75,7 +75,7 @@ impl Service<Request<tonic::body::Body>> for Channel {
         let sending = self.sender.try_send_request(request);
         Box::pin(async move {
             match sending.await {
-                Ok(response) => accept(response),
+                Ok(response) => check_is_grpc(response),
                 Err(error) if error.message().is_some() => {
                     Err(TransportError::NotSent(error_chain(&error.into_error())))
                 }
@@ -85,7 +85,7 @@ impl Service<Request<tonic::body::Body>> for Channel {
     }
 }
 
-fn accept(response: Response<Incoming>) -> Result<Response<ReplyBody>, TransportError> {
+fn check_is_grpc(response: Response<Incoming>) -> Result<Response<ReplyBody>, TransportError> {
     let is_grpc = response.status() == StatusCode::OK
         && response
             .headers()

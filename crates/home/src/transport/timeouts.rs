@@ -24,7 +24,8 @@ pub(crate) const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) const HEALTH_CHECK_FAILURES_MAX: u32 = 3;
 
-/// How long new calls avoid an unhealthy endpoint. Longer than a health check cycle, which renews it.
+/// How long new calls avoid an unhealthy endpoint. Longer than the interval of the health checks, so that
+/// each failed check extends the ejection.
 pub(crate) const EJECTION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A call that times out ejects its endpoint only if it has waited at least this long.
@@ -37,7 +38,7 @@ pub(crate) const READ_INDEX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// For a snapshot page: 16 MiB at 1 MB/s, plus etcd's own timeout.
 pub(crate) const PAGE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// A member accepts proposals without contacting the others.
+/// Short, because a member accepts proposals without contacting the others.
 pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +49,7 @@ pub(crate) const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time until etcd confirms a watch.
 pub(crate) const WATCH_OPEN_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Includes the first attempt.
+/// Attempts of a call without side effects, including the first.
 pub(crate) const READ_ATTEMPTS_MAX: u32 = 4;
 
 pub(crate) const RETRY_BACKOFF: (Duration, Duration) =

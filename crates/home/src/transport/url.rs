@@ -119,12 +119,12 @@ fn invalid(text: &str, reason: &'static str) -> UrlError {
     UrlError {
         text: text.to_owned(),
         reason,
-        example: example(text),
+        example: suggest_url(text),
     }
 }
 
 /// Suggests a corrected URL, or a generic one.
-fn example(text: &str) -> String {
+fn suggest_url(text: &str) -> String {
     let bare = text.split_once("://").map_or(text, |(_, rest)| rest);
     let bare = bare.split(['/', '?', '#']).next().unwrap_or_default();
     let bare = bare.rsplit('@').next().unwrap_or_default();

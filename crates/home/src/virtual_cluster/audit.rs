@@ -21,17 +21,17 @@ use crate::{CallError, Reply};
 /// How long a direct write is reported.
 pub const DIRECT_WRITE_WINDOW: Duration = Duration::from_secs(300);
 
-/// How long after its log entry the response to a write is expected at the latest.
-const RESPONSE_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time between a write's appearance in the log and its response.
+const RESPONSE_DELAY_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How far apart in time a call with an unknown outcome and its revision can be.
-const UNKNOWN_SPAN: Duration = Duration::from_secs(30);
+const UNKNOWN_OUTCOME_WINDOW: Duration = Duration::from_secs(30);
 
 const ACKNOWLEDGED_SLOTS: u64 = 1 << 15;
 const PENDING_MAX: usize = 256;
 const SAMPLES_MAX: usize = 256;
-const UNKNOWN_MAX: usize = 4096;
+const UNKNOWN_OUTCOMES_MAX: usize = 4096;
 const KEY_BYTES_MAX: usize = 1024;
 const TXN_DEPTH_MAX: u32 = 16;
 
@@ -49,7 +49,7 @@ pub struct DirectWrite {
     pub revision: Revision,
     /// One of its keys, truncated to 1 KiB.
     pub key: Vec<u8>,
-    /// Whether it only deleted keys. The end of a lease looks the same in the log.
+    /// Whether it only deleted keys. A lease expiry looks the same in the log.
     pub is_delete: bool,
     /// When it appeared in the log.
     pub time: Instant,
@@ -70,14 +70,14 @@ struct State {
     /// One record of each revision whose response may still arrive.
     pending: VecDeque<(Instant, Record)>,
     puts: VecDeque<DirectWrite>,
-    /// Separate from `puts`, so that expiring leases cannot displace those.
+    /// Separate from `puts`, so that expiring leases cannot displace sampled puts.
     deletes: VecDeque<DirectWrite>,
     /// When calls ended with an unknown outcome. Each accounts for one unmatched revision.
     unknown: VecDeque<Instant>,
 }
 
 /// A write in flight. Dropping it unfinished records an unknown outcome.
-pub(super) struct OpenWrite<'a> {
+pub(super) struct InFlightWrite<'a> {
     audit: &'a WriteAudit,
     method: Method,
     is_settled: bool,
@@ -92,7 +92,7 @@ impl WriteAudit {
         }
     }
 
-    /// Revisions up to this one are not examined (again).
+    /// Returns the last revision examined, or the maximum revision before the audit has started.
     pub(super) fn position(&self) -> Revision {
         self.state
             .lock()
@@ -114,14 +114,14 @@ impl WriteAudit {
         };
     }
 
-    pub(super) fn begin(&self, method: Method) -> Option<OpenWrite<'_>> {
+    pub(super) fn begin(&self, method: Method) -> Option<InFlightWrite<'_>> {
         match method {
             Method::KvPut
             | Method::KvDeleteRange
             | Method::KvTxn
             | Method::LockUnlock
             | Method::ElectionProclaim
-            | Method::ElectionResign => Some(OpenWrite {
+            | Method::ElectionResign => Some(InFlightWrite {
                 audit: self,
                 method,
                 is_settled: false,
@@ -186,11 +186,11 @@ impl WriteAudit {
                 .filter(|write| write.time.elapsed() < DIRECT_WRITE_WINDOW)
             {
                 while unknown
-                    .next_if(|end| *end + UNKNOWN_SPAN < write.time)
+                    .next_if(|end| *end + UNKNOWN_OUTCOME_WINDOW < write.time)
                     .is_some()
                 {}
                 if unknown
-                    .next_if(|end| *end <= write.time + UNKNOWN_SPAN)
+                    .next_if(|end| *end <= write.time + UNKNOWN_OUTCOME_WINDOW)
                     .is_none()
                 {
                     writes.push(write.clone());
@@ -211,7 +211,7 @@ impl WriteAudit {
         }
         while let Some((time, record)) = state
             .pending
-            .pop_front_if(|(time, _)| *time + RESPONSE_DELAY <= now)
+            .pop_front_if(|(time, _)| *time + RESPONSE_DELAY_MAX <= now)
         {
             if self.forwards_locks.load(Relaxed) && is_lock_key(&record) {
                 continue;
@@ -233,7 +233,7 @@ impl WriteAudit {
         }
     }
 
-    /// A slot that a later revision has reused proves nothing, and counts as acknowledged.
+    /// If a later revision has reused the slot, the answer is unknown, and this returns true.
     fn is_acknowledged(&self, revision: Revision) -> bool {
         self.slot(revision).load(Relaxed) >= revision.get()
     }
@@ -243,7 +243,7 @@ impl WriteAudit {
     }
 }
 
-impl OpenWrite<'_> {
+impl InFlightWrite<'_> {
     pub(super) fn finish(mut self, outcome: &Result<Reply, CallError>) {
         self.is_settled = outcome.as_ref().err().is_none_or(CallError::is_final);
         if let Ok(reply) = outcome
@@ -254,13 +254,13 @@ impl OpenWrite<'_> {
     }
 }
 
-impl Drop for OpenWrite<'_> {
+impl Drop for InFlightWrite<'_> {
     fn drop(&mut self) {
         if !self.is_settled {
             push_bounded(
                 &mut self.audit.state.lock().unknown,
                 Instant::now(),
-                UNKNOWN_MAX,
+                UNKNOWN_OUTCOMES_MAX,
             );
         }
     }
@@ -273,7 +273,8 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
     queue.push_back(item);
 }
 
-/// Whether a site wrote this to its own cluster. A logical mirror into the home is a direct writer.
+/// Whether this is a key that a site writes to its own cluster, bypassing the hub by design. The checkpoint of
+/// a logical mirror is not: its writes into the home are reported.
 fn is_site_record(record: &Record) -> bool {
     record
         .key()

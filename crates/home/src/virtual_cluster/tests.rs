@@ -46,7 +46,7 @@ fn bytes_of(message: &impl Message) -> Bytes {
 }
 
 fn top(message: &Bytes, id: u64) -> Option<Bytes> {
-    with_cluster_id(message, id, HeaderAt::Top)
+    with_cluster_id(message, id, HeaderLocation::Top)
 }
 
 #[test]
@@ -67,14 +67,14 @@ fn response_is_not_copied_if_nothing_changes() {
     assert_eq!(top(&bytes_of(&headless), VIRTUAL), None);
     assert_eq!(top(&Bytes::new(), VIRTUAL), None);
     let (id, message) = (AtomicU64::new(UNSET), bytes_of(&range(1)));
-    let passed = rewrite_response(message.clone(), &id, 0, HeaderAt::Top);
+    let passed = rewrite_response(message.clone(), &id, 0, HeaderLocation::Top);
     assert_eq!(
         passed.as_ptr(),
         message.as_ptr(),
         "the same bytes, not a copy"
     );
     id.store(1, Ordering::Relaxed);
-    let passed = rewrite_response(message.clone(), &id, 0, HeaderAt::Top);
+    let passed = rewrite_response(message.clone(), &id, 0, HeaderLocation::Top);
     assert_eq!(
         passed.as_ptr(),
         message.as_ptr(),
@@ -87,7 +87,7 @@ fn nested_range_stream_header_is_rewritten() {
     let wrapped = |id| RangeStreamResponse {
         range_response: Some(range(id)),
     };
-    let patched = with_cluster_id(&bytes_of(&wrapped(3)), VIRTUAL, HeaderAt::Wrapped);
+    let patched = with_cluster_id(&bytes_of(&wrapped(3)), VIRTUAL, HeaderLocation::Wrapped);
     assert_eq!(patched.unwrap(), bytes_of(&wrapped(VIRTUAL)));
 }
 
@@ -175,7 +175,7 @@ async fn all_responses_use_the_id_once_it_is_set() {
 proptest! {
     #[test]
     fn rewrite_is_safe_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..64), id in 1u64.., wrapped in any::<bool>()) {
-        let at = if wrapped { HeaderAt::Wrapped } else { HeaderAt::Top };
+        let at = if wrapped { HeaderLocation::Wrapped } else { HeaderLocation::Top };
         let message = Bytes::from(bytes);
         if let Some(patched) = with_cluster_id(&message, id, at) {
             prop_assert_eq!(with_cluster_id(&patched, id, at), None, "rewriting is idempotent");

@@ -274,7 +274,7 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     );
     let named = cluster.with_peer_port(port).proposer(header).await.err();
     assert!(
-        matches!(named, None | Some(ProposerError::NoUserRevision)),
+        matches!(named, None | Some(ProposerError::NoAuthRevision)),
         "{named:?}"
     );
     let wrong = RemoteHome::connect(config("guessed"), &tasks).unwrap();

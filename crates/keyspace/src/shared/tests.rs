@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    KeyRange, KeySpan, WindowLimits,
+    HistoryLimits, KeyRange, KeySpan,
     model::{self, Model},
     record::Fields,
     txn,
@@ -65,7 +65,7 @@ proptest! {
         if query.span.end == crate::SpanEnd::Single || excluded.range.span().is_empty() {
             return Ok(());
         }
-        let shared = Arc::new(SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED)));
+        let shared = Arc::new(SharedKeyspace::new(Keyspace::new(HistoryLimits::UNLIMITED)));
         let mut model = Model::new();
         before.iter().for_each(|txn| transact(&shared, &mut model, txn));
         let mut scan = shared.scan(query).unwrap();
@@ -86,7 +86,7 @@ proptest! {
         between in prop::collection::vec((model::txn(9), prop::option::weighted(0.2, 0..5i64)), 0..60),
         revisions in prop_oneof![Just(0), Just(3), Just(1_000)],
     ) {
-        let limits = WindowLimits { revisions, ..WindowLimits::UNLIMITED };
+        let limits = HistoryLimits { revisions, ..HistoryLimits::UNLIMITED };
         let shared = Arc::new(SharedKeyspace::new(Keyspace::new(limits)));
         let mut model = Model::new();
         before.iter().for_each(|txn| transact(&shared, &mut model, txn));
@@ -117,7 +117,7 @@ proptest! {
 
 #[test]
 fn finished_scan_stays_done_and_future_scan_fails() {
-    let shared = Arc::new(SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED)));
+    let shared = Arc::new(SharedKeyspace::new(Keyspace::new(HistoryLimits::UNLIMITED)));
     let mut scan = shared.scan(RangeQuery::of(KeySpan::ALL)).unwrap();
     let done = Step::Done(RangeSummary {
         current: rev(1),
@@ -152,7 +152,7 @@ fn chunks_are_limited_in_bytes() {
         })
     });
     let shared = Arc::new(SharedKeyspace::new(Keyspace::restore(
-        WindowLimits::UNLIMITED,
+        HistoryLimits::UNLIMITED,
         rev(2),
         records,
     )));
@@ -241,9 +241,9 @@ fn read_until_done(shared: &Arc<SharedKeyspace>, done: &AtomicBool) {
 
 #[test]
 fn concurrent_readers_never_see_a_partial_revision() {
-    let limits = WindowLimits {
+    let limits = HistoryLimits {
         revisions: 5,
-        ..WindowLimits::UNLIMITED
+        ..HistoryLimits::UNLIMITED
     };
     let shared = Arc::new(SharedKeyspace::new(Keyspace::new(limits)));
     let done = AtomicBool::new(false);
@@ -273,7 +273,7 @@ proptest! {
         after in prop::collection::vec(model::txn(9), 1..30),
         again in prop::collection::vec(model::txn(9), 0..30),
     ) {
-        let shared = Arc::new(SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED)));
+        let shared = Arc::new(SharedKeyspace::new(Keyspace::new(HistoryLimits::UNLIMITED)));
         let mut model = Model::new();
         before.iter().for_each(|txn| transact(&shared, &mut model, txn));
         let to = shared.revision();

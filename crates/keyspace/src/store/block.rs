@@ -11,8 +11,8 @@ pub(super) trait Keyed {
 /// Items with unique keys, in ascending order.
 #[derive(Debug)]
 pub(super) struct Block<T> {
-    /// The length of a prefix of all keys. It need not be the longest one.
-    shared: usize,
+    /// The length of a prefix that all keys share. It need not be the longest one.
+    prefix_len: usize,
     heads: Vec<u64>,
     items: Vec<T>,
 }
@@ -24,7 +24,7 @@ impl<T: Keyed> Block<T> {
 
     pub(super) fn from_sorted(items: Vec<T>) -> Self {
         let mut block = Self {
-            shared: 0,
+            prefix_len: 0,
             heads: Vec::with_capacity(items.capacity()),
             items,
         };
@@ -41,7 +41,7 @@ impl<T: Keyed> Block<T> {
         &mut self.items[at]
     }
 
-    /// Gives the first item a lower key.
+    /// Lets `lower` decrease the first item's key, and updates the heads.
     pub(super) fn lower_first(&mut self, lower: impl FnOnce(&mut T)) {
         if let Some(first) = self.items.first_mut() {
             lower(first);
@@ -49,10 +49,10 @@ impl<T: Keyed> Block<T> {
         let (Some(first), Some(last)) = (self.items.first(), self.items.last()) else {
             return;
         };
-        if common_len(first.key(), last.key()) < self.shared {
+        if common_len(first.key(), last.key()) < self.prefix_len {
             self.rebuild();
         } else {
-            self.heads[0] = head(first.key(), self.shared);
+            self.heads[0] = head(first.key(), self.prefix_len);
         }
     }
 
@@ -78,7 +78,7 @@ impl<T: Keyed> Block<T> {
         let differs = self
             .heads
             .get(at)
-            .is_none_or(|found| *found != head(key, self.shared));
+            .is_none_or(|found| *found != head(key, self.prefix_len));
         if !differs && self.items[at].key() == key {
             at
         } else {
@@ -91,9 +91,9 @@ impl<T: Keyed> Block<T> {
         let Some(first) = self.items.first() else {
             return 0;
         };
-        let shared = &first.key()[..self.shared];
+        let shared = &first.key()[..self.prefix_len];
         let common = common_len(shared, key);
-        if common == self.shared {
+        if common == self.prefix_len {
             return self.search_heads(key);
         }
         // A key without the shared prefix is below or above all items.
@@ -105,7 +105,7 @@ impl<T: Keyed> Block<T> {
 
     /// Like [`Self::lower_bound`], for a key with the shared prefix.
     fn search_heads(&self, key: &[u8]) -> usize {
-        let target = head(key, self.shared);
+        let target = head(key, self.prefix_len);
         let start = self.heads.partition_point(|head| *head < target);
         let equal = self.heads[start..]
             .iter()
@@ -124,9 +124,9 @@ impl<T: Keyed> Block<T> {
         let fits = self
             .items
             .first()
-            .is_some_and(|first| item.key().starts_with(&first.key()[..self.shared]));
+            .is_some_and(|first| item.key().starts_with(&first.key()[..self.prefix_len]));
         if fits {
-            self.heads.insert(at, head(item.key(), self.shared));
+            self.heads.insert(at, head(item.key(), self.prefix_len));
             self.items.insert(at, item);
         } else {
             self.items.insert(at, item);
@@ -159,9 +159,12 @@ impl<T: Keyed> Block<T> {
         let (Some(first), Some(last)) = (self.items.first(), self.items.last()) else {
             return;
         };
-        self.shared = common_len(first.key(), last.key());
-        self.heads
-            .extend(self.items.iter().map(|item| head(item.key(), self.shared)));
+        self.prefix_len = common_len(first.key(), last.key());
+        self.heads.extend(
+            self.items
+                .iter()
+                .map(|item| head(item.key(), self.prefix_len)),
+        );
     }
 }
 
@@ -170,8 +173,8 @@ fn common_len(a: &[u8], b: &[u8]) -> usize {
 }
 
 /// Pads short keys with zeros, so equal heads do not imply equal keys.
-fn head(key: &[u8], shared: usize) -> u64 {
-    let rest = key.get(shared..).unwrap_or_default();
+fn head(key: &[u8], prefix_len: usize) -> u64 {
+    let rest = key.get(prefix_len..).unwrap_or_default();
     if let Some(bytes) = rest.first_chunk() {
         return u64::from_be_bytes(*bytes);
     }

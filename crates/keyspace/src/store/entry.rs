@@ -9,17 +9,17 @@ use crate::{Record, Revision};
 #[derive(Debug)]
 pub(super) struct Entry {
     latest: Record,
-    older: Option<Box<Older>>,
+    older: Option<Box<OlderVersions>>,
 }
 
 /// Replaced versions in order. The oldest is inline, so the common case needs one allocation.
 #[derive(Debug)]
-struct Older {
+struct OlderVersions {
     oldest: Record,
     rest: VecDeque<Record>,
 }
 
-impl Older {
+impl OlderVersions {
     fn newest(&self) -> &Record {
         self.rest.back().unwrap_or(&self.oldest)
     }
@@ -38,7 +38,7 @@ impl Older {
 
 /// What [`Entry::reclaim`] freed.
 #[derive(Default)]
-pub(super) struct Reclaimed {
+pub(super) struct ReclaimResult {
     pub(super) bytes: usize,
     pub(super) versions: usize,
     /// Only an obsolete tombstone is left, so the caller must remove the entry.
@@ -47,7 +47,7 @@ pub(super) struct Reclaimed {
 
 /// The result of [`Entry::undo`].
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Undone {
+pub(super) enum UndoResult {
     Unchanged,
     Removed(Record),
     /// The caller must remove the entry.
@@ -97,7 +97,7 @@ impl Entry {
             match &mut self.older {
                 Some(older) => older.rest.push_back(replaced),
                 None => {
-                    self.older = Some(Box::new(Older {
+                    self.older = Some(Box::new(OlderVersions {
                         oldest: replaced,
                         rest: VecDeque::new(),
                     }))
@@ -114,20 +114,20 @@ impl Entry {
     }
 
     /// Removes the latest version if `revision` wrote it.
-    pub(super) fn undo(&mut self, revision: Revision) -> Undone {
+    pub(super) fn undo(&mut self, revision: Revision) -> UndoResult {
         if self.latest.mod_revision() != revision {
-            return Undone::Unchanged;
+            return UndoResult::Unchanged;
         }
         let newest = self.older.as_mut().and_then(|older| older.rest.pop_back());
         match newest.or_else(|| self.older.take().map(|older| older.oldest)) {
-            Some(before) => Undone::Removed(std::mem::replace(&mut self.latest, before)),
-            None => Undone::LastVersion,
+            Some(before) => UndoResult::Removed(std::mem::replace(&mut self.latest, before)),
+            None => UndoResult::LastVersion,
         }
     }
 
     /// Frees the versions that are not visible at `floor` or later.
-    pub(super) fn reclaim(&mut self, floor: Revision) -> Reclaimed {
-        let mut reclaimed = Reclaimed::default();
+    pub(super) fn reclaim(&mut self, floor: Revision) -> ReclaimResult {
+        let mut reclaimed = ReclaimResult::default();
         while self.is_oldest_obsolete(floor) {
             let dropped = self.drop_oldest();
             reclaimed.bytes += dropped.map_or(0, |record| record.encoded().len());

@@ -9,14 +9,14 @@ use crate::{Change, Event, Revision};
 
 /// Limits on the history. Old changes are evicted when either is exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WindowLimits {
+pub struct HistoryLimits {
     /// Maximum size, including replaced records.
     pub bytes: usize,
     /// Maximum number of revisions.
     pub revisions: usize,
 }
 
-impl WindowLimits {
+impl HistoryLimits {
     /// Keeps all history since the last compaction, as etcd does.
     pub const UNLIMITED: Self = Self {
         bytes: usize::MAX,
@@ -43,8 +43,8 @@ impl History {
         self.changes.front()
     }
 
-    pub(super) fn exceeds(&self, limits: &WindowLimits) -> bool {
-        let WindowLimits { bytes, revisions } = *limits;
+    pub(super) fn exceeds(&self, limits: &HistoryLimits) -> bool {
+        let HistoryLimits { bytes, revisions } = *limits;
         self.bytes > bytes || self.changes.len() > revisions
     }
 
@@ -53,7 +53,7 @@ impl History {
         self.changes.push_back(change);
     }
 
-    pub(super) fn pop(&mut self) {
+    pub(super) fn pop_front(&mut self) {
         if let Some(change) = self.changes.pop_front() {
             self.bytes -= memory_size(&change);
         }
@@ -69,7 +69,7 @@ impl History {
         self.changes.get(self.position(revision)?)
     }
 
-    pub(super) fn from(&self, from: Revision) -> impl Iterator<Item = &Arc<Change>> {
+    pub(super) fn iter_from(&self, from: Revision) -> impl Iterator<Item = &Arc<Change>> {
         let start = self.position(from).unwrap_or(0);
         self.changes.range(start.min(self.changes.len())..)
     }

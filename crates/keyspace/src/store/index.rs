@@ -4,7 +4,7 @@
 
 use super::{
     block::{Block, Keyed},
-    entry::{Entry, Undone},
+    entry::{Entry, UndoResult},
 };
 use crate::{KeySpan, Record, Revision, SpanEnd};
 
@@ -18,7 +18,7 @@ const ENTRY_BYTES: usize = 40;
 /// (decision 0001). Tests use small nodes to exercise splits and merges.
 pub(super) const NODE_ITEMS_MAX: usize = if cfg!(test) { 8 } else { 64 };
 
-/// A smaller node is merged with a neighbour if the result has at most [`NODE_ITEMS_MERGED_MAX`].
+/// A node with fewer items is merged with a neighbour, up to [`NODE_ITEMS_MERGED_MAX`] in total.
 const NODE_ITEMS_MIN: usize = NODE_ITEMS_MAX / 4;
 const NODE_ITEMS_MERGED_MAX: usize = NODE_ITEMS_MAX * 3 / 4;
 
@@ -134,7 +134,9 @@ impl Index {
         self.bytes += record.encoded().len() + VERSION_BYTES;
         match self.branches().first() {
             Some(first) if *first.low <= *record.key() => {}
-            Some(_) => self.branches.lower_first(|first| first.widen(record.key())),
+            Some(_) => self
+                .branches
+                .lower_first(|first| first.set_lower_bound(record.key())),
             None => self.branches.insert(0, Branch::empty(record.key())),
         }
         let at = self.branches.covering(record.key());
@@ -158,9 +160,9 @@ impl Index {
         let entry = leaf.items.item_mut(at.entry);
         let was_live = usize::from(entry.live().is_some());
         let (removed, is_last) = match entry.undo(revision) {
-            Undone::Unchanged => return,
-            Undone::Removed(removed) => (removed, false),
-            Undone::LastVersion => (entry.latest().clone(), true),
+            UndoResult::Unchanged => return,
+            UndoResult::Removed(removed) => (removed, false),
+            UndoResult::LastVersion => (entry.latest().clone(), true),
         };
         let is_live = usize::from(!is_last && entry.live().is_some());
         leaf.live = leaf.live + is_live - was_live;
@@ -211,7 +213,7 @@ pub(super) type Leaf = Node<Entry>;
 
 #[derive(Debug)]
 pub(super) struct Node<T> {
-    /// At most the node's first key, and above all keys of the previous node.
+    /// The lower bound: at or below this node's first key, and above all keys of the previous node.
     low: Box<[u8]>,
     /// The number of keys that are not deleted.
     pub(super) live: usize,
@@ -230,8 +232,8 @@ impl<T> Keyed for Node<T> {
 pub(super) trait Summarize: Keyed {
     fn live(&self) -> usize;
     fn newest(&self) -> Revision;
-    /// Lowers the item's lower limit to `low`.
-    fn widen(&mut self, low: &[u8]);
+    /// Moves a node's lower bound down to `low`. Does nothing for an entry.
+    fn set_lower_bound(&mut self, low: &[u8]);
 }
 
 impl Summarize for Entry {
@@ -243,7 +245,7 @@ impl Summarize for Entry {
         self.latest().mod_revision()
     }
 
-    fn widen(&mut self, _low: &[u8]) {}
+    fn set_lower_bound(&mut self, _low: &[u8]) {}
 }
 
 impl<T: Summarize> Summarize for Node<T> {
@@ -255,9 +257,9 @@ impl<T: Summarize> Summarize for Node<T> {
         self.newest
     }
 
-    fn widen(&mut self, low: &[u8]) {
+    fn set_lower_bound(&mut self, low: &[u8]) {
         self.low = low.into();
-        self.items.lower_first(|first| first.widen(low));
+        self.items.lower_first(|first| first.set_lower_bound(low));
     }
 }
 
@@ -320,7 +322,7 @@ pub(super) fn merge_small<T: Summarize>(nodes: &mut Block<Node<T>>, at: usize) {
         node.newest = node.newest.max(right.newest);
         node.items.append(right.items.into_items());
         let low = node.low.clone();
-        node.items.lower_first(|first| first.widen(&low));
+        node.items.lower_first(|first| first.set_lower_bound(&low));
     } else if len == 0 {
         nodes.remove(at);
     }
@@ -337,7 +339,7 @@ fn into_nodes<T: Summarize>(mut items: impl Iterator<Item = T>) -> impl Iterator
 
 /// The result of adding a version to a branch.
 #[derive(Default)]
-struct Put {
+struct PutResult {
     previous: Option<Record>,
     leaf: usize,
     created: bool,
@@ -356,7 +358,7 @@ impl Branch {
         Self::from_block(Block::from_sorted(vec![leaf]))
     }
 
-    fn put(&mut self, record: Record, revision: Revision) -> Put {
+    fn put(&mut self, record: Record, revision: Revision) -> PutResult {
         let at = self.items.covering(record.key());
         let leaf = self.items.item_mut(at);
         let before = leaf.live;
@@ -374,9 +376,9 @@ impl Branch {
 
 impl Leaf {
     /// Also returns the index of the entry.
-    fn put(&mut self, record: Record, revision: Revision) -> (Put, usize) {
+    fn put(&mut self, record: Record, revision: Revision) -> (PutResult, usize) {
         let is_live = usize::from(!record.is_tombstone());
-        let mut put = Put::default();
+        let mut put = PutResult::default();
         self.newest = self.newest.max(revision);
         match self.items.find(record.key()) {
             Ok(at) => {

@@ -45,7 +45,7 @@ fn successor(keyspace: &Keyspace, key: &str, value: &str, revision: Revision) ->
 }
 
 pub(super) fn keyspace(revisions: &[&str]) -> Keyspace {
-    let mut keyspace = Keyspace::new(WindowLimits::UNLIMITED);
+    let mut keyspace = Keyspace::new(HistoryLimits::UNLIMITED);
     apply(&mut keyspace, revisions);
     keyspace
 }
@@ -337,9 +337,9 @@ fn compacted_revision_loses_previous_records() {
 
 #[test]
 fn history_is_limited_by_revisions_and_bytes() {
-    let mut narrow = Keyspace::new(WindowLimits {
+    let mut narrow = Keyspace::new(HistoryLimits {
         revisions: 2,
-        ..WindowLimits::UNLIMITED
+        ..HistoryLimits::UNLIMITED
     });
     apply(&mut narrow, &["a=1", "a=2", "-a", "b=1"]);
     assert_eq!((narrow.floor(), narrow.first_change()), (rev(3), rev(4)));
@@ -348,25 +348,25 @@ fn history_is_limited_by_revisions_and_bytes() {
         "revision is older than the local history, which begins at 3"
     );
     assert_eq!(read_at(&narrow, 3), "a=2(2,3,2) | 1");
-    let mut none = Keyspace::new(WindowLimits {
+    let mut none = Keyspace::new(HistoryLimits {
         bytes: 0,
-        ..WindowLimits::UNLIMITED
+        ..HistoryLimits::UNLIMITED
     });
     apply(&mut none, &["a=1", "a=2", "-a", "b=1"]);
     assert_eq!(
         (none.floor(), none.first_change(), none.history_bytes()),
         (rev(5), rev(6), 0)
     );
-    let mut fresh = Keyspace::new(WindowLimits::UNLIMITED);
+    let mut fresh = Keyspace::new(HistoryLimits::UNLIMITED);
     apply(&mut fresh, &["b=1"]);
     assert_eq!(none.bytes(), fresh.bytes());
 }
 
 #[test]
 fn a_pinned_revision_stays_readable_until_it_is_unpinned() {
-    let mut keyspace = Keyspace::new(WindowLimits {
+    let mut keyspace = Keyspace::new(HistoryLimits {
         revisions: 1,
-        ..WindowLimits::UNLIMITED
+        ..HistoryLimits::UNLIMITED
     });
     apply(&mut keyspace, &["a=1", "a=2"]);
     keyspace.pin(rev(3));
@@ -474,7 +474,7 @@ pub(super) fn check_txn(keyspace: &mut Keyspace, model: &mut Model, txn: &txn::T
 pub(super) fn check_history(
     keyspace: &Keyspace,
     model: &Model,
-    limits: WindowLimits,
+    limits: HistoryLimits,
     available: RangeInclusive<i64>,
 ) {
     let first = available
@@ -524,7 +524,7 @@ pub(super) fn check_history(
 proptest! {
     #[test]
     fn random_histories_match_the_model(actions in prop::collection::vec(action(), 1..ACTIONS), revisions in prop_oneof![Just(1_000), 0..12usize]) {
-        let limits = WindowLimits { revisions, ..WindowLimits::UNLIMITED };
+        let limits = HistoryLimits { revisions, ..HistoryLimits::UNLIMITED };
         let (mut keyspace, mut model) = (Keyspace::new(limits), Model::new());
         for action in &actions {
             match action {
@@ -542,18 +542,18 @@ proptest! {
 
     #[test]
     fn snapshot_plus_log_equals_the_original(txns in prop::collection::vec(model::txn(1), 1..ACTIONS), at in any::<prop::sample::Index>()) {
-        let (mut original, mut model) = (Keyspace::new(WindowLimits::UNLIMITED), Model::new());
+        let (mut original, mut model) = (Keyspace::new(HistoryLimits::UNLIMITED), Model::new());
         for txn in &txns {
             check_txn(&mut original, &mut model, txn);
         }
         let at = at.index(model.revision() as usize) as i64 + 1;
-        let mut restored = Keyspace::restore(WindowLimits::UNLIMITED, rev(at), model.state(at).values().cloned());
+        let mut restored = Keyspace::restore(HistoryLimits::UNLIMITED, rev(at), model.state(at).values().cloned());
         prop_assert_eq!((restored.floor(), restored.first_change()), (rev(at), rev(at + 1)));
         for change in original.changes(rev(at + 1)) {
             let records = change.events.iter().map(|event| event.record.clone()).collect();
             prop_assert_eq!(&restored.apply(Commit { revision: change.revision, records }).unwrap(), change);
         }
-        check_history(&restored, &model, WindowLimits::UNLIMITED, at + 1..=model.revision());
+        check_history(&restored, &model, HistoryLimits::UNLIMITED, at + 1..=model.revision());
     }
 }
 
@@ -604,7 +604,7 @@ proptest! {
         compacted in any::<prop::sample::Index>(),
         revisions in prop_oneof![Just(1_000), 3..12usize],
     ) {
-        let limits = WindowLimits { revisions, ..WindowLimits::UNLIMITED };
+        let limits = HistoryLimits { revisions, ..HistoryLimits::UNLIMITED };
         let (mut keyspace, mut model) = (Keyspace::new(limits), Model::new());
         for txn in &before {
             check_txn(&mut keyspace, &mut model, txn);
@@ -628,7 +628,7 @@ proptest! {
         }
         // The history is shorter than its limit by the revisions that were rolled back.
         let first = keyspace.first_change().get();
-        let all = WindowLimits { revisions: (model.revision() - first + 1) as usize, ..limits };
+        let all = HistoryLimits { revisions: (model.revision() - first + 1) as usize, ..limits };
         check_history(&keyspace, &model, all, 2..=model.revision());
         keyspace.compact(keyspace.revision());
         let live = model.state(model.revision()).values().cloned();

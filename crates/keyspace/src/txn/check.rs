@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, HashSet};
 use super::types::{DeleteOp, InvalidTxn, Op, PutOp, Txn};
 use crate::{KeyRange, KeySpan, SpanEnd};
 
+/// etcd's default for `--max-txn-ops`.
+pub const TXN_OPS_MAX: usize = 128;
+
 /// Validates a transaction and returns the error that etcd would report first.
 ///
 /// At each nesting level, the longest of `compare`, `success` and `failure` counts against `max_ops`.

@@ -11,23 +11,23 @@ use crate::{
     Revision, SpanEnd, record::Fields,
 };
 
-type LeaseExists<'a> = &'a dyn Fn(LeaseId) -> bool;
+type LeaseLookup<'a> = &'a dyn Fn(LeaseId) -> bool;
 
 impl Keyspace {
     /// Evaluates a read-only transaction. Any writes are discarded.
     pub fn evaluate(&self, txn: &Txn) -> Result<TxnResult, TxnError> {
-        Staged::new(self, &|_| false).run(txn)
+        Overlay::new(self, &|_| false).run(txn)
     }
 
     /// Runs a transaction that has passed [`check`](super::check()). Returns the change, if any.
     pub fn transact(
         &mut self,
         txn: &Txn,
-        lease_exists: LeaseExists<'_>,
+        lease_exists: LeaseLookup<'_>,
     ) -> Result<(TxnResult, Option<Arc<Change>>), TxnError> {
-        let mut staged = Staged::new(self, lease_exists);
-        let result = staged.run(txn)?;
-        let (revision, records) = (staged.revision(), staged.records);
+        let mut overlay = Overlay::new(self, lease_exists);
+        let result = overlay.run(txn)?;
+        let (revision, records) = (overlay.revision(), overlay.records);
         let commit = (!records.is_empty()).then_some(Commit { revision, records });
         let change = commit.map(|commit| self.apply(commit).expect("it is the next revision"));
         Ok((result, change))
@@ -35,17 +35,17 @@ impl Keyspace {
 }
 
 /// The keyspace with a transaction's writes on top.
-struct Staged<'a> {
+struct Overlay<'a> {
     base: &'a Keyspace,
-    lease_exists: LeaseExists<'a>,
+    lease_exists: LeaseLookup<'a>,
     /// The last version of each key written.
     written: BTreeMap<Box<[u8]>, Record>,
     /// All versions written, in operation order.
     records: Vec<Record>,
 }
 
-impl<'a> Staged<'a> {
-    fn new(base: &'a Keyspace, lease_exists: LeaseExists<'a>) -> Self {
+impl<'a> Overlay<'a> {
+    fn new(base: &'a Keyspace, lease_exists: LeaseLookup<'a>) -> Self {
         Self {
             base,
             lease_exists,
@@ -55,7 +55,10 @@ impl<'a> Staged<'a> {
     }
 
     fn run(&mut self, txn: &Txn) -> Result<TxnResult, TxnError> {
-        let succeeded = txn.compare.iter().all(|compare| holds(self.base, compare));
+        let succeeded = txn
+            .compare
+            .iter()
+            .all(|compare| evaluate_compare(self.base, compare));
         let ops = if succeeded {
             &txn.success
         } else {
@@ -81,7 +84,7 @@ impl<'a> Staged<'a> {
             let mut collect = |record: &Record| records.push(record.clone());
             RangeSummary { count, more, .. } = self.base.range(&query, &mut collect)?;
         } else {
-            records = self.live(&query.span);
+            records = self.live_records(&query.span);
             count = records.len() as i64;
             records.retain(|record| query.filter.matches(record));
             records.truncate(query.read_limit());
@@ -132,7 +135,7 @@ impl<'a> Staged<'a> {
     }
 
     fn delete(&mut self, op: &DeleteOp) -> OpResult {
-        let live = self.live(&op.range.span());
+        let live = self.live_records(&op.range.span());
         for record in &live {
             self.write(Record::tombstone(record.key(), self.base.revision().next()));
         }
@@ -165,7 +168,7 @@ impl<'a> Staged<'a> {
     }
 
     /// Returns the live records of `span` in key order.
-    fn live(&self, span: &KeySpan<'_>) -> Vec<Record> {
+    fn live_records(&self, span: &KeySpan<'_>) -> Vec<Record> {
         let mut live = Vec::new();
         if let SpanEnd::Single = span.end {
             live.extend(self.get(span.start).cloned());
@@ -189,8 +192,8 @@ impl<'a> Staged<'a> {
     }
 }
 
-fn holds(keyspace: &Keyspace, compare: &Compare) -> bool {
-    let all = keyspace.all(&compare.range.span(), |r| satisfies(r.fields(), compare));
+fn evaluate_compare(keyspace: &Keyspace, compare: &Compare) -> bool {
+    let all = keyspace.all_match(&compare.range.span(), |r| satisfies(r.fields(), compare));
     // A missing value looks like an empty one on the wire, so etcd fails that comparison.
     let is_value = matches!(compare.target, CompareTarget::Value(_));
     all.unwrap_or_else(|| !is_value && satisfies(Fields::default(), compare))

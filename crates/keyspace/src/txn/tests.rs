@@ -1,7 +1,7 @@
 //! Examples of each of etcd's rules. The store's tests compare random transactions with the model.
 
 use super::*;
-use crate::{Event, KeyRange, Keyspace, LeaseId, Record, Revision, WindowLimits, record::Fields};
+use crate::{Event, HistoryLimits, KeyRange, Keyspace, LeaseId, Record, Revision, record::Fields};
 
 fn put_op(key: &str, value: &str) -> PutOp {
     PutOp {
@@ -67,7 +67,7 @@ fn compare(key: &str, end: &str, target: CompareTarget, result: CompareResult) -
 
 /// Puts each `key=value` in its own revision.
 fn keyspace(puts: &[&str]) -> Keyspace {
-    let mut keyspace = Keyspace::new(WindowLimits::UNLIMITED);
+    let mut keyspace = Keyspace::new(HistoryLimits::UNLIMITED);
     for text in puts {
         let (key, value) = text.split_once('=').unwrap();
         keyspace
@@ -168,7 +168,7 @@ fn later_operations_see_what_earlier_ones_wrote() {
 }
 
 #[test]
-fn range_cannot_name_the_transactions_own_revision() {
+fn range_cannot_read_the_transactions_own_revision() {
     let mut keyspace = keyspace(&["a=1", "a=2"]);
     let at = |revision| txn(vec![put("a", "3"), get_at("a", revision)]);
     assert_eq!(

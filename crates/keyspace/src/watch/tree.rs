@@ -48,7 +48,7 @@ impl<Id: Copy + Ord> Ids<Id> {
         }
     }
 
-    pub(super) fn each(&self, found: &mut dyn FnMut(Id)) {
+    pub(super) fn for_each(&self, found: &mut dyn FnMut(Id)) {
         match self {
             Self::None => {}
             Self::One(id) => found(*id),
@@ -112,25 +112,25 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
     }
 
     /// Reports the ids of every range that contains `key`.
-    pub(super) fn stab(&self, key: &[u8], found: &mut dyn FnMut(Id)) {
-        self.stab_below(self.root, key, found);
+    pub(super) fn find_containing(&self, key: &[u8], found: &mut dyn FnMut(Id)) {
+        self.find_containing_below(self.root, key, found);
     }
 
-    fn stab_below(&self, at: Link, key: &[u8], found: &mut dyn FnMut(Id)) {
-        if at == NIL || !self.reaches(self.node(at).furthest, key) {
+    fn find_containing_below(&self, at: Link, key: &[u8], found: &mut dyn FnMut(Id)) {
+        if at == NIL || !self.ends_after(self.node(at).furthest, key) {
             return;
         }
         let node = self.node(at);
-        self.stab_below(node.left, key, found);
+        self.find_containing_below(node.left, key, found);
         if node.range.span().start <= key {
-            if self.reaches(at, key) {
-                node.ids.each(found);
+            if self.ends_after(at, key) {
+                node.ids.for_each(found);
             }
-            self.stab_below(node.right, key, found);
+            self.find_containing_below(node.right, key, found);
         }
     }
 
-    fn reaches(&self, at: Link, key: &[u8]) -> bool {
+    fn ends_after(&self, at: Link, key: &[u8]) -> bool {
         end(&self.node(at).range).is_none_or(|end| key < end)
     }
 

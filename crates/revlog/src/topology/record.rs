@@ -18,7 +18,7 @@ pub const RECORD_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of epochs listed in a record.
 pub const SUCCESSION_MAX: usize = 32;
 
-/// Epoch numbers reserved for a failover and the switchovers that follow it.
+/// The size of a slot: the epoch numbers reserved for one region's failover and the switchovers after it.
 const EPOCHS_PER_SLOT: u64 = 100;
 
 /// Number of regions whose failovers get distinct epochs.
@@ -43,7 +43,7 @@ pub struct EpochEntry {
 pub enum Phase {
     /// No switchover is in progress.
     Open,
-    /// Writes are paused. The switchover can still be rolled back.
+    /// Writes are paused. Such a record is called the fence. The switchover can still be rolled back.
     Fenced {
         /// The target region.
         to: String,
@@ -214,8 +214,8 @@ impl Topology {
     }
 
     /// Returns the epoch that `home` claims at the arbiter, given the highest `epoch` it has seen. The result
-    /// exceeds the epoch of a concurrent switchover, even one that exhausts its slot and is numbered
-    /// like a failover.
+    /// exceeds the epoch of a concurrent switchover. A switchover at the end of a slot is numbered like a
+    /// failover, so a claim from the second half of a slot skips one more block.
     pub fn claimable_epoch(&self, epoch: u64, home: &str) -> u64 {
         let next = self.epoch_above(epoch, home, true);
         match epoch % EPOCHS_PER_SLOT < EPOCHS_PER_SLOT / 2 {
@@ -240,8 +240,9 @@ impl Topology {
         next
     }
 
-    /// A switchover takes the next number. A failover takes its region's slot in the next block of 10,000.
-    /// That is above any switchover it has missed, and differs from a concurrent failover to another region.
+    /// Returns the number of the move after `epoch`. A switchover takes the next number. A failover takes its
+    /// region's slot in the next block of 10,000. That number is above any switchover that the region has
+    /// missed, and differs from that of a concurrent failover to another region.
     fn epoch_above(&self, epoch: u64, home: &str, lossy: bool) -> u64 {
         const EPOCHS_PER_FAILOVER: u64 = EPOCHS_PER_SLOT * SLOTS_MAX;
         let next = epoch.saturating_add(1);
@@ -509,13 +510,17 @@ mod tests {
     #[test]
     fn region_keeps_its_slot_when_sites_change() {
         let first = Topology::first("us", Revision::new(1), 7, sites(["eu", "us"]));
-        let taken = |record: &Topology, home| record.successor(home, Revision::new(9), true).epoch;
-        let regions = ["eu", "us"].map(|region| taken(&first, region));
+        let failover_epoch =
+            |record: &Topology, home| record.successor(home, Revision::new(9), true).epoch;
+        let regions = ["eu", "us"].map(|region| failover_epoch(&first, region));
         let with = first.with_sites(&sites(["ap", "eu", "us"]));
-        assert_eq!(["eu", "us"].map(|region| taken(&with, region)), regions);
-        assert!(!regions.contains(&taken(&with, "ap")));
+        assert_eq!(
+            ["eu", "us"].map(|region| failover_epoch(&with, region)),
+            regions
+        );
+        assert!(!regions.contains(&failover_epoch(&with, "ap")));
         let without = with.with_sites(&sites(["ap", "us"]));
-        assert_eq!(taken(&without, "ap"), taken(&with, "ap"));
+        assert_eq!(failover_epoch(&without, "ap"), failover_epoch(&with, "ap"));
         assert_eq!(Topology::parse(&without.to_bytes()).unwrap(), without);
         // The slots are omitted while they match the sites.
         assert!(

@@ -22,7 +22,7 @@ pub const EPOCH_MAX: u64 = 1 << 48;
 const EPOCH_STEP_MAX: u64 = 1_000_000;
 
 /// Separates these signatures from the TLS handshakes that use the same key.
-const CONTEXT: &[u8] = b"meridian topology record 1\0";
+const SIGNATURE_CONTEXT: &[u8] = b"meridian topology record 1\0";
 
 /// After this many rejections, only those whose number is a power of two are logged.
 const ALWAYS_LOGGED_MAX: u64 = 16;
@@ -31,7 +31,7 @@ const ALWAYS_LOGGED_MAX: u64 = 16;
 const REASON_CHARS_MAX: usize = 300;
 
 /// The binary declares this metric, because this crate cannot depend on `runtime`.
-const REJECTED: &str = "meridian_topology_rejected_total";
+const REJECTED_METRIC: &str = "meridian_topology_rejected_total";
 
 /// When the signer's certificate must be valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub enum Rejection {
     /// The signature or its certificate is invalid.
     #[error("{0}")]
     Signature(String),
-    /// Another installation uses the same authority.
+    /// It belongs to another installation that uses the same certificate authority.
     #[error("it belongs to another installation (cluster id {0:x})")]
     Foreign(u64),
     /// It is authentic, but was signed for another write of the key.
@@ -128,27 +128,27 @@ enum Policy {
 struct State {
     newest: Option<Topology>,
     rejected: Option<RejectedRecords>,
-    /// Several components read the same write of the key. It is reported once.
-    reported: KeyVersion,
+    /// The last rejected write of the key. Several components read it, but it is reported only once.
+    last_reported: KeyVersion,
 }
 
 impl Trust {
     /// Accepts records that `keyring` verifies.
     pub fn new(keyring: Arc<dyn Keyring>) -> Self {
-        Self::with(Policy::Verify(keyring))
+        Self::with_policy(Policy::Verify(keyring))
     }
 
     /// Ignores every record: for a node without a certificate authority.
     pub fn without_ca() -> Self {
-        Self::with(Policy::IgnoreAll)
+        Self::with_policy(Policy::IgnoreAll)
     }
 
     /// Accepts every well-formed record and signs nothing. For tests only.
     pub fn insecure() -> Self {
-        Self::with(Policy::AcceptAll)
+        Self::with_policy(Policy::AcceptAll)
     }
 
-    fn with(policy: Policy) -> Self {
+    fn with_policy(policy: Policy) -> Self {
         let state = Arc::default();
         Self { policy, state }
     }
@@ -158,7 +158,7 @@ impl Trust {
         matches!(self.policy, Policy::Verify(_))
     }
 
-    /// Signs `record` for the write `key`.
+    /// Signs `record` for the one write of the etcd key that `key` identifies.
     ///
     /// # Errors
     /// Why nodes would reject the result, for example an expired certificate.
@@ -255,7 +255,7 @@ impl Trust {
             (Err(error), _) => Err(error.into()),
         };
         let report = |why| {
-            let previous = std::mem::replace(&mut self.state.lock().reported, key);
+            let previous = std::mem::replace(&mut self.state.lock().last_reported, key);
             if previous != key {
                 let origin = format!("etcd revision {}", stored.mod_revision());
                 self.report("etcd", &origin, &why);
@@ -285,7 +285,10 @@ impl Trust {
         {
             return Ok(Validity::WhenSigned);
         }
-        let newer = state.newest.as_ref().filter(|of| of.epoch > record.epoch);
+        let newer = state
+            .newest
+            .as_ref()
+            .filter(|newest| newest.epoch > record.epoch);
         match newer.zip(site) {
             // After a failover the new home reuses the key versions of lost revisions.
             Some((newer, site))
@@ -302,14 +305,15 @@ impl Trust {
     fn accept(&self, record: Topology, validity: Validity) -> Result<Topology, Rejection> {
         self.check(&record, validity)?;
         let newest = &mut self.state.lock().newest;
-        if newest.as_ref().is_none_or(|of| record.epoch > of.epoch) {
+        if newest.as_ref().is_none_or(|old| record.epoch > old.epoch) {
             *newest = Some(record.clone());
         }
         Ok(record)
     }
 
     fn report(&self, source: &'static str, origin: &dyn fmt::Display, why: &Rejection) {
-        metrics::counter!(REJECTED, "source" => source, "reason" => why.label()).increment(1);
+        metrics::counter!(REJECTED_METRIC, "source" => source, "reason" => why.label())
+            .increment(1);
         let reason: String = why.to_string().chars().take(REASON_CHARS_MAX).collect();
         let count = {
             let mut state = self.state.lock();
@@ -334,5 +338,11 @@ impl fmt::Debug for Trust {
 /// must also raise the record's version.
 fn message(record: &Topology, key: KeyVersion) -> Vec<u8> {
     let (created, version) = (key.create_revision.to_be_bytes(), key.version.to_be_bytes());
-    [CONTEXT, &created, &version, &record.unsigned().to_bytes()].concat()
+    [
+        SIGNATURE_CONTEXT,
+        &created,
+        &version,
+        &record.unsigned().to_bytes(),
+    ]
+    .concat()
 }

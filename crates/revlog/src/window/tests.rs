@@ -20,13 +20,13 @@ fn at(revision: i64) -> Position {
 
 fn window_at(revision: i64) -> Window {
     let mut window = Window::new(LARGE_LIMIT);
-    window.position(at(revision));
+    window.reset_to(at(revision));
     window
 }
 
 fn push_all(window: &mut Window, batches: &[Batch]) {
     for batch in batches {
-        assert_eq!(window.push(batch.clone()), Ok(Pushed::Next));
+        assert_eq!(window.push(batch.clone()), Ok(PushOutcome::Stored));
     }
 }
 
@@ -47,7 +47,7 @@ fn unpositioned_window_rejects_push_and_seek() {
     assert_eq!(window.push(start), Err(PushError::Unpositioned));
     assert_eq!(window.seek(rev(1), None), Err(SeekError::Unpositioned));
     assert_eq!(
-        (window.at(), window.first(), window.tail()),
+        (window.position(), window.first(), window.tail()),
         (None, None, None)
     );
 }
@@ -58,7 +58,7 @@ fn gap_is_rejected() {
     let wrong = group(1, 6..=6, 1).remove(0);
     let (expected, first) = (rev(5), rev(6));
     assert_eq!(window.push(wrong), Err(PushError::Gap { expected, first }));
-    assert_eq!(window.at(), Some(at(4)));
+    assert_eq!(window.position(), Some(at(4)));
 }
 
 fn of_epoch(epoch: u64, id: u64, revisions: std::ops::RangeInclusive<i64>) -> Batch {
@@ -73,7 +73,7 @@ fn of_epoch(epoch: u64, id: u64, revisions: std::ops::RangeInclusive<i64>) -> Ba
 #[test]
 fn new_epoch_continues_a_position_before_its_base() {
     let mut window = Window::new(LARGE_LIMIT);
-    window.position(Position {
+    window.reset_to(Position {
         epoch: Epoch::new(1),
         revision: rev(4),
     });
@@ -83,7 +83,7 @@ fn new_epoch_continues_a_position_before_its_base() {
         parent: Epoch::new(1),
     });
     push_all(&mut window, &[of_epoch(1, 1, 5..=5), of_epoch(2, 2, 6..=6)]);
-    assert_eq!(window.at().unwrap().epoch, Epoch::new(2));
+    assert_eq!(window.position().unwrap().epoch, Epoch::new(2));
     // The former epoch is valid up to the base.
     let found = Epoch::new(1);
     let now = Epoch::new(2);
@@ -101,7 +101,7 @@ fn new_epoch_is_rejected_after_its_base() {
         epoch: Epoch::new(1),
         revision: rev(7),
     };
-    window.position(at);
+    window.reset_to(at);
     window.add_epoch(EpochStart {
         epoch: Epoch::new(2),
         base: rev(7),
@@ -111,14 +111,14 @@ fn new_epoch_is_rejected_after_its_base() {
     let newer = window.push(of_epoch(2, 2, 8..=8));
     assert_eq!(newer, Err(PushError::NewerEpoch { found, now }));
     assert_eq!(window.begin_epoch(found), Err(rev(7)));
-    assert_eq!(window.at(), Some(at));
+    assert_eq!(window.position(), Some(at));
 }
 
 #[test]
 fn epochs_are_never_mixed() {
     let mut window = Window::new(LARGE_LIMIT);
     let now = Epoch::new(5);
-    window.position(Position {
+    window.reset_to(Position {
         epoch: now,
         revision: rev(1),
     });
@@ -139,10 +139,10 @@ fn duplicates_are_dropped() {
     let mut window = window_at(4);
     push_all(&mut window, &batches[..3]);
     for batch in &batches[..3] {
-        assert_eq!(window.push(batch.clone()), Ok(Pushed::Duplicate));
+        assert_eq!(window.push(batch.clone()), Ok(PushOutcome::Duplicate));
     }
     push_all(&mut window, &batches[3..]);
-    assert_eq!(window.at(), Some(at(9)));
+    assert_eq!(window.position(), Some(at(9)));
     assert_eq!(window.tail(), Some((GroupId::new(1), 5)));
 }
 
@@ -152,8 +152,11 @@ fn a_batch_of_another_group_never_continues_this_one() {
     let mut window = window_at(4);
     push_all(&mut window, &ours[..2]);
     // The expected revision, but from another compression context.
-    assert_eq!(window.push(theirs[2].clone()), Err(PushError::NotAligned));
-    assert_eq!(window.push(theirs[1].clone()), Ok(Pushed::Duplicate));
+    assert_eq!(
+        window.push(theirs[2].clone()),
+        Err(PushError::MissingContext)
+    );
+    assert_eq!(window.push(theirs[1].clone()), Ok(PushOutcome::Duplicate));
     push_all(&mut window, &ours[2..]);
 }
 
@@ -161,11 +164,11 @@ fn a_batch_of_another_group_never_continues_this_one() {
 fn a_group_that_began_earlier_is_kept_as_context() {
     let batches = group(1, 1..=12, 1);
     let mut window = window_at(10);
-    assert_eq!(window.push(batches[1].clone()), Ok(Pushed::Duplicate));
+    assert_eq!(window.push(batches[1].clone()), Ok(PushOutcome::Duplicate));
     push_all(&mut window, &batches[..10]);
-    assert_eq!(window.at(), Some(at(10)));
+    assert_eq!(window.position(), Some(at(10)));
     push_all(&mut window, &batches[10..]);
-    assert_eq!(window.at(), Some(at(12)));
+    assert_eq!(window.position(), Some(at(12)));
     assert_eq!(read_from(&window, 11), batches);
     assert_eq!(window.first(), Some(rev(1)));
 }
@@ -175,7 +178,10 @@ fn a_missing_batch_of_context_is_not_aligned() {
     let batches = group(1, 1..=12, 1);
     let mut window = window_at(10);
     push_all(&mut window, &batches[..3]);
-    assert_eq!(window.push(batches[5].clone()), Err(PushError::NotAligned));
+    assert_eq!(
+        window.push(batches[5].clone()),
+        Err(PushError::MissingContext)
+    );
     push_all(&mut window, &batches[3..]);
 }
 
@@ -259,9 +265,9 @@ fn stateless_codec_resends_nothing_to_a_current_reader() {
     assert_eq!(read(&window, &mut cursor), []);
     let overlapping = encoder.encode(&commits(3..=6));
     push_all(&mut window, std::slice::from_ref(&overlapping));
-    assert_eq!(window.push(overlapping.clone()), Ok(Pushed::Duplicate));
+    assert_eq!(window.push(overlapping.clone()), Ok(PushOutcome::Duplicate));
     assert_eq!(read(&window, &mut cursor), [overlapping]);
-    assert_eq!(window.at(), Some(at(6)));
+    assert_eq!(window.position(), Some(at(6)));
 }
 
 #[test]
@@ -279,7 +285,7 @@ fn empty_window_seeks_only_to_the_next_revision() {
     let batches = group(1, 5..=6, 1);
     push_all(&mut window, &batches);
     assert_eq!(read(&window, &mut cursor), batches);
-    window.position(at(9));
+    window.reset_to(at(9));
     assert_eq!(
         window.read(&mut cursor, 1, &mut Vec::new()),
         Err(CursorEvicted)
@@ -293,7 +299,7 @@ fn eviction_invalidates_only_unfinished_cursors() {
         .collect();
     let bytes = |batches: &[Batch]| batches.iter().map(memory_bytes).sum::<usize>();
     let mut window = Window::new(bytes(&groups[0]) + bytes(&groups[1]) + 8);
-    window.position(at(0));
+    window.reset_to(at(0));
     push_all(&mut window, &groups[0]);
     let mut slow = window.seek(rev(1), None).unwrap();
     let mut quick = slow;
@@ -316,7 +322,7 @@ fn eviction_invalidates_only_unfinished_cursors() {
 #[test]
 fn newest_group_is_never_evicted() {
     let mut window = Window::new(1);
-    window.position(at(0));
+    window.reset_to(at(0));
     let batches = group(1, 1..=9, 1);
     push_all(&mut window, &batches);
     assert_eq!(read_from(&window, 9), batches);
@@ -408,7 +414,7 @@ impl Subscriber {
             let decoded = self.decoder.decode(&batch).unwrap();
             self.apply(decoded);
         }
-        assert_eq!(self.window.at(), Some(at(self.applied)));
+        assert_eq!(self.window.position(), Some(at(self.applied)));
     }
 
     fn apply(&mut self, commits: Vec<Commit>) {
@@ -440,7 +446,7 @@ impl Simulator {
             }
         };
         let mut window = Window::new(limit_bytes);
-        window.position(at(30));
+        window.reset_to(at(30));
         Self {
             window,
             sources: (0..3).map(source).collect(),
@@ -449,7 +455,7 @@ impl Simulator {
     }
 
     fn now(&self) -> i64 {
-        self.window.at().map_or(0, |at| at.revision.get())
+        self.window.position().map_or(0, |at| at.revision.get())
     }
 
     fn encode(&mut self, source: usize, count: i64) -> Batch {
@@ -464,7 +470,7 @@ impl Simulator {
         match step {
             Step::Push(source, count) => {
                 let batch = self.encode(source, count);
-                if self.window.push(batch.clone()) == Ok(Pushed::Duplicate) {
+                if self.window.push(batch.clone()) == Ok(PushOutcome::Duplicate) {
                     assert!(batch.last().get() <= before);
                 }
             }

@@ -60,7 +60,7 @@ fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 /// # Errors
 /// If the file cannot be read, or a token is short enough to be guessed.
 pub fn read_tokens(path: &Path) -> Result<Vec<String>, TlsError> {
-    const REMEDY: &str = "give a file with one token per line, as `openssl rand -hex 32` prints";
+    const REMEDY: &str = "use a file with one token per line, as `openssl rand -hex 32` prints";
     let text = std::fs::read_to_string(path).map_err(|error| TlsError::new(path, error, REMEDY))?;
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let parse = |line: &str| {

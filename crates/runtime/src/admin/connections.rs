@@ -27,7 +27,7 @@ pub(super) const CONNECTIONS_MAX: usize = 128;
 struct OpenConnection {
     /// `None` on the Unix socket.
     peer: Option<IpAddr>,
-    action: Streaming,
+    streaming: Streaming,
     closed: CancellationToken,
 }
 
@@ -47,11 +47,11 @@ pub(super) async fn listen<S, A, F>(
         if open.len() >= CONNECTIONS_MAX {
             evict(&mut open);
         }
-        let (action, closed) = (Streaming::default(), CancellationToken::new());
-        let serving = serve(stream, peer, action.clone());
+        let (streaming, closed) = (Streaming::default(), CancellationToken::new());
+        let serving = serve(stream, peer, streaming.clone());
         open.push(OpenConnection {
             peer,
-            action,
+            streaming,
             closed: closed.clone(),
         });
         tasks.spawn("connection", async move {
@@ -71,7 +71,7 @@ fn evict(open: &mut Vec<OpenConnection>) {
     }
     let candidates = (0..open.len())
         .rev()
-        .filter(|&index| !open[index].action.get());
+        .filter(|&index| !open[index].streaming.is_set());
     if let Some(index) = candidates.max_by_key(|&index| counts[&open[index].peer]) {
         open.remove(index).closed.cancel();
     }
@@ -85,7 +85,7 @@ pub type Lines = mpsc::Receiver<String>;
 pub(super) struct Streaming(Arc<AtomicBool>);
 
 impl Streaming {
-    pub(super) fn get(&self) -> bool {
+    pub(super) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }

@@ -1,7 +1,7 @@
 //! The admin port's Unix socket, and the token that operators on the same machine use.
 //!
 //! A node generates a token at every start and stores it next to its socket, readable by its own user
-//! only. A node that listens on TCP also opens a socket whose name follows from the TCP address. The
+//! only. A node that listens on TCP also opens a socket named after the TCP address. The
 //! command line looks that socket up and sends the token only through it. So the token never reaches a
 //! process that took over the TCP port, and a local operator needs no TLS settings.
 

@@ -1,4 +1,4 @@
-//! Serves the files of the status page, and restricts what a browser does with any response.
+//! Serves the files of the status page, and adds browser security headers to every response.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Response, header, request::Parts};
@@ -41,7 +41,7 @@ pub(super) fn accept_own_origin(headers: &mut HeaderMap) {
     }
 }
 
-pub(super) fn protect<B>(mut response: Response<B>) -> Response<B> {
+pub(super) fn add_security_headers<B>(mut response: Response<B>) -> Response<B> {
     for (name, value) in [
         ("content-security-policy", CONTENT_SECURITY_POLICY),
         ("cross-origin-opener-policy", "same-origin"),

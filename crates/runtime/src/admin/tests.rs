@@ -146,7 +146,7 @@ fn only_operators_on_the_status_page_can_start_actions_from_a_browser() {
         .0;
     assert!(needs_operator(
         &overview,
-        &Client {
+        &Caller {
             is_local: false,
             common_name: None
         }
@@ -213,7 +213,7 @@ fn start_mirror() -> (AdminServer, tokio::sync::mpsc::Sender<String>) {
     let nodes = || Box::pin(async { Ok(String::new()) }) as StatusFuture;
     let moving = MoveRoutes {
         status: Box::new(|| "{\"epoch\":1}".to_owned()),
-        act: Box::new(|query| Err(format!("{query:?} moves nothing"))),
+        action: Box::new(|query| Err(format!("{query:?} moves nothing"))),
     };
     let admin = start_with_routes(
         Arc::default(),
@@ -345,7 +345,7 @@ fn other_machines_read_only_probes_and_metrics_without_a_credential() {
         ("/future.json", false),
     ] {
         let (request, ()) = Request::get(path).body(()).unwrap().into_parts();
-        let client = |is_local| Client {
+        let client = |is_local| Caller {
             is_local,
             common_name: None,
         };

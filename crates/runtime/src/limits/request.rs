@@ -21,8 +21,8 @@ use tokio::time::Sleep;
 
 use super::{Account, Charge, LimitExceeded, Resource};
 
-/// A request or response up to this size is covered by its stream. Small calls therefore touch no
-/// byte counter, and still work when the byte limits are reached.
+/// A request or response up to this size is charged as a stream only, not by its bytes. Small calls
+/// therefore still work when the byte limits are reached.
 const INCLUDED_BYTES: usize = 4 << 10;
 
 /// Memory of a parsed header, query parameter or queued message, besides its text.
@@ -32,7 +32,7 @@ const ITEM_BYTES: usize = 128;
 const JSON_OBJECT_BYTES: usize = 1024;
 
 /// Responses from the home up to this size may use the client's whole limit, so that writes do not
-/// fail when large reads have taken their half.
+/// fail while large reads use the half that is available to them.
 const ORDINARY_RESPONSE_BYTES: usize = 4 << 20;
 
 /// How long a large read waits for its client to read earlier responses.
@@ -65,12 +65,13 @@ struct Usage {
 /// Decides how much of its client's limit a response may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseKind {
-    /// Already built: the whole limit, then the client's oversize slot.
+    /// A response that is already built. It may use the whole limit, or else the client's oversize slot,
+    /// which exempts one response at a time from that limit.
     Complete,
-    /// A range being read: half of the limit, then the oversize slot.
+    /// A range that is being read. It may use half of the limit, or else the oversize slot.
     Range,
-    /// Anything else being built: half of the limit. A transaction can repeat the same data many
-    /// times, so it does not get the slot.
+    /// Any other response that is being built. It may use half of the limit. It never gets the slot,
+    /// because a transaction can repeat the same data many times.
     Other,
 }
 
@@ -140,7 +141,7 @@ impl Usage {
     }
 }
 
-fn current<T>(apply: impl FnOnce(&mut Usage) -> T) -> Option<T> {
+fn with_current_usage<T>(apply: impl FnOnce(&mut Usage) -> T) -> Option<T> {
     CURRENT
         .try_with(|usage| apply(&mut usage.borrow_mut()))
         .ok()
@@ -152,7 +153,7 @@ fn current<T>(apply: impl FnOnce(&mut Usage) -> T) -> Option<T> {
 /// scheduler.
 ///
 /// # Errors
-/// Not even the response fits the limits. The connection is closed then.
+/// If the finished response or the rejection itself exceeds a limit. The connection is then closed.
 pub fn serve<I, B, F, H>(
     account: &Arc<Account>,
     request: Request<I>,
@@ -196,7 +197,7 @@ fn finish<B: ResponseBody>(
     Ok(MeteredBody::wrap(response, usage, version))
 }
 
-/// Reads one message of a stream, with the accounting of a request of its own. The message stays
+/// Reads one message of a stream, accounted for as a separate request. The message stays
 /// charged to `resource` until its last clone is dropped.
 ///
 /// # Errors
@@ -216,11 +217,11 @@ pub async fn read_message<E: From<LimitExceeded>>(
         .unwrap_or_else(|exceeded| Some(Err(exceeded.into())))?;
     Some(message.and_then(|message| {
         let charge = account.charge(resource, message.len() + 2 * ITEM_BYTES)?;
-        Ok(Attached::copy(&message, charge))
+        Ok(GuardedBytes::copy(&message, charge))
     }))
 }
 
-/// Runs a read of watch history from the home, with the accounting of a request. It waits while the
+/// Runs a read of watch history from the home, accounted for as a request. It waits while the
 /// client has too many of them.
 pub async fn run_history_read(account: Option<Arc<Account>>, read: impl Future<Output = ()>) {
     let Some(account) = account else {
@@ -233,7 +234,7 @@ pub async fn run_history_read(account: Option<Arc<Account>>, read: impl Future<O
 
 /// Adds memory that the current request holds until its response is written.
 pub fn add_request_bytes(bytes: usize) -> Result<(), LimitExceeded> {
-    current(|usage| usage.add_request_bytes(bytes)).unwrap_or(Ok(()))
+    with_current_usage(|usage| usage.add_request_bytes(bytes)).unwrap_or(Ok(()))
 }
 
 /// Adds the memory that parsing `text` as JSON can take: up to 100 times its length.
@@ -248,7 +249,7 @@ pub fn add_json_tree(text: &[u8]) -> Result<(), LimitExceeded> {
 
 /// Takes one unit of a resource for the client of the current request.
 pub fn charge_current(resource: Resource) -> Result<Option<Charge>, LimitExceeded> {
-    current(|usage| usage.stream.account.charge(resource, 1)).transpose()
+    with_current_usage(|usage| usage.stream.account.charge(resource, 1)).transpose()
 }
 
 /// Declares that the current request's response takes at least `bytes`.
@@ -259,13 +260,13 @@ pub fn reserve_response(bytes: usize, kind: ResponseKind) -> Result<(), LimitExc
     if bytes <= INCLUDED_BYTES {
         return Ok(());
     }
-    current(|usage| usage.reserve_response(bytes, kind)).unwrap_or(Ok(()))
+    with_current_usage(|usage| usage.reserve_response(bytes, kind)).unwrap_or(Ok(()))
 }
 
 /// Queues for the client's oversize slot after [`reserve_response`] failed. Returns whether the
 /// request got the slot in time and can try again.
 pub async fn wait_for_oversize_slot() -> bool {
-    let Some(account) = current(|usage| Arc::clone(&usage.stream.account)) else {
+    let Some(account) = with_current_usage(|usage| Arc::clone(&usage.stream.account)) else {
         return false;
     };
     let slot = Arc::clone(&account.client.oversize_slot).acquire_owned();
@@ -274,12 +275,12 @@ pub async fn wait_for_oversize_slot() -> bool {
     };
     let mut charge = account.empty_charge(Resource::ResponseBytes);
     charge.move_to_slot(slot);
-    current(|usage| usage.response = Some(Box::new(charge))).is_some()
+    with_current_usage(|usage| usage.response = Some(Box::new(charge))).is_some()
 }
 
 /// Records that a transport buffers `bytes` more of the home's response to the current request.
 pub fn note_upstream_bytes(bytes: usize) {
-    current(|usage| usage.upstream_bytes = usage.upstream_bytes.saturating_add(bytes));
+    with_current_usage(|usage| usage.upstream_bytes = usage.upstream_bytes.saturating_add(bytes));
 }
 
 /// Awaits a call to the home and reserves its response while it arrives.
@@ -291,10 +292,10 @@ pub async fn meter_upstream<T>(
     call: impl Future<Output = T>,
 ) -> Result<T, LimitExceeded> {
     let mut call = pin!(call);
-    current(|usage| usage.upstream_bytes = 0);
+    with_current_usage(|usage| usage.upstream_bytes = 0);
     poll_fn(|cx| {
         let polled = call.as_mut().poll(cx);
-        let bytes = current(|usage| usage.upstream_bytes).unwrap_or(0);
+        let bytes = with_current_usage(|usage| usage.upstream_bytes).unwrap_or(0);
         let kind = if bytes <= ORDINARY_RESPONSE_BYTES {
             ResponseKind::Complete
         } else {
@@ -437,13 +438,14 @@ impl<B: ResponseBody> Body for MeteredBody<B> {
     }
 }
 
-/// Keeps `usage` alive until a header frame is encoded, by making it the owner of one value.
+/// Keeps `usage` alive until a header frame is encoded, by storing it in the buffer of one header value.
 fn attach_to_headers(headers: &mut HeaderMap, usage: Option<Usage>) {
     if headers.is_empty() {
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
     if let Some(value) = headers.values_mut().next()
-        && let Ok(owned) = HeaderValue::from_maybe_shared(Attached::copy(value.as_bytes(), usage))
+        && let Ok(owned) =
+            HeaderValue::from_maybe_shared(GuardedBytes::copy(value.as_bytes(), usage))
     {
         *value = owned;
         // Otherwise the HPACK table would keep the value, and the charge with it.
@@ -452,12 +454,12 @@ fn attach_to_headers(headers: &mut HeaderMap, usage: Option<Usage>) {
 }
 
 /// A buffer that keeps a guard alive.
-struct Attached<T> {
+struct GuardedBytes<T> {
     bytes: Box<[u8]>,
     _guard: T,
 }
 
-impl<T: Send + 'static> Attached<T> {
+impl<T: Send + 'static> GuardedBytes<T> {
     fn copy(bytes: &[u8], guard: T) -> Bytes {
         Bytes::from_owner(Self {
             bytes: bytes.into(),
@@ -466,7 +468,7 @@ impl<T: Send + 'static> Attached<T> {
     }
 }
 
-impl<T> AsRef<[u8]> for Attached<T> {
+impl<T> AsRef<[u8]> for GuardedBytes<T> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

@@ -37,20 +37,20 @@ const METHODS_MAX: usize = 128;
 const CODES_MAX: usize = 32;
 
 /// etcd's gRPC and JSON APIs.
-pub static ETCD: Protocol = Protocol::new("etcd");
+pub static ETCD: ProtocolStats = ProtocolStats::new("etcd");
 /// Consul's HTTP API.
-pub static CONSUL: Protocol = Protocol::new("consul");
+pub static CONSUL: ProtocolStats = ProtocolStats::new("consul");
 /// Consul's DNS interface.
-pub static DNS: Protocol = Protocol::new("dns");
+pub static DNS: ProtocolStats = ProtocolStats::new("dns");
 /// ZooKeeper's client protocol.
-pub static ZOOKEEPER: Protocol = Protocol::new("zookeeper");
+pub static ZOOKEEPER: ProtocolStats = ProtocolStats::new("zookeeper");
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum RequestOutcome {
     /// It succeeded.
     Ok,
-    /// A healthy service returns the same error, such as for a missing key or permission.
+    /// The request itself caused the error, as with a missing key or permission.
     ClientError,
     /// The service was unavailable, overloaded or too slow.
     ServerError,
@@ -58,7 +58,7 @@ pub enum Outcome {
     Canceled,
 }
 
-impl Outcome {
+impl RequestOutcome {
     fn label(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -70,14 +70,14 @@ impl Outcome {
 }
 
 /// The request statistics of one protocol. Slots are filled in the order of first use.
-pub struct Protocol {
+pub struct ProtocolStats {
     name: &'static str,
     methods: [OnceLock<(&'static str, Box<MethodStats>)>; METHODS_MAX],
 }
 
 #[derive(Default)]
 struct MethodStats {
-    codes: [OnceLock<(String, Outcome, AtomicU64)>; CODES_MAX],
+    codes: [OnceLock<(String, RequestOutcome, AtomicU64)>; CODES_MAX],
     buckets: [AtomicU64; BUCKETS_SECONDS.len() + 1],
     micros: AtomicU64,
 }
@@ -88,7 +88,7 @@ pub struct RequestTimer {
     started: Option<Instant>,
 }
 
-impl Protocol {
+impl ProtocolStats {
     const fn new(name: &'static str) -> Self {
         Self {
             name,
@@ -140,7 +140,7 @@ impl Protocol {
 
 impl RequestTimer {
     /// Records the result, unless one is recorded already. `code` must not come from the client.
-    pub fn finish(&mut self, code: &str, outcome: Outcome) {
+    pub fn finish(&mut self, code: &str, outcome: RequestOutcome) {
         let Some(stats) = self.stats.take() else {
             return;
         };
@@ -164,7 +164,8 @@ impl Drop for RequestTimer {
     fn drop(&mut self) {
         self.finish(
             "none",
-            self.started.map_or(Outcome::Ok, |_| Outcome::Canceled),
+            self.started
+                .map_or(RequestOutcome::Ok, |_| RequestOutcome::Canceled),
         );
     }
 }
@@ -187,7 +188,8 @@ mod tests {
     #[test]
     fn abandoned_request_is_canceled_unless_it_waits_by_design() {
         let earlier = Instant::now() - Duration::from_secs(11);
-        ETCD.start("Put", Some(earlier)).finish("Ok", Outcome::Ok);
+        ETCD.start("Put", Some(earlier))
+            .finish("Ok", RequestOutcome::Ok);
         drop(ETCD.start("Put", Some(earlier)));
         drop(ETCD.start("Lock", None));
         let text = render("node=\"a\"").replace('"', "");

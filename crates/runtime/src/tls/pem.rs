@@ -43,11 +43,11 @@ impl TlsError {
 /// Reads all certificates in a file. Fails if there are none.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const REMEDY: &str = "use a PEM file with -----BEGIN CERTIFICATE----- blocks";
-    let text = contents(path)?;
+    let text = read_file(path)?;
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let chain = parsed.map_err(|e| TlsError::new(path, malformed(&e), REMEDY))?;
     if chain.is_empty() {
-        return Err(TlsError::new(path, "has no certificate in it", REMEDY));
+        return Err(TlsError::new(path, "contains no certificate", REMEDY));
     }
     Ok(chain)
 }
@@ -58,7 +58,7 @@ pub fn revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     const REMEDY: &str = "use a PEM file with -----BEGIN X509 CRL----- blocks";
-    let text = contents(path)?;
+    let text = read_file(path)?;
     let parsed: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
     let mut lists = parsed.map_err(|e| TlsError::new(path, malformed(&e), REMEDY))?;
     if lists.is_empty() {
@@ -74,13 +74,13 @@ pub fn revocation_lists(
 /// Reads the first unencrypted private key in a file.
 pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     const REMEDY: &str = "use a PEM file with a -----BEGIN PRIVATE KEY----- block";
-    let text = contents(path)?;
+    let text = read_file(path)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
         pem::Error::NoItemsFound if String::from_utf8_lossy(&text).contains("BEGIN ENCRYPTED") => {
             let remedy = "decrypt it first with `openssl pkey -in FILE -out FILE.plain`";
             TlsError::new(path, "the private key is encrypted", remedy)
         }
-        pem::Error::NoItemsFound => TlsError::new(path, "has no private key in it", REMEDY),
+        pem::Error::NoItemsFound => TlsError::new(path, "contains no private key", REMEDY),
         other => TlsError::new(path, malformed(&other), REMEDY),
     })
 }
@@ -89,7 +89,7 @@ fn malformed(error: &pem::Error) -> String {
     format!("is not well-formed PEM ({error})")
 }
 
-fn contents(path: &Path) -> Result<Vec<u8>, TlsError> {
+fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     const REMEDY: &str = "check the path and the file's permissions";
     let unreadable =
         |e: std::io::Error| TlsError::new(path, format!("cannot be read ({e})"), REMEDY);

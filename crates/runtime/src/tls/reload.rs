@@ -72,7 +72,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         Ok(Self(shared))
     }
 
-    /// Returns the value, at most two seconds behind the files.
+    /// Returns the value. It reflects a change of the files within two seconds.
     pub fn current(&self) -> Arc<T> {
         self.current_at(Instant::now())
     }
@@ -82,7 +82,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     }
 }
 
-impl<T: Send + Sync> Source for Shared<T> {
+impl<T: Send + Sync> CertificateSource for Shared<T> {
     fn expiries(&self) -> Expiries {
         self.refresh(Instant::now()).expiries.clone()
     }
@@ -141,14 +141,14 @@ fn stamps(files: &[PathBuf]) -> Stamps {
 type Expiries = Vec<(PathBuf, ASN1Time)>;
 
 /// A holder of loaded certificates.
-trait Source: Send + Sync {
+trait CertificateSource: Send + Sync {
     /// Reloads changed files and returns the expiries of the certificates in use.
     fn expiries(&self) -> Expiries;
 }
 
-static SOURCES: Mutex<Vec<Weak<dyn Source>>> = Mutex::new(Vec::new());
+static SOURCES: Mutex<Vec<Weak<dyn CertificateSource>>> = Mutex::new(Vec::new());
 
-fn register(source: Weak<dyn Source>) {
+fn register(source: Weak<dyn CertificateSource>) {
     let mut sources = SOURCES.lock();
     sources.retain(|source| source.strong_count() > 0);
     sources.push(source);

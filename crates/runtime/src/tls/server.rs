@@ -19,7 +19,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    Identity, Reloading, TlsError, authorities, common_name, mismatch, pem, provider,
+    Identity, Reloading, TlsError, authorities, common_name, key_error, pem, provider,
     reload::RELOAD_INTERVAL,
 };
 
@@ -62,9 +62,9 @@ impl Protocol {
 
 /// A server's TLS configuration, reloaded when its files change.
 #[derive(Debug)]
-pub struct ReloadableServer(Reloading<Loaded>);
+pub struct ReloadableServer(Reloading<LoadedConfig>);
 
-struct Loaded {
+struct LoadedConfig {
     config: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
 }
@@ -96,11 +96,11 @@ impl ReloadableServer {
         Arc::clone(&self.0.current_at(now).config)
     }
 
-    /// Completes when reloaded files no longer accept `chain`, which `checked` has just accepted.
-    async fn rejects(
+    /// Completes when a reloaded configuration rejects `chain`. `checked` is the one that accepted it.
+    async fn wait_for_rejection(
         &self,
         chain: &[CertificateDer<'static>],
-        mut checked: Arc<Loaded>,
+        mut checked: Arc<LoadedConfig>,
     ) -> rustls::Error {
         let Some((leaf, issuers)) = chain.split_first() else {
             return std::future::pending().await;
@@ -172,7 +172,7 @@ pub(crate) async fn serve<S, F>(
     let name = chain.first().and_then(common_name);
     tokio::select! {
         biased;
-        error = tls.rejects(&chain, loaded) => {
+        error = tls.wait_for_rejection(&chain, loaded) => {
             tracing::info!(client = name, %error, "connection closed: client certificate no longer accepted");
         }
         _ = handler(Either::Right(stream), name.clone()) => {}
@@ -183,7 +183,7 @@ fn load(
     identity: &Identity,
     clients: Option<&ClientAuth>,
     protocol: Protocol,
-) -> Result<Loaded, TlsError> {
+) -> Result<LoadedConfig, TlsError> {
     let verifier = clients.map_or_else(|| Ok(WebPkiClientVerifier::no_client_auth()), verifier)?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -193,14 +193,14 @@ fn load(
             pem::certificates(&identity.cert)?,
             pem::private_key(&identity.key)?,
         )
-        .map_err(|error| mismatch(identity, error))?;
+        .map_err(|error| key_error(identity, error))?;
     config.alpn_protocols = protocol.alpn();
     if clients.is_some() {
         // A resumed session skips verification, so it would outlive an expired or revoked certificate.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     }
-    Ok(Loaded {
+    Ok(LoadedConfig {
         config: Arc::new(config),
         verifier,
     })

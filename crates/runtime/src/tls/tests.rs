@@ -157,7 +157,7 @@ fn every_error_names_the_file_and_what_is_wrong() {
     check(
         server_config(&empty, &id.key, None),
         &empty,
-        "has no certificate in it",
+        "contains no certificate",
     );
     check(
         server_config(&broken, &id.key, None),
@@ -167,7 +167,7 @@ fn every_error_names_the_file_and_what_is_wrong() {
     check(
         server_config(&id.cert, &empty, None),
         &empty,
-        "has no private key in it",
+        "contains no private key",
     );
     check(
         server_config(&id.cert, &locked, None),
@@ -187,7 +187,7 @@ fn every_error_names_the_file_and_what_is_wrong() {
     check(
         client_config(Some(&empty), None),
         &empty,
-        "has no certificate in it",
+        "contains no certificate",
     );
     let swapped = Identity {
         cert: id.cert.clone(),

@@ -50,7 +50,7 @@ pub(super) fn build(workspace: &Workspace, arch: Arch) -> Result<PathBuf> {
             format!("CARGO_TARGET_{}_LINKER", variable.to_uppercase()),
             linker,
         )
-        // mimalloc contains `__DATE__`. With the commit's time, the result would depend on the build cache.
+        // mimalloc contains `__DATE__`. A fixed time makes cached and clean builds identical.
         .env("SOURCE_DATE_EPOCH", "0");
     process::run(&mut cargo)?;
 

@@ -22,17 +22,17 @@ pub(crate) struct DistOptions {
     #[arg(value_parser = SUITES, default_values = SUITES)]
     suites: Vec<String>,
     #[command(flatten)]
-    previous: Previous,
+    previous: PreviousRelease,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Previous {
+pub(crate) struct PreviousRelease {
     /// The binary of the previous release. By default it is built from git.
     #[arg(long, value_name = "FILE")]
     previous: Option<PathBuf>,
 }
 
-impl Previous {
+impl PreviousRelease {
     fn binary(&self, workspace: &Workspace) -> Result<PathBuf> {
         if let Some(path) = &self.previous {
             return Ok(absolute(path)?);
@@ -87,7 +87,7 @@ pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<
     Ok(())
 }
 
-pub(crate) fn upgrade(workspace: &Workspace, previous: &Previous) -> Result<()> {
+pub(crate) fn upgrade(workspace: &Workspace, previous: &PreviousRelease) -> Result<()> {
     let previous = previous.binary(workspace)?;
     test::build(workspace)?;
     let mut cargo = workspace.cargo([

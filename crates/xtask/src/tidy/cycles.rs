@@ -12,7 +12,7 @@ use syn::{
     visit::{self, Visit},
 };
 
-/// Ends the resolution of self-referring imports such as `use anyhow::anyhow`.
+/// Limits the recursion for self-referring imports such as `use anyhow::anyhow`.
 const ALIAS_DEPTH_MAX: usize = 8;
 
 /// Modules by file path without `.rs`. A crate's root module is named after its `src` directory.
@@ -51,7 +51,8 @@ pub(super) fn check(sources: &BTreeMap<String, String>) -> Result<Vec<String>> {
     }
     let describe = |files: Vec<&str>| {
         let mut text =
-            "import cycle: move what these files share into a file below them".to_owned();
+            "import cycle: move the shared items into a new file that imports none of these"
+                .to_owned();
         for (from, to, name) in graph.all_edges() {
             if files.contains(&from) && files.contains(&to) {
                 text += &format!("\n  {from}.rs uses {name} from {to}.rs");

@@ -32,7 +32,7 @@ fn handed() -> Phase {
 }
 
 fn admission() -> Arc<Admission> {
-    Admission::new(watch::Sender::new(Gate::Open))
+    Admission::new(watch::Sender::new(LogAccess::Open))
 }
 
 fn route(admission: &Arc<Admission>, class: CallClass) -> &'static str {
@@ -44,7 +44,7 @@ fn route(admission: &Arc<Admission>, class: CallClass) -> &'static str {
 }
 
 fn routes(admission: &Arc<Admission>) -> [&'static str; 4] {
-    let leases = route(admission, CallClass::Leases);
+    let leases = route(admission, CallClass::LeaseReads);
     let expected = match admission.serves() {
         true => "here",
         false => route(admission, CallClass::Reads),
@@ -74,10 +74,10 @@ fn role_determines_which_calls_are_admitted() {
     admission.set_role(&Role::Standby(record(2, Phase::Open)));
     // There is no uplink.
     assert_eq!(routes(&admission), ["waits"; 4]);
-    assert_eq!(*admission.gate.borrow(), Gate::Closed);
+    assert_eq!(*admission.log_access.borrow(), LogAccess::Closed);
     admission.set_role(&Role::Leading(record(3, Phase::Open)));
     assert_eq!(routes(&admission), ["here"; 4]);
-    assert_eq!(*admission.gate.borrow(), Gate::Open);
+    assert_eq!(*admission.log_access.borrow(), LogAccess::Open);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn superseded_hub_never_serves_the_older_epoch() {
     admission.observe_epoch(Epoch::new(3));
     assert!(permit.is_revoked());
     assert_eq!(routes(&admission), ["waits"; 4]);
-    assert_eq!(*admission.gate.borrow(), Gate::Closed);
+    assert_eq!(*admission.log_access.borrow(), LogAccess::Closed);
     admission.set_role(&Role::Leading(record(2, Phase::Open)));
     assert!(!admission.serves(), "it has seen epoch 3");
     admission.set_role(&Role::Leading(record(3, Phase::Open)));

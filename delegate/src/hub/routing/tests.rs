@@ -12,7 +12,7 @@ use meridian_revlog::topology::{Role, Topology};
 use tokio::sync::watch;
 
 use super::*;
-use crate::{hub::release::ReleaseGate, relay::Relay, serve::Gate};
+use crate::{hub::release::ReleaseGate, relay::Relay, serve::LogAccess};
 
 /// The local cluster is at raft index 7.
 const OLD_TOKEN: &str = "former.900";
@@ -138,7 +138,7 @@ fn record(epoch: u64) -> Topology {
 impl Fixture {
     fn new() -> Self {
         let (local, remote) = (NamedHome::new("here"), NamedHome::new("there"));
-        let admission = Admission::new(watch::Sender::new(Gate::Open));
+        let admission = Admission::new(watch::Sender::new(LogAccess::Open));
         admission.set_uplink(remote.clone(), watch::channel(true).1);
         Self {
             home: RoutedHome::new(
@@ -436,7 +436,7 @@ async fn unsent_read_index_is_retried_a_limited_number_of_times() {
 }
 
 #[tokio::test]
-async fn responses_are_held_if_the_lease_ends_while_etcd_works() {
+async fn response_is_held_if_the_lease_expires_during_the_call() {
     let fixture = Fixture::new();
     fixture.local.responding.send_replace(false);
     let put = || fixture.home.unary(Call::new(Method::KvPut, Bytes::new()));

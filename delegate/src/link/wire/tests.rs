@@ -46,7 +46,7 @@ fn controls() -> Vec<Control> {
         acknowledged: 4,
         ..Heartbeat::default()
     };
-    let assigned = Assigned {
+    let assigned = WireAssignment {
         term: 7,
         delegate: Some(name()),
         relay: "gw-1:7471".to_owned(),
@@ -75,14 +75,14 @@ fn controls() -> Vec<Control> {
         is_site_mirror: true,
         ..Heartbeat::default()
     };
-    let moved = Moved {
+    let moved = MoveNotice {
         topology: topology.clone(),
         forwards: true,
         is_confirmed: false,
     };
-    let moved_confirmed = Moved {
+    let moved_confirmed = MoveNotice {
         is_confirmed: true,
-        ..Moved::default()
+        ..MoveNotice::default()
     };
     [
         ControlBody::Hello(hello),
@@ -126,7 +126,7 @@ fn control_message_encoding_is_stable() {
 
 #[test]
 fn reply_encoding_is_stable() {
-    let accepted = LogReply::new(Ok(Subscribed::default()));
+    let accepted = LogReply::new(Ok(SubscriptionHead::default()));
     assert_eq!(hex(&accepted.encode_to_vec()), "0a00");
     let rejected = SnapshotReply::new(Err(RejectReason::Behind.into()));
     assert_eq!(hex(&rejected.encode_to_vec()), "12020802");
@@ -169,14 +169,14 @@ fn stream_kind_numbers_are_stable() {
         (StreamKind::StreamingCall, 5),
         (StreamKind::ReadIndex, 6),
         (StreamKind::RegionReadIndex, 7),
-        (StreamKind::FollowRange, 8),
+        (StreamKind::WatchRange, 8),
         (StreamKind::Describe, 9),
         (StreamKind::AuthEnabled, 10),
         (StreamKind::Status, 11),
         (StreamKind::StatusAll, 12),
         (StreamKind::Spool, 13),
         (StreamKind::Instance, 14),
-        (StreamKind::OwnReadIndex, 20),
+        (StreamKind::NodeReadIndex, 20),
         (StreamKind::AuthPolicy, 21),
         (StreamKind::Site, 22),
         (StreamKind::Sibling, 31),

@@ -38,14 +38,14 @@ impl Harness {
         commands.into_iter().map(describe).collect()
     }
 
-    fn join(&mut self, name: &str, position: i64, follows: Option<&str>) -> Vec<String> {
+    fn join(&mut self, name: &str, position: i64, current_delegate: Option<&str>) -> Vec<String> {
         self.links += 1;
         self.on(Event::Joined {
             node: node(name),
             link: LinkId(self.links),
             relay: Some(format!("{name}:1")),
             position: Revision::new(position),
-            follows: follows.map(node),
+            current_delegate: current_delegate.map(node),
         })
     }
 
@@ -56,7 +56,7 @@ impl Harness {
             link: LinkId(self.links),
             relay: None,
             position: Revision::ZERO,
-            follows: None,
+            current_delegate: None,
         })
     }
 
@@ -133,7 +133,7 @@ fn regions_are_independent() {
         link: LinkId(9),
         relay: Some("a:1".to_owned()),
         position: Revision::ZERO,
-        follows: None,
+        current_delegate: None,
     };
     assert_eq!(harness.on(joined), ["a <- a @ 11"]);
     let delegate = harness.assigner.assignment("eu").expect("named").clone();
@@ -149,7 +149,7 @@ fn a_delegate_whose_link_ends_is_replaced_at_once() {
 }
 
 #[test]
-fn the_end_of_a_former_link_changes_nothing() {
+fn closing_a_replaced_link_keeps_the_delegate() {
     let mut harness = three_nodes();
     assert_eq!(harness.join("a", 5, Some("a")), ["a <- a @ 10"]);
     assert_eq!(harness.leave("a", 1), NONE);
@@ -249,7 +249,7 @@ fn a_node_that_flaps_is_penalised_longer_each_time() {
     let mut region = Region::default();
     let mut now = Duration::ZERO;
     for seconds in [5, 10, 20, 40, 60, 60] {
-        region.slot = Slot::Taken(node("a"));
+        region.slot = DelegateSlot::Taken(node("a"));
         region.vacate(now);
         now += SECOND * seconds;
         assert!(region.is_penalised(now - TICK, &node("a")));

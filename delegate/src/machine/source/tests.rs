@@ -118,13 +118,13 @@ fn member() -> Harness {
 fn delegate_subscribes_at_the_hub_and_serves_members() {
     let mut harness = Harness::new();
     harness.on(Event::HubUp);
-    assert_eq!(harness.chooser.serving(), None);
+    assert_eq!(harness.chooser.delegate_term(), None);
     assert_eq!(
         harness.on(Event::Assigned(assignment(2, "m"))),
         ["subscribe hub"]
     );
     assert_eq!(harness.on(up(Source::Hub)), NONE);
-    assert_eq!(harness.chooser.serving(), Some(Term::new(2)));
+    assert_eq!(harness.chooser.delegate_term(), Some(Term::new(2)));
     assert_eq!(harness.advance(3000, &[hub_beat(0)]), NONE);
 }
 
@@ -139,7 +139,7 @@ fn unassigned_node_subscribes_at_the_hub_after_a_timeout() {
 }
 
 #[test]
-fn an_assignment_without_delegate_means_the_hub() {
+fn node_subscribes_at_the_hub_if_no_delegate_is_assigned() {
     let mut harness = Harness::new();
     harness.on(Event::HubUp);
     let alone = Assignment {
@@ -220,7 +220,7 @@ fn idle_log_is_not_a_stall() {
 }
 
 #[test]
-fn a_new_delegate_is_connected_before_the_former_is_left() {
+fn old_stream_continues_until_the_new_delegate_is_connected() {
     let mut harness = member();
     assert_eq!(
         harness.on(Event::Assigned(assignment(2, "e"))),
@@ -278,10 +278,10 @@ fn partitioned_delegate_adopts_the_gossiped_assignment() {
     harness.on(Event::Assigned(assignment(1, "m")));
     harness.on(up(Source::Hub));
     assert_eq!(harness.on(Event::Gossip(assignment(2, "e"))), NONE);
-    assert!(harness.chooser.serving().is_some());
+    assert!(harness.chooser.delegate_term().is_some());
     let actions = harness.advance(1000, &[]);
     assert_eq!(actions, ["800: drop hub", "800: connect e"]);
-    assert!(harness.chooser.serving().is_none());
+    assert!(harness.chooser.delegate_term().is_none());
 }
 
 #[test]

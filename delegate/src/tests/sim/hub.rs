@@ -42,7 +42,7 @@ impl Hub {
             ..EncoderConfig::new(position.epoch)
         };
         let mut relay = Relay::new(window_bytes);
-        relay.window.position(position);
+        relay.window.reset_to(position);
         let millis = u64::try_from(now.as_millis()).expect("short");
         Self {
             assigner: Assigner::new(Term::new(millis + 1)),
@@ -122,7 +122,7 @@ impl Hub {
                 name,
                 relay,
                 position,
-                follows,
+                current_delegate,
             } => {
                 self.links.insert(conn, name.clone());
                 self.newest.insert(name.clone(), conn);
@@ -140,7 +140,7 @@ impl Hub {
                         link: LinkId(conn.0),
                         relay,
                         position,
-                        follows,
+                        current_delegate,
                     },
                 );
             }

@@ -34,7 +34,7 @@ pub(crate) enum Msg {
         name: NodeName,
         relay: Option<String>,
         position: Revision,
-        follows: Option<NodeName>,
+        current_delegate: Option<NodeName>,
     },
     Welcome,
     /// The hub does not lead. Carries the index of the hub that does.

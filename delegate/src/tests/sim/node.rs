@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_keyspace::Revision;
-use meridian_revlog::{Continuity, Decoder, PushError, Pushed, Verdict};
+use meridian_revlog::{Continuity, Decoder, PushError, PushOutcome, RevisionOrder};
 
 use super::{
     net::{ConnId, Io, Msg, Pid, StreamId},
@@ -21,7 +21,7 @@ use crate::{
 pub(super) const INVALID_BATCH: &str = "invalid batch";
 
 enum BatchError {
-    NotAligned,
+    MissingContext,
     Fault(String),
 }
 
@@ -141,7 +141,7 @@ impl Node {
         if self.chooser.assignment() != current.as_ref() {
             self.gossip(io);
         }
-        if self.chooser.serving().is_none() {
+        if self.chooser.delegate_term().is_none() {
             self.relay.end_all(io);
         }
         for command in commands {
@@ -362,7 +362,7 @@ impl Node {
             let name = name.clone();
             self.step(io, Event::DelegateUp(name));
         } else if self.dials.values().any(|dial| *dial == conn) {
-            let follows = self
+            let current_delegate = self
                 .chooser
                 .assignment()
                 .and_then(|current| current.delegate_name().cloned());
@@ -372,7 +372,7 @@ impl Node {
                     name: self.name.clone(),
                     relay: Some(self.name.to_string()),
                     position: self.position(),
-                    follows,
+                    current_delegate,
                 },
             );
         }
@@ -409,7 +409,7 @@ impl Node {
         have: Option<(meridian_revlog::GroupId, u32)>,
         term: Term,
     ) {
-        let admitted = self.chooser.serving() >= Some(term);
+        let admitted = self.chooser.delegate_term() >= Some(term);
         match admitted.then(|| self.relay.subscribe(io, reader, from, have)) {
             Some(Served::Yes) => self.relay.pump(io),
             Some(Served::Behind) | None => io.send(reader.0, Msg::Refused(reader.1)),
@@ -452,7 +452,7 @@ impl Node {
         match take(self, io) {
             Ok(()) => {}
             // The new stream continues a group that the previous stream has already ended.
-            Err(BatchError::NotAligned) => self.end_in_use(io),
+            Err(BatchError::MissingContext) => self.end_in_use(io),
             Err(BatchError::Fault(fault)) => io
                 .violations
                 .push(format!("{}: {INVALID_BATCH}: {fault}", self.name)),
@@ -475,7 +475,7 @@ impl Node {
         if self
             .relay
             .window
-            .at()
+            .position()
             .is_some_and(|at| position.epoch < at.epoch)
         {
             let fault = format!("{}: snapshot from an older epoch", self.name);
@@ -487,7 +487,7 @@ impl Node {
             return;
         }
         self.relay.end_all(io);
-        self.relay.window.position(position);
+        self.relay.window.reset_to(position);
         self.continuity = Some(Continuity::at(position.revision));
         self.decoder = Decoder::new();
         self.applied = 0;
@@ -498,13 +498,13 @@ impl Node {
             .relay
             .push(batch.clone())
             .map_err(|error| match error {
-                PushError::NotAligned => BatchError::NotAligned,
+                PushError::MissingContext => BatchError::MissingContext,
                 PushError::OlderEpoch { .. } => BatchError::Fault("older epoch".to_owned()),
                 _ => BatchError::Fault(error.to_string()),
             })?;
         match pushed {
-            Pushed::Duplicate => return Ok(()),
-            Pushed::Next => {}
+            PushOutcome::Duplicate => return Ok(()),
+            PushOutcome::Stored => {}
         }
         let commits = self
             .decoder
@@ -519,8 +519,8 @@ impl Node {
                 .admit(commit.revision)
                 .map_err(|gap| BatchError::Fault(gap.to_string()))?
             {
-                Verdict::Duplicate => {}
-                Verdict::Next => {
+                RevisionOrder::Duplicate => {}
+                RevisionOrder::Next => {
                     self.applied += 1;
                     if commit != crate::testing::log::commit(commit.revision.get()) {
                         io.violations.push(format!(

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_keyspace::Revision;
-use meridian_revlog::{Batch, Cursor, GroupId, PushError, Pushed, SeekError, Window};
+use meridian_revlog::{Batch, Cursor, GroupId, PushError, PushOutcome, SeekError, Window};
 
 use super::net::{ConnId, Io, Msg, StreamId};
 
@@ -37,10 +37,12 @@ impl Relay {
     }
 
     pub(crate) fn at(&self) -> Revision {
-        self.window.at().map_or(Revision::ZERO, |at| at.revision)
+        self.window
+            .position()
+            .map_or(Revision::ZERO, |at| at.revision)
     }
 
-    pub(crate) fn push(&mut self, batch: Batch) -> Result<Pushed, PushError> {
+    pub(crate) fn push(&mut self, batch: Batch) -> Result<PushOutcome, PushError> {
         self.window.push(batch)
     }
 
@@ -52,7 +54,7 @@ impl Relay {
         from: Revision,
         have: Option<(GroupId, u32)>,
     ) -> Served {
-        let sought = match self.window.at() {
+        let sought = match self.window.position() {
             Some(at) if from == Revision::ZERO => Err(SeekError::Before { first: at.revision }),
             Some(_) | None => self.window.seek(from, have),
         };
@@ -63,7 +65,7 @@ impl Relay {
             }
             Err(SeekError::Unpositioned | SeekError::Ahead { .. }) => return Served::Behind,
             Err(SeekError::Before { .. }) => {
-                let at = self.window.at().expect("positioned");
+                let at = self.window.position().expect("positioned");
                 io.send(conn, Msg::Subscribed(stream));
                 for _ in 0..3 {
                     io.send(conn, Msg::Chunk(stream));

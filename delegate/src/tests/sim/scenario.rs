@@ -239,7 +239,7 @@ impl Scenario {
     fn is_delegate(&self, pid: Pid) -> bool {
         self.simulator
             .node(pid)
-            .is_some_and(|node| node.chooser.serving().is_some())
+            .is_some_and(|node| node.chooser.delegate_term().is_some())
     }
 
     fn begin(&mut self, fault: Fault) {
@@ -281,15 +281,20 @@ impl Scenario {
 
     fn expect_recovery(&mut self, what: &str, fault: Option<Fault>) {
         // Gossip only reaches nodes whose region has a single hub and delegate.
-        let united = self.united_regions();
-        self.expect_recovery_in(what, fault, united);
+        let single_hub_regions = self.single_hub_regions();
+        self.expect_recovery_in(what, fault, single_hub_regions);
     }
 
-    /// Nodes in the `united` regions must also recover if they reach a hub only through a neighbour.
-    fn expect_recovery_in(&mut self, what: &str, fault: Option<Fault>, united: BTreeSet<String>) {
+    /// Nodes in the `single_hub_regions` regions must also recover if they reach a hub only through a neighbour.
+    fn expect_recovery_in(
+        &mut self,
+        what: &str,
+        fault: Option<Fault>,
+        single_hub_regions: BTreeSet<String>,
+    ) {
         let target = self.simulator.head.next();
         let started = self.simulator.now;
-        let waiting = |scenario: &Self| scenario.waiting(target, fault, &united);
+        let waiting = |scenario: &Self| scenario.waiting(target, fault, &single_hub_regions);
         let step = Duration::from_millis(50);
         if !self.simulator.violations.is_empty() {
             return;
@@ -311,7 +316,7 @@ impl Scenario {
         }
     }
 
-    fn united_regions(&self) -> BTreeSet<String> {
+    fn single_hub_regions(&self) -> BTreeSet<String> {
         let mut regions: BTreeMap<String, (BTreeSet<_>, usize)> = BTreeMap::new();
         for node in self
             .simulator
@@ -322,10 +327,11 @@ impl Scenario {
             hubs.insert(node.hubs.in_use());
             *copies += usize::from(node.reads_from_hub());
         }
-        let is_united = |(hubs, copies): &(BTreeSet<_>, usize)| hubs.len() == 1 && *copies == 1;
+        let has_single_hub =
+            |(hubs, copies): &(BTreeSet<_>, usize)| hubs.len() == 1 && *copies == 1;
         regions
             .into_iter()
-            .filter(|(_, of)| is_united(of))
+            .filter(|(_, of)| has_single_hub(of))
             .map(|(region, _)| region)
             .collect()
     }
@@ -334,13 +340,13 @@ impl Scenario {
         &self,
         target: Revision,
         fault: Option<Fault>,
-        united: &BTreeSet<String>,
+        single_hub_regions: &BTreeSet<String>,
     ) -> Vec<Pid> {
         let is_faulty = |pid| matches!(fault, Some(Fault::SlowFollow(slow, _)) if slow == pid);
         let nodes = self
             .simulator
             .pids()
-            .filter(|pid| self.can_receive_log(*pid, united) && !is_faulty(*pid));
+            .filter(|pid| self.can_receive_log(*pid, single_hub_regions) && !is_faulty(*pid));
         nodes
             .filter(|pid| {
                 self.simulator
@@ -350,7 +356,7 @@ impl Scenario {
             .collect()
     }
 
-    fn can_receive_log(&self, pid: Pid, united: &BTreeSet<String>) -> bool {
+    fn can_receive_log(&self, pid: Pid, single_hub_regions: &BTreeSet<String>) -> bool {
         let region = |pid: Pid| &self.simulator.processes[pid.0].name.region;
         let through = |other: Pid| {
             other != pid
@@ -360,8 +366,8 @@ impl Scenario {
                 && self.reaches_hub(other)
         };
         let is_node = self.simulator.node(pid).is_some() && self.is_running(pid);
-        let is_united = united.contains(region(pid));
-        is_node && (self.reaches_hub(pid) || (is_united && self.simulator.pids().any(through)))
+        let has_single_hub = single_hub_regions.contains(region(pid));
+        is_node && (self.reaches_hub(pid) || (has_single_hub && self.simulator.pids().any(through)))
     }
 
     fn is_running(&self, pid: Pid) -> bool {

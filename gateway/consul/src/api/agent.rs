@@ -1,15 +1,11 @@
 //! The reads under `/v1/agent/`: the services and checks of the client's machine, and the gateway's host.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 
 use http::StatusCode;
 use meridian_engine::Level;
 use meridian_keyspace::fnv1a;
-use meridian_runtime::telemetry::proc_bytes;
+use meridian_runtime::{telemetry::proc_bytes, unix_time};
 use serde_json::{Value, json};
 
 use super::{
@@ -155,7 +151,7 @@ pub(super) async fn host(_: &Request) -> Result<Response> {
     Ok(Response::json(&json!({
         "Host": {"hostname": hostname(), "os": std::env::consts::OS, "kernelArch": std::env::consts::ARCH},
         "Memory": {"total": memory("MemTotal:"), "available": memory("MemAvailable:")},
-        "CollectionTime": UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64,
+        "CollectionTime": unix_time().as_nanos() as u64,
         "CPU": null, "Disk": null, "Errors": null,
     })))
 }
@@ -173,7 +169,7 @@ pub(super) async fn metrics(request: &Request) -> Result<Response> {
     let memory = |field| proc_bytes("/proc/self/status", field).unwrap_or(0);
     let (nodes, services) = request
         .store
-        .local(|region| (region.nodes.len() as u64, region.services.len() as u64));
+        .read_local_region(|region| (region.nodes.len() as u64, region.services.len() as u64));
     let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     Ok(Response::json(&json!({
         "Timestamp": now.replace('T', " ").replace('Z', " +0000 UTC"),
@@ -204,7 +200,9 @@ pub(super) async fn ignore(_: &Request) -> Result<Response> {
 async fn read_node<T>(request: &Request, read: impl FnOnce(&NodeEntry) -> T) -> Result<T> {
     request.store.admit(Level::Serializable).await?;
     let agent = request.agent();
-    Ok(request.store.local(|region| read(region.node(&agent.name))))
+    Ok(request
+        .store
+        .read_local_region(|region| read(region.node(&agent.name))))
 }
 
 async fn registered_checks(request: &Request) -> Result<Vec<Arc<Check>>> {

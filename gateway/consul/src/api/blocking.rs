@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::{request::Request, response::Response};
 use crate::{
-    catalog::{Index, Topic, Waiter},
+    catalog::{CatalogIndex, Topic, Waiter},
     error::{Result, api_error, ensure},
     go,
     store::Store,
@@ -28,7 +28,7 @@ pub(super) struct ReadOptions<'a> {
     /// The index that the client has seen. Zero if the request does not block.
     pub(super) index: u64,
     deadline: Instant,
-    /// Whether to report a hit in the agent's cache, which the replica stands in for.
+    /// Whether to send `X-Cache: HIT`. The replica takes the place of the Consul agent's cache.
     cached: bool,
 }
 
@@ -132,10 +132,10 @@ impl<'a> ReadOptions<'a> {
 pub(super) async fn read<T>(
     request: &Request,
     topic: Topic,
-    query: impl Fn(&Index) -> (T, u64),
+    query: impl Fn(&CatalogIndex) -> (T, u64),
     render: impl FnOnce(T) -> Response,
 ) -> Result<Response> {
-    let query = |index: &Index, _: &View| {
+    let query = |index: &CatalogIndex, _: &View| {
         let (data, index) = query(index);
         (Some(data), index)
     };
@@ -149,15 +149,15 @@ pub(super) async fn read<T>(
 pub(super) async fn read_optional<T>(
     request: &Request,
     mut topic: Topic,
-    query: impl Fn(&Index, &View) -> (Option<T>, u64),
+    query: impl Fn(&CatalogIndex, &View) -> (Option<T>, u64),
     render: impl FnOnce(Option<T>) -> Response,
 ) -> Result<Response> {
     let (store, options) = (&request.store, ReadOptions::new(request)?);
     let mut view = store.admit(options.level).await?;
-    let mut blocked = Blocked {
-        known: options.index,
-        missing: false,
-        previous: None,
+    let mut detector = ChangeDetector {
+        client_index: options.index,
+        was_missing: false,
+        previous_index: None,
     };
     loop {
         let waiter = store
@@ -167,10 +167,10 @@ pub(super) async fn read_optional<T>(
         // An empty KV listing has the index of the whole store, so every KV write changes it.
         let empty_listing = data.is_none() && matches!(topic, Topic::Prefix(_));
         if options.index == 0
-            || blocked.has_changed(index, data.is_some() || empty_listing)
+            || detector.has_changed(index, data.is_some() || empty_listing)
             || store
                 .catalog
-                .read(|catalog| catalog.is_lost(options.index, index.max(1)))
+                .read(|catalog| catalog.is_discarded(options.index, index.max(1)))
             || options.must_return()
         {
             return Ok(options.add_headers(render(data), &view, index));
@@ -187,51 +187,51 @@ pub(super) async fn read_optional<T>(
 }
 
 /// Decides when a blocking query returns.
-struct Blocked {
+struct ChangeDetector {
     /// The index that the client sent.
-    known: u64,
+    client_index: u64,
     /// Whether the previous evaluation found nothing.
-    missing: bool,
+    was_missing: bool,
     /// The index of the previous evaluation.
-    previous: Option<u64>,
+    previous_index: Option<u64>,
 }
 
-impl Blocked {
-    /// Whether to answer now. A deletion counts; a record that is still missing does not. A change
+impl ChangeDetector {
+    /// Whether the result has changed. A deletion counts; a record that is still missing does not. A change
     /// during the wait counts even if the client's index is higher: that index may come from before
     /// a failover, or from a gateway that was cut off.
     fn has_changed(&mut self, index: u64, found: bool) -> bool {
         let changed = self
-            .previous
+            .previous_index
             .replace(index)
             .is_some_and(|previous| previous != index);
-        let still_missing = std::mem::replace(&mut self.missing, !found) && !found;
-        !still_missing && (changed || index > self.known)
+        let still_missing = std::mem::replace(&mut self.was_missing, !found) && !found;
+        !still_missing && (changed || index > self.client_index)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Blocked;
+    use super::ChangeDetector;
 
-    fn blocked(known: u64) -> Blocked {
-        Blocked {
-            known,
-            missing: false,
-            previous: None,
+    fn detector(client_index: u64) -> ChangeDetector {
+        ChangeDetector {
+            client_index,
+            was_missing: false,
+            previous_index: None,
         }
     }
 
     #[test]
     fn deletion_is_a_change() {
-        let mut query = blocked(7);
+        let mut query = detector(7);
         assert!(!query.has_changed(7, true));
         assert!(query.has_changed(9, false));
     }
 
     #[test]
     fn missing_record_blocks_until_it_is_created() {
-        let mut query = blocked(7);
+        let mut query = detector(7);
         assert!(!query.has_changed(7, false));
         assert!(!query.has_changed(9, false), "others moved the index");
         assert!(query.has_changed(10, true));
@@ -239,12 +239,12 @@ mod tests {
 
     #[test]
     fn deletion_before_the_request_returns_immediately() {
-        assert!(blocked(7).has_changed(9, false));
+        assert!(detector(7).has_changed(9, false));
     }
 
     #[test]
     fn a_change_wakes_a_client_whose_index_is_ahead_of_the_home() {
-        let mut query = blocked(20);
+        let mut query = detector(20);
         assert!(!query.has_changed(7, true));
         assert!(query.has_changed(8, true));
     }

@@ -15,7 +15,7 @@ use super::{
     response::{Response, append_array},
 };
 use crate::{
-    catalog::{Index, Instance, Topic},
+    catalog::{CatalogIndex, Instance, Topic},
     decode::Mode,
     draft::Draft,
     error::{Result, api_error, ensure},
@@ -38,7 +38,7 @@ pub(super) enum Endpoints {
 }
 
 /// How to return the services of a node.
-pub(super) enum Shape {
+pub(super) enum ServicesFormat {
     Map,
     List,
 }
@@ -160,7 +160,7 @@ pub(super) async fn nodes(request: &Request) -> Result<Response> {
         request.filter(&schema::NODE)?,
         meta_filter(request),
     );
-    let query = |index: &Index| {
+    let query = |index: &CatalogIndex| {
         let region = index.region(&region);
         let nodes = region.nodes.values().filter_map(|entry| entry.node.clone());
         (
@@ -185,10 +185,10 @@ pub(super) async fn nodes(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn node(request: &Request, shape: Shape) -> Result<Response> {
+pub(super) async fn node(request: &Request, shape: ServicesFormat) -> Result<Response> {
     let name = request.required_name("node name")?;
     let (region, filter) = (request.region()?, request.filter(&schema::NODE_SERVICE)?);
-    let query = |index: &Index, _: &_| {
+    let query = |index: &CatalogIndex, _: &_| {
         let region = index.region(&region);
         let entry = region.node(name);
         (
@@ -207,8 +207,8 @@ pub(super) async fn node(request: &Request, shape: Shape) -> Result<Response> {
                 .map(|service| (&service.record.id, ServiceJson::new(service)));
             let services = services.filter(|(_, service)| filter.matches(service));
             let services = match shape {
-                Shape::Map => json!(BTreeMap::from_iter(services)),
-                Shape::List => json!(Vec::from_iter(services.map(|(_, service)| service))),
+                ServicesFormat::Map => json!(BTreeMap::from_iter(services)),
+                ServicesFormat::List => json!(Vec::from_iter(services.map(|(_, service)| service))),
             };
             json!({"Node": NodeJson::new(&node), "Services": services})
         }))
@@ -223,7 +223,7 @@ pub(super) async fn services(request: &Request) -> Result<Response> {
         request.filter(&schema::SERVICE_NODE)?,
         meta_filter(request),
     );
-    let query = |index: &Index| {
+    let query = |index: &CatalogIndex| {
         let region = index.region(&region);
         let services = region
             .services
@@ -299,7 +299,7 @@ pub(super) async fn service_checks(request: &Request) -> Result<Response> {
 pub(super) async fn node_checks(request: &Request) -> Result<Response> {
     let name = request.required_name("node name")?;
     let (region, filter) = (request.region()?, request.filter(&schema::CHECK)?);
-    let query = |index: &Index| {
+    let query = |index: &CatalogIndex| {
         let region = index.region(&region);
         (
             Vec::from_iter(region.node(name).checks().cloned()),
@@ -321,7 +321,7 @@ pub(super) async fn checks_in_state(request: &Request) -> Result<Response> {
         meta_filter(request),
     );
     let any_node = !request.has("node-meta");
-    let query = |index: &Index| {
+    let query = |index: &CatalogIndex| {
         let region = index.region(&region);
         let nodes = region
             .nodes
@@ -360,7 +360,7 @@ async fn read_instances(
         Endpoints::Connect => Topic::Services(Lowercase::new(&region)),
     };
     let follows_checks = matches!(topic, Topic::Checks(_));
-    let query = |index: &Index| {
+    let query = |index: &CatalogIndex| {
         let region = index.region(&region);
         let (instances, index) = match endpoints {
             Endpoints::All => region.instances(name),

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{blocking::read_optional, request::Request, response::Response};
 use crate::{
-    catalog::{Index, Topic},
+    catalog::{CatalogIndex, Topic},
     decode::Mode,
     draft::Draft,
     error::{Result, api_error, ensure},
@@ -59,7 +59,7 @@ pub(super) async fn agent_self(request: &Request) -> Result<Response> {
         "Coord": {"Vec": [0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], "Error": 1.5, "Adjustment": 0.0, "Height": 1e-5},
         "Member": agent_member(store, &client),
         "Stats": {
-            "agent": {"checks": request.checks.running().to_string()},
+            "agent": {"checks": request.checks.tracked_count().to_string()},
             "consul": {
                 "server": "true", "known_datacenters": store.known_regions().len().to_string(),
                 "leader": store.engine.has_leader().to_string(), "leader_addr": server_address(&store.config.address),
@@ -96,7 +96,7 @@ pub(super) async fn members(request: &Request) -> Result<Response> {
 
 fn lan_members(store: &Store, client: &Agent) -> BTreeMap<String, Value> {
     let mut members = BTreeMap::from([(client.name.clone(), agent_member(store, client))]);
-    let machines: Vec<_> = store.local(|region| {
+    let machines: Vec<_> = store.read_local_region(|region| {
         region
             .nodes
             .values()
@@ -120,7 +120,7 @@ fn lan_members(store: &Store, client: &Agent) -> BTreeMap<String, Value> {
 fn wan_members(store: &Store) -> BTreeMap<String, Value> {
     let (own, others) = (
         Agent::own(store).record(store),
-        store.catalog.read(nodes::agents),
+        store.catalog.read(nodes::gateway_nodes),
     );
     let nodes = others
         .iter()
@@ -211,7 +211,7 @@ pub(super) async fn node_coordinate(request: &Request) -> Result<Response> {
 
 pub(super) async fn coordinates(request: &Request, node: Option<Lowercase>) -> Result<Response> {
     let region = request.region()?;
-    let query = |index: &Index, _: &_| {
+    let query = |index: &CatalogIndex, _: &_| {
         let region = index.region(&region);
         let found = match &node {
             Some(node) => region

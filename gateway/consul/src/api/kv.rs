@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{blocking::read_optional, request::Request, response::Response};
 use crate::{
-    catalog::{Index, Topic},
+    catalog::{CatalogIndex, Topic},
     draft::{Draft, StoredValue},
     error::{Result, api_error, ensure},
     keys,
@@ -79,7 +79,7 @@ pub(super) fn put_entry(
         PutMode::Cas(_) | PutMode::Unlock(_) => return Ok(false),
         PutMode::Lock(id) => {
             ensure!(!id.is_empty(), "missing session");
-            let session = sessions::live(store, draft, id)
+            let session = sessions::find_live(store, draft, id)
                 .ok_or_else(|| api_error!("invalid session {id:?}"))?;
             if !entry.session.eq_ignore_ascii_case(id) {
                 if !entry.session.is_empty() || draft.exists(&keys::delay(name.as_bytes())) {
@@ -106,7 +106,7 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
     }
     let name = request.required_name("key name")?.as_bytes();
     let key = request.store.kv_key(name);
-    let query = |index: &Index, view: &View| {
+    let query = |index: &CatalogIndex, view: &View| {
         let mut stored = None;
         view.keyspace
             .get_into(&key, |record| stored = record.map(StoredValue::of));
@@ -135,7 +135,7 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
 
 async fn list(request: &Request) -> Result<Response> {
     let (store, prefix) = (&request.store, request.name.as_bytes());
-    let query = |index: &Index, view: &View| {
+    let query = |index: &CatalogIndex, view: &View| {
         let mut records = Vec::new();
         keys::scan(&view.keyspace, &store.kv_key(prefix), |record| {
             records.push(record.clone())

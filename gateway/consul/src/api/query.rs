@@ -12,7 +12,7 @@ use super::{
     response::{Response, append_array},
 };
 use crate::{
-    catalog::{Index, Topic},
+    catalog::{CatalogIndex, Topic},
     decode::Mode,
     draft::Draft,
     error::{Result, api_error, ensure},
@@ -20,13 +20,13 @@ use crate::{
     keys::{self, Lowercase},
     lookup::{self, QueryOptions, QueryResult, StaleOutcome},
     model::{is_uuid, or_default, random_uuid, to_json},
-    query::{Definition, ResolveError, Resolved},
+    query::{Definition, ResolveError, ResolvedQuery},
     sessions,
     store::Store,
 };
 
 pub(super) async fn list(request: &Request) -> Result<Response> {
-    let query = |index: &Index| {
+    let query = |index: &CatalogIndex| {
         (
             Vec::from_iter(index.queries.all().cloned()),
             index.queries_index,
@@ -43,7 +43,7 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
         is_uuid(&request.name),
         "failed prepared query lookup: index error: UUID must be 36 characters"
     );
-    let query = |index: &Index, _: &_| {
+    let query = |index: &CatalogIndex, _: &_| {
         (
             index.queries.by_id(&request.name).cloned(),
             index.queries_index,
@@ -100,7 +100,7 @@ fn validate(definition: Definition, id: String) -> Result<Definition> {
 fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> {
     let (id, name, session) = (&definition.id, &definition.name, &definition.session);
     if !session.is_empty() {
-        let session = sessions::live(store, draft, session)
+        let session = sessions::find_live(store, draft, session)
             .ok_or_else(|| api_error!("invalid session {session:?}"))?;
         sessions::count_lock(draft, &session);
     }
@@ -112,8 +112,8 @@ fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> 
         "name '{name}' aliases an existing query ID"
     );
     if !name.is_empty() || definition.is_template() {
-        // A query that ended with its session leaves its reservation behind. One that was written directly to
-        // etcd has none.
+        // Check both: the reservation outlives a query that was deleted with its session, and a query that
+        // was written directly to etcd has no reservation.
         let reserved = draft
             .get(&keys::query_name(name))
             .and_then(|stored| String::from_utf8(stored.value.into()).ok());
@@ -155,14 +155,14 @@ fn release_name(draft: &mut Draft, id: &str, verb: &str) -> Result<()> {
 /// The fields that the responses of `execute` and `explain` share.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Meta {
+struct QueryMeta {
     index: u64,
     last_contact: u64,
     known_leader: bool,
     consistency_level: &'static str,
 }
 
-impl Meta {
+impl QueryMeta {
     fn new(store: &Store, options: &ReadOptions<'_>, view: &View) -> Self {
         Self {
             index: 0,
@@ -198,7 +198,7 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
             region,
             agent: agent.as_deref(),
             near,
-            source: Some(request.source()),
+            source: Some(request.claimed_address()),
             limit: limit.max(0) as usize,
             connect,
         };
@@ -206,7 +206,7 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
         let index = if is_watchable { result.index } else { 1 };
         let has_changed = *first_index.get_or_insert(index) != index || index > options.index;
         let Some(waiter) = waiter.filter(|_| !has_changed && !options.must_return()) else {
-            let response = render(&query, &result, &Meta::new(store, &options, &view));
+            let response = render(&query, &result, &QueryMeta::new(store, &options, &view));
             return Ok(options.add_headers(response, &view, index));
         };
         drop((query, result));
@@ -227,7 +227,7 @@ pub(super) async fn explain(request: &Request) -> Result<Response> {
             "TooOld": regions.stale_age(&region).is_some(),
         })
     });
-    let mut body = json!(Meta::new(&request.store, &options, &view));
+    let mut body = json!(QueryMeta::new(&request.store, &options, &view));
     body["Query"] = json!(*query.prepared);
     body["Query"]["Service"] = json!(query.service());
     body["Meridian"] = json!({"Regions": Vec::from_iter(candidates)});
@@ -235,7 +235,7 @@ pub(super) async fn explain(request: &Request) -> Result<Response> {
 }
 
 /// Admits the read and finds the query. By default any staleness is accepted, so queries work without the home.
-async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, Resolved)> {
+async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, ResolvedQuery)> {
     let options = ReadOptions::with_default(request, Some(Level::Serializable))?;
     let view = request.store.admit(options.level).await?;
     let mut query = resolve(request);
@@ -251,7 +251,7 @@ async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, Resolved)>
     Ok((options, view, query?))
 }
 
-fn resolve(request: &Request) -> Result<Resolved> {
+fn resolve(request: &Request) -> Result<ResolvedQuery> {
     request
         .store
         .catalog
@@ -262,7 +262,7 @@ fn resolve(request: &Request) -> Result<Resolved> {
         })
 }
 
-fn topics(store: &Store, query: &Resolved, first: &str) -> Vec<Topic> {
+fn topics(store: &Store, query: &ResolvedQuery, first: &str) -> Vec<Topic> {
     let topic = |region: Arc<str>| {
         Topic::Service(
             Lowercase::new(&region),
@@ -276,7 +276,7 @@ fn topics(store: &Store, query: &Resolved, first: &str) -> Vec<Topic> {
 }
 
 /// Builds the body by hand, to reuse the cached JSON of each instance.
-fn render(query: &Resolved, result: &QueryResult, meta: &Meta) -> Response {
+fn render(query: &ResolvedQuery, result: &QueryResult, meta: &QueryMeta) -> Response {
     let instances = result.instances.iter().map(|instance| instance.json());
     let mut body =
         Vec::with_capacity(512 + instances.clone().map(|json| json.len() + 1).sum::<usize>());

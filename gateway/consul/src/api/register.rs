@@ -182,7 +182,7 @@ pub(super) async fn service(request: &Request) -> Result<Response> {
     store.write(plan).await?;
     checks
         .iter()
-        .for_each(|check| request.checks.registered(check));
+        .for_each(|check| request.checks.handle_registration(check));
     Ok(Response::default())
 }
 
@@ -258,7 +258,7 @@ pub(super) async fn check(request: &Request) -> Result<Response> {
         put_keeping_status(draft, node, check.clone())
     };
     store.write(plan).await?;
-    request.checks.registered(&check);
+    request.checks.handle_registration(&check);
     Ok(Response::default())
 }
 
@@ -314,11 +314,11 @@ async fn heartbeat(request: &Request, status: Status, output: &str) -> Result<Re
         request.required_name("check ID")?,
     );
     let check = store
-        .find(|index| {
+        .find_or_catch_up(|index| {
             index
                 .region(&store.region)
                 .node(&agent.name)
-                .stored(id)
+                .stored_check(id)
                 .cloned()
         })
         .await?;

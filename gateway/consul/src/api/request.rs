@@ -133,12 +133,12 @@ impl Request {
     pub(super) fn agent(&self) -> Agent {
         Agent::for_client(
             &self.store,
-            self.machine(&self.store.config.trusted_proxies),
+            self.machine_address(&self.store.config.trusted_proxies),
         )
     }
 
     /// Returns the address that the client claims to have. Use it only to sort results.
-    pub(super) fn source(&self) -> IpAddr {
+    pub(super) fn claimed_address(&self) -> IpAddr {
         let first_hop = || {
             self.header("x-forwarded-for")?
                 .split(',')
@@ -150,9 +150,9 @@ impl Request {
         first_hop().unwrap_or(self.peer).to_canonical()
     }
 
-    /// The address of the client's machine. Unlike `source`, it follows `X-Forwarded-For` only through
+    /// The address of the client's machine. Unlike `claimed_address`, it follows `X-Forwarded-For` only through
     /// trusted proxies, so a client cannot choose it.
-    pub(super) fn machine(&self, proxies: &[ipnet::IpNet]) -> IpAddr {
+    pub(super) fn machine_address(&self, proxies: &[ipnet::IpNet]) -> IpAddr {
         let lines = self.headers.get_all("x-forwarded-for").iter();
         let mut hops = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
         let mut machine = self.peer.to_canonical();
@@ -164,7 +164,7 @@ impl Request {
                 with_port.or_else(|_| hop.parse::<IpAddr>()).ok()
             });
             match hop.map(|hop| hop.to_canonical()) {
-                // A remote proxy's loopback client is on the proxy's machine.
+                // If a remote proxy reports a loopback address, the client is on the proxy's machine.
                 Some(hop) if !hop.is_loopback() || machine.is_loopback() => machine = hop,
                 _ => break,
             }

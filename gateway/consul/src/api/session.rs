@@ -12,7 +12,7 @@ use super::{
     response::Response,
 };
 use crate::{
-    catalog::{Index, Topic},
+    catalog::{CatalogIndex, Topic},
     decode::Mode,
     draft::Draft,
     error::{Result, api_error, ensure},
@@ -144,7 +144,7 @@ pub(super) async fn destroy(request: &Request) -> Result<Response> {
 
 pub(super) async fn renew(request: &Request) -> Result<Response> {
     let (store, id) = (&request.store, request.required_name("session")?);
-    if let Some(session) = store.find(|index| find(index, id)).await?
+    if let Some(session) = store.find_or_catch_up(|index| find(index, id)).await?
         && (session.record.lease == 0
             || store
                 .renew_lease(LeaseId::new(session.record.lease))
@@ -157,7 +157,7 @@ pub(super) async fn renew(request: &Request) -> Result<Response> {
 
 pub(super) async fn info(request: &Request) -> Result<Response> {
     let (id, region) = (request.required_name("session")?, request.region()?);
-    let query = |index: &Index, _: &_| match find(index, id) {
+    let query = |index: &CatalogIndex, _: &_| match find(index, id) {
         Some(session) => (Some(Arc::clone(&session)), session.indexes.modify),
         None => (None, index.region(&region).sessions_index.get()),
     };
@@ -176,7 +176,7 @@ pub(super) async fn list_for_node(request: &Request) -> Result<Response> {
 
 pub(super) async fn list(request: &Request, node: Option<&str>) -> Result<Response> {
     let region = request.region()?;
-    let query = |index: &Index| {
+    let query = |index: &CatalogIndex| {
         let sessions = index
             .sessions
             .values()
@@ -198,7 +198,7 @@ pub(super) async fn list(request: &Request, node: Option<&str>) -> Result<Respon
     .await
 }
 
-fn find(index: &Index, id: &str) -> Option<Arc<Session>> {
+fn find(index: &CatalogIndex, id: &str) -> Option<Arc<Session>> {
     index
         .session(id)
         .filter(|session| !session.record.ending)

@@ -227,13 +227,14 @@ impl Transaction<'_> {
                     op.index
                 );
             }
-            "get-tree" | "delete-tree" => {
+            "get-tree" => {
                 for (key, stored) in self.draft.list(&key) {
-                    match verb {
-                        "get-tree" => self.add_entry(verb, &key, &stored)?,
-                        _ => _ = self.draft.delete(&key),
-                    }
+                    self.add_entry(verb, &key, &stored)?;
                 }
+                return Ok(());
+            }
+            "delete-tree" => {
+                self.draft.delete_all(&key);
                 return Ok(());
             }
             _ => return Err(api_error!("unknown KV verb {verb:?}")),
@@ -366,7 +367,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Charges the client for a result's JSON tree and text. Each operation can return the whole store.
+    /// Charges the client for a result's JSON tree and text. One `get-tree` can return every KV entry.
     fn reserve(&mut self, key: &[u8], stored: &StoredValue) -> Result<()> {
         self.bytes += 2048 + 4 * (key.len() + stored.value.len());
         Ok(limits::reserve_response(self.bytes, ResponseKind::Other)?)

@@ -19,7 +19,7 @@ use crate::keys::Lowercase;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ChangeIndex {
     index: u64,
-    /// Whether a local change has used a number that the log may not have reached yet.
+    /// Whether a local change has raised the index, which may therefore be ahead of the log's revision.
     ahead: bool,
 }
 
@@ -36,7 +36,7 @@ impl ChangeIndex {
         self.index.max(1)
     }
 
-    pub(crate) fn changed_at(&mut self, revision: u64) {
+    pub(crate) fn record_change(&mut self, revision: u64) {
         if revision > self.index {
             *self = Self::at(revision);
         } else if self.ahead {
@@ -45,20 +45,20 @@ impl ChangeIndex {
     }
 
     /// Records a change that is not in the log, while the replica is at `revision`.
-    pub(crate) fn changed_locally(&mut self, revision: u64) {
+    pub(crate) fn record_local_change(&mut self, revision: u64) {
         self.index = self.get().max(revision) + 1;
         self.ahead = true;
     }
 
     /// Raises the index to another one, if that is higher.
-    pub(crate) fn at_least(&mut self, other: Self) {
+    pub(crate) fn raise_to(&mut self, other: Self) {
         if other.index > self.index {
             *self = other;
         }
     }
 }
 
-/// A set of records whose changes can be awaited. The first field is the region.
+/// A set of records whose changes can be awaited. The first `Lowercase` field is the region.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Topic {
     Nodes(Lowercase),
@@ -115,16 +115,16 @@ impl Waiters {
         }
     }
 
-    pub(super) fn wake(&self, touched: &[Topic]) {
+    pub(super) fn wake(&self, changed_topics: &[Topic]) {
         let topics = self.topics.lock();
         if topics.is_empty() {
             return;
         }
-        for touched in touched {
-            if let Some(wakers) = topics.get(touched) {
+        for topic in changed_topics {
+            if let Some(wakers) = topics.get(topic) {
                 wake(wakers);
             }
-            if let Topic::Key(key) = touched {
+            if let Topic::Key(key) = topic {
                 wake_prefixes(&topics, key);
             }
         }
@@ -143,7 +143,7 @@ fn wake(wakers: &Wakers) {
 
 /// Wakes the waiters for every prefix of `key`.
 fn wake_prefixes(topics: &HashMap<Topic, Wakers>, key: &[u8]) {
-    // The look-ups take quadratic time, so a long key is compared with each topic instead.
+    // Looking up every prefix is quadratic in the key's length, so compare a long key with each topic.
     if key.len() > 256 {
         for (topic, wakers) in topics {
             if matches!(topic, Topic::Prefix(prefix) if key.starts_with(prefix)) {

@@ -12,7 +12,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use super::{
     change::Topic,
     kv::KvIndex,
-    region::{RegionIndex, set},
+    region::{RegionIndex, insert_or_remove},
 };
 use crate::{
     keys::{self, Lowercase},
@@ -39,14 +39,14 @@ type CheckPath = [Lowercase; 3];
 
 /// All Consul records of the replica.
 #[derive(Debug, Default)]
-pub(crate) struct Index {
+pub(crate) struct CatalogIndex {
     /// The last revision that changed a Consul record, or that of the snapshot.
     pub(crate) revision: u64,
     /// The revision of the snapshot that the index was built from.
-    pub(crate) built_at: u64,
+    pub(crate) snapshot_revision: u64,
     /// The highest revision that this gateway served and a failover then discarded.
-    lost_up_to: u64,
-    /// The minimum of all indexes: the newest snapshot revision of any gateway.
+    discarded_up_to: u64,
+    /// The lower bound of every `X-Consul-Index`: the newest snapshot revision of any gateway.
     pub(crate) floor: u64,
     pub(crate) regions: BTreeMap<Lowercase, RegionIndex>,
     empty_region: RegionIndex,
@@ -64,10 +64,10 @@ pub(crate) struct Index {
     /// The name of the gateway that currently reports for each region.
     pub(crate) reporters: BTreeMap<Lowercase, Vec<u8>>,
     pub(crate) invalid_records: u64,
-    touched: Vec<Topic>,
+    changed_topics: Vec<Topic>,
 }
 
-impl Index {
+impl CatalogIndex {
     /// Returns a region's records. An unknown region has none.
     pub(crate) fn region(&self, name: &str) -> &RegionIndex {
         self.regions
@@ -92,7 +92,7 @@ impl Index {
         self.sessions.get(&Lowercase::new(id))
     }
 
-    /// Returns the lease of a session whose TTL has not expired. It is zero for a moment during a promotion.
+    /// Returns the lease of a session whose TTL has not expired. It is briefly zero while a standby is promoted.
     pub(crate) fn session_lease(&self, id: &str) -> Option<i64> {
         self.session_leases.get(&Lowercase::new(id)).copied()
     }
@@ -107,8 +107,8 @@ impl Index {
     }
 
     /// Whether a client's index is above the `current` one because a failover discarded its revision.
-    pub(crate) fn is_lost(&self, known: u64, current: u64) -> bool {
-        current < known && known <= self.lost_up_to
+    pub(crate) fn is_discarded(&self, client_index: u64, current: u64) -> bool {
+        current < client_index && client_index <= self.discarded_up_to
     }
 
     /// Overrides the stored status of a check, or restores it if `result` is `None`.
@@ -130,7 +130,7 @@ impl Index {
         self.revision = self.revision.max(revision);
         if let Some(key) = key.strip_prefix(kv_prefix) {
             self.kv.apply(key, record, revision);
-            self.touched.push(Topic::Key(key.to_vec()));
+            self.changed_topics.push(Topic::Key(key.to_vec()));
         } else if matches!(keys::kind(key), b"locks" | b"delay" | b"kv") {
             // Not indexed.
         } else if !record.is_tombstone()
@@ -146,19 +146,19 @@ impl Index {
     /// Rebuilds the changed service instances. Returns the topics that changed since the previous call.
     pub(super) fn flush(&mut self) -> Vec<Topic> {
         for (name, region) in &mut self.regions {
-            region.flush(name, self.revision, &mut self.touched);
+            region.flush(name, self.revision, &mut self.changed_topics);
         }
-        std::mem::take(&mut self.touched)
+        std::mem::take(&mut self.changed_topics)
     }
 
     /// Replaces the records with those of a snapshot at `revision`. Keeps the local check results.
-    pub(super) fn replace_with(&mut self, loaded: Index, revision: u64) {
+    pub(super) fn replace_with(&mut self, loaded: CatalogIndex, revision: u64) {
         let previous = std::mem::replace(self, loaded);
-        self.lost_up_to = previous.lost_up_to;
+        self.discarded_up_to = previous.discarded_up_to;
         if revision < previous.revision {
-            self.lost_up_to = self.lost_up_to.max(previous.revision);
+            self.discarded_up_to = self.discarded_up_to.max(previous.revision);
         }
-        (self.built_at, self.revision) = (revision, revision);
+        (self.snapshot_revision, self.revision) = (revision, revision);
         self.flush();
         self.raise_floor(revision);
         for (path, result) in previous.local_results {
@@ -172,14 +172,14 @@ impl Index {
         let names = keys::names(record.key()).unwrap_or_default();
         let topic = match (keys::kind(record.key()), &names[..]) {
             (b"node", [region, name]) => {
-                let node = self.decode_in(region, record, |region, r: &NodeRecord| {
+                let node = self.decode_in_region(region, record, |region, r: &NodeRecord| {
                     keys::node(region, &r.node)
                 });
                 self.region_mut(region).set_node(name, node, revision);
                 Topic::Nodes(region.clone())
             }
             (b"service", [region, node, id]) => {
-                let service = self.decode_in(region, record, |region, r: &ServiceRecord| {
+                let service = self.decode_in_region(region, record, |region, r: &ServiceRecord| {
                     keys::service(region, &r.node, &r.id)
                 });
                 self.region_mut(region)
@@ -187,7 +187,7 @@ impl Index {
                 Topic::Services(region.clone())
             }
             (b"check", [region, node, id]) => {
-                let check = self.decode_in(region, record, |region, r: &CheckRecord| {
+                let check = self.decode_in_region(region, record, |region, r: &CheckRecord| {
                     keys::check(region, &r.node, &r.check_id)
                 });
                 self.region_mut(region).set_check(node, id, check, revision);
@@ -197,15 +197,17 @@ impl Index {
                 Topic::Checks(region.clone())
             }
             (b"session", [region, id]) => {
-                let session = self.decode_in(region, record, |region, r: &SessionRecord| {
+                let session = self.decode_in_region(region, record, |region, r: &SessionRecord| {
                     keys::session(region, &r.id)
                 });
-                set(&mut self.sessions, id, session);
-                self.region_mut(region).sessions_index.changed_at(revision);
+                insert_or_remove(&mut self.sessions, id, session);
+                self.region_mut(region)
+                    .sessions_index
+                    .record_change(revision);
                 Topic::Sessions(region.clone())
             }
             (b"alive", [region, id]) => {
-                set(
+                insert_or_remove(
                     &mut self.session_leases,
                     id,
                     value.map(|_| record.fields().lease.get()),
@@ -226,8 +228,8 @@ impl Index {
             (b"coordinate", [region, node]) => {
                 let coordinate = self.decode(record, |_| true);
                 let index = self.region_mut(region);
-                set(&mut index.coordinates, node, coordinate);
-                index.coordinates_index.changed_at(revision);
+                insert_or_remove(&mut index.coordinates, node, coordinate);
+                index.coordinates_index.record_change(revision);
                 Topic::Coordinates(region.clone())
             }
             (b"gateway", [region, name]) => {
@@ -237,16 +239,16 @@ impl Index {
                         .as_ref()
                         .map_or(0, |gateway| gateway.index_floor.min(revision)),
                 );
-                set(&mut self.gateways, &(region.clone(), name.clone()), gateway);
+                insert_or_remove(&mut self.gateways, &(region.clone(), name.clone()), gateway);
                 Topic::Regions
             }
             (b"region", [region]) => {
                 let report = self.decode(record, |_: &IgnoredAny| true).and(value);
-                set(&mut self.rtt_reports, region, report.map(Vec::from));
+                insert_or_remove(&mut self.rtt_reports, region, report.map(Vec::from));
                 Topic::Regions
             }
             (b"heard", [region]) => {
-                set(&mut self.reporters, region, value.map(Vec::from));
+                insert_or_remove(&mut self.reporters, region, value.map(Vec::from));
                 Topic::Regions
             }
             (b"event", [region, _]) => Topic::Events(region.clone()),
@@ -254,7 +256,7 @@ impl Index {
             _ if value.is_none() => return,
             _ => return self.reject(record, "the key is not part of the Consul layout"),
         };
-        self.touched.push(topic);
+        self.changed_topics.push(topic);
     }
 
     /// Returns `None` for a tombstone and for an invalid record.
@@ -274,8 +276,8 @@ impl Index {
         None
     }
 
-    /// Decodes a region's record. The names in its value must lead to its key.
-    fn decode_in<T: DeserializeOwned>(
+    /// Decodes a region's record. The names in its value must match those in its key.
+    fn decode_in_region<T: DeserializeOwned>(
         &mut self,
         region: &Lowercase,
         record: &Record,
@@ -302,7 +304,7 @@ impl Index {
     fn region_mut(&mut self, name: &Lowercase) -> &mut RegionIndex {
         self.regions.entry(name.clone()).or_insert_with(|| {
             let mut region = RegionIndex::default();
-            region.raise(self.floor);
+            region.raise_floor(self.floor);
             region
         })
     }
@@ -312,9 +314,9 @@ impl Index {
         if floor > self.floor {
             self.floor = floor;
             self.queries_index = self.queries_index.max(floor);
-            self.kv.raise(floor);
+            self.kv.raise_floor(floor);
             for region in self.regions.values_mut().chain([&mut self.empty_region]) {
-                region.raise(floor);
+                region.raise_floor(floor);
             }
         }
     }
@@ -325,7 +327,7 @@ impl Index {
         let Some(stored) = self
             .region(name.as_str())
             .node(node.as_str())
-            .stored(id.as_str())
+            .stored_check(id.as_str())
             .cloned()
         else {
             return;
@@ -341,7 +343,7 @@ impl Index {
             .region_mut(name)
             .override_check(node, id, stored, local, revision)
         {
-            self.touched.push(Topic::Checks(name.clone()));
+            self.changed_topics.push(Topic::Checks(name.clone()));
         }
         self.local_results
             .extend(result.map(|result| (path, result)));

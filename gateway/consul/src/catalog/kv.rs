@@ -31,7 +31,7 @@ impl KvIndex {
             .flatten()
     }
 
-    /// Returns an upper limit for the revision of the last deletion under a prefix.
+    /// Returns an upper bound on the revision of the last deletion under a prefix.
     pub(crate) fn last_deletion(&self, prefix: &[u8]) -> u64 {
         let found = self
             .deletions
@@ -42,7 +42,7 @@ impl KvIndex {
             .max(self.deletions_floor)
     }
 
-    pub(super) fn raise(&mut self, floor: u64) {
+    pub(super) fn raise_floor(&mut self, floor: u64) {
         self.index = self.index.max(floor);
         self.deletions_floor = self.deletions_floor.max(floor);
     }
@@ -73,13 +73,13 @@ impl KvIndex {
 
     fn record_deletion(&mut self, key: &[u8], revision: u64) {
         if key.len() > DELETED_KEY_BYTES_MAX {
-            return self.raise(revision);
+            return self.raise_floor(revision);
         }
         self.deletions.push_back((revision, key.to_vec()));
         if self.deletions.len() > DELETIONS_MAX
             && let Some((oldest, _)) = self.deletions.pop_front()
         {
-            self.raise(oldest);
+            self.raise_floor(oldest);
         }
     }
 }

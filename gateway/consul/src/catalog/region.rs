@@ -87,7 +87,7 @@ impl NodeEntry {
     }
 
     /// Returns a check as it is stored, without a local result.
-    pub(crate) fn stored(&self, id: &str) -> Option<&Arc<Check>> {
+    pub(crate) fn stored_check(&self, id: &str) -> Option<&Arc<Check>> {
         self.overridden
             .get(&Lowercase::new(id))
             .or_else(|| self.check(id))
@@ -128,19 +128,19 @@ pub(crate) struct RegionIndex {
     pub(crate) coordinates: BTreeMap<Lowercase, serde_json::Value>,
     /// Address, service id and node. The id is `None` for a node's own address.
     addresses: BTreeSet<(String, Option<Lowercase>, Lowercase)>,
-    dirty: BTreeMap<Lowercase, Dirty>,
+    dirty: BTreeMap<Lowercase, DirtyInstances>,
     pub(crate) nodes_index: ChangeIndex,
     pub(crate) services_index: ChangeIndex,
     pub(crate) checks_index: ChangeIndex,
     pub(crate) sessions_index: ChangeIndex,
     pub(crate) coordinates_index: ChangeIndex,
-    /// The index of every service without instances: when any service last lost its last one.
+    /// When a service was last removed. It serves as the index of every service without instances.
     last_removal: ChangeIndex,
 }
 
 /// The instances of a node that the next flush must rebuild.
 #[derive(Debug, Default)]
-struct Dirty {
+struct DirtyInstances {
     all: bool,
     ids: BTreeSet<Lowercase>,
     /// The service name and id of deleted and renamed instances.
@@ -149,7 +149,7 @@ struct Dirty {
     is_local: bool,
 }
 
-impl Dirty {
+impl DirtyInstances {
     fn add_check(&mut self, check: &Check) {
         self.all |= check.is_node_check();
         self.ids.insert(Lowercase::new(&check.record.service_id));
@@ -200,7 +200,7 @@ impl RegionIndex {
             .map_while(|(id, entry)| id.is_none().then_some(entry))
     }
 
-    /// Returns the first instance that was registered with this address.
+    /// Returns the instance with the lowest id among those with this service address.
     pub(crate) fn service_at(&self, address: &str) -> Option<&Arc<Service>> {
         let mut complete = self
             .at_address(address)
@@ -226,7 +226,7 @@ impl RegionIndex {
             None,
             [previous, node].map(|node| Some(node?.record.address.clone())),
         );
-        self.nodes_index.changed_at(revision);
+        self.nodes_index.record_change(revision);
     }
 
     pub(super) fn set_service(
@@ -237,7 +237,7 @@ impl RegionIndex {
         revision: u64,
     ) {
         let (entry, dirty) = self.edit(node);
-        let previous = set(&mut entry.services, id, service.clone());
+        let previous = insert_or_remove(&mut entry.services, id, service.clone());
         let [old_name, name] = [&previous, &service]
             .map(|service| Some(Lowercase::new(&service.as_ref()?.record.service)));
         if old_name != name {
@@ -251,7 +251,7 @@ impl RegionIndex {
             Some(id),
             [previous, service].map(|service| Some(service?.record.address.clone())),
         );
-        self.services_index.changed_at(revision);
+        self.services_index.record_change(revision);
     }
 
     pub(super) fn set_check(
@@ -263,8 +263,8 @@ impl RegionIndex {
     ) {
         let entry = self.nodes.entry(node.clone()).or_default();
         let was_overridden = entry.overridden.remove(id).is_some();
-        let previous = set(&mut entry.checks, id, check.clone());
-        // Clients do not see which gateway runs a check, so that alone moves no index.
+        let previous = insert_or_remove(&mut entry.checks, id, check.clone());
+        // Clients do not see which gateway runs a check, so a new runner alone changes no index.
         let visible = |check: &Arc<Check>| CheckRecord {
             runner: String::new(),
             ..check.record.clone()
@@ -273,7 +273,7 @@ impl RegionIndex {
             || previous.is_none()
             || previous.as_ref().map(visible) != check.as_ref().map(visible)
         {
-            self.checks_index.changed_at(revision);
+            self.checks_index.record_change(revision);
             let (_, dirty) = self.edit(node);
             previous
                 .iter()
@@ -292,7 +292,7 @@ impl RegionIndex {
         revision: u64,
     ) -> bool {
         let entry = self.nodes.entry(node.clone()).or_default();
-        set(
+        insert_or_remove(
             &mut entry.overridden,
             id,
             local.is_some().then(|| Arc::clone(&stored)),
@@ -304,13 +304,13 @@ impl RegionIndex {
             let (_, dirty) = self.edit(node);
             dirty.add_check(&check);
             dirty.is_local = true;
-            self.checks_index.changed_locally(revision);
+            self.checks_index.record_local_change(revision);
         }
         changed
     }
 
     /// Raises all indexes to at least `floor`.
-    pub(super) fn raise(&mut self, floor: u64) {
+    pub(super) fn raise_floor(&mut self, floor: u64) {
         let tables = [
             &mut self.nodes_index,
             &mut self.services_index,
@@ -322,16 +322,21 @@ impl RegionIndex {
         let nodes = self.nodes.values_mut().map(|entry| &mut entry.index);
         let services = self.services.values_mut().map(|entry| &mut entry.index);
         for index in nodes.chain(services).chain(tables) {
-            index.at_least(ChangeIndex::at(floor));
+            index.raise_to(ChangeIndex::at(floor));
         }
     }
 
     /// Rebuilds the instances whose node, service or checks have changed.
-    pub(super) fn flush(&mut self, region: &Lowercase, revision: u64, touched: &mut Vec<Topic>) {
+    pub(super) fn flush(
+        &mut self,
+        region: &Lowercase,
+        revision: u64,
+        changed_topics: &mut Vec<Topic>,
+    ) {
         for (node, mut dirty) in std::mem::take(&mut self.dirty) {
             let advance = |index: &mut ChangeIndex| match dirty.is_local {
-                true => index.changed_locally(revision),
-                false => index.changed_at(revision),
+                true => index.record_local_change(revision),
+                false => index.record_change(revision),
             };
             let entry = self.nodes.entry(node.clone()).or_default();
             advance(&mut entry.index);
@@ -354,7 +359,7 @@ impl RegionIndex {
             }
             if entry.node.is_none() && entry.services.is_empty() && entry.checks.is_empty() {
                 // Queries on this node now get the index of all nodes, which must not be lower.
-                self.nodes_index.at_least(entry.index);
+                self.nodes_index.raise_to(entry.index);
                 self.nodes.remove(&node);
             }
             for (name, id, instance) in changes {
@@ -364,13 +369,13 @@ impl RegionIndex {
                     }
                     None => self.remove_instance(&name, &(node.clone(), id), revision),
                 }
-                touched.push(Topic::Service(region.clone(), name));
+                changed_topics.push(Topic::Service(region.clone(), name));
             }
-            touched.push(Topic::Node(region.clone(), node));
+            changed_topics.push(Topic::Node(region.clone(), node));
         }
     }
 
-    fn edit(&mut self, node: &Lowercase) -> (&mut NodeEntry, &mut Dirty) {
+    fn edit(&mut self, node: &Lowercase) -> (&mut NodeEntry, &mut DirtyInstances) {
         let dirty = self.dirty.entry(node.clone()).or_default();
         (self.nodes.entry(node.clone()).or_default(), dirty)
     }
@@ -421,9 +426,9 @@ impl RegionIndex {
         {
             entry.keys.remove(position);
             Arc::make_mut(&mut entry.instances).remove(position);
-            entry.index.changed_at(revision);
+            entry.index.record_change(revision);
             if entry.keys.is_empty() {
-                self.last_removal.at_least(entry.index);
+                self.last_removal.raise_to(entry.index);
                 self.services.remove(name);
             }
         }
@@ -431,7 +436,7 @@ impl RegionIndex {
 }
 
 /// Inserts a value or, for `None`, removes the key. Returns the previous value.
-pub(super) fn set<K: Ord + Clone, V>(
+pub(super) fn insert_or_remove<K: Ord + Clone, V>(
     map: &mut BTreeMap<K, V>,
     key: &K,
     value: Option<V>,

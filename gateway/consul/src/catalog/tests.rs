@@ -47,7 +47,7 @@ fn instance_needs_both_node_and_service() {
 }
 
 #[test]
-fn a_change_of_one_service_moves_no_other_index() {
+fn changing_a_service_leaves_other_indexes_unchanged() {
     let fixture = Fixture::new();
     let first = fixture.write(&web());
     assert_eq!(fixture.index("web"), first);
@@ -59,7 +59,7 @@ fn a_change_of_one_service_moves_no_other_index() {
 }
 
 #[test]
-fn a_check_of_the_node_counts_for_all_its_instances() {
+fn node_check_applies_to_all_instances_on_the_node() {
     let fixture = Fixture::new();
     fixture.write(&web());
     let node = json!({"Node":"n1","CheckID":"alive","Status":"critical"});
@@ -70,7 +70,7 @@ fn a_check_of_the_node_counts_for_all_its_instances() {
 }
 
 #[test]
-fn handing_a_check_to_another_gateway_moves_no_index() {
+fn changing_the_runner_leaves_indexes_unchanged() {
     let fixture = Fixture::new();
     let before = fixture.write(&web());
     let check =
@@ -189,7 +189,7 @@ fn deleting_a_node_does_not_lower_its_index() {
             .catalog
             .update(|index| index.set_local_result("us", "n1", "c1", Some(result)));
     }
-    let node_index = |index: &Index| index.region("us").node_index("n1");
+    let node_index = |index: &CatalogIndex| index.region("us").node_index("n1");
     let before = fixture.catalog.read(node_index);
     let keys = web().into_iter().map(|(key, _)| (key, None));
     fixture.write(&keys.collect::<Vec<_>>());
@@ -209,7 +209,7 @@ fn invalid_record_is_counted_and_skipped() {
 }
 
 #[test]
-fn a_deleted_key_moves_the_index_of_its_prefixes() {
+fn deleting_a_key_raises_the_index_of_its_prefixes() {
     let fixture = Fixture::new();
     fixture.write(&[(b"kv/a/b".to_vec(), Some(json!(1)))]);
     let gone = fixture.write(&[(b"kv/a/b".to_vec(), None)]);
@@ -225,8 +225,11 @@ fn an_index_that_a_failover_discarded_is_recognized() {
     let base = new.write(&web());
     old.write(&web());
     let lost = old.write(&[(keys::check("us", "n1", "c1"), None)]);
-    let is_lost = |known| old.catalog.read(|index| index.is_lost(known, base));
-    assert!(!is_lost(lost));
+    let is_discarded = |known| old.catalog.read(|index| index.is_discarded(known, base));
+    assert!(!is_discarded(lost));
     old.catalog.rebuild(&new.keyspace);
-    assert_eq!([base, lost, lost + 1].map(is_lost), [false, true, false]);
+    assert_eq!(
+        [base, lost, lost + 1].map(is_discarded),
+        [false, true, false]
+    );
 }

@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 /// Concurrent probes in one pool. Each takes a socket and a few KiB.
 const SLOTS: usize = 256;
 
-/// The total cost of the writes that a [`WriteBudget`] allows without a delay.
+/// The capacity of a [`WriteBudget`].
 const BURST: Duration = Duration::from_secs(40);
 
 /// A pool of probe slots. A node gets a slot only while it holds fewer than are free, so some always
 /// remain for other nodes.
 #[derive(Default)]
-pub(super) struct Slots(Arc<Mutex<SlotCounts>>);
+pub(super) struct SlotPool(Arc<Mutex<SlotCounts>>);
 
 #[derive(Default)]
 struct SlotCounts {
@@ -31,14 +31,14 @@ pub(super) struct Slot {
     node: String,
 }
 
-impl Slots {
+impl SlotPool {
     pub(super) fn acquire(&self, node: &str) -> Option<Slot> {
-        let mut held = self.0.lock();
-        if held.by_node.get(node).copied().unwrap_or(0) >= SLOTS - held.total {
+        let mut counts = self.0.lock();
+        if counts.by_node.get(node).copied().unwrap_or(0) >= SLOTS - counts.total {
             return None;
         }
-        held.total += 1;
-        *held.by_node.entry(node.to_owned()).or_default() += 1;
+        counts.total += 1;
+        *counts.by_node.entry(node.to_owned()).or_default() += 1;
         Some(Slot {
             pool: Arc::clone(&self.0),
             node: node.to_owned(),
@@ -48,15 +48,15 @@ impl Slots {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut held = self.pool.lock();
-        held.total -= 1;
-        if let Some((node, count @ 2..)) = held.by_node.remove_entry(&self.node) {
-            held.by_node.insert(node, count - 1);
+        let mut counts = self.pool.lock();
+        counts.total -= 1;
+        if let Some((node, count @ 2..)) = counts.by_node.remove_entry(&self.node) {
+            counts.by_node.insert(node, count - 1);
         }
     }
 }
 
-/// A token bucket. A write's cost is the time between two writes once the burst is used up.
+/// A token bucket that is measured in time. After a burst, it allows one write per `cost`.
 #[derive(Debug, Default)]
 pub(super) struct WriteBudget {
     full_at: Option<Instant>,
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn greedy_nodes_leave_probe_slots_for_others() {
-        let slots = Slots::default();
+        let slots = SlotPool::default();
         let take_all = |node| std::iter::from_fn(|| slots.acquire(node)).collect::<Vec<_>>();
         let held = ["a", "b", "c"].map(take_all);
         assert_eq!(held.each_ref().map(Vec::len), [128, 64, 32]);

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Cloud metadata services outside the link-local networks: Alibaba, Azure, Oracle, AWS, Google.
-const METADATA: [IpAddr; 5] = [
+const METADATA_ADDRESSES: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
     IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
@@ -33,12 +33,12 @@ const METADATA: [IpAddr; 5] = [
     IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
 ];
 
-/// Headers that would let a body pass as a second request.
+/// Headers that would allow request smuggling.
 const FRAMING_HEADERS: [&str; 3] = ["content-length", "transfer-encoding", "upgrade"];
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The rules, with the protected endpoints resolved.
+/// The configured rules, and the resolved addresses of Meridian and etcd, which checks must not reach.
 pub(crate) struct Policy {
     rules: CheckRules,
     protected: RwLock<BTreeSet<SocketAddr>>,
@@ -117,7 +117,7 @@ impl Policy {
 impl<'a> Access<'a> {
     /// Makes DNS look-ups keep the probe's slot. A look-up cannot be cancelled, so checks with short
     /// timeouts could otherwise occupy all blocking threads of the process.
-    pub(super) fn holding(self, slot: &'a Arc<Slot>) -> Self {
+    pub(super) fn with_slot(self, slot: &'a Arc<Slot>) -> Self {
         Self {
             slot: Some(slot),
             ..self
@@ -226,7 +226,7 @@ impl<'a> Access<'a> {
         let target = SocketAddr::new(ip, target.port());
         let rules = &self.policy.rules;
         let within = |networks: &[IpNet]| networks.iter().any(|network| network.contains(&ip));
-        let problem = if is_special(ip) {
+        let problem = if is_always_forbidden(ip) {
             "it is a link-local, multicast or cloud metadata address"
         } else if self.policy.is_protected(target) {
             "it is a port of Meridian or of its etcd"
@@ -244,16 +244,16 @@ impl<'a> Access<'a> {
     }
 }
 
-/// Whether no configuration can allow an address.
-fn is_special(ip: IpAddr) -> bool {
-    METADATA.contains(&ip)
+/// Whether an address is forbidden regardless of the configuration.
+fn is_always_forbidden(ip: IpAddr) -> bool {
+    METADATA_ADDRESSES.contains(&ip)
         || ip.is_multicast()
         || ip.is_unspecified()
         || match ip {
             IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
             // NAT64 carries an IPv4 address in the last 32 bits.
             IpAddr::V6(ip) if ip.segments()[..2] == [0x64, 0xff9b] => {
-                is_special(Ipv4Addr::from(ip.to_bits() as u32).into())
+                is_always_forbidden(Ipv4Addr::from(ip.to_bits() as u32).into())
             }
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         }
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_means_the_machine_of_the_check() {
+    fn loopback_target_resolves_to_the_checks_machine() {
         let policy = policy();
         for target in ["127.0.0.1:80", "127.0.1.1:80", "[::1]:80", "0.0.0.0:80"] {
             let permit = |machine: &str| {

@@ -49,7 +49,7 @@ impl ProbeResult {
     }
 }
 
-/// Whether a machine answers a connection attempt. A refusal is an answer.
+/// Whether a machine accepts or refuses a TCP connection. Either shows that it is up.
 pub(super) async fn is_reachable(access: Access<'_>, machine: std::net::IpAddr) -> bool {
     let Ok(target) = access.permit((machine, crate::nodes::GOSSIP_PORT).into()) else {
         return false;
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn http_status_decides_and_redirects_stay_in_allowed_networks() {
+    async fn http_status_sets_the_result_and_redirects_stay_in_allowed_networks() {
         let ok = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
         for (responses, status, output) in [
             (vec![ok], Status::Passing, "Output: ok"),
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn closed_ports_fail_and_silence_passes_only_for_tcp_and_udp() {
+    async fn closed_port_fails_and_unresponsive_server_passes_only_tcp_and_udp() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let (tcp, udp) = (listener.local_addr().unwrap(), socket.local_addr().unwrap());

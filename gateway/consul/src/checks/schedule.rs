@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::{
-    limits::{Slot, Slots},
+    limits::{Slot, SlotPool},
     policy::Policy,
     probe,
     state::{Action, CheckState},
@@ -30,12 +30,12 @@ const FREEZE_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long a new status may take to reach the home before this gateway shows it locally.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a change of the output alone waits, as in Consul.
+/// The delay before writing a result that changes only the output, as in Consul.
 pub(super) const OUTPUT_DELAY: Duration = Duration::from_secs(300);
 
 /// Where a result comes from.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Source {
+pub(super) enum ResultSource {
     /// The client of a TTL check. The gateway that receives it becomes the runner.
     Heartbeat,
     /// A probe, an alias or an expired TTL.
@@ -44,9 +44,9 @@ pub(super) enum Source {
 
 /// A change to a check's record.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Update {
+pub(super) struct CheckUpdate {
     /// The check's create revision. The update does not apply to a later check with the same id.
-    pub(super) created: u64,
+    pub(super) create_revision: u64,
     /// The gateway that must still be the runner; none for a heartbeat, which always applies.
     pub(super) expected_runner: Option<String>,
     /// The new status and output; none if the check is only taken over.
@@ -54,13 +54,18 @@ pub(super) struct Update {
     /// The earliest time to write it.
     pub(super) due: Instant,
     /// Whether to write it to the home. A result for another gateway's check is only shown locally.
-    pub(super) write: bool,
+    pub(super) write_to_home: bool,
 }
 
-impl Update {
-    /// Applies the update and makes `me` the runner. Returns false if the update is obsolete.
-    pub(super) fn apply(&self, record: &mut CheckRecord, created: u64, me: &str) -> bool {
-        if created != self.created
+impl CheckUpdate {
+    /// Applies the update and makes `own_name` the runner. Returns false if the update is obsolete.
+    pub(super) fn apply(
+        &self,
+        record: &mut CheckRecord,
+        create_revision: u64,
+        own_name: &str,
+    ) -> bool {
+        if create_revision != self.create_revision
             || self
                 .expected_runner
                 .as_ref()
@@ -68,7 +73,7 @@ impl Update {
         {
             return false;
         }
-        me.clone_into(&mut record.runner);
+        own_name.clone_into(&mut record.runner);
         if let Some(result) = &self.result {
             (record.status, record.output) = result.clone();
         }
@@ -76,7 +81,7 @@ impl Update {
     }
 }
 
-pub(super) type Pending = HashMap<CheckKey, Update>;
+pub(super) type PendingUpdates = HashMap<CheckKey, CheckUpdate>;
 
 /// A check's node and id, as registered.
 pub(crate) type CheckKey = (String, String);
@@ -91,15 +96,15 @@ pub(crate) struct Checks {
     pub(super) write_due: Notify,
     /// Signals each batch that has reached the home.
     pub(super) written: watch::Sender<()>,
-    /// Probe slots for checks whose last run was quick, and for the others.
-    quick: Slots,
-    slow: Slots,
+    /// Separate pools, so that checks whose last probe was slow cannot delay the others.
+    quick_slots: SlotPool,
+    slow_slots: SlotPool,
 }
 
 #[derive(Default)]
 pub(super) struct Schedule {
-    pub(super) runs: HashMap<CheckKey, CheckState>,
-    pub(super) pending: Pending,
+    pub(super) states: HashMap<CheckKey, CheckState>,
+    pub(super) pending: PendingUpdates,
     polled_at: Option<Instant>,
     /// The earliest end of a TTL, as of the last poll.
     next_expiry: Option<Instant>,
@@ -114,39 +119,39 @@ impl Checks {
             wake: Notify::new(),
             write_due: Notify::new(),
             written: watch::Sender::new(()),
-            quick: Slots::default(),
-            slow: Slots::default(),
+            quick_slots: SlotPool::default(),
+            slow_slots: SlotPool::default(),
         }
     }
 
-    pub(crate) fn running(&self) -> usize {
-        self.schedule.lock().runs.len()
+    pub(crate) fn tracked_count(&self) -> usize {
+        self.schedule.lock().states.len()
     }
 
     /// Handles the heartbeat of a TTL check. On return, this gateway's responses show the status.
     pub(crate) async fn heartbeat(&self, check: &Check, status: Status, output: &str) {
         let (key, now) = (key_of(check), Instant::now());
         let delay = self
-            .with_run(&key, |run| run.write_delay(now))
+            .with_state(&key, |state| state.write_delay(now))
             .unwrap_or_default();
         let deadline = now + delay + WRITE_TIMEOUT;
-        let is_shared = {
+        let has_several_gateways = {
             let mut schedule = self.schedule.lock();
-            let run = schedule.track(check, now);
-            // The TTL does not run while the client waits for the answer.
-            run.heartbeat(deadline);
-            run.is_shared()
+            let state = schedule.track(check, now);
+            // The TTL must not expire while the client waits for the response.
+            state.record_heartbeat(deadline);
+            state.has_several_gateways()
         };
         if !delay.is_zero() {
             metrics::count(metrics::CHECK_DEFERRED);
             tokio::time::sleep(delay).await;
         }
         let connected = !self.store.is_cut_off();
-        if connected && is_shared {
+        if connected && has_several_gateways {
             // Another gateway may have just written a different status.
             self.store.try_catch_up(Level::Linearizable).await;
         }
-        self.report(&key, status, output, Source::Heartbeat);
+        self.report(&key, status, output, ResultSource::Heartbeat);
         if connected {
             let is_due = || {
                 self.schedule
@@ -161,20 +166,20 @@ impl Checks {
         if let Some(update) = self.schedule.lock().pending.get(&key) {
             self.apply_locally(&key, update);
         }
-        self.with_run(&key, |run| run.renewed(Instant::now()));
+        self.with_state(&key, |state| state.restart_ttl(Instant::now()));
     }
 
     /// Starts a check that was just registered, or restarts its TTL.
-    pub(crate) fn registered(&self, record: &CheckRecord) {
+    pub(crate) fn handle_registration(&self, record: &CheckRecord) {
         let key = (record.node.clone(), record.check_id.clone());
-        let Some(check) = self.stored(&key) else {
+        let Some(check) = self.stored_check(&key) else {
             return;
         };
         let now = Instant::now();
         let mut schedule = self.schedule.lock();
-        let run = schedule.track(&check, now);
-        run.update(&check, now);
-        run.renewed(now);
+        let state = schedule.track(&check, now);
+        state.update(&check, now);
+        state.restart_ttl(now);
         self.wake.notify_one();
     }
 
@@ -184,7 +189,7 @@ impl Checks {
         for check in &mut checks {
             if let Some(update) = schedule.pending.get(&key_of(check))
                 && let Some((status, output)) = &update.result
-                && (update.created, *status) == (check.indexes.create, check.record.status)
+                && (update.create_revision, *status) == (check.indexes.create, check.record.status)
             {
                 Arc::make_mut(check).record.output.clone_from(output);
             }
@@ -193,22 +198,29 @@ impl Checks {
     }
 
     /// Queues a result for the home, unless it changes nothing.
-    pub(super) fn report(&self, key: &CheckKey, status: Status, output: &str, source: Source) {
-        let heartbeat = source == Source::Heartbeat;
+    pub(super) fn report(
+        &self,
+        key: &CheckKey,
+        status: Status,
+        output: &str,
+        source: ResultSource,
+    ) {
+        let heartbeat = source == ResultSource::Heartbeat;
         let output = probe::truncate_output(output).into_owned();
-        // Locked first: an update leaves the queue only after the catalog has it.
+        // Lock before reading the catalog, so that an update is always seen in the queue or in the catalog.
         let mut schedule = self.schedule.lock();
-        let Some(check) = self.stored(key) else {
+        let Some(check) = self.stored_check(key) else {
             return;
         };
-        let (record, me, now) = (&check.record, self.store.name.as_str(), Instant::now());
-        let is_flapping = |run: &CheckState| !run.write_delay(now).is_zero();
-        if !heartbeat && status < record.status && schedule.runs.get(key).is_some_and(is_flapping) {
-            // Only a recovery is held back, never a failure. A later run reports it again.
+        let (record, own_name, now) = (&check.record, self.store.name.as_str(), Instant::now());
+        let is_flapping = |state: &CheckState| !state.write_delay(now).is_zero();
+        if !heartbeat && status < record.status && schedule.states.get(key).is_some_and(is_flapping)
+        {
+            // Drop the recovery of a flapping check; a later run reports it again. Failures are never dropped.
             metrics::count(metrics::CHECK_DEFERRED);
             return;
         }
-        let is_runner = record.runner == me;
+        let is_runner = record.runner == own_name;
         // The first output of a failing check explains the failure.
         let is_first = status != Status::Passing && record.output.is_empty() && !output.is_empty();
         let urgent = record.status != status || is_first || (heartbeat && !is_runner);
@@ -222,13 +234,13 @@ impl Checks {
         }
         let due = if urgent { now } else { now + OUTPUT_DELAY };
         let due = queued.map_or(due, |update| update.due.min(due));
-        let update = Update {
-            created: check.indexes.create,
-            // A delayed output must not take the check back from a later heartbeat's gateway.
-            expected_runner: (!heartbeat || due > now).then(|| me.to_owned()),
+        let update = CheckUpdate {
+            create_revision: check.indexes.create,
+            // A delayed write must not apply if a later heartbeat has made another gateway the runner.
+            expected_runner: (!heartbeat || due > now).then(|| own_name.to_owned()),
             result: Some((status, output)),
             due,
-            write: is_runner || heartbeat,
+            write_to_home: is_runner || heartbeat,
         };
         schedule.pending.insert(key.clone(), update);
         if urgent {
@@ -238,7 +250,7 @@ impl Checks {
 
     /// Queues the write that makes this gateway the runner in place of another.
     pub(super) fn take_over(&self, key: CheckKey, runner: String) {
-        let Some(check) = self.stored(&key) else {
+        let Some(check) = self.stored_check(&key) else {
             return;
         };
         let now = Instant::now();
@@ -248,12 +260,12 @@ impl Checks {
             .get(&key)
             .is_none_or(|update| update.due > now)
         {
-            let update = Update {
-                created: check.indexes.create,
+            let update = CheckUpdate {
+                create_revision: check.indexes.create,
                 expected_runner: Some(runner),
                 result: None,
                 due: now,
-                write: true,
+                write_to_home: true,
             };
             schedule.pending.insert(key, update);
             self.write_due.notify_one();
@@ -261,7 +273,7 @@ impl Checks {
     }
 
     /// Removes updates from the queue and drops their local results, unless newer updates have replaced them.
-    pub(super) fn discard(&self, updates: &[(CheckKey, Update)]) {
+    pub(super) fn discard(&self, updates: &[(CheckKey, CheckUpdate)]) {
         let mut schedule = self.schedule.lock();
         for (key, update) in updates {
             match schedule.pending.get_mut(key) {
@@ -279,11 +291,13 @@ impl Checks {
         let mut obsolete = Vec::new();
         let now = Instant::now();
         for (key, update) in &self.schedule.lock().pending {
-            let overdue = update.write && now >= update.due + WRITE_TIMEOUT;
-            if !update.write && gateways.settled {
+            let overdue = update.write_to_home && now >= update.due + WRITE_TIMEOUT;
+            if !update.write_to_home && gateways.settled {
                 obsolete.push((key.clone(), update.clone()));
             } else if overdue
-                || (!gateways.settled && update.due <= now && (gateways.cut_off || !update.write))
+                || (!gateways.settled
+                    && update.due <= now
+                    && (gateways.cut_off || !update.write_to_home))
             {
                 self.apply_locally(key, update);
             }
@@ -291,12 +305,12 @@ impl Checks {
         self.discard(&obsolete);
     }
 
-    pub(super) fn with_run<R>(
+    pub(super) fn with_state<R>(
         &self,
         key: &CheckKey,
         f: impl FnOnce(&mut CheckState) -> R,
     ) -> Option<R> {
-        self.schedule.lock().runs.get_mut(key).map(f)
+        self.schedule.lock().states.get_mut(key).map(f)
     }
 
     /// Returns `None` while too many probes are running.
@@ -304,10 +318,15 @@ impl Checks {
         let is_slow = self
             .schedule
             .lock()
-            .runs
+            .states
             .get(key)
-            .is_some_and(|run| run.slow);
-        if is_slow { &self.slow } else { &self.quick }.acquire(&key.0)
+            .is_some_and(|state| state.slow);
+        if is_slow {
+            &self.slow_slots
+        } else {
+            &self.quick_slots
+        }
+        .acquire(&key.0)
     }
 
     /// Returns the time until the next TTL ends.
@@ -316,52 +335,57 @@ impl Checks {
         self.schedule.lock().next_expiry.map_or(Duration::MAX, left)
     }
 
-    pub(super) fn finished(&self, key: &CheckKey, result: Option<Status>) -> Option<Status> {
+    pub(super) fn finish_run(&self, key: &CheckKey, result: Option<Status>) -> Option<Status> {
         let mut schedule = self.schedule.lock();
-        schedule.runs.get_mut(key)?.finished(result, Instant::now())
+        schedule
+            .states
+            .get_mut(key)?
+            .finish_run(result, Instant::now())
     }
 
     /// Reloads the list of checks from the catalog.
     pub(super) fn sync(&self) {
         let started = Instant::now();
         let mut found = HashMap::new();
-        self.store.local(|region| {
+        self.store.read_local_region(|region| {
             for entry in region.nodes.values() {
-                let unowned = nodes::serf_health(entry).is_none();
+                let node_has_no_agent = nodes::serf_health(entry).is_none();
                 for check in entry.checks() {
                     let record = &check.record;
-                    // The health of a gateway's machine follows its lease.
+                    // A gateway's machine is not probed: the gateway's lease determines its `serfHealth`.
                     if record.origin == Origin::Agent
                         && (record.check_id != SERF_HEALTH || record.machine.is_some())
                     {
-                        found.insert(key_of(check), (Arc::clone(check), unowned));
+                        found.insert(key_of(check), (Arc::clone(check), node_has_no_agent));
                     }
                 }
             }
         });
         let now = Instant::now();
         let mut schedule = self.schedule.lock();
-        let Schedule { runs, pending, .. } = &mut *schedule;
-        // A check that was registered in the meantime is not in the list yet.
-        for (key, _) in
-            runs.extract_if(|key, run| !found.contains_key(key) && run.renewed < started)
+        let Schedule {
+            states, pending, ..
+        } = &mut *schedule;
+        // Keep checks that were registered since `started`, because `found` may lack them.
+        for (key, _) in states
+            .extract_if(|key, state| !found.contains_key(key) && state.ttl_started_at < started)
         {
             pending.remove(&key);
         }
-        for (check, unowned) in found.into_values() {
-            let run = schedule.track(&check, now);
-            run.update(&check, now);
-            run.unowned = unowned;
+        for (check, node_has_no_agent) in found.into_values() {
+            let state = schedule.track(&check, now);
+            state.update(&check, now);
+            state.node_has_no_agent = node_has_no_agent;
         }
     }
 
     /// Makes an unwritten status visible on this gateway.
-    pub(super) fn apply_locally(&self, key: &CheckKey, update: &Update) {
+    pub(super) fn apply_locally(&self, key: &CheckKey, update: &CheckUpdate) {
         let current = self
             .store
-            .local(|region| region.node(&key.0).check(&key.1).cloned());
+            .read_local_region(|region| region.node(&key.0).check(&key.1).cloned());
         if let (Some(current), Some((status, output))) = (current, &update.result)
-            && current.indexes.create == update.created
+            && current.indexes.create == update.create_revision
             && current.record.status != *status
         {
             let result = LocalResult {
@@ -379,34 +403,34 @@ impl Checks {
             .update(|index| index.set_local_result(&self.store.region, node, id, result));
     }
 
-    fn stored(&self, (node, id): &CheckKey) -> Option<Arc<Check>> {
+    fn stored_check(&self, (node, id): &CheckKey) -> Option<Arc<Check>> {
         self.store
-            .local(|region| region.node(node).stored(id).cloned())
+            .read_local_region(|region| region.node(node).stored_check(id).cloned())
     }
 }
 
 impl Schedule {
     fn track(&mut self, check: &Check, now: Instant) -> &mut CheckState {
-        self.runs
+        self.states
             .entry(key_of(check))
             .or_insert_with(|| CheckState::new(check, now))
     }
 
     /// Returns the actions that are due on this gateway, the most overdue first.
-    pub(super) fn due(&mut self, gateways: &Gateways, now: Instant) -> Vec<(CheckKey, Action)> {
+    pub(super) fn poll(&mut self, gateways: &Gateways, now: Instant) -> Vec<(CheckKey, Action)> {
         let polled_at = self.polled_at.replace(now).unwrap_or(now);
         let gap = now.duration_since(polled_at);
         let mut due = Vec::new();
         let mut next = None;
-        for (key, run) in &mut self.runs {
+        for (key, state) in &mut self.states {
             if gap >= FREEZE_THRESHOLD {
-                run.extend_after_freeze(gap);
+                state.extend_after_freeze(gap);
             }
-            let since = run.due;
-            if let Some(action) = run.poll(gateways, now) {
+            let since = state.due;
+            if let Some(action) = state.poll(gateways, now) {
                 due.push((since, key.clone(), action));
             }
-            next = [next, run.expires()].into_iter().flatten().min();
+            next = [next, state.expires_at()].into_iter().flatten().min();
         }
         self.next_expiry = next;
         due.sort_by_key(|(since, _, _)| *since);
@@ -427,16 +451,16 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn gateway(me: &str) -> Gateways {
+    fn gateway(own_name: &str) -> Gateways {
         Gateways {
-            me: me.into(),
+            own_name: own_name.into(),
             settled: true,
             ..Gateways::default()
         }
     }
 
     fn schedule_of(checks: &[(&str, CheckDefinition)], now: Instant) -> Schedule {
-        let runs = checks.iter().map(|(id, definition)| {
+        let states = checks.iter().map(|(id, definition)| {
             let record = CheckRecord {
                 node: "n".into(),
                 check_id: (*id).into(),
@@ -453,7 +477,7 @@ mod tests {
             (("n".into(), (*id).into()), CheckState::new(&check, now))
         });
         Schedule {
-            runs: runs.collect(),
+            states: states.collect(),
             ..Schedule::default()
         }
     }
@@ -466,14 +490,14 @@ mod tests {
             ..CheckDefinition::default()
         };
         let mut schedule = schedule_of(&[("c", ttl)], start);
-        let me = gateway("me");
-        let mut due = |seconds: u32| schedule.due(&me, start + seconds * SECOND);
+        let gateways = gateway("me");
+        let mut due = |seconds: u32| schedule.poll(&gateways, start + seconds * SECOND);
         assert!(due(0).is_empty());
         assert!(due(60).is_empty(), "it slept for a minute");
         let mut expired = Vec::new();
         for tenth in 600..800 {
             let now = start + Duration::from_millis(100) * tenth;
-            expired.extend(schedule.due(&me, now));
+            expired.extend(schedule.poll(&gateways, now));
         }
         assert!(matches!(expired[..], [(_, Action::Expire)]), "{expired:?}");
     }
@@ -488,17 +512,17 @@ mod tests {
         let checks: Vec<_> = ["a", "b", "c", "d"].map(|id| (id, every(60))).into();
         let mut schedule = schedule_of(&checks, start);
         let mut order: Vec<_> = schedule
-            .runs
+            .states
             .iter()
-            .map(|(key, run)| (run.due, key.clone()))
+            .map(|(key, state)| (state.due, key.clone()))
             .collect();
         order.sort();
         // Advance past all due times, in steps too short to count as a freeze.
         let other = gateway("other");
         for half in 0..240 {
-            schedule.due(&other, start + SECOND / 2 * half);
+            schedule.poll(&other, start + SECOND / 2 * half);
         }
-        let due = schedule.due(&gateway("me"), start + 120 * SECOND);
+        let due = schedule.poll(&gateway("me"), start + 120 * SECOND);
         let keys: Vec<_> = due.into_iter().map(|(key, _)| key).collect();
         let expected: Vec<_> = order.into_iter().map(|(_, key)| key).collect();
         assert_eq!(keys, expected);

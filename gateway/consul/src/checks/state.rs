@@ -24,23 +24,23 @@ const ALIAS_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that a heartbeat sent to another gateway may take to reach the home.
 const HEARTBEAT_GRACE: Duration = Duration::from_secs(1);
 
-/// How long a check without a runner is left to the preferred gateway.
+/// How long the other gateways wait for the preferred one to take over a check without a runner.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 
-/// The shortest interval, whatever the stored record says.
+/// The minimum interval, even if the stored record has a shorter one.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// In a region that is cut off, about this many gateways probe a target per interval.
-const PROBERS: usize = 4;
+const PROBERS_PER_INTERVAL: usize = 4;
 
-/// The largest factor by which the number of gateways extends an interval or a TTL.
-const STRETCH_MAX: usize = 16;
+/// While cut off, intervals and TTL grace periods grow with the number of gateways, up to this factor.
+const FACTOR_MAX: usize = 16;
 
 /// A probe that takes longer probably has an unresponsive target.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Minimum time between the writes of a flapping check. The client of a TTL check waits
-/// for each write, so its time is shorter.
+/// for each write, so TTL checks have a shorter minimum.
 const PROBE_WRITE_COST: Duration = Duration::from_secs(10);
 const TTL_WRITE_COST: Duration = Duration::from_secs(1);
 
@@ -63,25 +63,26 @@ pub(super) struct CheckState {
     /// When the run in progress started.
     running_since: Option<Instant>,
     /// When the TTL started.
-    pub(super) renewed: Instant,
+    pub(super) ttl_started_at: Instant,
     pub(super) expired: bool,
-    /// Whether this gateway received a heartbeat that the record does not reflect yet.
-    heartbeat: bool,
+    /// Whether this gateway received a heartbeat within the last TTL. It stays set during an outage.
+    has_recent_heartbeat: bool,
     /// When its runner was first found missing.
-    orphaned: Option<Instant>,
-    /// How many gateways its client can use, as of the last time the home was reachable.
-    gateways: usize,
+    orphaned_since: Option<Instant>,
+    /// How many gateways may receive its heartbeats, as of the last time the home was reachable.
+    gateway_count: usize,
     /// Multiplies the interval while many gateways run the check.
-    stretch: u32,
+    interval_factor: u32,
     /// How long past its TTL the check stays alive.
     grace: Duration,
     /// For `serfHealth`: whether the machine has ever answered this gateway.
-    pub(super) reached: bool,
-    /// Whether its node belongs to no machine, like the region-wide node of earlier releases.
-    pub(super) unowned: bool,
-    writes: WriteBudget,
+    pub(super) has_answered: bool,
+    /// Whether no gateway created its node's `serfHealth`. Any gateway may then take the check over.
+    /// This applies to the single node per region that earlier releases used.
+    pub(super) node_has_no_agent: bool,
+    write_budget: WriteBudget,
     critical_since: Option<Instant>,
-    deregister_after: Option<Instant>,
+    deregister_not_before: Option<Instant>,
     streak: Streak,
     /// Whether this gateway is running it.
     runs_here: bool,
@@ -120,7 +121,7 @@ impl Streak {
     }
 
     /// Counts a result. Returns the new status if a threshold is reached.
-    fn result(&mut self, status: Status, definition: &CheckDefinition) -> Option<Status> {
+    fn record_result(&mut self, status: Status, definition: &CheckDefinition) -> Option<Status> {
         if status == Status::Critical {
             self.successes = 0;
             self.failures = self.failures.saturating_add(1);
@@ -148,18 +149,18 @@ impl CheckState {
             due: now + initial_delay(&record.definition),
             record,
             running_since: None,
-            renewed: now,
+            ttl_started_at: now,
             expired: false,
-            heartbeat: false,
-            orphaned: None,
-            gateways: 1,
-            stretch: 1,
+            has_recent_heartbeat: false,
+            orphaned_since: None,
+            gateway_count: 1,
+            interval_factor: 1,
             grace: Duration::ZERO,
-            reached: false,
-            unowned: false,
-            writes: WriteBudget::default(),
+            has_answered: false,
+            node_has_no_agent: false,
+            write_budget: WriteBudget::default(),
             critical_since: critical.then_some(now),
-            deregister_after: None,
+            deregister_not_before: None,
             streak: Streak::new(),
             runs_here: false,
             created_at: now,
@@ -182,89 +183,93 @@ impl CheckState {
         if *self.record != record {
             // Another gateway received a heartbeat, so the TTL restarts.
             if self.expired && record.status != Status::Critical {
-                self.renewed(now);
+                self.restart_ttl(now);
             }
             self.record = Arc::new(record);
         }
     }
 
     /// Records a heartbeat. The TTL starts at `from`.
-    pub(super) fn heartbeat(&mut self, from: Instant) {
-        self.heartbeat = true;
-        self.renewed(from);
+    pub(super) fn record_heartbeat(&mut self, from: Instant) {
+        self.has_recent_heartbeat = true;
+        self.restart_ttl(from);
     }
 
-    /// Counts a write of its record.
-    pub(super) fn written(&mut self, now: Instant) {
+    /// Charges a write of its record to the write budget.
+    pub(super) fn record_write(&mut self, now: Instant) {
         let cost = if self.record.definition.ttl > 0 {
             TTL_WRITE_COST
         } else {
             PROBE_WRITE_COST
         };
-        self.writes.charge(cost, now);
+        self.write_budget.charge(cost, now);
     }
 
     /// How long its next write must wait.
     pub(super) fn write_delay(&self, now: Instant) -> Duration {
-        self.writes.delay(now)
+        self.write_budget.delay(now)
     }
 
     /// Whether more than one gateway may receive its heartbeats.
-    pub(super) fn is_shared(&self) -> bool {
-        self.gateways > 1
+    pub(super) fn has_several_gateways(&self) -> bool {
+        self.gateway_count > 1
     }
 
     /// Restarts the TTL at `from`.
-    pub(super) fn renewed(&mut self, from: Instant) {
-        (self.renewed, self.expired) = (from, false);
+    pub(super) fn restart_ttl(&mut self, from: Instant) {
+        (self.ttl_started_at, self.expired) = (from, false);
     }
 
     /// Extends the timers after the process was frozen, because heartbeats may still be queued.
     pub(super) fn extend_after_freeze(&mut self, frozen_for: Duration) {
-        self.renewed += frozen_for + HEARTBEAT_GRACE;
+        self.ttl_started_at += frozen_for + HEARTBEAT_GRACE;
         self.critical_since = self.critical_since.map(|since| since + frozen_for);
     }
 
     /// Decides whether this gateway runs the check, and returns what is due.
     pub(super) fn poll(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
         let record = &self.record;
-        let is_runner = record.runner == gateways.me;
+        let is_runner = record.runner == gateways.own_name;
         let ttl = to_duration(record.definition.ttl);
         let runs_here = is_runner
             || match ttl.is_zero() {
                 true => gateways.cut_off || (self.runs_here && !gateways.settled),
-                false => self.heartbeat && !gateways.settled,
+                false => self.has_recent_heartbeat && !gateways.settled,
             };
         if !ttl.is_zero() && gateways.settled {
-            self.heartbeat &= now < self.renewed + ttl;
-            self.gateways = match record.machine {
+            self.has_recent_heartbeat &= now < self.ttl_started_at + ttl;
+            self.gateway_count = match record.machine {
                 Some(_) => gateways.live.len(),
-                None => gateways.on_node(&record.node),
+                None => gateways.count_on_node(&record.node),
             };
         }
-        self.grace = match self.gateways {
+        self.grace = match self.gateway_count {
             0 | 1 => Duration::ZERO,
             _ if gateways.settled => HEARTBEAT_GRACE + gateways.staleness,
             // Behind a load balancer, this gateway now sees only its share of the heartbeats.
-            count => HEARTBEAT_GRACE + ttl * count.min(STRETCH_MAX) as u32,
+            count => HEARTBEAT_GRACE + ttl * count.min(FACTOR_MAX) as u32,
         };
-        self.stretch = match is_runner {
+        self.interval_factor = match is_runner {
             true => 1,
-            false => gateways.live.len().div_ceil(PROBERS).clamp(1, STRETCH_MAX) as u32,
+            false => gateways
+                .live
+                .len()
+                .div_ceil(PROBERS_PER_INTERVAL)
+                .clamp(1, FACTOR_MAX) as u32,
         };
         if runs_here && !self.runs_here {
             self.start(now);
         }
         self.runs_here = runs_here;
         if !runs_here {
-            return self.take_over(gateways, now);
+            return self.poll_takeover(gateways, now);
         }
-        self.orphaned = None;
-        // Deleting a service needs the current state of the log.
+        self.orphaned_since = None;
+        // Do not deregister a service on the basis of a replica that may be stale.
         if !gateways.settled {
-            self.deregister_after = Some(now + DEREGISTER_BACKOFF);
+            self.deregister_not_before = Some(now + DEREGISTER_BACKOFF);
         }
-        self.due(now)
+        self.next_action(now)
     }
 
     /// Starts to run the check, continuing from its stored status.
@@ -279,56 +284,56 @@ impl CheckState {
         self.due = self
             .due
             .min(now + initial_delay(definition).min(Duration::from_millis(300)));
-        self.renewed(self.renewed.max(now));
+        self.restart_ttl(self.ttl_started_at.max(now));
     }
 
     /// Takes the check over if its runner is gone. The checks of a gateway's machine stay on that machine.
-    fn take_over(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
+    fn poll_takeover(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
         let record = &self.record;
-        let is_local = record.node.eq_ignore_ascii_case(&gateways.node);
-        // A gateway takes back its machine's probes, because only it can reach `localhost` there.
+        let is_local = record.node.eq_ignore_ascii_case(&gateways.own_node);
+        // Probes of this machine must run on it, because other machines cannot reach its `localhost`.
         let runners = match is_local && record.machine.is_none() && record.definition.ttl == 0 {
             true => &gateways.local,
             false => &gateways.live,
         };
-        let may_run = is_local || record.machine.is_some() || self.unowned;
+        let may_run = is_local || record.machine.is_some() || self.node_has_no_agent;
         if !gateways.settled || runners.contains(&record.runner) || !may_run {
-            self.orphaned = None;
+            self.orphaned_since = None;
             return None;
         }
-        let due = match self.orphaned {
+        let due = match self.orphaned_since {
             None => is_local || gateways.is_preferred(&record.node),
             Some(since) => now >= since + TAKEOVER_DELAY,
         };
-        if due || self.orphaned.is_none() {
-            self.orphaned = Some(now);
+        if due || self.orphaned_since.is_none() {
+            self.orphaned_since = Some(now);
         }
         due.then(|| Action::TakeOver(record.runner.clone()))
     }
 
     /// When the TTL ends; none if it has ended, or this gateway does not time it.
-    pub(super) fn expires(&self) -> Option<Instant> {
+    pub(super) fn expires_at(&self) -> Option<Instant> {
         let ttl = self.record.definition.ttl;
         (self.runs_here && ttl > 0 && !self.expired)
-            .then(|| self.renewed + to_duration(ttl) + self.grace)
+            .then(|| self.ttl_started_at + to_duration(ttl) + self.grace)
     }
 
-    /// Returns the action that is due. The caller must end a probe or alias with [`Self::finished`] or
-    /// [`Self::skip`].
-    fn due(&mut self, now: Instant) -> Option<Action> {
+    /// Returns the action that is due. The caller must end a probe or alias with [`Self::finish_run`] or
+    /// [`Self::schedule_next_run`].
+    fn next_action(&mut self, now: Instant) -> Option<Action> {
         let definition = &self.record.definition;
         let after = definition.deregister_critical_service_after;
         if let (Some(since), 1..) = (self.critical_since, after) {
             let is_overdue =
                 now.duration_since(since) > to_duration(after).max(DEREGISTER_DELAY_MIN);
-            let may_retry = self.deregister_after.is_none_or(|at| now >= at);
+            let may_retry = self.deregister_not_before.is_none_or(|at| now >= at);
             if is_overdue && may_retry && !self.record.service_id.is_empty() {
-                self.deregister_after = Some(now + DEREGISTER_BACKOFF);
+                self.deregister_not_before = Some(now + DEREGISTER_BACKOFF);
                 return Some(Action::Deregister(self.record.service_id.clone()));
             }
         }
         if definition.ttl > 0 {
-            let has_expired = self.expires().is_some_and(|at| now >= at);
+            let has_expired = self.expires_at().is_some_and(|at| now >= at);
             self.expired |= has_expired;
             return has_expired.then_some(Action::Expire);
         }
@@ -344,23 +349,23 @@ impl CheckState {
     }
 
     /// Ends a run without a result. The next one is due after the interval.
-    pub(super) fn skip(&mut self, now: Instant) {
+    pub(super) fn schedule_next_run(&mut self, now: Instant) {
         self.slow = self
             .running_since
             .take()
             .is_some_and(|since| now - since > SLOW_THRESHOLD);
-        self.due =
-            now + to_duration(self.record.definition.interval).max(INTERVAL_MIN) * self.stretch;
+        self.due = now
+            + to_duration(self.record.definition.interval).max(INTERVAL_MIN) * self.interval_factor;
     }
 
     /// Ends a run and returns the new status, if any. Without a result, the due time stays unchanged.
-    pub(super) fn finished(&mut self, result: Option<Status>, now: Instant) -> Option<Status> {
+    pub(super) fn finish_run(&mut self, result: Option<Status>, now: Instant) -> Option<Status> {
         let Some(result) = result else {
             self.running_since = None;
             return None;
         };
-        self.skip(now);
-        self.streak.result(result, &self.record.definition)
+        self.schedule_next_run(now);
+        self.streak.record_result(result, &self.record.definition)
     }
 }
 
@@ -408,7 +413,7 @@ mod tests {
 
     fn live_gateways(live: &[&str]) -> Gateways {
         Gateways {
-            me: "me".into(),
+            own_name: "me".into(),
             live: live.iter().map(ToString::to_string).collect(),
             settled: true,
             ..Gateways::default()
@@ -431,7 +436,7 @@ mod tests {
             ..CheckDefinition::default()
         };
         let mut streak = Streak::new();
-        let mut apply = |status| streak.result(status, &definition);
+        let mut apply = |status| streak.record_result(status, &definition);
         use Status::{Critical, Passing, Warning};
         assert_eq!(apply(Passing), Some(Passing));
         assert_eq!(
@@ -440,7 +445,7 @@ mod tests {
         );
         assert_eq!([apply(Passing), apply(Passing)], [None, Some(Passing)]);
         let mut first = Streak::new();
-        assert_eq!(first.result(Critical, &definition), Some(Critical));
+        assert_eq!(first.record_result(Critical, &definition), Some(Critical));
     }
 
     #[test]
@@ -450,17 +455,17 @@ mod tests {
             ttl: 10_000_000_000,
             ..CheckDefinition::default()
         };
-        let mut run = running(&check(ttl), now);
-        assert_eq!(run.due(now + 9 * SECOND), None);
-        assert_eq!(run.expires(), Some(now + 10 * SECOND));
-        assert_eq!(run.due(now + 10 * SECOND), Some(Action::Expire));
-        assert_eq!(run.due(now + 12 * SECOND), None);
-        assert_eq!(run.expires(), None);
-        assert!(run.expired);
-        run.renewed(now + 13 * SECOND);
-        assert!(!run.expired);
-        assert_eq!(run.due(now + 22 * SECOND), None);
-        assert_eq!(run.due(now + 23 * SECOND), Some(Action::Expire));
+        let mut state = running(&check(ttl), now);
+        assert_eq!(state.next_action(now + 9 * SECOND), None);
+        assert_eq!(state.expires_at(), Some(now + 10 * SECOND));
+        assert_eq!(state.next_action(now + 10 * SECOND), Some(Action::Expire));
+        assert_eq!(state.next_action(now + 12 * SECOND), None);
+        assert_eq!(state.expires_at(), None);
+        assert!(state.expired);
+        state.restart_ttl(now + 13 * SECOND);
+        assert!(!state.expired);
+        assert_eq!(state.next_action(now + 22 * SECOND), None);
+        assert_eq!(state.next_action(now + 23 * SECOND), Some(Action::Expire));
     }
 
     #[test]
@@ -470,15 +475,21 @@ mod tests {
             ttl: 10_000_000_000,
             ..CheckDefinition::default()
         };
-        let mut run = running(&check(ttl), now);
+        let mut state = running(&check(ttl), now);
         let mut gateways = live_gateways(&["me", "other"]);
-        assert_eq!(run.poll(&gateways, now + 10 * SECOND), None);
-        assert_eq!(run.poll(&gateways, now + 11 * SECOND), Some(Action::Expire));
-        // Cut off, this gateway gets only every second heartbeat.
+        assert_eq!(state.poll(&gateways, now + 10 * SECOND), None);
+        assert_eq!(
+            state.poll(&gateways, now + 11 * SECOND),
+            Some(Action::Expire)
+        );
+        // While cut off, this gateway gets only every second heartbeat.
         (gateways.cut_off, gateways.settled) = (true, false);
-        run.heartbeat(now + 20 * SECOND);
-        assert_eq!(run.poll(&gateways, now + 40 * SECOND), None);
-        assert_eq!(run.poll(&gateways, now + 51 * SECOND), Some(Action::Expire));
+        state.record_heartbeat(now + 20 * SECOND);
+        assert_eq!(state.poll(&gateways, now + 40 * SECOND), None);
+        assert_eq!(
+            state.poll(&gateways, now + 51 * SECOND),
+            Some(Action::Expire)
+        );
     }
 
     #[test]
@@ -489,13 +500,17 @@ mod tests {
             deregister_critical_service_after: 10_000_000_000,
             ..CheckDefinition::default()
         };
-        let mut run = running(&check(definition), now);
-        assert_eq!(run.due(now + 59 * SECOND), None);
+        let mut state = running(&check(definition), now);
+        assert_eq!(state.next_action(now + 59 * SECOND), None);
         assert_eq!(
-            run.due(now + 61 * SECOND),
+            state.next_action(now + 61 * SECOND),
             Some(Action::Deregister("web".into()))
         );
-        assert_eq!(run.due(now + 62 * SECOND), None, "it is tried again later");
+        assert_eq!(
+            state.next_action(now + 62 * SECOND),
+            None,
+            "it is tried again later"
+        );
     }
 
     #[test]
@@ -505,13 +520,16 @@ mod tests {
             interval: 5_000_000_000,
             ..CheckDefinition::default()
         };
-        let mut run = running(&check(definition), now);
+        let mut state = running(&check(definition), now);
         let due = now + 5 * SECOND;
-        assert!(matches!(run.due(due), Some(Action::Probe(_))));
-        assert_eq!(run.due(due + 9 * SECOND), None);
-        run.finished(Some(Status::Passing), due + 10 * SECOND);
-        assert_eq!(run.due(due + 14 * SECOND), None);
-        assert!(matches!(run.due(due + 15 * SECOND), Some(Action::Probe(_))));
+        assert!(matches!(state.next_action(due), Some(Action::Probe(_))));
+        assert_eq!(state.next_action(due + 9 * SECOND), None);
+        state.finish_run(Some(Status::Passing), due + 10 * SECOND);
+        assert_eq!(state.next_action(due + 14 * SECOND), None);
+        assert!(matches!(
+            state.next_action(due + 15 * SECOND),
+            Some(Action::Probe(_))
+        ));
     }
 
     #[test]
@@ -523,22 +541,22 @@ mod tests {
         };
         let mut check = check(definition);
         check.record.runner = "other".into();
-        let mut run = CheckState::new(&check, now);
-        assert_eq!(run.poll(&live_gateways(&["me", "other"]), now), None);
-        // Made-up gateways only delay the takeover.
+        let mut state = CheckState::new(&check, now);
+        assert_eq!(state.poll(&live_gateways(&["me", "other"]), now), None);
+        // Forged gateway records only delay the takeover.
         let mut gateways = live_gateways(&["me"]);
         gateways.live.extend((0..100).map(|n| n.to_string()));
-        assert_eq!(run.poll(&gateways, now), None);
+        assert_eq!(state.poll(&gateways, now), None);
         let now = now + TAKEOVER_DELAY;
         assert_eq!(
-            run.poll(&gateways, now),
+            state.poll(&gateways, now),
             Some(Action::TakeOver("other".into()))
         );
         check.record.runner = "me".into();
-        run.update(&check, now);
-        let action = run
+        state.update(&check, now);
+        let action = state
             .poll(&gateways, now)
-            .or_else(|| run.poll(&gateways, now + SECOND));
+            .or_else(|| state.poll(&gateways, now + SECOND));
         assert!(matches!(action, Some(Action::Probe(_))));
     }
 
@@ -555,19 +573,19 @@ mod tests {
             let mut check = check(definition.clone());
             check.record.status = status;
             output.clone_into(&mut check.record.output);
-            let mut run = running(&check, now);
-            run.start(now);
-            run
+            let mut state = running(&check, now);
+            state.start(now);
+            state
         };
         use Status::{Critical, Passing};
         let mut passing = taken_over(Passing, "up");
-        let results = [(); 3].map(|()| passing.finished(Some(Critical), now));
+        let results = [(); 3].map(|()| passing.finish_run(Some(Critical), now));
         assert_eq!(results, [None, None, Some(Critical)]);
         let mut failing = taken_over(Critical, "refused");
-        let results = [(); 2].map(|()| failing.finished(Some(Passing), now));
+        let results = [(); 2].map(|()| failing.finish_run(Some(Passing), now));
         assert_eq!(results, [None, Some(Passing)]);
         let mut new = taken_over(Critical, "");
-        assert_eq!(new.finished(Some(Passing), now), Some(Passing));
+        assert_eq!(new.finish_run(Some(Passing), now), Some(Passing));
     }
 
     #[test]
@@ -578,12 +596,12 @@ mod tests {
             ..CheckDefinition::default()
         };
         let mut stored = check(ttl);
-        let mut run = running(&stored, now);
-        assert_eq!(run.due(now + 11 * SECOND), Some(Action::Expire));
+        let mut state = running(&stored, now);
+        assert_eq!(state.next_action(now + 11 * SECOND), Some(Action::Expire));
         stored.record.status = Status::Passing;
-        run.update(&stored, now + 12 * SECOND);
-        assert_eq!(run.due(now + 20 * SECOND), None);
-        assert_eq!(run.due(now + 23 * SECOND), Some(Action::Expire));
+        state.update(&stored, now + 12 * SECOND);
+        assert_eq!(state.next_action(now + 20 * SECOND), None);
+        assert_eq!(state.next_action(now + 23 * SECOND), Some(Action::Expire));
     }
 
     #[test]
@@ -593,12 +611,12 @@ mod tests {
             interval: 5_000_000_000,
             ..CheckDefinition::default()
         };
-        let mut run = running(&check(definition), now);
-        assert!(run.due(now + 5 * SECOND).is_some());
-        run.finished(Some(Status::Critical), now + 15 * SECOND);
-        assert!(run.slow);
-        assert!(run.due(now + 20 * SECOND).is_some());
-        run.finished(Some(Status::Passing), now + 20 * SECOND);
-        assert!(!run.slow);
+        let mut state = running(&check(definition), now);
+        assert!(state.next_action(now + 5 * SECOND).is_some());
+        state.finish_run(Some(Status::Critical), now + 15 * SECOND);
+        assert!(state.slow);
+        assert!(state.next_action(now + 20 * SECOND).is_some());
+        state.finish_run(Some(Status::Passing), now + 20 * SECOND);
+        assert!(!state.slow);
     }
 }

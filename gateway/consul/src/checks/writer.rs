@@ -10,7 +10,7 @@ use http::StatusCode;
 
 use super::{
     limits::WriteBudget,
-    schedule::{CheckKey, Checks, Pending, Update},
+    schedule::{CheckKey, CheckUpdate, Checks, PendingUpdates},
 };
 use crate::{
     draft::Draft,
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How long an update waits after the home refused it as too large.
-const REFUSED_DELAY: Duration = Duration::from_secs(60);
+const TOO_LARGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Limits each node to 25 written results per second, with a burst of 1,000.
 const NODE_WRITE_COST: Duration = Duration::from_millis(40);
@@ -64,7 +64,7 @@ pub(crate) async fn write_results(checks: Arc<Checks>) {
             (Ok(()), _) => {
                 batch_size = (batch_size * 2).min(BATCH_MAX);
                 for (key, _) in &batch {
-                    checks.with_run(key, |run| run.written(Instant::now()));
+                    checks.with_state(key, |state| state.record_write(Instant::now()));
                 }
                 checks.discard(&batch);
                 // More results may be due.
@@ -82,7 +82,7 @@ pub(crate) async fn write_results(checks: Arc<Checks>) {
                 tracing::warn!(node = key.0, check = key.1, %error, "check result rejected by the home");
                 if let Some(update) = checks.schedule.lock().pending.get_mut(key) {
                     checks.apply_locally(key, update);
-                    update.due = Instant::now() + REFUSED_DELAY;
+                    update.due = Instant::now() + TOO_LARGE_RETRY_DELAY;
                 }
             }
             // Bisect, so that one oversized result does not block the others.
@@ -93,15 +93,15 @@ pub(crate) async fn write_results(checks: Arc<Checks>) {
 
 /// The oldest updates that are due and within their node's budget.
 fn next_batch(
-    pending: &Pending,
+    pending: &PendingUpdates,
     budgets: &mut HashMap<String, WriteBudget>,
     size: usize,
     now: Instant,
-) -> Vec<(CheckKey, Update)> {
+) -> Vec<(CheckKey, CheckUpdate)> {
     budgets.retain(|_, budget| !budget.is_full(now));
     let mut due: Vec<_> = pending
         .iter()
-        .filter(|(_, update)| update.write && update.due <= now)
+        .filter(|(_, update)| update.write_to_home && update.due <= now)
         .collect();
     due.sort_unstable_by_key(|(_, update)| update.due);
     let mut batch = Vec::new();
@@ -122,7 +122,7 @@ fn next_batch(
     batch
 }
 
-fn put_update(store: &Store, draft: &mut Draft, (node, id): &CheckKey, update: &Update) {
+fn put_update(store: &Store, draft: &mut Draft, (node, id): &CheckKey, update: &CheckUpdate) {
     let record_key = store.node(node).check_key(id);
     if let Some(stored) = draft.get(&record_key)
         && let Some(mut record) = stored.decode::<CheckRecord>()
@@ -151,14 +151,14 @@ mod tests {
     #[test]
     fn one_nodes_results_neither_flood_the_home_nor_block_others() {
         let now = Instant::now();
-        let update = |due| Update {
-            created: 1,
+        let update = |due| CheckUpdate {
+            create_revision: 1,
             expected_runner: Some("me".into()),
             result: Some((Status::Critical, String::new())),
             due,
-            write: true,
+            write_to_home: true,
         };
-        let mut pending: Pending = (0..5000)
+        let mut pending: PendingUpdates = (0..5000)
             .map(|n| (("noisy".into(), n.to_string()), update(now)))
             .collect();
         pending.insert(("quiet".into(), "c".into()), update(now + SECOND));

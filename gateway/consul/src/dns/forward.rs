@@ -14,8 +14,8 @@ use tokio::{
     time::timeout,
 };
 
-use super::packet::{Request, Transport, without_records};
-use crate::metrics;
+use super::packet::{Request, Transport, empty_response};
+use crate::{metrics, model::secure_random};
 
 const REPLY_BYTES_MAX: usize = 65_535;
 
@@ -38,7 +38,7 @@ impl Resolvers {
     /// Returns the first useful response, or else the first failure, or else SERVFAIL.
     pub(super) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let request = Request::parse(query, transport).ok()?;
-        let packet = [&fastrand::u16(..).to_be_bytes(), &query[2..]].concat();
+        let packet = [&secure_random::<2>(), &query[2..]].concat();
         let (mut response, mut outcome) = (None, "failed");
         for address in self.addresses.iter() {
             let Ok(Some(reply)) =
@@ -60,13 +60,13 @@ impl Resolvers {
             Some(reply) if transport == Transport::Tcp || reply.len() <= request.bytes_max() => {
                 Some([&query[..2], &reply[2..]].concat())
             }
-            Some(_) => without_records(query, ResponseCode::NoError),
-            None => without_records(query, ResponseCode::ServFail),
+            Some(_) => empty_response(query, ResponseCode::NoError),
+            None => empty_response(query, ResponseCode::ServFail),
         }
     }
 
     /// Resolves the CNAME at the end of `reply` and appends the answers. Returns `None` if they do not fit.
-    pub(super) async fn resolve_alias(
+    pub(super) async fn resolve_cname(
         &self,
         query: &[u8],
         reply: &[u8],
@@ -214,7 +214,7 @@ mod tests {
         ));
         let local = local.to_vec().expect("it encodes");
         let reply = resolvers
-            .resolve_alias(&packet, &local, Transport::Udp)
+            .resolve_cname(&packet, &local, Transport::Udp)
             .await
             .unwrap();
         let reply = Message::from_vec(&reply).expect("it decodes");

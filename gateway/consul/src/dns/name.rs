@@ -78,7 +78,7 @@ fn from_hex(hex: &str) -> Option<IpAddr> {
 }
 
 /// Formats an address as the label in front of `addr`.
-pub(super) fn hex(address: IpAddr) -> String {
+pub(super) fn to_hex(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{:08x}", u32::from(address)),
         IpAddr::V6(address) => format!("{:032x}", u128::from(address)),

@@ -50,15 +50,15 @@ pub(super) struct Request {
     pub(super) edns: Option<Edns>,
     pub(super) transport: Transport,
     /// How many CNAMEs were followed to get here.
-    pub(super) aliases: u8,
+    pub(super) cname_depth: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ParseError {
     /// Too short, or a response. Replying to responses could make two servers loop.
     Ignore,
-    /// Gets an empty response with this id, opcode and response code.
-    Refused(u16, OpCode, ResponseCode),
+    /// The server sends an empty response with this id, opcode and response code.
+    Rejected(u16, OpCode, ResponseCode),
 }
 
 /// An answer and its records for the additional section.
@@ -79,22 +79,22 @@ pub(super) struct Reply {
     /// The SOA of a negative answer.
     pub(super) authority: Vec<Record>,
     /// Whether the answer depends on the client's subnet.
-    pub(super) by_subnet: bool,
+    pub(super) varies_by_subnet: bool,
     /// The text of the "Stale Answer" error.
     pub(super) stale: Option<String>,
     /// Whether the last answer is a CNAME for a name in another domain.
-    pub(super) external_alias: bool,
+    pub(super) ends_in_external_cname: bool,
 }
 
 /// Which additional records to include.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Extra {
+enum ExtraRecords {
     All,
     Addresses,
     None,
 }
 
-impl Extra {
+impl ExtraRecords {
     fn includes(self, record: &Record) -> bool {
         match self {
             Self::All => true,
@@ -121,9 +121,9 @@ impl Request {
         }
         let op_code = OpCode::from_u8(head[2] >> 3 & 0x0f);
         if op_code != OpCode::Query {
-            return Err(ParseError::Refused(id, op_code, ResponseCode::NotImp));
+            return Err(ParseError::Rejected(id, op_code, ResponseCode::NotImp));
         }
-        let malformed = ParseError::Refused(id, op_code, ResponseCode::FormErr);
+        let malformed = ParseError::Rejected(id, op_code, ResponseCode::FormErr);
         // Allow only one question, EDNS and a signature. The decoder allocates for every announced record.
         if word(4) != 1 || word(6) != 0 || word(8) != 0 || word(10) > 2 {
             return Err(malformed);
@@ -134,7 +134,7 @@ impl Request {
             query: message.queries.pop().ok_or(malformed)?,
             edns: message.edns,
             transport,
-            aliases: 0,
+            cname_depth: 0,
         })
     }
 
@@ -145,7 +145,7 @@ impl Request {
             query: Query::query(alias.clone(), self.query.query_type()),
             edns: self.edns.clone(),
             transport: self.transport,
-            aliases: self.aliases + 1,
+            cname_depth: self.cname_depth + 1,
         }
     }
 
@@ -203,10 +203,10 @@ impl Reply {
         }
         count = count.min(request.answers_max(config));
         let limit = request.bytes_max();
-        if self.emit(request, config, count, Extra::All, into) <= limit {
+        if self.emit(request, config, count, ExtraRecords::All, into) <= limit {
             return;
         }
-        for extra in [Extra::Addresses, Extra::None] {
+        for extra in [ExtraRecords::Addresses, ExtraRecords::None] {
             // Binary search for the most answers that fit.
             let (mut low, mut high) = (0, count);
             while low < high {
@@ -216,7 +216,7 @@ impl Reply {
                     false => high = middle - 1,
                 }
             }
-            if (low > 0 || extra == Extra::None)
+            if (low > 0 || extra == ExtraRecords::None)
                 && self.emit(request, config, low, extra, into) <= limit
             {
                 return;
@@ -231,7 +231,7 @@ impl Reply {
         request: &Request,
         config: &ZoneConfig,
         count: usize,
-        extra: Extra,
+        extra: ExtraRecords,
         into: &mut Vec<u8>,
     ) -> usize {
         let truncated = count < self.answers.len();
@@ -240,7 +240,7 @@ impl Reply {
         metadata.authoritative = self.authoritative;
         metadata.recursion_available = config.recursion;
         metadata.response_code = self.code;
-        // A client that offered more room than we use gets the rest over TCP.
+        // If our UDP limit is below the client's, set the TC bit so that it gets the rest over TCP.
         let offered = request.edns.as_ref().map_or(0, Edns::max_payload);
         let capped = request.transport == Transport::Udp
             && usize::from(offered) > UDP_EDNS_BYTES_MAX
@@ -254,7 +254,7 @@ impl Reply {
         let emitted = emit_message_parts(
             &metadata,
             &mut std::iter::once(&request.query),
-            &mut Section {
+            &mut AnswerSection {
                 records: answers.iter().map(|answer| &answer.record),
                 question: request.query.name(),
             },
@@ -279,7 +279,7 @@ impl Reply {
         edns.set_dnssec_ok(offered.flags().dnssec_ok);
         if let Some(EdnsOption::Subnet(subnet)) = offered.option(EdnsCode::Subnet) {
             let mut subnet = *subnet;
-            let scope = if self.by_subnet {
+            let scope = if self.varies_by_subnet {
                 subnet.source_prefix()
             } else {
                 0
@@ -300,12 +300,12 @@ impl Reply {
 const QUESTION_POINTER: u16 = 0xc000 | HEADER_BYTES as u16;
 
 /// Encodes the answers' names as pointers to the question. hickory compresses only about the first 100 names.
-struct Section<'a, I> {
+struct AnswerSection<'a, I> {
     records: I,
     question: &'a Name,
 }
 
-impl<'a, I: Iterator<Item = &'a Record>> EmitAndCount for Section<'a, I> {
+impl<'a, I: Iterator<Item = &'a Record>> EmitAndCount for AnswerSection<'a, I> {
     fn emit(&mut self, encoder: &mut BinEncoder<'_>) -> Result<usize, ProtoError> {
         let mut count = 0;
         for record in self.records.by_ref() {
@@ -332,13 +332,13 @@ impl<'a, I: Iterator<Item = &'a Record>> EmitAndCount for Section<'a, I> {
 
 /// A response to `packet` with its question and no records. `NoError` sets the TC bit, which makes the
 /// client retry over TCP.
-pub(super) fn without_records(packet: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
+pub(super) fn empty_response(packet: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
     let request = Request::parse(packet, Transport::Udp).ok()?;
     let mut message = Message::query();
     message.metadata = Metadata::response_from_request(&request.metadata);
     message.metadata.response_code = code;
     message.metadata.truncation = code == ResponseCode::NoError;
-    // Stub resolvers take an empty response without this bit for a referral.
+    // Without this bit, stub resolvers treat an empty response as a referral.
     message.metadata.recursion_available = true;
     message.edns = Reply::new(code).edns(&request);
     message.add_query(request.query);

@@ -1,11 +1,12 @@
 //! Builds DNS records from catalog data. An invalid name or address yields no record.
 
-use std::{net::IpAddr, time::UNIX_EPOCH};
+use std::net::IpAddr;
 
 use hickory_proto::rr::{
     Name, RData, Record,
     rdata::{CNAME, SOA, SRV, TXT},
 };
+use meridian_runtime::unix_secs;
 
 use crate::{
     catalog::Instance,
@@ -16,7 +17,7 @@ use crate::{
 const STRING_BYTES_MAX: usize = 255;
 
 /// Node metadata whose key has this prefix is served without the key.
-const PLAIN_TXT: &str = "rfc1035-";
+const PLAIN_TXT_PREFIX: &str = "rfc1035-";
 
 /// Returns A or AAAA data for an IP address, and a CNAME for a host name.
 pub(super) fn address(text: &str) -> Option<RData> {
@@ -43,7 +44,7 @@ pub(super) fn srv(owner: &Name, ttl: u32, instance: &Instance, target: Name) -> 
 /// Uses Consul's default timers. The serial number is the current time, and may wrap.
 pub(super) fn soa(domain: &Name) -> Record {
     let name = |label| subdomain(label, domain).unwrap_or_else(|| domain.clone());
-    let serial = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as u32;
+    let serial = unix_secs() as u32;
     let (refresh, retry, expire) = (3600, 600, 86_400);
     let data = SOA::new(
         name("ns"),
@@ -59,7 +60,7 @@ pub(super) fn soa(domain: &Name) -> Record {
 
 /// Returns a node's metadata as TXT records.
 pub(super) fn meta(owner: &Name, meta: &StringMap, ttl: u32) -> Vec<Record> {
-    let text = |(key, value): (&String, &String)| match key.starts_with(PLAIN_TXT) {
+    let text = |(key, value): (&String, &String)| match key.starts_with(PLAIN_TXT_PREFIX) {
         true => value.clone(),
         false => format!("{key}={value}"),
     };

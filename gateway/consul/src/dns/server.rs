@@ -22,8 +22,8 @@ use tokio::{
 
 use super::{
     forward::Resolvers,
-    packet::{Transport, without_records},
-    zone::{Outcome, Zone},
+    packet::{Transport, empty_response},
+    zone::{Disposition, Zone},
 };
 use crate::{metrics, model::is_localhost};
 
@@ -43,7 +43,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const SOCKET_BYTES: usize = 2 << 20;
 
 /// The bound UDP and TCP sockets of one address.
-pub struct Ports {
+pub struct DnsPorts {
     udp: Vec<std::net::UdpSocket>,
     tcp: std::net::TcpListener,
 }
@@ -61,7 +61,7 @@ pub struct DnsServer {
     address: Option<SocketAddr>,
 }
 
-impl Ports {
+impl DnsPorts {
     /// Binds TCP, and one UDP socket per CPU.
     pub fn open(address: SocketAddr) -> std::io::Result<Self> {
         // For port 0 the kernel picks a free TCP port, whose UDP counterpart may be in use.
@@ -104,7 +104,7 @@ struct Shared {
 impl DnsServer {
     /// Serves a zone until `tasks` is stopped.
     pub fn start(
-        ports: Option<Ports>,
+        ports: Option<DnsPorts>,
         tls_port: Option<TlsPort>,
         zone: Zone,
         resolvers: Option<Resolvers>,
@@ -152,26 +152,26 @@ impl Shared {
         transport: Transport,
         reply: &mut Vec<u8>,
     ) -> Option<impl Future<Output = Option<Vec<u8>>> + use<>> {
-        let outcome = self
+        let disposition = self
             .zone
             .answer(query, from.to_canonical(), transport, reply);
-        if matches!(outcome, Outcome::Reply | Outcome::Ignore) {
+        if matches!(disposition, Disposition::Reply | Disposition::Ignore) {
             return None;
         }
         let Ok(charge) = self.limiter.account(from).charge(Resource::DnsForwards, 1) else {
             metrics::count_by(metrics::DNS_FORWARDED, "outcome", "rejected");
-            if outcome == Outcome::Forward {
-                *reply = without_records(query, ResponseCode::Refused)?;
+            if disposition == Disposition::Forward {
+                *reply = empty_response(query, ResponseCode::Refused)?;
             }
             return None;
         };
         let (resolvers, query, reply) = (self.resolvers.clone()?, query.to_vec(), reply.clone());
         Some(async move {
             let _charge = charge;
-            match outcome == Outcome::Forward {
+            match disposition == Disposition::Forward {
                 true => resolvers.forward(&query, transport).await,
                 false => resolvers
-                    .resolve_alias(&query, &reply, transport)
+                    .resolve_cname(&query, &reply, transport)
                     .await
                     .or(Some(reply)),
             }
@@ -224,7 +224,7 @@ async fn send(shared: &Shared, socket: &UdpSocket, query: &[u8], reply: &[u8], t
         || shared.rate.allow(ip);
     if allowed {
         send_datagram(socket, reply, to).await;
-    } else if let Some(truncated) = without_records(query, ResponseCode::NoError) {
+    } else if let Some(truncated) = empty_response(query, ResponseCode::NoError) {
         metrics::count(metrics::DNS_RATE_LIMITED);
         send_datagram(socket, &truncated, to).await;
     }
@@ -249,16 +249,16 @@ fn serve_tcp(shared: &Arc<Shared>, listener: TcpListener, tls: Option<Arc<Reload
             let serving = serve_connection(Arc::clone(&state), connection);
             async move {
                 metrics::count(metrics::DNS_OPENED);
-                let _closed = CountClose;
+                let _closed = ConnectionCloseGuard;
                 draining.run_until_cancelled(serving).await;
             }
         });
 }
 
 /// Counts a connection as closed, even if its task is cancelled.
-struct CountClose;
+struct ConnectionCloseGuard;
 
-impl Drop for CountClose {
+impl Drop for ConnectionCloseGuard {
     fn drop(&mut self) {
         metrics::count(metrics::DNS_CLOSED);
     }
@@ -277,7 +277,7 @@ async fn serve_connection(shared: Arc<Shared>, connection: Connection) -> Option
             .ok()?
             .ok()?;
         if connection.account.is_rejected() {
-            reply = without_records(packet, ResponseCode::Refused)?;
+            reply = empty_response(packet, ResponseCode::Refused)?;
         } else if let Some(pending) =
             shared.answer(packet, connection.peer.ip(), Transport::Tcp, &mut reply)
         {

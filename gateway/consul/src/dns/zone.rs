@@ -31,11 +31,11 @@ use crate::{
 };
 
 /// Limits chains of CNAMEs within the zone, which may form a loop.
-const ALIASES_MAX: u8 = 4;
+const CNAME_DEPTH_MAX: u8 = 4;
 
 /// What the server must do with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum Disposition {
     /// Send the reply.
     Reply,
     /// Send nothing.
@@ -43,7 +43,7 @@ pub enum Outcome {
     /// Forward the query to the recursors.
     Forward,
     /// Resolve the CNAME at the end of the reply through the recursors, then send it.
-    Alias,
+    ResolveCname,
 }
 
 /// The DNS view of a catalog.
@@ -94,29 +94,29 @@ impl Zone {
         from: IpAddr,
         transport: Transport,
         into: &mut Vec<u8>,
-    ) -> Outcome {
+    ) -> Disposition {
         into.clear();
         let started = Instant::now();
         let request = match Request::parse(packet, transport) {
             Ok(request) => request,
             Err(ParseError::Ignore) => {
                 metrics::count(metrics::DNS_IGNORED);
-                return Outcome::Ignore;
+                return Disposition::Ignore;
             }
-            Err(ParseError::Refused(id, op_code, code)) => {
+            Err(ParseError::Rejected(id, op_code, code)) => {
                 record_response("none", code, started);
                 *into = error_response(id, op_code, code);
-                return Outcome::Reply;
+                return Disposition::Reply;
             }
         };
         let Some((kind, reply)) = self.reply(&request, from) else {
-            return Outcome::Forward;
+            return Disposition::Forward;
         };
         record_response(kind, reply.code, started);
         reply.write(&request, &self.config, into);
-        match reply.external_alias && self.config.recursion {
-            true => Outcome::Alias,
-            false => Outcome::Reply,
+        match reply.ends_in_external_cname && self.config.recursion {
+            true => Disposition::ResolveCname,
+            false => Disposition::Reply,
         }
     }
 
@@ -295,7 +295,7 @@ impl Lookup<'_> {
         let data =
             records::address(&node.record.address).filter(|data| self.wants(data.record_type()));
         let mut reply = success(data.map(|data| self.record(ttl, data)));
-        self.follow_alias(&mut reply);
+        self.follow_cname(&mut reply);
         let meta = records::meta(self.request.query.name(), &node.record.meta, ttl);
         if self.wants(RecordType::TXT) {
             reply.answers.extend(meta.into_iter().map(Answer::from));
@@ -306,18 +306,18 @@ impl Lookup<'_> {
     }
 
     /// If the last answer is a CNAME within the zone, appends the records of its target.
-    fn follow_alias(&self, reply: &mut Reply) {
+    fn follow_cname(&self, reply: &mut Reply) {
         if let Some(RData::CNAME(CNAME(alias))) =
             reply.answers.last().map(|answer| &answer.record.data)
             && self.request.query.query_type() != RecordType::CNAME
-            && self.request.aliases < ALIASES_MAX
+            && self.request.cname_depth < CNAME_DEPTH_MAX
         {
             let target = self
                 .zone
                 .reply_in_domain(&self.request.follow(alias), self.from);
-            reply.external_alias = target
+            reply.ends_in_external_cname = target
                 .as_ref()
-                .is_none_or(|(_, target)| target.external_alias);
+                .is_none_or(|(_, target)| target.ends_in_external_cname);
             reply
                 .answers
                 .extend(target.into_iter().flat_map(|(_, target)| target.answers));
@@ -339,13 +339,13 @@ impl Lookup<'_> {
                 && tag.as_ref().is_none_or(|tag| instance.service.has_tag(tag))
         };
         let mut selected: Vec<_> = instances.iter().filter(matches).collect();
-        // Shuffle extra instances, because duplicates and addresses of the other IP family are skipped.
+        // Shuffle more instances than fit, because duplicates and addresses of the other IP family are skipped.
         lookup::shuffle(&mut selected, 3 * self.request.answers_max(&zone.config));
         let mut reply = self.instances(&selected, zone.config.ttls.service(name))?;
         reply.stale = zone
             .regions
             .stale_age(self.region)
-            .map(|age| stale(self.region, age));
+            .map(|age| stale_message(self.region, age));
         Some(reply)
     }
 
@@ -365,12 +365,12 @@ impl Lookup<'_> {
         let ttl = query.prepared.definition.dns_ttl().unwrap_or(None);
         let ttl = ttl.unwrap_or_else(|| zone.config.ttls.service(&query.service().service));
         let mut reply = self.instances(&Vec::from_iter(&result.instances), ttl)?;
-        reply.by_subnet = true;
+        reply.varies_by_subnet = true;
         reply.stale = result
             .stale_regions
             .iter()
             .find_map(|(region, outcome)| match outcome {
-                StaleOutcome::Served(age) => Some(stale(region, *age)),
+                StaleOutcome::Served(age) => Some(stale_message(region, *age)),
                 StaleOutcome::Empty | StaleOutcome::Skipped(_) => None,
             });
         Some(reply)
@@ -425,7 +425,7 @@ impl Lookup<'_> {
                 .iter()
                 .find_map(|instance| records::address(instance.address()));
             reply = success(alias.filter(is_wanted).map(|data| self.record(ttl, data)));
-            self.follow_alias(&mut reply);
+            self.follow_cname(&mut reply);
         }
         Some(reply)
     }
@@ -435,7 +435,7 @@ impl Lookup<'_> {
         let (target, data) = match (own_address.parse(), records::address(instance.address())) {
             (Ok(ip), data) => (
                 subdomain(
-                    &format!("{}.addr.{}", name::hex(ip), node.region),
+                    &format!("{}.addr.{}", name::to_hex(ip), node.region),
                     self.domain,
                 )?,
                 data,
@@ -459,7 +459,7 @@ impl Lookup<'_> {
     }
 }
 
-fn stale(region: &str, age: Duration) -> String {
+fn stale_message(region: &str, age: Duration) -> String {
     format!("region {region}: {} ms old", age.as_millis())
 }
 
@@ -484,7 +484,7 @@ fn with_soa(reply: Option<Reply>, domain: &Name) -> Reply {
 }
 
 fn record_response(kind: &'static str, code: ResponseCode, started: Instant) {
-    use requests::Outcome::{ClientError, Ok, ServerError};
+    use requests::RequestOutcome::{ClientError, Ok, ServerError};
     let (code, outcome) = match code {
         ResponseCode::NoError => ("noerror", Ok),
         ResponseCode::FormErr => ("formerr", ClientError),

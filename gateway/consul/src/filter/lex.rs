@@ -12,7 +12,7 @@ pub(super) enum Token {
     End,
 }
 
-pub(super) struct Spanned {
+pub(super) struct SpannedToken {
     pub(super) token: Token,
     pub(super) text: String,
     /// Counted in characters, from 1.
@@ -21,7 +21,7 @@ pub(super) struct Spanned {
     pub(super) follows_space: bool,
 }
 
-impl Spanned {
+impl SpannedToken {
     pub(super) fn is(&self, keyword: &str) -> bool {
         self.token != Token::Quoted && self.text.eq_ignore_ascii_case(keyword)
     }
@@ -34,7 +34,7 @@ pub(super) fn syntax_error(column: usize, problem: &str) -> ApiError {
     )
 }
 
-pub(super) fn tokens(expression: &str) -> Result<Vec<Spanned>> {
+pub(super) fn tokens(expression: &str) -> Result<Vec<SpannedToken>> {
     let is_word = |c: char| c.is_alphanumeric() || "_-/:*@+".contains(c);
     let mut chars = expression.chars().zip(1..).peekable();
     let (mut tokens, mut follows_space) = (Vec::new(), true);
@@ -61,7 +61,7 @@ pub(super) fn tokens(expression: &str) -> Result<Vec<Spanned>> {
             }
             _ => return Err(syntax_error(column, &format!("unexpected {first:?}"))),
         };
-        tokens.push(Spanned {
+        tokens.push(SpannedToken {
             token,
             text,
             column,
@@ -70,7 +70,7 @@ pub(super) fn tokens(expression: &str) -> Result<Vec<Spanned>> {
         follows_space = false;
     }
     let column = expression.chars().count() + 1;
-    tokens.push(Spanned {
+    tokens.push(SpannedToken {
         token: Token::End,
         text: String::new(),
         column,

@@ -23,7 +23,7 @@ fn matches(expression: &str) -> bool {
 }
 
 #[test]
-fn every_operator_of_the_documentation_is_understood() {
+fn all_documented_operators_are_supported() {
     for (expression, expected) in [
         ("Service.Service == web", true),
         ("Service.Service==\"web\"", true),
@@ -60,7 +60,7 @@ fn every_operator_of_the_documentation_is_understood() {
 }
 
 #[test]
-fn and_binds_tighter_than_or_and_not_than_both() {
+fn operators_have_the_usual_precedence() {
     for (expression, expected) in [
         (
             "Service.Port == 1 and Service.Port == 2 or Service.Service == web",

@@ -27,12 +27,12 @@ fn node_set(result: &QueryResult) -> BTreeSet<&str> {
     nodes(result).into_iter().collect()
 }
 
-fn run(fixture: &Fixture, query: &Resolved, options: QueryOptions<'_>) -> QueryResult {
+fn run(fixture: &Fixture, query: &ResolvedQuery, options: QueryOptions<'_>) -> QueryResult {
     execute(&fixture.catalog, &fixture.regions, query, options)
 }
 
 #[test]
-fn health_tags_and_meta_choose_the_instances() {
+fn instances_are_filtered_by_health_tags_and_meta() {
     let fixture = Fixture::new();
     for (node, tags, status) in [
         ("n1", &["v1", "Prod"][..], "passing"),

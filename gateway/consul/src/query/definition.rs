@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn two_dollars_make_a_literal_and_other_hil_is_refused() {
+    fn double_dollar_is_an_escape_and_unsupported_hil_is_rejected() {
         let query = definition("p", "a$${name.full}-$5", &[]);
         assert_eq!(rendered(&query, "pq").service, "a${name.full}-$5");
         for text in [

@@ -14,38 +14,38 @@ const MARGIN: Duration = Duration::from_millis(5);
 const MARGIN_PERCENT: u32 = 10;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Order {
+pub(crate) struct RegionOrder {
     regions: Vec<Arc<str>>,
-    last: BTreeMap<Arc<str>, Duration>,
+    rtts: BTreeMap<Arc<str>, Duration>,
     /// For a pair in the current order: in how many consecutive rounds the second region was clearly nearer.
     streaks: BTreeMap<(Arc<str>, Arc<str>), u32>,
 }
 
-impl Order {
+impl RegionOrder {
     /// Returns the regions, nearest first. Unmeasured regions come last, by name.
     pub(crate) fn regions(&self) -> &[Arc<str>] {
         &self.regions
     }
 
     pub(crate) fn rtt(&self, region: &str) -> Option<Duration> {
-        self.last.get(region).copied()
+        self.rtts.get(region).copied()
     }
 
     /// Applies a round of measurements. A region without one keeps its previous RTT. Returns whether the
     /// order changed.
-    pub(crate) fn round(
+    pub(crate) fn run_round(
         &mut self,
         known: &BTreeSet<Arc<str>>,
         measured: &BTreeMap<Arc<str>, Duration>,
     ) -> bool {
         let before = self.regions.clone();
         self.regions.retain(|region| known.contains(region));
-        self.last.retain(|region, _| known.contains(region));
+        self.rtts.retain(|region, _| known.contains(region));
         for (region, rtt) in measured {
             if !known.contains(region) {
                 continue;
             }
-            let first = self.last.insert(Arc::clone(region), *rtt).is_none();
+            let first = self.rtts.insert(Arc::clone(region), *rtt).is_none();
             if first {
                 // Its position was based only on its name.
                 self.regions.retain(|other| other != region);
@@ -56,14 +56,14 @@ impl Order {
                 self.insert(region);
             }
         }
-        self.count_streaks();
+        self.update_streaks();
         self.reorder();
         self.regions != before
     }
 
     fn insert(&mut self, region: &Arc<str>) {
         let key = |region: &Arc<str>| {
-            let rtt = self.last.get(region).copied();
+            let rtt = self.rtts.get(region).copied();
             (rtt.is_none(), rtt, Arc::clone(region))
         };
         let own_key = key(region);
@@ -72,11 +72,11 @@ impl Order {
             .insert(at.unwrap_or(self.regions.len()), Arc::clone(region));
     }
 
-    fn count_streaks(&mut self) {
+    fn update_streaks(&mut self) {
         let previous = std::mem::take(&mut self.streaks);
         for (position, ahead) in self.regions.iter().enumerate() {
             for behind in &self.regions[position + 1..] {
-                if self.clearly_nearer(behind, ahead) {
+                if self.is_clearly_nearer(behind, ahead) {
                     let pair = (Arc::clone(ahead), Arc::clone(behind));
                     let streak = previous.get(&pair).unwrap_or(&0) + 1;
                     self.streaks.insert(pair, streak);
@@ -85,8 +85,8 @@ impl Order {
         }
     }
 
-    fn clearly_nearer(&self, one: &Arc<str>, other: &Arc<str>) -> bool {
-        let (Some(one), Some(other)) = (self.last.get(one), self.last.get(other)) else {
+    fn is_clearly_nearer(&self, one: &Arc<str>, other: &Arc<str>) -> bool {
+        let (Some(one), Some(other)) = (self.rtts.get(one), self.rtts.get(other)) else {
             return false;
         };
         let gain = other.saturating_sub(*one);
@@ -135,60 +135,60 @@ mod tests {
         regions.iter().map(|region| Arc::from(*region)).collect()
     }
 
-    fn names_in_order(order: &Order) -> Vec<&str> {
+    fn names_in_order(order: &RegionOrder) -> Vec<&str> {
         order.regions().iter().map(AsRef::as_ref).collect()
     }
 
     #[test]
     fn unmeasured_regions_come_last_by_name() {
-        let mut order = Order::default();
-        order.round(
+        let mut order = RegionOrder::default();
+        order.run_round(
             &all(&["us", "eu", "ap", "sa"]),
             &ms(&[("us", 80), ("eu", 20)]),
         );
         assert_eq!(names_in_order(&order), ["eu", "us", "ap", "sa"]);
-        order.round(&all(&["us", "eu", "ap", "sa"]), &ms(&[("sa", 1)]));
+        order.run_round(&all(&["us", "eu", "ap", "sa"]), &ms(&[("sa", 1)]));
         assert_eq!(names_in_order(&order), ["sa", "eu", "us", "ap"]);
     }
 
     #[test]
     fn a_clearly_nearer_region_overtakes_after_three_rounds() {
-        let mut order = Order::default();
+        let mut order = RegionOrder::default();
         let known = all(&["us", "eu"]);
-        order.round(&known, &ms(&[("us", 80), ("eu", 20)]));
+        order.run_round(&known, &ms(&[("us", 80), ("eu", 20)]));
         for _ in 0..2 {
-            assert!(!order.round(&known, &ms(&[("us", 10), ("eu", 20)])));
+            assert!(!order.run_round(&known, &ms(&[("us", 10), ("eu", 20)])));
         }
-        assert!(order.round(&known, &ms(&[("us", 10), ("eu", 20)])));
+        assert!(order.run_round(&known, &ms(&[("us", 10), ("eu", 20)])));
         assert_eq!(names_in_order(&order), ["us", "eu"]);
     }
 
     #[test]
     fn jitter_and_small_gains_change_nothing() {
-        let mut order = Order::default();
+        let mut order = RegionOrder::default();
         let known = all(&["us", "eu"]);
-        order.round(&known, &ms(&[("us", 100), ("eu", 101)]));
+        order.run_round(&known, &ms(&[("us", 100), ("eu", 101)]));
         for round in 0..50 {
             // Twice clearly nearer, then not.
             let eu = if round % 3 == 2 { 100 } else { 50 };
-            assert!(!order.round(&known, &ms(&[("us", 100), ("eu", eu)])));
+            assert!(!order.run_round(&known, &ms(&[("us", 100), ("eu", eu)])));
         }
         // Each of these gains exceeds only one of the two margins.
-        let mut near = Order::default();
-        near.round(&known, &ms(&[("us", 4), ("eu", 5)]));
-        let mut far = Order::default();
-        far.round(&known, &ms(&[("us", 200), ("eu", 201)]));
+        let mut near = RegionOrder::default();
+        near.run_round(&known, &ms(&[("us", 4), ("eu", 5)]));
+        let mut far = RegionOrder::default();
+        far.run_round(&known, &ms(&[("us", 200), ("eu", 201)]));
         for _ in 0..20 {
-            assert!(!near.round(&known, &ms(&[("us", 4), ("eu", 1)])));
-            assert!(!far.round(&known, &ms(&[("us", 200), ("eu", 185)])));
+            assert!(!near.run_round(&known, &ms(&[("us", 4), ("eu", 1)])));
+            assert!(!far.run_round(&known, &ms(&[("us", 200), ("eu", 185)])));
         }
     }
 
     #[test]
     fn removed_region_is_dropped() {
-        let mut order = Order::default();
-        order.round(&all(&["us", "eu"]), &ms(&[("us", 80), ("eu", 20)]));
-        assert!(order.round(&all(&["us"]), &BTreeMap::new()));
+        let mut order = RegionOrder::default();
+        order.run_round(&all(&["us", "eu"]), &ms(&[("us", 80), ("eu", 20)]));
+        assert!(order.run_round(&all(&["us"]), &BTreeMap::new()));
         assert_eq!(names_in_order(&order), ["us"]);
         assert_eq!(order.rtt("us"), Some(Duration::from_millis(80)));
         assert_eq!(order.rtt("eu"), None);
@@ -201,20 +201,20 @@ mod tests {
         ) {
             let names = ["a", "b", "c", "d", "e"];
             let known = all(&names);
-            let mut order = Order::default();
+            let mut order = RegionOrder::default();
             for round in &rounds {
                 let measured: Vec<_> = names.iter().zip(round).filter_map(|(n, ms)| ms.map(|ms| (*n, ms))).collect();
-                order.round(&known, &ms(&measured));
+                order.run_round(&known, &ms(&measured));
                 prop_assert_eq!(order.regions().iter().cloned().collect::<BTreeSet<_>>(), known.clone());
                 prop_assert_eq!(order.regions().len(), 5);
             }
             for _ in 0..10 {
-                order.round(&known, &BTreeMap::new());
+                order.run_round(&known, &BTreeMap::new());
             }
             let still = order.regions().to_vec();
             for (at, ahead) in still.iter().enumerate() {
                 for behind in &still[at + 1..] {
-                    prop_assert!(!order.clearly_nearer(behind, ahead), "{behind} behind {ahead}");
+                    prop_assert!(!order.is_clearly_nearer(behind, ahead), "{behind} behind {ahead}");
                 }
             }
         }

@@ -64,10 +64,10 @@ pub(super) struct PolicyState {
     pub(super) is_refused: bool,
     /// The policy includes every change acknowledged before this time.
     pub(super) as_of: Instant,
-    /// When this gateway last saw a change acknowledged.
-    pub(super) changed: Instant,
+    /// When users or roles were last changed through this gateway.
+    pub(super) changed_at: Instant,
     /// Tokens accepted before this time must be checked again.
-    pub(super) tokens_after: Instant,
+    pub(super) recheck_tokens_before: Instant,
     /// The home reports an auth revision (etcd 3.5 and later), which makes polling cheap.
     pub(super) has_revision: bool,
     pub(super) token_ttl: Duration,
@@ -79,15 +79,15 @@ impl PolicyState {
             policy: None,
             is_refused: false,
             as_of: now,
-            changed: now,
-            tokens_after: now,
+            changed_at: now,
+            recheck_tokens_before: now,
             has_revision: false,
             token_ttl: Duration::ZERO,
         }
     }
 
     pub(super) fn confirmed(&self, now: Instant, max_age: Duration) -> Option<&Policy> {
-        let is_current = self.as_of >= self.changed && now.duration_since(self.as_of) <= max_age;
+        let is_current = self.as_of >= self.changed_at && now.duration_since(self.as_of) <= max_age;
         self.policy.as_deref().filter(|_| is_current)
     }
 
@@ -98,7 +98,7 @@ impl PolicyState {
     pub(super) fn confirm(&mut self, response: &AuthPolicy, as_of: Instant) {
         if response.version != self.version() {
             self.policy = Some(Arc::new(Policy::new(response)));
-            self.tokens_after = Instant::now();
+            self.recheck_tokens_before = Instant::now();
         }
         self.is_refused = false;
         self.as_of = as_of;
@@ -157,7 +157,7 @@ impl Policy {
 impl Permissions {
     /// Whether the user may read a range, given in the form of etcd's requests.
     pub fn can_read(&self, key: &[u8], range_end: &[u8]) -> bool {
-        // For a range that ends before it starts, etcd's verdict depends on the shape of its search tree.
+        // For a range that ends before it starts, etcd's result depends on the shape of its search tree.
         if range_end > UNBOUNDED && range_end < key {
             return self.is_root;
         }
@@ -207,7 +207,7 @@ fn merge(mut granted: Vec<ReadRange>) -> Vec<ReadRange> {
 pub(crate) struct UserProbes {
     probes: Probes,
     ranges: Vec<ReadRange>,
-    /// The token of the read that joined last.
+    /// The token of the most recent read.
     token: Mutex<Vec<u8>>,
 }
 

@@ -22,7 +22,7 @@ pub(super) const TOKEN_BYTES_MAX: usize = 2048;
 /// Unused tokens are dropped after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Users tried for a simple token that was issued elsewhere, in total and at a time.
+/// How many users are tried to find the owner of a simple token: in total, and concurrently.
 const CANDIDATES_MAX: usize = 256;
 const CANDIDATES_AT_ONCE: usize = 16;
 
@@ -35,9 +35,9 @@ pub(super) struct Tokens {
 
 pub(super) struct AcceptedToken {
     pub(super) identity: Identity,
-    /// When the call was sent that the home accepted.
-    pub(super) checked: Instant,
-    /// How long after `checked` a JWT expires; none for a simple token.
+    /// When the token was last sent in a call that the home accepted.
+    pub(super) checked_at: Instant,
+    /// How long after `checked_at` a JWT expires; none for a simple token.
     pub(super) jwt_ttl: Option<Duration>,
 }
 
@@ -65,7 +65,7 @@ impl Claims {
 }
 
 impl Tokens {
-    pub(super) fn insert(&self, token: &[u8], identity: Identity, checked: Instant) {
+    pub(super) fn insert(&self, token: &[u8], identity: Identity, checked_at: Instant) {
         if token.len() > TOKEN_BYTES_MAX {
             return;
         }
@@ -80,7 +80,7 @@ impl Tokens {
         }
         let accepted = AcceptedToken {
             identity,
-            checked,
+            checked_at,
             jwt_ttl: Claims::parse(token).map(|claims| claims.time_left()),
         };
         self.accepted.insert(token.into(), accepted);
@@ -89,15 +89,16 @@ impl Tokens {
     pub(super) fn drop_idle(&self) {
         let now = Instant::now();
         self.accepted
-            .retain(|_, token| now.duration_since(token.checked) < IDLE_TIMEOUT);
+            .retain(|_, token| now.duration_since(token.checked_at) < IDLE_TIMEOUT);
     }
 
-    /// The cached identity, unless a new search could find a better one.
+    /// Returns the cached identity, unless it is inconclusive and the policy has changed since.
     pub(super) fn identity(&self, token: &[u8], state: &PolicyState) -> Option<Identity> {
         let accepted = self.accepted.get(token)?;
         let policy = state.policy.as_ref()?;
         let is_usable = policy.permissions(&accepted.identity).is_some();
-        (is_usable || accepted.checked >= state.tokens_after).then(|| accepted.identity.clone())
+        (is_usable || accepted.checked_at >= state.recheck_tokens_before)
+            .then(|| accepted.identity.clone())
     }
 
     fn candidates(&self, policy: &Policy) -> Vec<Arc<str>> {
@@ -110,7 +111,8 @@ impl Tokens {
             .collect()
     }
 
-    /// etcd has no "who am I" call, but it lets a user without the role `root` look up only itself.
+    /// Finds a token's user by trial. etcd has no "who am I" call, but a user without the role `root`
+    /// may look up only itself.
     pub(super) async fn try_users(
         &self,
         check: TokenCheck<'_>,

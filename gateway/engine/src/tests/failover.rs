@@ -194,9 +194,9 @@ async fn home_that_has_never_moved_has_no_record() {
 
 #[tokio::test]
 async fn replica_is_rebuilt_if_history_is_too_short_to_roll_back() {
-    let short = WindowLimits {
+    let short = HistoryLimits {
         revisions: 2,
-        ..WindowLimits::UNLIMITED
+        ..HistoryLimits::UNLIMITED
     };
     let (home, engine, _tasks) = start_in_epoch_one(|config| config.history = short).await;
     let kept = home.commit(&[("b", "2")]);
@@ -275,7 +275,7 @@ async fn watch_started_after_a_lost_revision_is_canceled() {
     wait_for_revision(&engine, kept).await;
     let lost = home.commit(&[("b", "lost")]);
     wait_for_revision(&engine, lost).await;
-    // One client listed at the lost revision and watches from the next; another from the last kept.
+    // One client listed at the lost revision and watches from the next; another from the last surviving one.
     let after_lost = open_watch(&engine, watch_key("a", lost.next().get())).await;
     let after_kept = open_watch(&engine, watch_key("a", kept.next().get())).await;
     let base = home.fail_over(2, kept);

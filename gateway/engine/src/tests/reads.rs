@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use meridian_keyspace::{Change, SharedKeyspace};
 
 use super::{scripted::start_with_derived, *};
-use crate::{Derived, EngineConfig};
+use crate::{DerivedState, EngineConfig};
 
 #[tokio::test]
 async fn linearizable_read_sees_what_was_committed_before_it() {
@@ -103,7 +103,7 @@ async fn reads_are_monotonic_on_a_connection() {
 #[tokio::test]
 async fn history_is_bounded() {
     let home = ScriptedHome::new();
-    let limits = WindowLimits {
+    let limits = HistoryLimits {
         bytes: 1 << 20,
         revisions: 10,
     };
@@ -241,7 +241,7 @@ struct CountingIndex {
     rebuilds: AtomicU64,
 }
 
-impl Derived for CountingIndex {
+impl DerivedState for CountingIndex {
     fn rebuild(&self, keyspace: &Arc<SharedKeyspace>) {
         self.rebuilds.fetch_add(1, Ordering::SeqCst);
         self.at.store(keyspace.revision().get(), Ordering::SeqCst);

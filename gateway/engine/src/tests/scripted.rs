@@ -17,7 +17,7 @@ use meridian_home::{
     keepalive::{self, Renewal},
 };
 use meridian_keyspace::{
-    Change, Commit, KeyRange, Keyspace, Record, Revision, SharedKeyspace, WindowLimits,
+    Change, Commit, HistoryLimits, KeyRange, Keyspace, Record, Revision, SharedKeyspace,
     record::Fields,
 };
 use meridian_revlog::{
@@ -28,7 +28,7 @@ use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
 use tonic::{Code, metadata::MetadataMap};
 
-use crate::{Derived, Engine, EngineConfig, Mode};
+use crate::{DerivedState, Engine, EngineConfig, Mode};
 
 pub(crate) struct ScriptedHome {
     pub(crate) keyspace: SharedKeyspace,
@@ -60,7 +60,7 @@ impl ScriptedHome {
     }
 
     pub(crate) fn slow(probe_delay: Duration) -> Arc<Self> {
-        let keyspace = SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED));
+        let keyspace = SharedKeyspace::new(Keyspace::new(HistoryLimits::UNLIMITED));
         let revision = watch::Sender::new(keyspace.revision().get());
         Arc::new(Self {
             keyspace,
@@ -119,7 +119,7 @@ impl ScriptedHome {
     /// Becomes another cluster, empty and at revision 1.
     pub(crate) fn replace(&self) {
         self.keyspace
-            .write(|k| *k = Keyspace::new(WindowLimits::UNLIMITED));
+            .write(|k| *k = Keyspace::new(HistoryLimits::UNLIMITED));
         self.revision.send_replace(1);
         self.cluster_id.fetch_add(1, Ordering::SeqCst);
     }
@@ -130,7 +130,7 @@ impl ScriptedHome {
         self.commit_record(epoch)
     }
 
-    /// Commits the record of an epoch that begins with it.
+    /// Commits a topology record as the first revision of a new epoch.
     pub(crate) fn commit_record(&self, epoch: u64) -> Revision {
         let base = self.keyspace.revision().next();
         let before = self.keyspace.read(|k| {
@@ -256,12 +256,12 @@ impl Home for Handle {
         let messages = call.requests.map(move |request| {
             home.check_up()?;
             home.renewals.fetch_add(1, Ordering::SeqCst);
-            let lease = keepalive::lease_of(&request)?;
+            let lease = keepalive::decode_request(&request)?;
             let header = ResponseHeader {
                 cluster_id: 7,
                 ..ResponseHeader::default()
             };
-            Ok(keepalive::response(&Renewal {
+            Ok(keepalive::encode_response(&Renewal {
                 lease,
                 ttl: lease.get(),
                 header,
@@ -394,7 +394,7 @@ pub(crate) fn start_engine(
 pub(crate) fn start_with_derived(
     home: &Arc<ScriptedHome>,
     config: EngineConfig,
-    derived: Vec<Arc<dyn Derived>>,
+    derived: Vec<Arc<dyn DerivedState>>,
 ) -> (Arc<Engine>, TaskGroup) {
     let tasks = TaskGroup::root("test");
     let handle = Arc::new(Handle(Arc::clone(home)));

@@ -224,7 +224,7 @@ async fn remote_watch_is_retried_with_backoff() {
         home.remote_watches.load(Ordering::SeqCst) >= 3
     })
     .await;
-    // Half of 50 ms and half of 100 ms are the shortest pauses.
+    // With jitter, the first two pauses are at least 25 ms and 50 ms.
     assert!(started.elapsed() >= Duration::from_millis(75));
     home.remote_watches_end.store(false, Ordering::SeqCst);
     assert_eq!(reading.await.unwrap()[4], "a@6");
@@ -350,7 +350,7 @@ async fn progress_follows_queued_events() {
 }
 
 #[tokio::test]
-async fn watch_whose_history_cannot_fit_the_limits_is_cancelled() {
+async fn watch_whose_history_exceeds_the_limits_is_canceled() {
     use meridian_runtime::limits::{ClientLimits, Limit, Limiter, Resource};
     let home = ScriptedHome::new();
     let start = home.commit(&[("a", &"x".repeat(1 << 20))]);

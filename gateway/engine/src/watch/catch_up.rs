@@ -1,4 +1,4 @@
-//! Brings a lagging watcher up to date: from the replica's history, or from the home if that is too short.
+//! Brings a lagging watcher up to date: from the replica's history or, for older revisions, from the home.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -18,8 +18,8 @@ use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
     delivery::{Cancellation, Delivery, DeliveryKind},
-    dispatcher::{Backlog, Dispatcher},
-    queue::{Handle, StreamQueue},
+    dispatcher::{CatchUpCursor, Dispatcher},
+    queue::{StreamQueue, WatcherHandle},
 };
 use crate::replica::Replica;
 
@@ -32,7 +32,7 @@ const STEP_BYTES: usize = 512 << 10;
 /// A new cluster starts at revision 1, which has no events.
 const FIRST_WRITE: Revision = Revision::new(2);
 
-/// Watchers that read from the home at a time. Each is one stream there.
+/// Limit on remote watches: watchers that read history from the home, each on its own stream.
 const REMOTE_WATCHES_MAX: usize = 64;
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
@@ -59,7 +59,7 @@ pub(crate) struct Watches {
 enum History {
     Changes(Vec<Arc<Change>>),
     Compacted(Revision),
-    /// The revisions have left the replica, but the home may still have them.
+    /// The replica has evicted the revisions, but the home may still have them.
     Evicted,
 }
 
@@ -69,7 +69,7 @@ enum RemoteEnd {
     ResumeLocally,
     /// The watcher was removed, or the replica was rolled back.
     Obsolete,
-    /// The client's limit has no space for another stream.
+    /// Another stream would exceed the client's memory limit.
     OverLimit,
     /// The next batch of history does not fit the client's limit.
     TooLarge,
@@ -91,31 +91,35 @@ impl Watches {
     pub(super) fn catch_up(
         self: &Arc<Self>,
         queue: &Arc<StreamQueue>,
-        handle: Handle,
+        handle: WatcherHandle,
     ) -> Option<Delivery> {
         let mut dispatcher = self.dispatcher.lock();
-        let backlog = dispatcher.backlog(handle)?;
+        let cursor = dispatcher.cursor(handle)?;
         let Some(keyspace) = self.replica.keyspace() else {
             dispatcher.park(handle);
             return None;
         };
         drop(dispatcher);
-        match keyspace.read(|keyspace| read_history(keyspace, backlog.next)) {
-            History::Changes(changes) => return self.select_events(backlog, changes),
+        match keyspace.read(|keyspace| read_history(keyspace, cursor.next)) {
+            History::Changes(changes) => return self.select_events(cursor, changes),
             History::Compacted(at) => {
-                queue.schedule_cancel(backlog.id, handle, Cancellation::Compacted(at))
+                queue.schedule_cancel(cursor.id, handle, Cancellation::Compacted(at))
             }
-            History::Evicted => self.start_remote(Arc::clone(queue), backlog),
+            History::Evicted => self.start_remote(Arc::clone(queue), cursor),
         }
         None
     }
 
-    fn select_events(&self, mut backlog: Backlog, history: Vec<Arc<Change>>) -> Option<Delivery> {
+    fn select_events(
+        &self,
+        mut cursor: CatchUpCursor,
+        history: Vec<Arc<Change>>,
+    ) -> Option<Delivery> {
         let (mut changes, mut bytes, mut last) = (SmallVec::new(), 0, None);
-        backlog.next = backlog.next.max(FIRST_WRITE);
+        cursor.next = cursor.next.max(FIRST_WRITE);
         for change in history {
-            backlog.next = change.revision.next();
-            if backlog.spec.matches_any(&change) {
+            cursor.next = change.revision.next();
+            if cursor.spec.matches_any(&change) {
                 bytes += change.bytes();
                 last = Some(change.revision);
                 changes.push(change);
@@ -126,18 +130,18 @@ impl Watches {
         }
         self.dispatcher
             .lock()
-            .advance(&backlog, last.unwrap_or_default());
-        Some(DeliveryKind::Events(backlog.id, backlog.spec, changes).at(last?))
+            .advance(&cursor, last.unwrap_or_default());
+        Some(DeliveryKind::Events(cursor.id, cursor.spec, changes).at(last?))
     }
 
-    fn start_remote(self: &Arc<Self>, queue: Arc<StreamQueue>, backlog: Backlog) {
-        let Some(removed) = self.dispatcher.lock().mark_remote(backlog.handle) else {
+    fn start_remote(self: &Arc<Self>, queue: Arc<StreamQueue>, cursor: CatchUpCursor) {
+        let Some(removed) = self.dispatcher.lock().mark_remote(cursor.handle) else {
             return;
         };
         let (watches, stop) = (Arc::clone(self), self.tasks.token());
         self.tasks.spawn("remote-watch", async move {
             // Boxed on first use: most of these tasks only wait for their turn.
-            let serving = async { Box::pin(watches.run_remote(&queue, backlog)).await };
+            let serving = async { Box::pin(watches.run_remote(&queue, cursor)).await };
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = removed.cancelled() => {}
@@ -146,20 +150,20 @@ impl Watches {
         });
     }
 
-    async fn run_remote(&self, queue: &StreamQueue, mut backlog: Backlog) {
+    async fn run_remote(&self, queue: &StreamQueue, mut cursor: CatchUpCursor) {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut permit = self.remote_permits.acquire().await;
         let mut oversize_attempts = 0;
         let reason = loop {
-            let from = backlog.next;
-            let result = self.read_remote(queue, &mut backlog).await;
-            if backlog.next > from {
+            let from = cursor.next;
+            let result = self.read_remote(queue, &mut cursor).await;
+            if cursor.next > from {
                 backoff.reset();
                 oversize_attempts = 0;
             }
             match result {
                 Ok(RemoteEnd::ResumeLocally) => {
-                    return self.dispatcher.lock().advance(&backlog, Revision::ZERO);
+                    return self.dispatcher.lock().advance(&cursor, Revision::ZERO);
                 }
                 Ok(RemoteEnd::Obsolete) => return,
                 Ok(RemoteEnd::TooLarge) if oversize_attempts == OVERSIZE_ATTEMPTS_MAX => {
@@ -193,14 +197,14 @@ impl Watches {
                 }
             }
         };
-        queue.schedule_cancel(backlog.id, backlog.handle, reason);
+        queue.schedule_cancel(cursor.id, cursor.handle, reason);
     }
 
-    /// Queues changes from the home. `backlog.next` is always the first revision that is not queued.
+    /// Queues changes from the home. `cursor.next` is always the first revision that is not queued.
     async fn read_remote(
         &self,
         queue: &StreamQueue,
-        backlog: &mut Backlog,
+        cursor: &mut CatchUpCursor,
     ) -> Result<RemoteEnd, WatchError> {
         let fits = |bytes: usize| {
             limits::reserve_response(STREAM_BYTES + bytes, ResponseKind::Range).is_ok()
@@ -208,8 +212,8 @@ impl Watches {
         if !fits(0) {
             return Ok(RemoteEnd::OverLimit);
         }
-        let range = backlog.spec.range.clone();
-        let mut batches = self.home.watch_range(range, backlog.next).await?;
+        let range = cursor.spec.range.clone();
+        let mut batches = self.home.watch_range(range, cursor.next).await?;
         // etcd sends up to 1,000 revisions in one message, whatever their size.
         while let Ok(batch) = limits::meter_upstream(ResponseKind::Range, batches.next()).await {
             let mut batch = batch.ok_or_else(CallError::connection_lost)??;
@@ -218,17 +222,17 @@ impl Watches {
             }
             batch
                 .changes
-                .retain(|change| backlog.spec.matches_any(change));
+                .retain(|change| cursor.spec.matches_any(change));
             for change in batch.changes.into_iter().map(Arc::new) {
-                match timeout(QUEUE_FULL_TIMEOUT, self.enqueue(queue, backlog, &change)).await {
-                    Ok(Some(())) => backlog.next = change.revision.next(),
+                match timeout(QUEUE_FULL_TIMEOUT, self.enqueue(queue, cursor, &change)).await {
+                    Ok(Some(())) => cursor.next = change.revision.next(),
                     Ok(None) => return Ok(RemoteEnd::Obsolete),
                     Err(_) => return Ok(RemoteEnd::ResumeLocally),
                 }
             }
-            backlog.next = backlog.next.max(batch.complete_to.next());
+            cursor.next = cursor.next.max(batch.complete_to.next());
             let keyspace = self.replica.keyspace();
-            if keyspace.is_some_and(|local| local.read(Keyspace::first_change) <= backlog.next) {
+            if keyspace.is_some_and(|local| local.read(Keyspace::first_change) <= cursor.next) {
                 return Ok(RemoteEnd::ResumeLocally);
             }
         }
@@ -239,13 +243,13 @@ impl Watches {
     async fn enqueue(
         &self,
         queue: &StreamQueue,
-        read: &Backlog,
+        cursor: &CatchUpCursor,
         change: &Arc<Change>,
     ) -> Option<()> {
         let bytes = change.bytes();
         loop {
             let space = queue.space.notified();
-            if self.dispatcher.lock().offer(read, change, bytes)? {
+            if self.dispatcher.lock().offer(cursor, change, bytes)? {
                 return Some(());
             }
             space.await;

@@ -1,6 +1,6 @@
 //! Tracks all watchers, and queues each applied change for those that match it.
 //!
-//! Every live watcher has been given each matching change from its `next` up to `dispatched`.
+//! For a live watcher, all matching changes from `Watcher::next` to `Dispatcher::dispatched` were queued.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -13,7 +13,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     delivery::{Cancellation, DeliveryKind, WatchId, WatchSpec},
-    queue::{Handle, StreamQueue},
+    queue::{StreamQueue, WatcherHandle},
 };
 use crate::epoch::EpochBase;
 
@@ -34,7 +34,7 @@ pub(crate) struct Dispatcher {
 
 struct Watcher {
     id: WatchId,
-    handle: Handle,
+    handle: WatcherHandle,
     spec: Arc<WatchSpec>,
     queue: Arc<StreamQueue>,
     phase: Phase,
@@ -65,9 +65,9 @@ enum Phase {
 }
 
 /// The position of a watcher that is catching up.
-pub(super) struct Backlog {
+pub(super) struct CatchUpCursor {
     pub(super) id: WatchId,
-    pub(super) handle: Handle,
+    pub(super) handle: WatcherHandle,
     pub(super) spec: Arc<WatchSpec>,
     pub(super) next: Revision,
     /// Detects a rollback during the read.
@@ -156,7 +156,7 @@ impl Dispatcher {
         }
     }
 
-    /// Adds a watcher and queues its `Created` delivery, which no event can overtake. Without a start
+    /// Adds a watcher and queues its `Created` delivery ahead of all its events. Without a start
     /// revision, it begins after both `floor` and the last dispatched revision.
     pub(super) fn add(
         &mut self,
@@ -164,7 +164,7 @@ impl Dispatcher {
         id: WatchId,
         spec: Arc<WatchSpec>,
         floor: Revision,
-    ) -> Handle {
+    ) -> WatcherHandle {
         let next = match spec.start {
             Revision::ZERO => self.dispatched.max(floor).next(),
             start => start,
@@ -174,7 +174,7 @@ impl Dispatcher {
         self.index.insert(&spec.range, slot);
         let watcher = self.watchers.vacant_entry().insert(Watcher {
             id,
-            handle: Handle { slot, serial },
+            handle: WatcherHandle { slot, serial },
             spec,
             queue: Arc::clone(queue),
             phase: Phase::Live,
@@ -193,54 +193,55 @@ impl Dispatcher {
     }
 
     /// Removes a watcher, which must exist.
-    pub(super) fn remove(&mut self, handle: Handle) {
+    pub(super) fn remove(&mut self, handle: WatcherHandle) {
         let watcher = self.watchers.remove(handle.slot as usize);
         self.index.remove(&watcher.spec.range, handle.slot);
     }
 
     /// Returns the watcher if it still exists and is in one of `phases`.
-    fn find(&mut self, handle: Handle, phases: &[Phase]) -> Option<&mut Watcher> {
+    fn find(&mut self, handle: WatcherHandle, phases: &[Phase]) -> Option<&mut Watcher> {
         let watcher = self.watchers.get_mut(handle.slot as usize)?;
         (watcher.handle == handle && phases.contains(&watcher.phase)).then_some(watcher)
     }
 
-    pub(super) fn backlog(&mut self, handle: Handle) -> Option<Backlog> {
+    pub(super) fn cursor(&mut self, handle: WatcherHandle) -> Option<CatchUpCursor> {
         let generation = self.generation;
-        self.find(handle, &[Phase::Lagging]).map(|watcher| Backlog {
-            id: watcher.id,
-            handle,
-            spec: Arc::clone(&watcher.spec),
-            next: watcher.next,
-            generation,
-        })
+        self.find(handle, &[Phase::Lagging])
+            .map(|watcher| CatchUpCursor {
+                id: watcher.id,
+                handle,
+                spec: Arc::clone(&watcher.spec),
+                next: watcher.next,
+                generation,
+            })
     }
 
-    pub(super) fn park(&mut self, handle: Handle) {
+    pub(super) fn park(&mut self, handle: WatcherHandle) {
         if let Some(watcher) = self.find(handle, &[Phase::Lagging]) {
             watcher.phase = Phase::Parked;
         }
     }
 
-    /// Records that a watcher has received everything below `read.next`. `last_event` is the last revision
+    /// Records that a watcher has received everything below `cursor.next`. `last_event` is the last revision
     /// that bypassed the queue, or zero.
-    pub(super) fn advance(&mut self, read: &Backlog, last_event: Revision) {
+    pub(super) fn advance(&mut self, cursor: &CatchUpCursor, last_event: Revision) {
         let rollbacks = self
             .rollbacks
             .iter()
-            .take(self.generation - read.generation);
+            .take(self.generation - cursor.generation);
         let rollback = rollbacks.min_by_key(|start| start.base).copied();
-        let is_current = read.next > self.dispatched;
-        let Some(watcher) = self.find(read.handle, &[Phase::Lagging, Phase::Remote]) else {
+        let is_current = cursor.next > self.dispatched;
+        let Some(watcher) = self.find(cursor.handle, &[Phase::Lagging, Phase::Remote]) else {
             return;
         };
         watcher.last_event = watcher.last_event.max(last_event);
         match rollback {
             None if is_current => {
-                (watcher.phase, watcher.next) = (Phase::Live, read.next);
+                (watcher.phase, watcher.next) = (Phase::Live, cursor.next);
                 // A progress request may be waiting for this.
                 watcher.queue.wake.notify_one();
             }
-            None => watcher.catch_up_from(read.next),
+            None => watcher.catch_up_from(cursor.next),
             // Another read has replaced this one since the rollback.
             Some(_) if watcher.phase == Phase::Remote => {}
             Some(start) if last_event >= start.base => watcher.cancel(Cancellation::Lost(start)),
@@ -251,7 +252,7 @@ impl Dispatcher {
     }
 
     /// Marks a lagging watcher as served by the home. The token is cancelled when the watcher is removed.
-    pub(super) fn mark_remote(&mut self, handle: Handle) -> Option<CancellationToken> {
+    pub(super) fn mark_remote(&mut self, handle: WatcherHandle) -> Option<CancellationToken> {
         let watcher = self.find(handle, &[Phase::Lagging])?;
         let removed = CancellationToken::new();
         watcher.phase = Phase::Remote;
@@ -262,14 +263,14 @@ impl Dispatcher {
     /// Queues a change from the home. Returns whether it fit, or `None` if the read is obsolete.
     pub(super) fn offer(
         &mut self,
-        read: &Backlog,
+        cursor: &CatchUpCursor,
         change: &Arc<Change>,
         bytes: usize,
     ) -> Option<bool> {
-        if read.generation != self.generation {
+        if cursor.generation != self.generation {
             return None;
         }
-        let watcher = self.find(read.handle, &[Phase::Remote])?;
+        let watcher = self.find(cursor.handle, &[Phase::Remote])?;
         let fits = watcher.push(change, bytes);
         if fits {
             watcher.next = change.revision.next();
@@ -281,9 +282,9 @@ impl Dispatcher {
     pub(super) fn confirm_progress(
         &mut self,
         queue: &StreamQueue,
-        handles: impl Iterator<Item = Handle> + Clone,
+        handles: impl Iterator<Item = WatcherHandle> + Clone,
     ) -> Option<Revision> {
-        let is_current = |handle: Handle| {
+        let is_current = |handle: WatcherHandle| {
             let watcher = &self.watchers[handle.slot as usize];
             watcher.phase == Phase::Live && watcher.next <= self.dispatched.next()
         };
@@ -340,7 +341,7 @@ impl Watcher {
         tail: &LostTail,
         unsent: Option<Revision>,
     ) -> bool {
-        // A client that starts after a revision has read at that revision.
+        // A client that watches from revision N + 1 is assumed to have read at revision N.
         if (base.next()..=old_next).contains(&self.spec.start) || self.last_progress >= base {
             return true;
         }
@@ -370,14 +371,14 @@ mod tests {
     use super::*;
     use crate::tests::{epoch_start, prefix, rev};
 
-    /// Returns a dispatcher at revision 7, and a catch-up read of revisions 3 to 7 that is still unreported.
-    fn lagging() -> (Dispatcher, Backlog) {
+    /// Returns a dispatcher at revision 7, and a cursor that has read revisions 3 to 7 before `advance`.
+    fn lagging() -> (Dispatcher, CatchUpCursor) {
         let mut dispatcher = Dispatcher::default();
         dispatcher.skip_to(rev(7));
         let handle = dispatcher.add(&Arc::default(), WatchId(0), prefix(3).into(), rev(0));
-        let mut read = dispatcher.backlog(handle).unwrap();
-        read.next = rev(8);
-        (dispatcher, read)
+        let mut cursor = dispatcher.cursor(handle).unwrap();
+        cursor.next = rev(8);
+        (dispatcher, cursor)
     }
 
     fn lose_from_revision_5(dispatcher: &mut Dispatcher) {
@@ -391,39 +392,39 @@ mod tests {
 
     #[test]
     fn catch_up_restarts_at_the_rollback_point() {
-        let (mut dispatcher, read) = lagging();
+        let (mut dispatcher, cursor) = lagging();
         lose_from_revision_5(&mut dispatcher);
-        dispatcher.advance(&read, rev(4));
-        let again = dispatcher.backlog(read.handle).unwrap();
+        dispatcher.advance(&cursor, rev(4));
+        let again = dispatcher.cursor(cursor.handle).unwrap();
         assert_eq!(again.next, rev(5));
         dispatcher.advance(&again, rev(0));
-        assert!(dispatcher.find(read.handle, &[Phase::Live]).is_some());
+        assert!(dispatcher.find(cursor.handle, &[Phase::Live]).is_some());
     }
 
     #[test]
     fn catch_up_that_sent_lost_events_cancels_the_watcher() {
-        let (mut dispatcher, mut read) = lagging();
+        let (mut dispatcher, mut cursor) = lagging();
         lose_from_revision_5(&mut dispatcher);
-        dispatcher.advance(&read, rev(5));
-        read.generation = dispatcher.generation;
-        dispatcher.advance(&read, rev(0));
-        assert!(dispatcher.find(read.handle, &[Phase::Ended]).is_some());
+        dispatcher.advance(&cursor, rev(5));
+        cursor.generation = dispatcher.generation;
+        dispatcher.advance(&cursor, rev(0));
+        assert!(dispatcher.find(cursor.handle, &[Phase::Ended]).is_some());
     }
 
     #[test]
     fn late_changes_from_the_former_home_are_dropped() {
-        let (mut dispatcher, read) = lagging();
-        dispatcher.mark_remote(read.handle).unwrap();
+        let (mut dispatcher, cursor) = lagging();
+        dispatcher.mark_remote(cursor.handle).unwrap();
         lose_from_revision_5(&mut dispatcher);
-        let again = dispatcher.backlog(read.handle).unwrap();
+        let again = dispatcher.cursor(cursor.handle).unwrap();
         assert_eq!(again.next, rev(3));
-        dispatcher.mark_remote(read.handle).unwrap();
+        dispatcher.mark_remote(cursor.handle).unwrap();
         let change = Arc::new(Change {
             revision: rev(5),
             events: Box::new([]),
         });
-        assert_eq!(dispatcher.offer(&read, &change, 1), None);
-        dispatcher.advance(&read, rev(0));
+        assert_eq!(dispatcher.offer(&cursor, &change, 1), None);
+        dispatcher.advance(&cursor, rev(0));
         assert_eq!(dispatcher.offer(&again, &change, 1), Some(true));
     }
 }

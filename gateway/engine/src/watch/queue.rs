@@ -16,7 +16,7 @@ use super::delivery::{Cancellation, Delivery, DeliveryKind, WatchId, WatchSpec};
 /// Queues are charged to their client in steps of this size, rounded down.
 const CHARGE_STEP_BYTES: usize = 16 << 10;
 
-/// Entries that a queue may keep allocated, besides two for each watcher.
+/// Capacity that an idle queue may keep, in addition to two entries per watcher.
 const SPARE_ENTRIES: usize = 128;
 
 /// Bytes of changes queued for one stream: 1,000 revisions of 4 KiB. Beyond this, or beyond the
@@ -32,7 +32,7 @@ const CONTROL_MESSAGES_MAX: usize = 1024;
 
 /// Identifies a watcher in the dispatcher. Slots are reused, serial numbers are not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Handle {
+pub(super) struct WatcherHandle {
     pub(super) slot: u32,
     pub(super) serial: u64,
 }
@@ -56,9 +56,10 @@ struct State {
     charge: Option<Charge>,
     /// The number of items taken so far.
     taken: u64,
-    /// Watchers that must catch up. Each starts when `taken` reaches its number, after its queued events.
-    lagging: VecDeque<(Handle, u64)>,
-    canceled: Vec<(WatchId, Handle, Cancellation)>,
+    /// Watchers that must catch up, each with the value of `taken` at which it may start. Its queued
+    /// events have been delivered by then.
+    lagging: VecDeque<(WatcherHandle, u64)>,
+    canceled: Vec<(WatchId, WatcherHandle, Cancellation)>,
 }
 
 enum Item {
@@ -130,14 +131,14 @@ impl StreamQueue {
         });
     }
 
-    pub(super) fn schedule_catch_up(&self, handle: Handle) {
+    pub(super) fn schedule_catch_up(&self, handle: WatcherHandle) {
         self.update(|state| {
             let due = state.taken + state.items.len() as u64;
             state.lagging.push_back((handle, due));
         });
     }
 
-    pub(super) fn schedule_cancel(&self, id: WatchId, handle: Handle, reason: Cancellation) {
+    pub(super) fn schedule_cancel(&self, id: WatchId, handle: WatcherHandle, reason: Cancellation) {
         self.update(|state| state.canceled.push((id, handle, reason)));
     }
 
@@ -148,12 +149,12 @@ impl StreamQueue {
 
     /// Records the stream's current watchers, and drops the entries of removed ones once there are many.
     /// A client can create and cancel watchers faster than they catch up.
-    pub(super) fn set_watchers(&self, handles: impl ExactSizeIterator<Item = Handle>) {
+    pub(super) fn set_watchers(&self, handles: impl ExactSizeIterator<Item = WatcherHandle>) {
         let mut state = self.state.lock();
         state.watchers = handles.len();
         let allowed = state.entries_allowed();
         if state.lagging.len() > allowed {
-            let live: HashSet<Handle> = handles.collect();
+            let live: HashSet<WatcherHandle> = handles.collect();
             state.lagging.retain(|(handle, _)| live.contains(handle));
         }
         if state.lagging.capacity() > 2 * allowed {
@@ -198,12 +199,12 @@ impl StreamQueue {
         }
     }
 
-    pub(super) fn take_canceled(&self) -> Vec<(WatchId, Handle, Cancellation)> {
+    pub(super) fn take_canceled(&self) -> Vec<(WatchId, WatcherHandle, Cancellation)> {
         std::mem::take(&mut self.state.lock().canceled)
     }
 
     /// Returns the next watcher that is due to catch up.
-    pub(super) fn take_lagging(&self) -> Option<Handle> {
+    pub(super) fn take_lagging(&self) -> Option<WatcherHandle> {
         let mut state = self.state.lock();
         state
             .lagging
@@ -215,7 +216,7 @@ impl StreamQueue {
     /// Moves the next items to `out`, and merges the changes of each watcher into one delivery.
     pub(super) fn take(&self, out: &mut Vec<Delivery>) {
         let mut state = self.state.lock();
-        // This releases what the previous call took, which has been encoded by now.
+        // Release the charge for the items of the previous call, which have been encoded by now.
         let (queued, allowed) = (state.bytes, state.entries_allowed());
         state.charge(queued);
         if state.items.is_empty() {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::{
     catch_up::Watches,
     delivery::{Cancellation, Delivery, DeliveryKind, WatchId, WatchSpec},
-    queue::{Handle, StreamQueue},
+    queue::{StreamQueue, WatcherHandle},
 };
 use crate::replica::FLOOR_TIMEOUT;
 
@@ -27,7 +27,8 @@ const WATCHERS_MAX: usize = 1 << 16;
 
 /// A client's watch stream. Dropping it removes its watchers.
 ///
-/// The responses to requests arrive through [`WatchStream::next`]. Requests wait while many are unread.
+/// The responses to requests arrive through [`WatchStream::next`]. Requests wait while too many
+/// responses are unread.
 pub struct WatchStream {
     watches: Arc<Watches>,
     queue: Arc<StreamQueue>,
@@ -46,7 +47,7 @@ struct State {
 
 struct Registration {
     spec: Arc<WatchSpec>,
-    handle: Handle,
+    handle: WatcherHandle,
     progress_due: Instant,
     _charge: Option<Charge>,
 }
@@ -219,7 +220,7 @@ impl WatchStream {
     fn progress(
         &self,
         id: Option<WatchId>,
-        handles: impl Iterator<Item = Handle> + Clone,
+        handles: impl Iterator<Item = WatcherHandle> + Clone,
     ) -> Option<Delivery> {
         let mut dispatcher = self.watches.dispatcher.lock();
         Some(DeliveryKind::Progress(id).at(dispatcher.confirm_progress(&self.queue, handles)?))
@@ -241,7 +242,7 @@ impl Drop for WatchStream {
 }
 
 impl State {
-    fn handles(&self) -> impl ExactSizeIterator<Item = Handle> + Clone {
+    fn handles(&self) -> impl ExactSizeIterator<Item = WatcherHandle> + Clone {
         self.watchers.values().map(|watcher| watcher.handle)
     }
 

@@ -11,7 +11,7 @@ const URL: &[u8] = b"http://127.0.0.1:2379";
 const REPLACEMENT: &[u8] = b"httpB--127.0.0.1B2379";
 const VALID: &[u8] = b"127.0.0.1:2379";
 
-/// Type, flags.
+/// A frame's type and flags.
 const SETTINGS: (u8, u8) = (4, 0);
 const DATA: (u8, u8) = (0, 0);
 const COMPLETE_HEADERS: (u8, u8) = (1, 4);

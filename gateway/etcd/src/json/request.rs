@@ -13,8 +13,8 @@ use crate::{
     failure::{Failure, check_size},
 };
 
-/// How much longer than the message limit a request's text may be. The margin beyond base64's 4/3
-/// lets most oversized requests fail with etcd's error for the message size.
+/// A request's JSON text may be this many times the message size limit. Base64 needs only 4/3; with
+/// the margin, most oversized requests fail with etcd's own error for the message size.
 const TEXT_FACTOR: usize = 4;
 
 pub(super) struct JsonReader {
@@ -57,9 +57,9 @@ impl JsonReader {
 
     /// Reads until the text starts with a complete value, and returns its length.
     async fn read_value(&mut self) -> Result<Option<usize>, Failure> {
-        let (mut boundary, mut is_open) = (Boundary::default(), true);
+        let (mut scanner, mut is_open) = (ValueScanner::default(), true);
         loop {
-            if !is_open || boundary.advance(&self.text) {
+            if !is_open || scanner.advance(&self.text) {
                 let mut values = serde_json::Deserializer::from_slice(&self.text).into_iter();
                 match values.next() {
                     Some(Ok(IgnoredAny)) => return Ok(Some(values.byte_offset())),
@@ -101,14 +101,14 @@ fn invalid(error: impl ToString) -> Failure {
 
 /// Finds where a JSON value ends, looking at each byte once. It does not validate the value.
 #[derive(Default)]
-struct Boundary {
+struct ValueScanner {
     scanned: usize,
     depth: usize,
     in_string: bool,
     escaped: bool,
 }
 
-impl Boundary {
+impl ValueScanner {
     /// Scans the new bytes of `text`. Returns whether it is worth running the parser.
     fn advance(&mut self, text: &[u8]) -> bool {
         let before = self.scanned;

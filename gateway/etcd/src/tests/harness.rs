@@ -161,7 +161,7 @@ pub(super) struct FaultyHome {
     log_stalled: Arc<AtomicBool>,
     /// New log streams deliver this record in place of what its revision wrote, as after a failover.
     pub(super) replacement: parking_lot::Mutex<Option<Record>>,
-    /// `Some` while new streams hang, with their number.
+    /// While `Some`, new streams hang and are counted here.
     hung: watch::Sender<Option<usize>>,
     /// How many puts with [`FUTURE_TOKEN`] have arrived.
     pub(super) forged_puts: watch::Sender<usize>,

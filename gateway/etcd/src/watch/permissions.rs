@@ -67,7 +67,7 @@ pub(super) fn check_requests(
     identity: Identity,
     requests: BoxStream<'static, Result<WatchRequest, Failure>>,
 ) -> CheckedRequests {
-    let client = Arc::new(Client {
+    let authorizer = Arc::new(WatchAuthorizer {
         engine: Arc::clone(call.engine()),
         metadata: metadata::to_home(call.headers),
         epoch: call.engine().epoch(),
@@ -78,11 +78,11 @@ pub(super) fn check_requests(
         },
     });
     let checks = requests.map(move |request| {
-        let client = Arc::clone(&client);
+        let authorizer = Arc::clone(&authorizer);
         async move {
             let request = request?;
             let verdict = match &request.request_union {
-                Some(RequestUnion::CreateRequest(create)) => client.check(create).await?,
+                Some(RequestUnion::CreateRequest(create)) => authorizer.check(create).await?,
                 _ => Verdict::Allowed,
             };
             Ok((request, verdict))
@@ -91,7 +91,7 @@ pub(super) fn check_requests(
     checks.buffered(IN_FLIGHT_MAX).boxed()
 }
 
-struct Client {
+struct WatchAuthorizer {
     engine: Arc<Engine>,
     metadata: MetadataMap,
     /// The epoch in which the stream was opened.
@@ -100,7 +100,7 @@ struct Client {
     token: Option<Box<[u8]>>,
 }
 
-impl Client {
+impl WatchAuthorizer {
     async fn check(&self, create: &WatchCreateRequest) -> Result<Verdict, Failure> {
         let auth = self.engine.auth();
         let permits = |access: Access| match access {
@@ -216,7 +216,7 @@ impl PermissionGuard {
         let user = match self.frontend.engine.auth().access(&self.identity).await {
             Access::Limited(user) => Some(user),
             Access::Open => None,
-            Access::HomeOnly => return Err(reopen()),
+            Access::HomeOnly => return Err(reopen_error()),
         };
         let exposed = self.frontend.api.expose_reserved_keys;
         let is_denied = |spec: &WatchSpec| {
@@ -246,7 +246,7 @@ impl PermissionGuard {
         }
         // The client's exact user is unknown, so it may still have the permission.
         if has_denied && !matches!(self.identity, Identity::User(_)) {
-            return Err(reopen());
+            return Err(reopen_error());
         }
         Ok(())
     }
@@ -259,8 +259,8 @@ fn is_permitted(user: &Permissions, spec: &WatchSpec, expose_reserved_keys: bool
         && (!sees_reserved_keys || expose_reserved_keys || user.is_operator())
 }
 
-/// Clients resume their watches on a new stream after this error.
-pub(super) fn reopen() -> Failure {
+/// Returns an error after which clients resume their watches on a new stream.
+pub(super) fn reopen_error() -> Failure {
     let text = "meridian: the permissions of this stream must be checked again; reopen the watch";
     Failure::new(Code::Unavailable, text)
 }

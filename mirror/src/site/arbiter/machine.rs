@@ -1,8 +1,8 @@
 //! The arbiter protocol as a state machine without I/O or a clock. Decision 0015 has the safety argument.
 //!
 //! The home holds a lease. It renews the lease by writing the arbiter's record, or by collecting a promise
-//! from every other site. A standby claims the record, and takes over when both the last renewal that it saw
-//! and its own last promise have expired.
+//! from every other site: a time for which that site will not take over. A standby claims the record, and
+//! takes over when both the last renewal that it saw and its own last promise have expired.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -92,13 +92,14 @@ pub(crate) enum Claim {
 
 /// The home's view of one standby.
 #[derive(Default)]
-struct Standby {
+struct StandbyProgress {
     position: Revision,
     /// The home's revision when `lag` was last zero.
     target: Option<Revision>,
     lag: Duration,
     /// Whether it reached the previous target within half of `standby_timeout`.
     is_current: bool,
+    /// When its last promise expires.
     promise: Option<Instant>,
 }
 
@@ -111,7 +112,7 @@ struct Candidate {
 }
 
 /// The state of a site while it is the home of one epoch.
-struct Term {
+struct Leadership {
     epoch: u64,
     /// The last epoch that began with a failover.
     last_failover: u64,
@@ -119,10 +120,11 @@ struct Term {
     last_probe: Instant,
     /// When the last successful write of the record was sent.
     renewed: Option<Instant>,
-    standbys: BTreeMap<String, Standby>,
+    standbys: BTreeMap<String, StandbyProgress>,
     /// Every standby that the record names, or that a delayed write could make it name.
     required: BTreeSet<String>,
     candidate: Option<Candidate>,
+    /// The highest revision that the release policy has allowed at a probe.
     released: Revision,
 }
 
@@ -135,13 +137,14 @@ pub(super) struct Machine {
     epoch: u64,
     /// False until the hub has read its own cluster, which may be the home of a later epoch.
     is_standby: bool,
-    term: Option<Term>,
+    leadership: Option<Leadership>,
     record: Option<Record>,
     mod_revision: Revision,
     /// Whether the last request succeeded.
     is_connected: bool,
-    /// When all leases expire that other processes obtained by writing the record.
+    /// The latest expiry of any lease that another process obtained by writing the record.
     renewals_expire: Instant,
+    /// When this site's last promise to the home expires.
     promises_expire: Instant,
     /// The takeover in progress, and the topology record that its epoch is derived from.
     claim: Option<(Claim, Topology)>,
@@ -170,7 +173,7 @@ impl Machine {
             writer,
             epoch: 0,
             is_standby: false,
-            term: None,
+            leadership: None,
             record: None,
             mod_revision: Revision::ZERO,
             is_connected: false,
@@ -192,7 +195,7 @@ impl Machine {
 
     /// Returns the epoch in which this site's cluster is the home.
     pub(super) fn home_epoch(&self) -> Option<u64> {
-        self.term.as_ref().map(|term| term.epoch)
+        self.leadership.as_ref().map(|leadership| leadership.epoch)
     }
 
     /// Returns the epoch in the arbiter's record, if that record supersedes this site's epoch as the home.
@@ -210,7 +213,7 @@ impl Machine {
             return;
         }
         self.claim = None;
-        self.term = home.map(|home| Term {
+        self.leadership = home.map(|home| Leadership {
             epoch: home.epoch,
             last_failover: home
                 .succession
@@ -223,7 +226,7 @@ impl Machine {
             standbys: self
                 .others
                 .iter()
-                .map(|region| (region.clone(), Standby::default()))
+                .map(|region| (region.clone(), StandbyProgress::default()))
                 .collect(),
             required: self.others.clone(),
             candidate: None,
@@ -235,8 +238,8 @@ impl Machine {
     pub(super) fn policy(&self) -> ReleasePolicy {
         let continues = self.config.continue_without_standby;
         if self.config.home_lease.is_none() {
-            let is_alone = self.others.iter().all(|region| self.is_lost(region));
-            let standbys = match continues && is_alone {
+            let all_are_lagging = self.others.iter().all(|region| self.is_lagging(region));
+            let standbys = match continues && all_are_lagging {
                 true => RequiredStandbys::All(BTreeSet::new()),
                 false => RequiredStandbys::Any,
             };
@@ -246,9 +249,9 @@ impl Machine {
             };
         }
         let required = self
-            .term
+            .leadership
             .as_ref()
-            .map_or(&self.others, |term| &term.required);
+            .map_or(&self.others, |leadership| &leadership.required);
         ReleasePolicy {
             lease: self.lease_end().map_or(HomeLease::None, HomeLease::Until),
             standbys: match required.is_empty() && !continues {
@@ -259,24 +262,24 @@ impl Machine {
     }
 
     pub(super) fn lease_end(&self) -> Option<Instant> {
-        let term = self
-            .term
+        let leadership = self
+            .leadership
             .as_ref()
             .filter(|_| self.superseded_by().is_none())?;
-        let promised = term
+        let promised = leadership
             .standbys
             .values()
             .map(|standby| standby.promise)
             .min()
             .flatten();
-        promised.max(term.renewed.map(|sent| sent + self.lease()))
+        promised.max(leadership.renewed.map(|sent| sent + self.lease()))
     }
 
-    fn is_lost(&self, region: &str) -> bool {
+    fn is_lagging(&self, region: &str) -> bool {
         let standby = self
-            .term
+            .leadership
             .as_ref()
-            .and_then(|term| term.standbys.get(region));
+            .and_then(|leadership| leadership.standbys.get(region));
         standby.is_some_and(|standby| standby.lag >= self.config.standby_timeout)
     }
 
@@ -294,20 +297,22 @@ impl Machine {
     ) {
         let (required, waits) = (self.policy().standbys, self.waits_for_standby());
         let timeout = self.config.standby_timeout;
-        let Some(term) = &mut self.term else { return };
-        let elapsed = (now - std::mem::replace(&mut term.last_probe, now)).min(LAG_STEP_MAX);
-        let stored = required.stored(
+        let Some(leadership) = &mut self.leadership else {
+            return;
+        };
+        let elapsed = (now - std::mem::replace(&mut leadership.last_probe, now)).min(LAG_STEP_MAX);
+        let stored = required.releasable_revision(
             self.others
                 .iter()
                 .map(|region| (region.as_str(), position(region))),
         );
-        term.released = term.released.max(stored.min(revision));
-        for (region, standby) in &mut term.standbys {
+        leadership.released = leadership.released.max(stored.min(revision));
+        for (region, standby) in &mut leadership.standbys {
             standby.position = position(region);
             let mut target = *standby.target.get_or_insert(revision);
             // A standby that is not required receives only released revisions.
             if !required.includes(region) && (waits || standby.lag < timeout) {
-                target = target.min(term.released);
+                target = target.min(leadership.released);
             }
             let has_reached = standby.position > Revision::ZERO && standby.position >= target;
             standby.is_current = has_reached && standby.lag <= timeout / 2;
@@ -316,12 +321,13 @@ impl Machine {
                 false => standby.lag += elapsed,
             }
         }
-        term.candidate
-            .take_if(|candidate| term.standbys[&candidate.region].lag >= timeout);
-        if let Some(candidate) = &mut term.candidate {
+        leadership
+            .candidate
+            .take_if(|candidate| leadership.standbys[&candidate.region].lag >= timeout);
+        if let Some(candidate) = &mut leadership.candidate {
             candidate.barrier.get_or_insert(revision);
         } else if self.is_connected {
-            term.choose_candidate(
+            leadership.choose_candidate(
                 self.record
                     .as_ref()
                     .and_then(|record| record.in_sync.as_ref()),
@@ -332,11 +338,11 @@ impl Machine {
 
     /// Returns the heartbeat to send to the other sites, if this site is the home.
     pub(super) fn heartbeat(&self, now: Instant) -> Option<Heartbeat> {
-        let term = self.term.as_ref()?;
-        let without_lease = now - self.lease_end().unwrap_or(term.started);
-        let stalled = !term.is_healthy(now) || without_lease > self.lease() / 2;
+        let leadership = self.leadership.as_ref()?;
+        let without_lease = now - self.lease_end().unwrap_or(leadership.started);
+        let stalled = !leadership.is_healthy(now) || without_lease > self.lease() / 2;
         Some(Heartbeat {
-            epoch: term.epoch,
+            epoch: leadership.epoch,
             stalled,
         })
     }
@@ -361,11 +367,12 @@ impl Machine {
         sent: Instant,
         length: Duration,
     ) {
-        let (is_lost, end) = (self.is_lost(region), sent + length.min(self.lease()));
-        if let Some(term) = self.term.as_mut().filter(|term| term.epoch == epoch)
-            // Ignore a lagging standby that may take over, to limit the asynchronous writes that it lacks.
-            && !(is_lost && term.required.contains(region))
-            && let Some(standby) = term.standbys.get_mut(region)
+        let (is_lagging, end) = (self.is_lagging(region), sent + length.min(self.lease()));
+        if let Some(leadership) = self.leadership.as_mut().filter(|leadership| leadership.epoch == epoch)
+            // A lagging standby that may still take over must not extend the lease. This limits the
+            // asynchronous writes that a failover to it would lose.
+            && !(is_lagging && leadership.required.contains(region))
+            && let Some(standby) = leadership.standbys.get_mut(region)
         {
             standby.promise = standby.promise.max(Some(end));
         }
@@ -415,9 +422,9 @@ impl Machine {
 
     /// Returns the next request. Check afterwards that this hub is still elected.
     pub(super) fn request(&self, now: Instant) -> Request {
-        let record = match &self.term {
+        let record = match &self.leadership {
             _ if !self.is_connected => None,
-            Some(term) => self.renewal(now, term),
+            Some(leadership) => self.renewal(now, leadership),
             None => self.claim_record(now),
         };
         record.map_or(Request::Read, |record| {
@@ -455,45 +462,50 @@ impl Machine {
         })
     }
 
-    fn renewal(&self, now: Instant, term: &Term) -> Option<Record> {
+    fn renewal(&self, now: Instant, leadership: &Leadership) -> Option<Record> {
         let old = self.record();
         // Checked again here, because the hub that claimed the record may have been replaced.
         let is_early = old.is_some_and(|old| old.claimed) && !self.have_leases_expired(now);
-        if is_early || !term.is_healthy(now) || self.superseded_by().is_some() {
+        if is_early || !leadership.is_healthy(now) || self.superseded_by().is_some() {
             return None;
         }
-        let mut record = self.new_record(term.epoch);
-        if let Some(region) = term.ready_candidate().or(self.still_in_sync(term)) {
+        let mut record = self.new_record(leadership.epoch);
+        if let Some(region) = leadership
+            .ready_candidate()
+            .or(self.still_in_sync(leadership))
+        {
             record.in_sync = Some(region.clone());
-            record.revision = term.standbys[region]
+            record.revision = leadership.standbys[region]
                 .position
                 .get()
                 .max(old.map_or(0, |old| old.revision));
         }
-        let is_due = term
+        let is_due = leadership
             .renewed
             .is_none_or(|sent| now - sent >= REFRESH_INTERVAL)
             || self
                 .lease_end()
                 .is_none_or(|end| end - now < self.lease() * 3 / 4)
             || old.is_none_or(|old| (old.writer, &old.in_sync) != (self.writer, &record.in_sync))
-            || term.required != term.required_after(&record);
+            || leadership.required != leadership.required_after(&record);
         is_due.then_some(record)
     }
 
     /// Returns the standby that remains in sync from the current record to the next, if any.
-    fn still_in_sync(&self, term: &Term) -> Option<&String> {
+    fn still_in_sync(&self, leadership: &Leadership) -> Option<&String> {
         let old = self
             .record()
-            .filter(|old| old.epoch >= term.last_failover)?;
+            .filter(|old| old.epoch >= leadership.last_failover)?;
         // After a switchover, the two sites have exchanged their roles.
         let region = if self.is_in_sync() {
             &old.home
         } else {
             old.in_sync.as_ref()?
         };
-        let stays = !self.is_lost(region) || self.waits_for_standby() || term.candidate.is_some();
-        term.required
+        let stays =
+            !self.is_lagging(region) || self.waits_for_standby() || leadership.candidate.is_some();
+        leadership
+            .required
             .contains(region)
             .then_some(region)
             .filter(|_| stays)
@@ -520,15 +532,16 @@ impl Machine {
                 (self.record, self.mod_revision) = (record, at);
             }
             Response::Written(record, at) => {
-                if let Some(term) = self
-                    .term
+                if let Some(leadership) = self
+                    .leadership
                     .as_mut()
-                    .filter(|term| term.epoch == record.epoch && !record.claimed)
+                    .filter(|leadership| leadership.epoch == record.epoch && !record.claimed)
                 {
-                    term.renewed = Some(sent);
+                    leadership.renewed = Some(sent);
                     // No earlier write can be applied any more.
-                    term.required = term.required_after(&record);
-                    term.candidate
+                    leadership.required = leadership.required_after(&record);
+                    leadership
+                        .candidate
                         .take_if(|candidate| record.in_sync.as_ref() == Some(&candidate.region));
                 }
                 (self.record, self.mod_revision) = (Some(record), at);
@@ -537,12 +550,12 @@ impl Machine {
     }
 }
 
-impl Term {
+impl Leadership {
     fn is_healthy(&self, now: Instant) -> bool {
         now - self.last_probe <= HEALTH_TIMEOUT
     }
 
-    /// Chooses the most advanced standby, unless `in_sync` lags by less than `lag_max`.
+    /// Makes the most advanced standby the candidate, unless `in_sync` lags by less than `lag_max`.
     fn choose_candidate(&mut self, in_sync: Option<&String>, lag_max: Duration) {
         let in_sync = in_sync.and_then(|region| self.standbys.get(region));
         if in_sync.is_some_and(|standby| standby.lag < lag_max) {
@@ -566,6 +579,7 @@ impl Term {
         (self.standbys[region].position >= (*barrier)?).then_some(region)
     }
 
+    /// Returns the standbys that the hub must wait for once `written` is stored.
     fn required_after(&self, written: &Record) -> BTreeSet<String> {
         let candidate = self.candidate.iter().map(|candidate| &candidate.region);
         candidate.chain(&written.in_sync).cloned().collect()

@@ -15,11 +15,11 @@ const TAKEOVER_DELAY: Duration = Duration::from_millis(550);
 const READ_INTERVAL: Duration = Duration::from_millis(150);
 
 /// A longer gap between responses means that etcd or the machines are slow, so the holder's renewals may be
-/// late too. It gets four times the excess as a grace period, which then shrinks with each read.
+/// late too. The holder then gets a grace period of four times the excess, which shrinks with each read.
 const GAP_MAX: Duration = Duration::from_millis(300);
 const GRACE_MAX: Duration = Duration::from_secs(3);
 
-/// etcd logs a warning for each grant that it rejects.
+/// The delay between grants while etcd is full, because etcd logs a warning for each one that it rejects.
 const FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A random number that identifies one claim.
@@ -116,13 +116,13 @@ impl Machine {
         self.last_read.unwrap_or_default().0
     }
 
-    /// Handles the response to a read that was `sent` after the previous response. `unused` is a new ticket.
+    /// Handles the response to a read. The read must have been `sent` after the previous response arrived.
     pub(super) fn observe(
         &mut self,
         (sent, now): (Duration, Duration),
         lease: Option<Lease>,
         candidacy: Candidacy,
-        unused: Ticket,
+        fresh_ticket: Ticket,
     ) -> Option<Command> {
         let previous = self.last_read.replace((sent, now));
         let excess = previous.map(|(_, received)| now.saturating_sub(received + GAP_MAX));
@@ -141,7 +141,7 @@ impl Machine {
             // The lease is also absent for a moment while another hub replaces it.
             let is_vacant = previous.is_none() || now > vacant_since;
             let grants = (self.has_ticket() || may_claim && is_vacant) && now >= self.next_grant;
-            return grants.then(|| Command::Grant(self.claim(unused)));
+            return grants.then(|| Command::Grant(self.claim(fresh_ticket)));
         };
         if self.ticket == Some(lease.ticket) {
             self.confirm(sent, now);
@@ -158,11 +158,11 @@ impl Machine {
         }
         let replaces =
             may_claim && lease.is_idle && now + READ_INTERVAL >= vacant_since + self.grace;
-        replaces.then(|| Command::Replace(self.claim(unused)))
+        replaces.then(|| Command::Replace(self.claim(fresh_ticket)))
     }
 
     fn confirm(&mut self, sent: Duration, now: Duration) {
-        // While this hub is still exclusive, no ticket that was stored in between can have become valid.
+        // Before `exclusive_until`, no other hub's ticket can have become valid, so there is no need to wait.
         let ready_at = match now < self.exclusive_until {
             true => sent,
             false => now + TAKEOVER_DELAY,
@@ -173,22 +173,23 @@ impl Machine {
         }
     }
 
-    fn claim(&mut self, unused: Ticket) -> Ticket {
-        (self.ticket, self.ready_at) = (Some(unused), None);
+    fn claim(&mut self, fresh_ticket: Ticket) -> Ticket {
+        (self.ticket, self.ready_at) = (Some(fresh_ticket), None);
         if self.role == ElectionRole::Waiting {
             self.role = ElectionRole::Candidate;
         }
-        unused
+        fresh_ticket
     }
 
-    /// This hub has revoked the release token, so the last read confirms it in place of its predecessor.
-    pub(super) fn inherit(&mut self, unused: Ticket) -> Command {
+    /// Call after revoking the release token. This hub takes over its predecessor's validity, counted from the
+    /// last read.
+    pub(super) fn inherit(&mut self, fresh_ticket: Ticket) -> Command {
         self.exclusive_until = self.last_sent() + VALIDITY;
-        Command::Replace(self.claim(unused))
+        Command::Replace(self.claim(fresh_ticket))
     }
 
     /// etcd has rejected a grant because it is full.
-    pub(super) fn reject_as_full(&mut self, now: Duration, candidacy: Candidacy) {
+    pub(super) fn handle_no_space(&mut self, now: Duration, candidacy: Candidacy) {
         self.resign();
         self.next_grant = now + FULL_RETRY_DELAY;
         if candidacy.is_fallback {
@@ -196,7 +197,7 @@ impl Machine {
         }
     }
 
-    /// Gives up the ticket. Returns it if the hub may grant its release token, once.
+    /// Gives up the ticket. Returns it if the hub was elected with it, and so may grant one release token.
     pub(super) fn resign(&mut self) -> Option<Ticket> {
         let was_elected = std::mem::take(&mut self.role) == ElectionRole::Elected;
         let was_confirmed = self.ready_at.take().is_some();

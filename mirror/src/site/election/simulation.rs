@@ -52,7 +52,7 @@ struct Hub {
 }
 
 #[derive(Default)]
-struct World {
+struct Simulator {
     rng: Rng,
     bug: Option<Bug>,
     now: u64,
@@ -66,7 +66,7 @@ struct World {
     counter: u32,
 }
 
-impl World {
+impl Simulator {
     fn is_unlucky(&mut self, one_in: u32) -> bool {
         self.now < FAULTS_END && self.rng.u32(..one_in) == 0
     }
@@ -196,10 +196,10 @@ impl World {
 const TWO_ELECTED: &str = "two hubs are elected at once";
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<(), &'static str> {
-    let mut world = World {
+    let mut world = Simulator {
         rng: Rng::with_seed(seed),
         bug,
-        ..World::default()
+        ..Simulator::default()
     };
     for hub in &mut world.hubs {
         hub.rate = world.rng.u64(955..1_045);

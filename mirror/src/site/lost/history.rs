@@ -1,7 +1,8 @@
 //! The two sources of lost revisions: etcd's history, and a file that preserves them past a compaction.
 //!
 //! There is one file per divergence, named after the first lost revision, with one revision per line. It is
-//! appended to for as long as clients write to the former home. It can be incomplete; readers count.
+//! appended to for as long as clients write to the former home. Revisions can be missing from it, so a
+//! reader must compare the number that it has read with the number that was lost.
 
 use std::{
     collections::VecDeque,
@@ -182,7 +183,7 @@ impl History {
             return Ok(None);
         }
         let page = self.buffer.len().min(PAGE_REVISIONS);
-        Ok(Some(self.buffer.drain(..page).map(revision).collect()))
+        Ok(Some(self.buffer.drain(..page).map(lost_revision).collect()))
     }
 
     async fn fill(&mut self) -> Result<(), LostTailError> {
@@ -199,15 +200,15 @@ impl History {
     }
 }
 
-fn revision(change: Change) -> LostRevision {
+fn lost_revision(change: Change) -> LostRevision {
     LostRevision {
         revision: change.revision.get(),
         time_unix: None,
-        keys: change.events.iter().map(key).collect(),
+        keys: change.events.iter().map(lost_key).collect(),
     }
 }
 
-fn key(event: &Event) -> LostKey {
+fn lost_key(event: &Event) -> LostKey {
     let value = |record: &Record| Blob(record.fields().value.to_vec());
     let is_delete = event.record.is_tombstone();
     LostKey {
@@ -260,7 +261,7 @@ impl Cursor {
             return Err(LostTailError::TooLarge(self.path.clone()));
         }
         let mut history = History::open_remaining(cluster, (self.next, last)).await?;
-        let failed = |error| self.failed(error);
+        let failed = |error| self.disk_error(error);
         let file = File::options()
             .create(true)
             .append(true)
@@ -294,7 +295,7 @@ impl Cursor {
         self.next = Revision::new(lost.revision).next();
     }
 
-    fn failed(&self, error: io::Error) -> LostTailError {
+    fn disk_error(&self, error: io::Error) -> LostTailError {
         LostTailError::Disk(self.path.clone(), error)
     }
 }
@@ -314,7 +315,7 @@ impl FileReader {
                 file: BufReader::new(file),
             })),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(cursor.failed(error)),
+            Err(error) => Err(cursor.disk_error(error)),
         }
     }
 
@@ -324,7 +325,7 @@ impl FileReader {
         while page.len() < PAGE_REVISIONS {
             let mut line = Vec::new();
             let read = self.file.read_until(b'\n', &mut line).await;
-            read.map_err(|error| self.cursor.failed(error))?;
+            read.map_err(|error| self.cursor.disk_error(error))?;
             if !line.ends_with(b"\n") {
                 break;
             }
@@ -355,7 +356,7 @@ mod tests {
 
     use super::*;
 
-    /// More than a page of revisions, the first of which is lost.
+    /// The number of lost revisions: more than a page.
     const WRITES: usize = PAGE_REVISIONS + 20;
 
     async fn cluster(dir: &Path, tasks: &TaskGroup) -> (Cluster, Revision, Revision) {

@@ -178,7 +178,7 @@ impl Simulator {
                 takes_over,
             } => {
                 if !self.faults_off && self.random.u8(..10) == 0 {
-                    return self.event(at, Event::Wrote(WriteOutcome::Rejected));
+                    return self.event(at, Event::WriteFinished(WriteOutcome::Rejected));
                 }
                 let undoes = record.phase == Phase::Open && !takes_over && expect > Revision::ZERO;
                 let is_again = !takes_over && expect == Revision::ZERO && record.turn > 0;
@@ -308,11 +308,11 @@ impl Simulator {
                 } else {
                     WriteOutcome::Conflict
                 };
-                return self.event(at, Event::Wrote(outcome));
+                return self.event(at, Event::WriteFinished(outcome));
             }
         }
         if self.is_live(at, run) {
-            self.event(at, Event::Wrote(WriteOutcome::Unknown));
+            self.event(at, Event::WriteFinished(WriteOutcome::Unknown));
         }
     }
 
@@ -330,7 +330,7 @@ impl Simulator {
             .filter(|of| *of != at)
     }
 
-    fn pump(&mut self, at: usize) {
+    fn mirror_next(&mut self, at: usize) {
         let from = match self.source(at) {
             Some(from) => from,
             None if self.nodes[at].record().is_none() => 0,
@@ -415,7 +415,7 @@ impl Simulator {
         }
         let run = node.run;
         let here = number(node.log.len());
-        if node.site.stage() == Stage::Leaving {
+        if node.site.stage() == Stage::SteppingDown {
             return self.net.push(Message::Event(at, run, Event::Drained(here)));
         }
         let record = node.record().map(|(record, _)| record.phase);
@@ -433,7 +433,7 @@ impl Simulator {
     }
 
     fn gossip(&mut self, from: usize, to: usize) {
-        let known = self.nodes[from].site.known.clone();
+        let known = self.nodes[from].site.newest_known.clone();
         let local = self.nodes[from].record().map(|(record, _)| record);
         let Some(record) = local.or(known) else {
             return;
@@ -520,13 +520,13 @@ impl Simulator {
                 0..=15 => self.deliver(),
                 16..=19 => self.client(at),
                 20..=23 => self.commit_write(at),
-                24..=31 => self.pump(at),
+                24..=31 => self.mirror_next(at),
                 32..=34 => self.drain(at),
                 35 => self.gossip(at, self.random.clone().usize(..3)),
                 36 if self.random.u8(..4) == 0 => self.crash(at),
                 37 => self.start(at),
                 38 => self.operator(at, fails_over),
-                39 if self.random.u8(..3) == 0 => self.event_if_up(at, Event::PauseOver),
+                39 if self.random.u8(..3) == 0 => self.event_if_up(at, Event::SwitchoverAborted),
                 _ => {}
             }
             self.check();
@@ -566,10 +566,10 @@ impl Simulator {
             for at in 0..3 {
                 self.start(at);
                 self.commit_write(at);
-                self.pump(at);
+                self.mirror_next(at);
                 self.drain(at);
                 if round % 50 == 49 {
-                    self.event(at, Event::PauseOver);
+                    self.event(at, Event::SwitchoverAborted);
                 }
                 self.gossip(at, (at + 1 + round % 2) % 3);
             }

@@ -15,7 +15,7 @@ fn leading() -> (Machine, Topology) {
         [Command::Write { record, .. }] => record.clone(),
         other => panic!("{other:?}"),
     };
-    site.apply(Event::Wrote(WriteOutcome::Applied(at(5))));
+    site.apply(Event::WriteFinished(WriteOutcome::Applied(at(5))));
     site.apply(Event::Persisted(1));
     let set_role = site.apply(Event::Promoted);
     assert_eq!(set_role, [Command::SetRole(Role::Leading(first.clone()))]);
@@ -34,7 +34,7 @@ fn rewrite(record: &Topology) -> Command {
 fn home_rewrites_a_deleted_record() {
     let (mut site, first) = leading();
     assert_eq!(site.apply(Event::Read(None, at(9))), [rewrite(&first)]);
-    let set_role = site.apply(Event::Wrote(WriteOutcome::Applied(at(10))));
+    let set_role = site.apply(Event::WriteFinished(WriteOutcome::Applied(at(10))));
     let written = first.with_phase(Phase::Open);
     assert_eq!(set_role, [Command::SetRole(Role::Leading(written))]);
 }
@@ -108,7 +108,7 @@ fn empty_cluster_does_not_replace_the_home() {
     let mut site = Machine::new(config("a"));
     site.apply(Event::Started(1, Some(first.clone())));
     site.apply(Event::PeersQueried);
-    let commands = site.apply(Event::Read(None, EMPTY));
+    let commands = site.apply(Event::Read(None, EMPTY_REVISION));
     let set_role = Command::SetRole(Role::Standby(first));
     assert_eq!(commands, [set_role, Command::StartMirror]);
 }
@@ -127,7 +127,7 @@ fn restarted_successor_queries_peers_before_taking_over() {
     let (mut site, handed) = successor();
     let read = || Event::Read(Some((handed.clone(), at(9))), at(9));
     assert_eq!(site.apply(read()), []);
-    assert_eq!(site.stage(), Stage::Asking);
+    assert_eq!(site.stage(), Stage::QueryingPeers);
     // The former home has failed over to itself in the meantime.
     let mut late = site.clone();
     let taken = handed.successor("a", at(10), true);
@@ -202,7 +202,7 @@ fn changed_site_list_is_written_once() {
     assert_eq!((written.epoch, &written.sites), (first.epoch, &sites));
     assert!(written.supersedes(&first));
     assert_eq!(
-        site.apply(Event::Wrote(WriteOutcome::Applied(at(10)))),
+        site.apply(Event::WriteFinished(WriteOutcome::Applied(at(10)))),
         [Command::Promote]
     );
     let set_role = site.apply(Event::Promoted);
@@ -236,9 +236,9 @@ fn standby_restarts_its_mirror_for_a_newer_epoch() {
 fn every_failure_before_the_hand_over_resumes_writes_without_waiting_for_the_cluster() {
     let resumes = |site: &Machine| {
         let failures = [
-            Event::PauseOver,
-            Event::Wrote(WriteOutcome::Unknown),
-            Event::Wrote(WriteOutcome::Rejected),
+            Event::SwitchoverAborted,
+            Event::WriteFinished(WriteOutcome::Unknown),
+            Event::WriteFinished(WriteOutcome::Rejected),
         ];
         failures.map(|event| {
             let commands = site.clone().apply(event);
@@ -249,7 +249,7 @@ fn every_failure_before_the_hand_over_resumes_writes_without_waiting_for_the_clu
     let (to, id) = ("b".to_owned(), "m".to_owned());
     site.apply(Event::Switchover { to, id });
     assert_eq!(resumes(&site), [true; 3], "while the fence is written");
-    site.apply(Event::Wrote(WriteOutcome::Applied(at(6))));
+    site.apply(Event::WriteFinished(WriteOutcome::Applied(at(6))));
     assert!(resumes(&site)[0], "while draining");
     site.apply(Event::Drained(at(6)));
     site.apply(Event::Mirrored(at(6)));

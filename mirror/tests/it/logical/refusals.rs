@@ -227,7 +227,7 @@ async fn promote_copy(clusters: &Clusters) {
     let options = PromoteOptions {
         logical: Some(LogicalScope {
             mirror: "one".to_owned(),
-            within: vec![KeyRange::from_wire(b"b/", b"b0")],
+            ranges: vec![KeyRange::from_wire(b"b/", b"b0")],
         }),
         hold: Some(HOLD),
         ..PromoteOptions::default()
@@ -268,7 +268,10 @@ async fn restarted_mirror_does_not_overwrite_a_promoted_copy() {
     assert_eq!(dry.unwrap().refused, Some(error.to_string()));
     assert_eq!(clusters.standby.revision().await, before);
     // The operator follows the advice in the error.
-    for key in [reserved::checkpoint("one"), reserved::promotion_of(b"one")] {
+    for key in [
+        reserved::checkpoint("one"),
+        reserved::logical_promotion(b"one"),
+    ] {
         let key = String::from_utf8(key).unwrap();
         assert!(error.to_string().contains(&key), "{error}");
         clusters.standby.delete(&key).await;
@@ -360,7 +363,7 @@ async fn restored_home_is_refused_even_at_a_higher_revision() {
     assert!(matches!(error, LogicalError::HomeChanged { .. }), "{error}");
     assert_eq!(dry.unwrap().refused, Some(error.to_string()));
     assert_eq!(clusters.standby.value("b/7").await.as_deref(), Some("v"));
-    // The refusal outlasts a compaction of the evidence.
+    // The mirror still refuses after the home has compacted the differing revision.
     let now = clusters.home.revision().await;
     clusters.home.compact(now, true).await.unwrap();
     let again = clusters.mirror("one", rules.clone()).wait_for_error().await;
@@ -380,7 +383,7 @@ async fn failover_with_lost_writes_triggers_a_copy() {
     let rules = rules(&[("a/", "b/")], &[]);
     let first = Topology::first("us", Revision::new(2), 1, BTreeMap::new());
     let clusters = with_restored_home(&rules, Some(&first)).await;
-    // The next home took over at the revision after the backup's last.
+    // The new home's epoch starts right after the backup's last revision.
     let next = first.successor("eu", Revision::new(8), true);
     write_topology(&clusters.home, &next).await;
     let mirror = clusters.mirror("one", rules.clone());

@@ -7,7 +7,7 @@ use meridian_home::cluster::{Step, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::{
     leases::{Hold, MARKER, marker_ttl},
-    reserved::{GUARD, MARK},
+    reserved::{GUARD, VERIFY_MARK},
     status::{MirrorStatus, State},
 };
 
@@ -144,9 +144,9 @@ async fn foreign_write_is_detected_while_all_transactions_are_lost() {
 async fn deleting_reserved_keys_at_the_home_is_not_a_divergence() {
     let pair = Pair::embedded(6);
     let mirror = pair.mirror("m");
-    let (guard, mark) = (Bytes::from_static(GUARD), Bytes::from_static(MARK));
+    let (guard, mark) = (Bytes::from_static(GUARD), Bytes::from_static(VERIFY_MARK));
     for keys in [vec![guard.clone()], vec![guard, mark]] {
-        for key in [MARK, GUARD] {
+        for key in [VERIFY_MARK, GUARD] {
             pair.home.put(key, "v").await;
         }
         pair.catch_up(&mirror).await;
@@ -157,7 +157,7 @@ async fn deleting_reserved_keys_at_the_home_is_not_a_divergence() {
                 .map(|key| WriteOp::Delete { key })
                 .collect(),
         };
-        pair.home.step(&[&step]).await.unwrap();
+        pair.home.commit_step(&[&step]).await.unwrap();
         pair.catch_up(&mirror).await;
         // Long enough for the idle check of the standby.
         assert_stays(3.0, async || {

@@ -92,7 +92,7 @@ async fn write(home: &Cluster, ops: Vec<WriteOp>) {
         ops,
     };
     // A write with a missing lease is rejected and changes nothing.
-    drop(home.step(&[&step]).await);
+    drop(home.commit_step(&[&step]).await);
 }
 
 impl Operation {

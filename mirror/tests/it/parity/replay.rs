@@ -344,7 +344,7 @@ async fn write(pair: &Pair, count: usize) {
 }
 
 #[tokio::test]
-async fn hubs_buffer_bridges_a_compaction_of_the_home() {
+async fn mirror_continues_from_the_hubs_buffer_after_a_compaction() {
     let pair = Pair::embedded(3);
     let first = pair.mirror("first");
     write(&pair, 10).await;

@@ -8,7 +8,7 @@ use std::sync::{
 use meridian_home::{CallError, EtcdError, Outcome, cluster::Cluster};
 use meridian_keyspace::LeaseId;
 use meridian_mirror::site::Stage;
-use meridian_mirror::site::{Loss, Progress};
+use meridian_mirror::site::{AcceptedLoss, Progress};
 use meridian_revlog::topology::Role;
 
 use super::{
@@ -41,7 +41,7 @@ async fn former_home_steps_down_while_the_new_homes_etcd_is_down() {
     fixture.kill(US).await;
     fixture.link(false);
     fixture.sides[US].hub.clear_records();
-    let (_, outcome) = finish(fixture.site(EU).failover(Some(Loss::Any), false)).await;
+    let (_, outcome) = finish(fixture.site(EU).failover(Some(AcceptedLoss::Any), false)).await;
     assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     let taken = fixture.leads(EU).await;
     // Both start again, and only the former home can read its record.

@@ -6,7 +6,7 @@ use meridian_home::cluster::WriteOp;
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::site::Stage;
 use meridian_mirror::{
-    site::{Loss, LostKey, LostRevision, LostTailError, MoveRequest, Progress},
+    site::{AcceptedLoss, LostKey, LostRevision, LostTailError, MoveRequest, Progress},
     status::State,
 };
 use meridian_revlog::topology::Role;
@@ -82,13 +82,13 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
     fixture.kill(US).await;
     let (_, refused) = finish(fixture.site(EU).failover(None, false)).await;
     assert!(matches!(&refused, Progress::Failed { .. }), "{refused:?}");
-    let little = Some(Loss::Age(Duration::from_nanos(1)));
+    let little = Some(AcceptedLoss::Age(Duration::from_nanos(1)));
     let (_, refused) = finish(fixture.site(EU).failover(little, false)).await;
     assert!(matches!(&refused, Progress::Failed { .. }), "{refused:?}");
     let (steps, outcome) = finish(
         fixture
             .site(EU)
-            .failover(Some(Loss::Age(Duration::from_secs(60))), false),
+            .failover(Some(AcceptedLoss::Age(Duration::from_secs(60))), false),
     )
     .await;
     let Progress::Done { epoch, base, .. } = &outcome else {
@@ -126,12 +126,16 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
     *fixture.peer_wait.lock() = TIMEOUT;
     fixture.start(US);
     fixture
-        .eventually("us asks", || is_at(&fixture, US, Stage::Asking))
+        .eventually("us asks", || is_at(&fixture, US, Stage::QueryingPeers))
         .await;
     // The old record from a gateway of its own region does not count as a response.
     fixture.sides[US].hub.receive(&record(us).await.0);
     fixture.revision(US).await;
-    assert!(is_at(&fixture, US, Stage::Asking), "{}", fixture.describe());
+    assert!(
+        is_at(&fixture, US, Stage::QueryingPeers),
+        "{}",
+        fixture.describe()
+    );
     fixture.link(true);
     fixture
         .eventually("us follows", || is_at(&fixture, US, Stage::Following))
@@ -168,7 +172,7 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
     let (_, refused) = finish(
         fixture
             .site(US)
-            .failover(Some(Loss::Revisions(1000)), false),
+            .failover(Some(AcceptedLoss::Revisions(1000)), false),
     )
     .await;
     assert!(
@@ -187,7 +191,7 @@ async fn former_home_without_lost_writes_becomes_a_standby() {
     fixture.eventually("eu has caught up", caught_up).await;
     fixture.kill(US).await;
     fixture.link(false);
-    let no_known_loss = Some(Loss::Both(0, TIMEOUT));
+    let no_known_loss = Some(AcceptedLoss::Both(0, TIMEOUT));
     let (_, outcome) = finish(fixture.site(EU).failover(no_known_loss, false)).await;
     assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     fixture.leads(EU).await;
@@ -250,7 +254,7 @@ async fn standby_with_a_foreign_write_cannot_become_the_home() {
 }
 
 async fn assert_failover_refused(fixture: &Fixture) {
-    let (_, outcome) = finish(fixture.site(US).failover(Some(Loss::Any), false)).await;
+    let (_, outcome) = finish(fixture.site(US).failover(Some(AcceptedLoss::Any), false)).await;
     assert!(
         matches!(&outcome, Progress::Failed { why, .. } if why.contains("not a copy of the home")),
         "{outcome:?}"
@@ -272,13 +276,13 @@ async fn failover_right_after_a_switchover() {
     assert_eq!(own.epoch, 1);
     fixture.kill(EU).await;
     fixture.link(false);
-    let all = Some(Loss::Revisions(u64::MAX));
+    let all = Some(AcceptedLoss::Revisions(u64::MAX));
     let (_, refused) = finish(fixture.site(US).failover(all, false)).await;
     assert!(
         matches!(&refused, Progress::Failed { why, .. } if why.contains("epoch 2")),
         "{refused:?}"
     );
-    let (steps, outcome) = finish(fixture.site(US).failover(Some(Loss::Any), false)).await;
+    let (steps, outcome) = finish(fixture.site(US).failover(Some(AcceptedLoss::Any), false)).await;
     assert!(
         matches!(&outcome, Progress::Done { .. }),
         "{outcome:?} {steps:?}"
@@ -323,12 +327,12 @@ async fn standby_behind_the_compaction_can_take_over() {
             mirror.is_some_and(|mirror| mirror.state == State::NeedsBootstrap)
         })
         .await;
-    let all = Some(Loss::Any);
+    let all = Some(AcceptedLoss::Any);
     let forced = MoveRequest::Failover {
         accept_loss: all,
         force: true,
     };
-    let (_, could) = finish(fixture.site(EU).begin(forced, true)).await;
+    let (_, could) = finish(fixture.site(EU).start_move(forced, true)).await;
     assert!(matches!(&could, Progress::Done { .. }), "{could:?}");
     // The same holds after a restart without a home.
     fixture.kill(US).await;
@@ -390,7 +394,7 @@ async fn promotion_does_not_count_as_overwriting_a_lost_key() {
         put(us, name, "lost", lease).await;
     }
     fixture.kill(US).await;
-    let (_, outcome) = finish(fixture.site(EU).failover(Some(Loss::Any), false)).await;
+    let (_, outcome) = finish(fixture.site(EU).failover(Some(AcceptedLoss::Any), false)).await;
     assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     fixture.leads(EU).await;
     put(&fixture.sides[EU].cluster, "busy", "y", lease).await;

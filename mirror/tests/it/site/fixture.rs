@@ -19,7 +19,7 @@ use meridian_mirror::site::Stage;
 use meridian_mirror::{
     Standby,
     reserved::GUARD,
-    site::{Loss, MoveRequest, Progress, SiteConfig, SiteHandle, SiteStatus, StateError},
+    site::{AcceptedLoss, MoveRequest, Progress, SiteConfig, SiteHandle, SiteStatus, StateError},
 };
 use meridian_revlog::{
     Log,
@@ -271,10 +271,10 @@ impl Fixture {
     }
 }
 
-/// Shorthands for [`SiteHandle::begin`].
+/// Shorthands for [`SiteHandle::start_move`].
 pub(super) trait Moves {
     fn switchover(&self, to: &str, dry_run: bool, pause: Option<Duration>) -> Output;
-    fn failover(&self, accept_loss: Option<Loss>, dry_run: bool) -> Output;
+    fn failover(&self, accept_loss: Option<AcceptedLoss>, dry_run: bool) -> Output;
 }
 
 type Output = mpsc::Receiver<Progress>;
@@ -286,12 +286,12 @@ impl Moves for SiteHandle {
             max_pause,
             allow_direct_writes: false,
         };
-        self.begin(request, dry_run)
+        self.start_move(request, dry_run)
     }
 
-    fn failover(&self, accept_loss: Option<Loss>, dry_run: bool) -> Output {
+    fn failover(&self, accept_loss: Option<AcceptedLoss>, dry_run: bool) -> Output {
         let force = false;
-        self.begin(MoveRequest::Failover { accept_loss, force }, dry_run)
+        self.start_move(MoveRequest::Failover { accept_loss, force }, dry_run)
     }
 }
 

@@ -18,7 +18,7 @@ use meridian_home::{
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     Source,
-    site::{Fitness, SiteHandle, SiteHub, WritePause},
+    site::{SiteHandle, SiteHealth, SiteHub, WritePause},
 };
 use meridian_revlog::topology::{Phase, Role, Topology};
 use parking_lot::Mutex;
@@ -330,10 +330,10 @@ impl SiteHub for HubHandle {
         }
     }
 
-    async fn fitness(&self, _region: &str) -> Option<Fitness> {
+    async fn site_health(&self, _region: &str) -> Option<SiteHealth> {
         let is_up = *self.0.network.is_up.borrow();
         let site = self.0.peer().site.lock().clone();
-        site.filter(|_| is_up).map(|site| site.fitness())
+        site.filter(|_| is_up).map(|site| site.health())
     }
 
     async fn direct_writes(&self) -> Vec<meridian_home::DirectWrite> {

@@ -232,7 +232,7 @@ async fn switchover_to_a_site_without_authentication_is_refused() {
     let eu = &fixture.sides[EU].etcd;
     eu.etcdctl(&["--user", "root:secret", "auth", "disable"])
         .unwrap();
-    let is_reported = || fixture.site(EU).fitness().auth == Some(false);
+    let is_reported = || fixture.site(EU).health().auth == Some(false);
     fixture.eventually("eu reports it", is_reported).await;
     let outcome = fixture.switchover(US, EU).await;
     assert!(

@@ -131,7 +131,10 @@ async fn switchover_rolls_back_if_the_standby_does_not_catch_up() {
     fixture.eventually("eu sees the rollback", has_record).await;
     let moving = fixture.status(US).moving.unwrap();
     assert!(
-        moving.steps.iter().any(|made| made.step == MoveStep::Undo),
+        moving
+            .steps
+            .iter()
+            .any(|made| made.step == MoveStep::Rollback),
         "{moving:?}"
     );
     // The next switchover succeeds.

@@ -169,7 +169,7 @@ impl Replay {
             expect: vec![expect],
             ops: commit.records.iter().map(op).collect(),
         };
-        let done = self.standby.step(&[&step]).await.unwrap();
+        let done = self.standby.commit_step(&[&step]).await.unwrap();
         assert_eq!(done.committed_step, Some(0));
         done.header.revision
     }

@@ -14,54 +14,65 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Fixture {
     wan: UdpWan,
-    near: UdpSocket,
-    far: UdpSocket,
+    client: UdpSocket,
+    server: UdpSocket,
 }
 
 impl Fixture {
     fn start() -> Result<Self> {
-        let (near, far) = (
+        let (client, server) = (
             UdpSocket::bind("127.0.0.1:0")?,
             UdpSocket::bind("127.0.0.1:0")?,
         );
-        for socket in [&near, &far] {
+        for socket in [&client, &server] {
             socket.set_read_timeout(Some(TIMEOUT))?;
         }
-        let wan = UdpWan::start(far.local_addr()?, 11)?;
-        near.connect(wan.address())?;
-        Ok(Self { wan, near, far })
+        let wan = UdpWan::start(server.local_addr()?, 11)?;
+        client.connect(wan.address())?;
+        Ok(Self {
+            wan,
+            client,
+            server,
+        })
     }
 
     /// Returns the round-trip time of one datagram.
     fn echo(&self, text: &[u8]) -> Result<Duration> {
         let (started, mut buffer) = (Instant::now(), [0; 2_000]);
-        self.near.send(text)?;
-        let (len, from) = self.far.recv_from(&mut buffer).context("there")?;
+        self.client.send(text)?;
+        let (len, from) = self
+            .server
+            .recv_from(&mut buffer)
+            .context("receive the request")?;
         ensure!(&buffer[..len] == text, "the request was corrupted");
-        self.far.send_to(&buffer[..len], from)?;
-        let len = self.near.recv(&mut buffer).context("back")?;
+        self.server.send_to(&buffer[..len], from)?;
+        let len = self
+            .client
+            .recv(&mut buffer)
+            .context("receive the response")?;
         ensure!(&buffer[..len] == text, "the response was corrupted");
         Ok(started.elapsed())
     }
 
     /// Sends `n` numbered datagrams and returns the numbers that arrive.
     fn burst(&self, n: u64) -> Result<Vec<u64>> {
-        self.far.set_read_timeout(Some(Duration::from_millis(20)))?;
+        self.server
+            .set_read_timeout(Some(Duration::from_millis(20)))?;
         let (deadline, mut seen) = (Instant::now() + TIMEOUT, Vec::new());
         for k in 0..n {
             let mut datagram = [0; 500];
             datagram[..8].copy_from_slice(&k.to_le_bytes());
-            self.near.send(&datagram)?;
+            self.client.send(&datagram)?;
             // Read between small bursts, so that the socket buffer does not overflow.
             if k % 50 == 49 || k + 1 == n {
-                self.take_all(k + 1, &mut seen, deadline)?;
+                self.receive_all(k + 1, &mut seen, deadline)?;
             }
         }
         Ok(seen)
     }
 
     /// Receives until `n` datagrams have been delivered or lost.
-    fn take_all(&self, n: u64, seen: &mut Vec<u64>, deadline: Instant) -> Result<()> {
+    fn receive_all(&self, n: u64, seen: &mut Vec<u64>, deadline: Instant) -> Result<()> {
         while {
             let forward = self.wan.forward();
             let distinct: BTreeSet<u64> = seen.iter().copied().collect();
@@ -75,14 +86,14 @@ impl Fixture {
                 self.wan.forward(),
                 seen.len()
             );
-            self.take(seen);
+            self.receive_pending(seen);
         }
         Ok(())
     }
 
-    fn take(&self, seen: &mut Vec<u64>) {
+    fn receive_pending(&self, seen: &mut Vec<u64>) {
         let mut buffer = [0; 2_000];
-        while let Ok(len) = self.far.recv(&mut buffer) {
+        while let Ok(len) = self.server.recv(&mut buffer) {
             assert_eq!(len, 500);
             let number = buffer[..8].try_into().expect("the slice has eight bytes");
             seen.push(u64::from_le_bytes(number));
@@ -189,8 +200,8 @@ fn closed_gate_drops_everything_until_reopened() -> Result<()> {
     fixture.echo(b"before")?;
     for gate in [Gate::Cut, Gate::Blackhole] {
         fixture.wan.gate(gate);
-        let seen = fixture.burst_lost(5)?;
-        ensure!(seen == 0, "{seen} crossed");
+        let seen = fixture.count_delivered(5)?;
+        ensure!(seen == 0, "{seen} datagrams passed the closed gate");
         fixture.wan.gate(Gate::Open);
         fixture.echo(b"after")?;
     }
@@ -199,10 +210,10 @@ fn closed_gate_drops_everything_until_reopened() -> Result<()> {
 
 impl Fixture {
     /// Sends `n` datagrams and returns how many were delivered.
-    fn burst_lost(&self, n: u64) -> Result<u64> {
+    fn count_delivered(&self, n: u64) -> Result<u64> {
         let before = self.wan.forward();
         for _ in 0..n {
-            self.near.send(b"lost")?;
+            self.client.send(b"lost")?;
         }
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -225,10 +236,10 @@ fn clients_have_separate_sockets_and_can_be_severed() -> Result<()> {
     let fixture = Fixture::start()?;
     let other = UdpSocket::bind("127.0.0.1:0")?;
     let mut buffer = [0; 100];
-    fixture.near.send(b"one")?;
-    let (_, first) = fixture.far.recv_from(&mut buffer)?;
+    fixture.client.send(b"one")?;
+    let (_, first) = fixture.server.recv_from(&mut buffer)?;
     other.send_to(b"two", fixture.wan.address())?;
-    let (_, second) = fixture.far.recv_from(&mut buffer)?;
+    let (_, second) = fixture.server.recv_from(&mut buffer)?;
     assert_ne!(first, second);
     assert_eq!(fixture.wan.clients(), 2);
     fixture.wan.sever(other.local_addr()?);
@@ -236,7 +247,7 @@ fn clients_have_separate_sockets_and_can_be_severed() -> Result<()> {
     fixture.echo(b"four")?;
     fixture.wan.rejoin(other.local_addr()?);
     other.send_to(b"five", fixture.wan.address())?;
-    let (len, from) = fixture.far.recv_from(&mut buffer)?;
+    let (len, from) = fixture.server.recv_from(&mut buffer)?;
     assert_eq!((&buffer[..len], from), (b"five".as_slice(), second));
     Ok(())
 }

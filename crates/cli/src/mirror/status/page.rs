@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use meridian_mirror::status::{MirrorStatus, Mode, State, unix_now};
+use meridian_mirror::status::{MirrorStatus, Mode, State};
+use meridian_runtime::unix_secs;
 
 /// Formats the response of `/mirror.json`.
 pub(super) fn from_json(document: &str) -> Result<String> {
-    let rows = rows(&serde_json::from_str(document)?, unix_now());
+    let rows = rows(&serde_json::from_str(document)?, unix_secs());
     let lines = rows.iter().map(|(name, text)| format!("{name:<12} {text}"));
     Ok(lines.collect::<Vec<_>>().join("\n"))
 }
@@ -19,8 +20,11 @@ pub(crate) fn rows(status: &MirrorStatus, now: u64) -> Vec<(&'static str, String
     };
     let (own, mirrored) = (status.standby_revision, status.mirrored_revision);
     let standby = format!("revision {own}, mirrored up to {mirrored}");
-    let (home, copy) = (status.hold.home_compacted, status.hold.standby_compacted);
-    let compacted = format!("home to revision {home}, standby to revision {copy}");
+    let (at_home, at_standby) = (
+        status.compaction.home_compacted,
+        status.compaction.standby_compacted,
+    );
+    let compacted = format!("home to revision {at_home}, standby to revision {at_standby}");
     let verified = match &status.last_verify {
         None => "no result; run `meridian mirror verify`".to_owned(),
         Some(last) => {
@@ -45,7 +49,13 @@ pub(crate) fn rows(status: &MirrorStatus, now: u64) -> Vec<(&'static str, String
     if status.proposals > 0 {
         rows.push(("peer ports", format!("{} revisions sent", status.proposals)));
     }
-    rows.extend(status.hold.warning.clone().map(|text| ("WARNING", text)));
+    rows.extend(
+        status
+            .compaction
+            .warning
+            .clone()
+            .map(|text| ("WARNING", text)),
+    );
     rows
 }
 
@@ -98,7 +108,7 @@ mod tests {
             reason: "foreign write".to_owned(),
             ..MirrorStatus::default()
         };
-        status.hold.warning = Some("compaction".to_owned());
+        status.compaction.warning = Some("compaction".to_owned());
         let page = from_json(&serde_json::to_string(&status).unwrap()).unwrap();
         for line in [
             "state        DIVERGED: foreign write",

@@ -1,7 +1,7 @@
 //! Queries the members of a cluster that may have lost its quorum, and finds the most up-to-date one.
 //!
-//! Committed raft entries are the same on every member, so the highest commit index includes all
-//! others. Later entries may have been acknowledged, but no member reports them.
+//! Committed raft entries are the same on every member, so the member with the highest commit index
+//! has all that the others have. Later entries may have been acknowledged, but no member reports them.
 
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
@@ -17,19 +17,20 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Serialize)]
 pub(super) struct Probe {
     pub(super) endpoint: String,
-    pub(super) answer: Result<MemberState, String>,
+    #[serde(rename = "answer")]
+    pub(super) response: Result<MemberState, String>,
     /// The member list at this endpoint, including members that are down.
     #[serde(skip)]
     pub(super) members: Vec<MemberInfo>,
 }
 
-/// Ids are hexadecimal.
+/// The status that a member reported. Ids are hexadecimal.
 #[derive(Default, Serialize)]
 pub(super) struct MemberState {
     pub(super) cluster_id: String,
     pub(super) member_id: String,
     pub(super) version: String,
-    /// Failed elections raise the term, so it says nothing about the data.
+    /// Failed elections raise the term, so a higher term does not mean newer data.
     pub(super) raft_term: u64,
     pub(super) committed: u64,
     pub(super) applied: u64,
@@ -54,8 +55,8 @@ pub(super) struct QuorumLoss {
     /// Zero if the member list is unknown.
     pub(super) voters: usize,
     pub(super) quorum: usize,
-    /// Voters that responded.
-    pub(super) answered: usize,
+    #[serde(rename = "answered")]
+    pub(super) responding_voters: usize,
     /// Index of the most up-to-date member's probe.
     pub(super) newest: usize,
     pub(super) behind: Vec<Lag>,
@@ -76,7 +77,7 @@ pub(super) async fn probe(endpoint: String, member: &Cluster) -> Probe {
         with_timeout(member.members_serializable()),
         with_timeout(member.home().read_index(ReadIndex::Anonymous))
     );
-    let answer = status.map(|status| MemberState {
+    let response = status.map(|status| MemberState {
         cluster_id: format!("{:x}", status.header.cluster_id),
         member_id: format!("{:x}", status.header.member_id),
         version: status.version,
@@ -92,7 +93,7 @@ pub(super) async fn probe(endpoint: String, member: &Cluster) -> Probe {
     });
     Probe {
         endpoint,
-        answer,
+        response,
         members: members.unwrap_or_default(),
     }
 }
@@ -113,8 +114,9 @@ pub(super) fn member_list(probes: &[Probe]) -> &[MemberInfo] {
 
 /// Returns the verdict and the most up-to-date member.
 pub(super) fn evaluate(probes: &[Probe], standby: Option<i64>) -> Result<(Verdict, &MemberState)> {
-    let responding =
-        || (0..probes.len()).filter_map(|index| Some((index, probes[index].answer.as_ref().ok()?)));
+    let responding = || {
+        (0..probes.len()).filter_map(|index| Some((index, probes[index].response.as_ref().ok()?)))
+    };
     // Ties go to the first voter.
     let (newest, best) = responding()
         .min_by_key(|(_, state)| Reverse((state.committed, state.applied, !state.is_learner)))
@@ -142,7 +144,7 @@ pub(super) fn evaluate(probes: &[Probe], standby: Option<i64>) -> Result<(Verdic
         voters,
         quorum: if voters == 0 { 0 } else { voters / 2 + 1 },
         // Two URLs may lead to one member.
-        answered: BTreeSet::from_iter(up.map(|(_, state)| &state.member_id)).len(),
+        responding_voters: BTreeSet::from_iter(up.map(|(_, state)| &state.member_id)).len(),
         newest,
         behind: behind.collect(),
         standby_lacks: standby.map(|revision| best.revision - revision),
@@ -168,7 +170,7 @@ mod tests {
     fn verdict<const N: usize>(states: [MemberState; N]) -> Result<Verdict> {
         let probes = states.map(|state| Probe {
             endpoint: String::new(),
-            answer: Ok(state),
+            response: Ok(state),
             members: Vec::new(),
         });
         Ok(evaluate(&probes, Some(110))?.0)
@@ -186,7 +188,7 @@ mod tests {
             panic!("a remembered leader does not prove a quorum");
         };
         assert_eq!(
-            (loss.newest, loss.answered, loss.standby_lacks),
+            (loss.newest, loss.responding_voters, loss.standby_lacks),
             (2, 2, Some(-6))
         );
         assert_eq!(

@@ -68,7 +68,8 @@ pub(super) fn rebuild(state: &MemberState, members: &[MemberInfo], dir: &str) ->
     [force, restore]
 }
 
-/// Returns the other sites, or `None` if the record cannot be read: a login needs a quorum.
+/// Returns the other sites, or `None` if the topology record cannot be read.
+/// That happens with authentication on, because a login needs a quorum.
 pub(super) async fn other_sites(member: &Cluster) -> Option<Vec<String>> {
     let read = RangeRead {
         serializable: true,

@@ -6,8 +6,9 @@ use meridian_home::release::Durability;
 use meridian_mirror::{
     drill::Record,
     site::{SiteStatus, Stage},
-    status::{MirrorStatus, Mode, State, VerifyVerdict, unix_now},
+    status::{MirrorStatus, Mode, State, VerifyVerdict},
 };
+use meridian_runtime::unix_secs;
 use metrics::gauge;
 
 use super::set;
@@ -163,9 +164,15 @@ pub(in crate::wire) fn publish_standby(
                 .is_some_and(|last| last.verdict == VerifyVerdict::Equal)
                 .into(),
         ),
-        (HOME_COMPACTED, status.hold.home_compacted as f64),
-        (STANDBY_COMPACTED, status.hold.standby_compacted as f64),
-        (COMPACTION_WARNING, status.hold.warning.is_some().into()),
+        (HOME_COMPACTED, status.compaction.home_compacted as f64),
+        (
+            STANDBY_COMPACTED,
+            status.compaction.standby_compacted as f64,
+        ),
+        (
+            COMPACTION_WARNING,
+            status.compaction.warning.is_some().into(),
+        ),
     ];
     set(&values.map(|(name, value)| (name, mirror.map_or(f64::NAN, |_| value))));
 }
@@ -179,7 +186,7 @@ pub(in crate::wire) fn publish_drill(path: &Path) {
         (
             DRILL_AGE,
             record.map_or(f64::INFINITY, |record| {
-                unix_now().saturating_sub(record.at_unix) as f64
+                unix_secs().saturating_sub(record.at_unix) as f64
             }),
         ),
         (

@@ -32,7 +32,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const RECORDED_ADDRESSES_MAX: usize = 8;
 
-const REPORTS: &str = "reports";
+const REPORTS_REQUEST: &str = "reports";
 
 /// The part of the admin port that the elected hub serves for the others.
 pub(crate) trait AdminService: Send + Sync {
@@ -81,8 +81,8 @@ struct Report {
     state: Option<StateCopy>,
 }
 
-/// What was last found at an address.
-enum Address {
+/// The result of the last connection to an address.
+enum AddressState {
     Unreachable,
     Own,
     /// Another hub, and its report while it responds.
@@ -93,7 +93,7 @@ pub(crate) struct Siblings {
     hub: Arc<Hub>,
     name: String,
     configured: Vec<String>,
-    addresses: watch::Sender<BTreeMap<String, Address>>,
+    addresses: watch::Sender<BTreeMap<String, AddressState>>,
     /// Why this process must exit.
     conflict: watch::Sender<Option<String>>,
     pub(super) own: Mutex<HubState>,
@@ -164,8 +164,8 @@ impl Siblings {
     }
 
     fn responding<T>(&self, select: impl Fn(&Sibling, &Report) -> Option<T>) -> Vec<T> {
-        let select = |address: &Address| match address {
-            Address::Other(sibling, Some(report)) => select(sibling, report),
+        let select = |address: &AddressState| match address {
+            AddressState::Other(sibling, Some(report)) => select(sibling, report),
             _ => None,
         };
         self.addresses
@@ -222,19 +222,19 @@ impl Siblings {
         let is_down = |address: &&String| {
             matches!(
                 addresses.get(*address),
-                Some(Address::Unreachable | Address::Other(_, None))
+                Some(AddressState::Unreachable | AddressState::Other(_, None))
             )
         };
         let down: Vec<_> = self.configured.iter().filter(is_down).cloned().collect();
         // Behind NAT, a hub may be unable to reach its own address.
         let has_own = addresses
             .values()
-            .any(|found| matches!(found, Address::Own));
+            .any(|found| matches!(found, AddressState::Own));
         (down.len() > usize::from(!has_own)).then_some(down)
     }
 
     fn serve(self: Arc<Self>, request: &str) -> BoxStream<'static, String> {
-        if request != REPORTS {
+        if request != REPORTS_REQUEST {
             let lines = self.admin.get().map(|admin| admin.run(request));
             return stream::unfold(lines, |mut lines| async move {
                 Some((lines.as_mut()?.recv().await?, lines))
@@ -259,21 +259,22 @@ impl Siblings {
                 Ok(Some(sibling)) => {
                     let Err(error) = self.receive_reports(&address, &sibling).await;
                     if error.is_unsupported() && self.own.lock().started.is_none() {
-                        self.refuse(&sibling, &address, "It runs release 0.1, which supports one hub per site. Upgrade it first");
+                        self.report_conflict(&sibling, &address, "It runs release 0.1, which supports one hub per site. Upgrade it first");
                     }
                 }
                 Ok(None) | Err(_) => {}
             }
             self.addresses.send_modify(|all| {
-                if let Address::Other(_, report) =
-                    all.entry(address.clone()).or_insert(Address::Unreachable)
+                if let AddressState::Other(_, report) = all
+                    .entry(address.clone())
+                    .or_insert(AddressState::Unreachable)
                 {
                     *report = None;
                 }
             });
             sleep(REDIAL_DELAY).await;
         }
-        self.store(&address, Address::Own);
+        self.set_address_state(&address, AddressState::Own);
         std::future::pending().await
     }
 
@@ -282,7 +283,7 @@ impl Siblings {
         address: &str,
         sibling: &Sibling,
     ) -> Result<Infallible, StreamError> {
-        let mut lines = sibling.request(REPORTS.to_owned()).await?;
+        let mut lines = sibling.request(REPORTS_REQUEST.to_owned()).await?;
         let mut unsaved = None;
         loop {
             let line = timeout(REPORT_TIMEOUT, lines.next())
@@ -300,7 +301,7 @@ impl Siblings {
                     .started
                     .is_some_and(|other| started.is_none_or(|own| other < own))
             {
-                self.refuse(
+                self.report_conflict(
                     sibling,
                     address,
                     "Give each hub its own node.name and certificate",
@@ -326,11 +327,11 @@ impl Siblings {
             }
             self.own.lock().has_queried_sites |=
                 report.hub.is_elected && report.hub.has_queried_sites;
-            self.store(address, Address::Other(sibling.clone(), Some(report)));
+            self.set_address_state(address, AddressState::Other(sibling.clone(), Some(report)));
         }
     }
 
-    fn refuse(&self, sibling: &Sibling, address: &str, fix: &str) {
+    fn report_conflict(&self, sibling: &Sibling, address: &str, fix: &str) {
         let name = sibling.name();
         let reason = format!(
             "site {} already has a hub {} at {address}. {fix}",
@@ -339,12 +340,12 @@ impl Siblings {
         self.conflict.send_replace(Some(reason));
     }
 
-    fn store(&self, address: &str, found: Address) {
+    fn set_address_state(&self, address: &str, found: AddressState) {
         self.addresses.send_modify(|all| {
             all.insert(address.to_owned(), found);
             let other = |address: &String| match all.get(address)? {
-                Address::Other(sibling, _) => Some(sibling.name().name.clone()),
-                Address::Own | Address::Unreachable => None,
+                AddressState::Other(sibling, _) => Some(sibling.name().name.clone()),
+                AddressState::Own | AddressState::Unreachable => None,
             };
             let listed: Vec<_> = self.configured.iter().filter_map(other).collect();
             self.own.lock().is_unlisted = listed.len() == self.configured.len()

@@ -1,4 +1,4 @@
-//! Runs the site's driver while this hub is elected. Otherwise the hub works like a gateway behind the others.
+//! Runs the site's driver while this hub is elected. Otherwise the hub works like a gateway that uses the other hubs.
 
 use std::{
     sync::Arc,
@@ -30,7 +30,7 @@ const ISOLATED_AFTER: Duration = Duration::from_secs(5);
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-const FULL: &str = "this site's etcd is full and cannot elect a hub, so this hub serves without an election. Compact and defragment etcd, then run `etcdctl alarm disarm`";
+const ETCD_FULL_PROBLEM: &str = "this site's etcd is full and cannot elect a hub, so this hub serves without an election. Compact and defragment etcd, then run `etcdctl alarm disarm`";
 
 pub(super) struct Supervisor {
     site: Arc<Site>,
@@ -42,7 +42,7 @@ pub(super) struct Supervisor {
     started: Instant,
     /// The driver's tasks, and its lock on the state directory.
     driver: Option<(TaskGroup, OwnedMutexGuard<()>)>,
-    /// The last epoch that this hub has applied while waiting.
+    /// The last epoch that this hub has applied while it was not elected.
     epoch: u64,
 }
 
@@ -108,7 +108,7 @@ impl Supervisor {
                 Err(error) if self.driver.is_none() => {
                     Some(format!("a request to this site's etcd failed: {error}"))
                 }
-                _ => (role == ElectionRole::Fallback).then(|| FULL.to_owned()),
+                _ => (role == ElectionRole::Fallback).then(|| ETCD_FULL_PROBLEM.to_owned()),
             });
             let valid_until = self.election.valid_until();
             *self.site.elected_until.lock() = valid_until.filter(|_| role == ElectionRole::Elected);
@@ -119,11 +119,11 @@ impl Supervisor {
                 }
             } else if self.driver.is_some() {
                 tracing::warn!(
-                    "hub lost its election: its lease in the site's etcd was revoked. If this repeats, check both for overload"
+                    "hub lost its election: its lease in the site's etcd was revoked. If this repeats, check the hub and etcd for overload"
                 );
                 self.stop_driver().await;
             } else if role == ElectionRole::Waiting || result.is_err() {
-                self.wait().await;
+                self.follow_other_hub().await;
             }
         }
         self.resign().await;
@@ -182,7 +182,7 @@ impl Supervisor {
     }
 
     /// Reads the log from another hub, and keeps this hub's log window and state file in the newest epoch.
-    async fn wait(&mut self) {
+    async fn follow_other_hub(&mut self) {
         let site = &self.site;
         site.set_location(HomeLocation::Elsewhere);
         let newest = site.newest_record.borrow().clone();

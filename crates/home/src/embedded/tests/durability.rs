@@ -173,8 +173,8 @@ async fn shutdown_completes_accepted_writes() {
     f.home
         .node
         .committed
-        .reached
-        .reached(2, deadline)
+        .watermark
+        .wait_for(2, deadline)
         .await
         .unwrap();
     assert!(tasks.stop(TIMEOUT).await.is_clean());

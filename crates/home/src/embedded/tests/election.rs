@@ -30,8 +30,8 @@ async fn until_keys(f: &Fixture, keys: usize) {
             return;
         }
         committed
-            .reached
-            .reached(revision.next().get(), deadline)
+            .watermark
+            .wait_for(revision.next().get(), deadline)
             .await
             .unwrap();
     }

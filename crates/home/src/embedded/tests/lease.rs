@@ -123,8 +123,8 @@ async fn expiry_deletes_only_attached_keys() {
     f.home
         .node
         .committed
-        .reached
-        .reached(expiry, deadline)
+        .watermark
+        .wait_for(expiry, deadline)
         .await
         .unwrap();
     assert!(

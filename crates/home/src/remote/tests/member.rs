@@ -259,7 +259,7 @@ pub(super) struct GoAwayProxy {
 }
 
 impl GoAwayProxy {
-    pub(super) async fn before(member: &Member) -> Self {
+    pub(super) async fn in_front_of(member: &Member) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let state = Arc::new(AtomicU8::new(IDLE));

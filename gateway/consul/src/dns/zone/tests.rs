@@ -84,8 +84,8 @@ fn packet(question: &Question<'_>) -> Vec<u8> {
 
 fn raw(zone: &Zone, question: &Question<'_>) -> Vec<u8> {
     let mut reply = Vec::new();
-    let outcome = zone.answer(&packet(question), CLIENT, question.transport, &mut reply);
-    assert_eq!(outcome, Outcome::Reply, "{}", question.name);
+    let disposition = zone.answer(&packet(question), CLIENT, question.transport, &mut reply);
+    assert_eq!(disposition, Disposition::Reply, "{}", question.name);
     reply
 }
 
@@ -127,7 +127,7 @@ fn negative(zone: &Zone, name: &str, kind: RecordType, code: ResponseCode) {
 }
 
 #[test]
-fn services_are_found_by_every_form_without_their_critical_instances() {
+fn every_service_name_form_resolves_and_omits_critical_instances() {
     let fixture = fixture();
     let zone = zone(&fixture);
     let both = ["10.0.0.1", "10.0.0.2"];
@@ -264,8 +264,8 @@ fn host_name_becomes_a_cname_unless_other_instances_have_addresses() {
     let zone = zone_with(&fixture, |config| config.recursion = true);
     let packet = packet(&udp("hosts.service.consul.", RecordType::A));
     let mut reply = Vec::new();
-    let outcome = zone.answer(&packet, CLIENT, Transport::Udp, &mut reply);
-    assert_eq!(outcome, Outcome::Alias);
+    let disposition = zone.answer(&packet, CLIENT, Transport::Udp, &mut reply);
+    assert_eq!(disposition, Disposition::ResolveCname);
     let reply = Message::from_vec(&reply).expect("it decodes");
     assert_eq!(reply.answers.len(), 1, "a name has at most one CNAME");
 
@@ -326,7 +326,7 @@ fn nodes_addresses_reverse_names_and_the_domain_are_answered() {
 }
 
 #[test]
-fn prepared_queries_are_answered_in_their_order_with_their_time_to_live() {
+fn prepared_query_answers_use_the_querys_order_and_ttl() {
     let fixture = fixture();
     let zone = zone(&fixture);
     fixture.named_query(
@@ -508,7 +508,7 @@ fn other_domains_are_refused_or_forwarded() {
     let query = packet(&udp("example.org.", RecordType::A));
     assert_eq!(
         recursing.answer(&query, CLIENT, Transport::Udp, &mut reply),
-        Outcome::Forward
+        Disposition::Forward
     );
     assert!(
         resolve(&recursing, &udp("web.service.consul.", RecordType::A))
@@ -529,21 +529,21 @@ fn malformed_queries_are_refused_or_ignored() {
     let fixture = fixture();
     let zone = zone(&fixture);
     let good = packet(&udp("web.service.consul.", RecordType::A));
-    let outcome = |packet: &[u8]| {
+    let disposition = |packet: &[u8]| {
         let mut reply = Vec::new();
         match zone.answer(packet, CLIENT, Transport::Udp, &mut reply) {
-            Outcome::Reply => Some(reply[3] & 0x0f),
-            Outcome::Ignore | Outcome::Forward | Outcome::Alias => None,
+            Disposition::Reply => Some(reply[3] & 0x0f),
+            Disposition::Ignore | Disposition::Forward | Disposition::ResolveCname => None,
         }
     };
     let changed = |at: usize, to: u8| {
         let mut packet = good.clone();
         packet[at] = to;
-        outcome(&packet)
+        disposition(&packet)
     };
-    assert_eq!(outcome(&good), Some(0));
-    assert_eq!(outcome(&good[..11]), None);
-    assert_eq!(outcome(&good[..20]), Some(1));
+    assert_eq!(disposition(&good), Some(0));
+    assert_eq!(disposition(&good[..11]), None);
+    assert_eq!(disposition(&good[..20]), Some(1));
     assert_eq!(changed(2, 0x81), None, "a reply");
     assert_eq!(changed(2, 0x28), Some(4), "an update");
     assert_eq!(changed(5, 2), Some(1), "two questions announced");
@@ -567,24 +567,24 @@ fn incomplete_replica_returns_servfail() {
     let (catalog, regions) = (Arc::clone(&fixture.catalog), Arc::clone(&fixture.regions));
     let zone = Zone::new(config, catalog, regions, || false).expect("a zone");
     let foreign = packet(&udp("1.2.0.192.in-addr.arpa.", RecordType::PTR));
-    let outcome = zone.answer(&foreign, CLIENT, Transport::Udp, &mut Vec::new());
-    assert_eq!(outcome, Outcome::Forward);
+    let disposition = zone.answer(&foreign, CLIENT, Transport::Udp, &mut Vec::new());
+    assert_eq!(disposition, Disposition::Forward);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn random_bytes_never_panic_and_responses_are_ignored(mut bytes in proptest::collection::vec(any::<u8>(), 0..80), sane: bool) {
+    fn random_bytes_never_panic_and_responses_are_ignored(mut bytes in proptest::collection::vec(any::<u8>(), 0..80), valid_header: bool) {
         let fixture = Fixture::new();
         let zone = zone(&fixture);
-        if sane && bytes.len() > 12 {
+        if valid_header && bytes.len() > 12 {
             bytes[2..12].copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
         }
         let mut reply = Vec::new();
-        let outcome = zone.answer(&bytes, CLIENT, Transport::Udp, &mut reply);
+        let disposition = zone.answer(&bytes, CLIENT, Transport::Udp, &mut reply);
         if bytes.len() < 12 || bytes[2] & 0x80 != 0 {
-            prop_assert_eq!(outcome, Outcome::Ignore);
+            prop_assert_eq!(disposition, Disposition::Ignore);
         }
         prop_assert!(reply.len() <= 512);
     }
@@ -615,7 +615,7 @@ proptest! {
             bytes.truncate(cut.index(bytes.len()) + 1);
         }
         let mut reply = Vec::new();
-        if zone.answer(&bytes, CLIENT, Transport::Udp, &mut reply) == Outcome::Reply {
+        if zone.answer(&bytes, CLIENT, Transport::Udp, &mut reply) == Disposition::Reply {
             prop_assert!(Message::from_vec(&reply).is_ok());
         }
     }

@@ -153,7 +153,7 @@ enum Operation {
 enum Task {
     Hub(Message),
     Etcd(Operation),
-    /// With the delay of the response, unless the hub has given up by then.
+    /// Includes the delay of the response, or `None` if the hub will have timed out by then.
     Arbiter(Instant, Request, Option<Millis>),
     Replace,
 }
@@ -375,7 +375,7 @@ impl<'a> Simulator<'a> {
                     id: self.now.to_string(),
                 };
                 self.notify(0, id, event);
-                self.notify(self.lease, id, Event::PauseOver);
+                self.notify(self.lease, id, Event::SwitchoverAborted);
             }
             _ if self.has(Bug::WallClock) => {
                 self.hubs[id].clock_jump += Duration::from_millis(length)
@@ -548,7 +548,7 @@ impl<'a> Simulator<'a> {
                 self.notify(
                     0,
                     id,
-                    Event::Wrote(if is_unknown {
+                    Event::WriteFinished(if is_unknown {
                         WriteOutcome::Unknown
                     } else {
                         outcome
@@ -686,17 +686,19 @@ impl<'a> Simulator<'a> {
             Message::Probed(at) => {
                 hub.arbiter
                     .handle_probe(now, at, |region| hub.positions[index(region)]);
-                match (bug, &mut hub.arbiter.term) {
+                match (bug, &mut hub.arbiter.leadership) {
                     (
                         Some(Bug::InSyncWithoutBarrier),
-                        Some(Term {
+                        Some(Leadership {
                             candidate: Some(candidate),
                             ..
                         }),
                     ) => candidate.barrier = Some(Revision::ZERO),
-                    (Some(Bug::StandbyDroppedBeforeRecorded), Some(term)) => term
-                        .required
-                        .retain(|region| term.standbys[region].lag < self.config.standby_timeout),
+                    (Some(Bug::StandbyDroppedBeforeRecorded), Some(leadership)) => {
+                        leadership.required.retain(|region| {
+                            leadership.standbys[region].lag < self.config.standby_timeout
+                        })
+                    }
                     _ => {}
                 }
                 hub.policy = hub.arbiter.policy();
@@ -704,7 +706,7 @@ impl<'a> Simulator<'a> {
             }
             Message::Heartbeat(from, sent, heartbeat) => {
                 hub.arbiter.is_standby |=
-                    bug == Some(Bug::PromiseBeforeFirstRead) && hub.arbiter.term.is_none();
+                    bug == Some(Bug::PromiseBeforeFirstRead) && hub.arbiter.leadership.is_none();
                 if let Some(length) = hub.arbiter.promise(now, heartbeat).filter(|_| is_elected) {
                     self.send(
                         id,
@@ -860,7 +862,7 @@ impl<'a> Simulator<'a> {
             );
         }
         let hub = &self.hubs[id];
-        if matches!(hub.machine.stage(), Stage::Draining | Stage::Leaving)
+        if matches!(hub.machine.stage(), Stage::Draining | Stage::SteppingDown)
             && hub.writes_in_flight == 0
         {
             if let Some(Topology {
@@ -878,7 +880,7 @@ impl<'a> Simulator<'a> {
         {
             self.apply(id, Event::Superseded(epoch));
         } else if self.now > self.faults_end && hub.machine.stage() == Stage::Draining {
-            self.apply(id, Event::PauseOver);
+            self.apply(id, Event::SwitchoverAborted);
         }
     }
 
@@ -887,7 +889,7 @@ impl<'a> Simulator<'a> {
         let stored = hub
             .policy
             .standbys
-            .stored(NAMES.into_iter().zip(hub.positions));
+            .releasable_revision(NAMES.into_iter().zip(hub.positions));
         usize::try_from(stored.get())
             .unwrap()
             .min(self.sites[hub.site].log.len())

@@ -1,6 +1,6 @@
 //! Determines the state of the home, which standby would take over, and what that would lose.
 //!
-//! A node that does not respond never counts in favor of the service.
+//! A node that does not respond is never assumed to be healthy.
 
 use std::collections::BTreeMap;
 
@@ -22,20 +22,21 @@ const LOSS_WARNING_SECONDS: f64 = 10.0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HomeState {
     Up,
-    /// Its hub read successfully a moment ago, but lacks its role or lease. If that lasts, the home is down.
+    /// The home's hub has just read from etcd, but is not leading or has no lease. If that lasts, the home is down.
     Changing,
-    /// It responded recently, but its hub sends this node no status.
+    /// The home responded to a recent read, but this node has no status from the home's hub.
     Unconfirmed,
     Down,
     /// This node reaches neither the home nor a standby.
     Unreachable,
 }
 
+/// The state of the home and the standbys, derived from the reports of all nodes.
 pub(super) struct InstallationState<'a> {
     pub(super) observation: &'a Observation,
     pub(super) home: Option<&'a str>,
     pub(super) home_hub: Option<&'a ObservedNode>,
-    pub(super) state: HomeState,
+    pub(super) home_state: HomeState,
     pub(super) epoch: u64,
     pub(super) revision: i64,
     /// The target of a switchover in progress.
@@ -84,13 +85,13 @@ impl<'a> InstallationState<'a> {
             .map(|node| node.report.revision)
             .max()
             .unwrap_or(0);
-        // A hub that reaches the arbiter has its newest record.
-        let settings = trusted
+        // Prefer the home's hub, then a hub that reaches the arbiter and so has the arbiter's newest record.
+        let failover_reports = trusted
             .clone()
             .filter_map(|node| Some((node, node.report.overview.failover.as_ref()?)));
-        let settings = settings
+        let best_report = failover_reports
             .max_by_key(|(node, status)| (Some(&*node.region) == home, status.arbiter_reachable));
-        let failover = settings
+        let failover = best_report
             .map(|(_, status)| status.clone())
             .unwrap_or_default();
         let sites = record.into_iter().flat_map(|record| record.sites.keys());
@@ -103,7 +104,7 @@ impl<'a> InstallationState<'a> {
             let is_site = sites.contains(&&*node.region);
             if (!is_site || node.is_elected_hub())
                 && let Some(standby) =
-                    standby(node, is_site, &failover, revision, observation.now_unix)
+                    assess_standby(node, is_site, &failover, revision, observation.now_unix)
             {
                 standbys.entry(&*node.region).or_insert(standby);
             }
@@ -111,7 +112,7 @@ impl<'a> InstallationState<'a> {
         let has_read_recently = |node: &ObservedNode| {
             node.is_elected_hub() && Some(&*node.region) == home && node.report.home_has_leader
         };
-        let state = match home_hub {
+        let home_state = match home_hub {
             Some(hub) if hub.report.home_has_leader && failover.lease_seconds != Some(0.0) => {
                 HomeState::Up
             }
@@ -135,7 +136,7 @@ impl<'a> InstallationState<'a> {
             observation,
             home,
             home_hub,
-            state,
+            home_state,
             epoch,
             revision,
             moving_to,
@@ -163,8 +164,8 @@ impl<'a> InstallationState<'a> {
 
     pub(super) fn takeover(&self) -> Option<Takeover<'_>> {
         let (region, standby) = self.candidates().max_by_key(|(_, standby)| {
-            // While writes continue, standbys that keep up are equal. Otherwise the choice would flicker.
-            let keeps_up = self.state == HomeState::Up && !is_behind(standby);
+            // While the home is up, all standbys that keep up rank equally, so that the choice is stable.
+            let keeps_up = self.home_state == HomeState::Up && !is_behind(standby);
             (
                 standby.in_sync,
                 if keeps_up { i64::MAX } else { standby.revision },
@@ -173,8 +174,8 @@ impl<'a> InstallationState<'a> {
         let hub = &self.observation.nodes[&standby.node];
         let own = hub.report.overview.failover.as_ref();
         let reaches_arbiter = own.is_some_and(|own| own.arbiter_reachable);
-        // The standby acts on the record that it reads, which differs if it uses another arbiter.
-        let is_named = own.is_some_and(|own| own.in_sync.as_deref() == Some(region));
+        // The standby acts on the arbiter's record as it reads it, and it may be configured with another arbiter.
+        let reports_in_sync = own.is_some_and(|own| own.in_sync.as_deref() == Some(region));
         let has_auth = |hub: &ObservedNode| {
             hub.report
                 .fitness
@@ -183,20 +184,20 @@ impl<'a> InstallationState<'a> {
         };
         let keeps_auth = has_auth(hub) || !self.home_hub.is_some_and(has_auth);
         // A home that does not respond may have continued without a standby, and a standby that has just returned lags.
-        let is_enforced = self.needs_standby
-            || (self.state == HomeState::Up
+        let is_synchronous = self.needs_standby
+            || (self.home_state == HomeState::Up
                 && !self.failover.without_standby
                 && !is_behind(standby));
         let has_all_writes = match self.failover.automatic {
             true => standby.in_sync && (reaches_arbiter || self.home_hub.is_some()),
-            // Any one site may be the only one with the newest write.
-            false => is_enforced && self.candidates().count() == self.sites.len(),
+            // The newest write may be on only one site, so all sites must be usable.
+            false => is_synchronous && self.candidates().count() == self.sites.len(),
         };
         Some(Takeover {
             region,
             standby,
             lacks_arbiter: self.failover.automatic && !reaches_arbiter,
-            is_automatic: standby.in_sync && reaches_arbiter && is_named && keeps_auth,
+            is_automatic: standby.in_sync && reaches_arbiter && reports_in_sync && keeps_auth,
             is_lossless: self.failover.durability == Durability::Standby && has_all_writes,
         })
     }
@@ -220,14 +221,14 @@ pub(super) fn is_behind(standby: &Standby) -> bool {
         .is_none_or(|seconds| seconds > LOSS_WARNING_SECONDS)
 }
 
-fn standby(
+fn assess_standby(
     node: &ObservedNode,
     is_site: bool,
     failover: &FailoverStatus,
     home_revision: i64,
     now_unix: u64,
 ) -> Option<Standby> {
-    let (mirror, extra) = (node.report.mirror.as_ref()?, &node.report.overview);
+    let (mirror, overview) = (node.report.mirror.as_ref()?, &node.report.overview);
     // A logical copy has its own revisions, and usually only some keys.
     if mirror.mode == Mode::Logical {
         return None;
@@ -253,8 +254,8 @@ fn standby(
         .fitness
         .as_ref()
         .and_then(|etcd| etcd.takeover_problem(&node.region));
-    // Reports are not simultaneous, so a mirror's own figure is more exact while it has contact.
-    let head = if is_following {
+    // Reports are taken at different times, so use the mirror's own view of the home while it follows.
+    let newest_revision = if is_following {
         mirror.home_revision
     } else {
         mirror.home_revision.max(home_revision)
@@ -265,17 +266,17 @@ fn standby(
         obstacle: obstacle.map(str::to_owned).or(etcd_problem),
         in_sync: is_site && failover.in_sync.as_ref() == Some(&node.region),
         revision: mirror.mirrored_revision,
-        lag_revisions: head
+        lag_revisions: newest_revision
             .saturating_sub(mirror.mirrored_revision)
             .max(0)
             .unsigned_abs(),
         // Release 0.1 reports only how far the standby is behind the node's replica.
-        loss_seconds: extra
+        loss_seconds: overview
             .incomplete_seconds
             .or_else(|| Some(mirror.lag_seconds? + node.report.staleness_ms? as f64 / 1e3)),
-        can_drill: extra.can_drill,
-        last_drill: extra.can_drill.then(|| {
-            extra
+        can_drill: overview.can_drill,
+        last_drill: overview.can_drill.then(|| {
+            overview
                 .drill
                 .as_ref()
                 .map_or("never".to_owned(), |last| ago(last.at_unix, now_unix))

@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
+use meridian_runtime::unix_secs;
 use serde::{Deserialize, Serialize};
 
-use super::progress::{Refused, refuse};
+use super::progress::{Refusal, refuse};
 use crate::status::VerifySummary;
-use crate::status::unix_now;
 
 const QUOTA_WARNING_PERCENT: u64 = 80;
 /// A new home needs some space at once, because it writes every leased key twice.
@@ -18,7 +18,7 @@ const FREE_SPACE: &str = "Compact and defragment it or raise --quota-backend-byt
 
 /// The health of a site's cluster, as reported to the other sites.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fitness {
+pub struct SiteHealth {
     pub(super) members: Vec<Result<MemberHealth, String>>,
     pub(super) verified: Option<VerifySummary>,
     /// Whether authentication is enabled, if known.
@@ -50,16 +50,16 @@ impl MemberHealth {
     }
 
     /// Returns the major and minor version.
-    fn release(&self) -> Option<(u64, u64)> {
+    fn major_minor(&self) -> Option<(u64, u64)> {
         let mut numbers = self.version.split('.').map(|part| part.parse().ok());
         Some((numbers.next()??, numbers.next()??))
     }
 }
 
-impl Fitness {
+impl SiteHealth {
     /// Returns the member with the lowest version, which determines the cluster's features.
-    pub(super) fn oldest(&self) -> Option<&MemberHealth> {
-        self.responding().min_by_key(|member| member.release())
+    pub(super) fn oldest_member(&self) -> Option<&MemberHealth> {
+        self.responding().min_by_key(|member| member.major_minor())
     }
 
     fn responding(&self) -> impl Iterator<Item = &MemberHealth> {
@@ -94,11 +94,13 @@ impl Fitness {
     }
 
     /// Checks that this site can be the target of a switchover from `home`.
-    pub(super) fn check_target(&self, region: &str, home: &Self) -> Result<(), Refused> {
-        if let Some(problem) = self.version_problem(region, home.oldest()) {
+    pub(super) fn check_target(&self, region: &str, home: &Self) -> Result<(), Refusal> {
+        if let Some(problem) = self.version_problem(region, home.oldest_member()) {
             return refuse(problem, "Upgrade all of its members, then retry");
         }
-        if let Some(problem) = self.space_problem(region, home.oldest(), QUOTA_REFUSAL_PERCENT) {
+        if let Some(problem) =
+            self.space_problem(region, home.oldest_member(), QUOTA_REFUSAL_PERCENT)
+        {
             return refuse(problem, FREE_SPACE);
         }
         self.check_writable(region)?;
@@ -136,7 +138,7 @@ impl Fitness {
     }
 
     /// Checks that the site can sign and store what a move writes.
-    pub(super) fn check_writable(&self, region: &str) -> Result<(), Refused> {
+    pub(super) fn check_writable(&self, region: &str) -> Result<(), Refusal> {
         if let Some(problem) = &self.disk_problem {
             refuse(
                 format!("the hub of {region} cannot write to {problem}"),
@@ -167,7 +169,7 @@ impl Fitness {
     /// Returns a summary of the members, followed by warnings.
     pub(super) fn describe(&self, region: &str, home: Option<&MemberHealth>) -> Vec<String> {
         let (up, all) = (self.responding().count(), self.members.len());
-        let summary = self.oldest().map(|MemberHealth { version, .. }| {
+        let summary = self.oldest_member().map(|MemberHealth { version, .. }| {
             format!("{up} of {all} members of {region}'s etcd respond (oldest version: {version})")
         });
         let errors = self.members.iter().flat_map(|member| match member {
@@ -189,7 +191,7 @@ impl Fitness {
         let Some(last) = &self.verified else {
             return format!("warning: {region} has never been verified. {FIX}");
         };
-        let hours = unix_now().saturating_sub(last.at_unix) / 3600;
+        let hours = unix_secs().saturating_sub(last.at_unix) / 3600;
         let ago = match hours / 24 {
             0 if hours == 0 => "less than an hour ago".to_owned(),
             0 => format!("{hours} h ago"),
@@ -214,9 +216,9 @@ impl Fitness {
     }
 
     fn version_problem(&self, region: &str, home: Option<&MemberHealth>) -> Option<String> {
-        let (own, home) = (self.oldest()?, home?);
+        let (own, home) = (self.oldest_member()?, home?);
         let (old, new) = (&own.version, &home.version);
-        (own.release() < home.release())
+        (own.major_minor() < home.major_minor())
             .then(|| format!("{region}'s etcd ({old}) is older than the home's ({new})"))
     }
 
@@ -246,7 +248,7 @@ mod tests {
     use crate::status::VerifyVerdict;
 
     /// One member with authentication enabled. Sizes are in MiB.
-    fn site(version: &str, size: u64, quota: u64) -> Fitness {
+    fn site(version: &str, size: u64, quota: u64) -> SiteHealth {
         let member = MemberHealth {
             version: version.to_owned(),
             db_bytes: size << 20,
@@ -254,26 +256,26 @@ mod tests {
             db_quota: Some(quota << 20),
             errors: Vec::new(),
         };
-        Fitness {
+        SiteHealth {
             members: vec![Ok(member)],
             auth: Some(true),
-            ..Fitness::default()
+            ..SiteHealth::default()
         }
     }
 
-    fn healthy() -> Fitness {
+    fn healthy() -> SiteHealth {
         site("3.6.2", 50, 100)
     }
 
-    fn verified(days_ago: u64, verdict: VerifyVerdict) -> Fitness {
+    fn verified(days_ago: u64, verdict: VerifyVerdict) -> SiteHealth {
         let verified = Some(VerifySummary {
-            at_unix: unix_now() - days_ago * 86_400,
+            at_unix: unix_secs() - days_ago * 86_400,
             revision: 42,
             differences: 0,
             verdict,
             result: String::new(),
         });
-        Fitness {
+        SiteHealth {
             verified,
             ..healthy()
         }
@@ -299,7 +301,7 @@ mod tests {
             members[0].as_mut().unwrap().errors.push(error.to_owned());
             members
         };
-        let (down, mut fitness) = (vec![Err("timed out".to_owned())], Fitness::default());
+        let (down, mut health) = (vec![Err("timed out".to_owned())], SiteHealth::default());
         for members in [
             down,
             member("no leader"),
@@ -307,11 +309,11 @@ mod tests {
             member("alarm:CORRUPT"),
         ] {
             for expected in [false, true] {
-                fitness.set_members(members.clone());
-                assert_eq!(fitness.cannot_commit(), expected, "{members:?}");
+                health.set_members(members.clone());
+                assert_eq!(health.cannot_commit(), expected, "{members:?}");
             }
-            fitness.set_members([healthy().members, vec![Err(String::new())]].concat());
-            assert!(!fitness.cannot_commit());
+            health.set_members([healthy().members, vec![Err(String::new())]].concat());
+            assert!(!health.cannot_commit());
         }
     }
 
@@ -336,7 +338,7 @@ mod tests {
 
     #[test]
     fn switchover_must_not_turn_authentication_off() {
-        let sites = [None, Some(false), Some(true)].map(|auth| Fitness { auth, ..healthy() });
+        let sites = [None, Some(false), Some(true)].map(|auth| SiteHealth { auth, ..healthy() });
         for home in &sites {
             for target in &sites {
                 let turns_off = (home.auth, target.auth) == (Some(true), Some(false));

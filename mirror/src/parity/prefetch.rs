@@ -19,12 +19,12 @@ const BUFFER_BYTES: usize = 4 << 20;
 /// Under a steady load, each batch has only one revision.
 const BUFFER_BATCHES: usize = 1024;
 
-type Buffered = Result<(Vec<Commit>, OwnedSemaphorePermit), LogError>;
+type BufferedCommits = Result<(Vec<Commit>, OwnedSemaphorePermit), LogError>;
 
 /// Delivers commits in order, without duplicates or gaps.
-pub(super) struct Intake(mpsc::Receiver<Buffered>);
+pub(super) struct Prefetcher(mpsc::Receiver<BufferedCommits>);
 
-impl Intake {
+impl Prefetcher {
     pub(super) async fn open(
         source: &Source,
         from: Revision,
@@ -34,7 +34,7 @@ impl Intake {
         let mut log = Follower::open(&*source.log, from, None, LOG_OPEN_TIMEOUT).await?;
         let (sender, receiver) = mpsc::channel(BUFFER_BATCHES);
         let capacity = Arc::new(Semaphore::new(BUFFER_BYTES));
-        tasks.spawn("intake", async move {
+        tasks.spawn("prefetch", async move {
             let forward = async {
                 loop {
                     let commits = log.next().await?;

@@ -35,22 +35,24 @@ pub(crate) enum Phase {
     Aborted,
 }
 
-pub(crate) struct Peer {
+/// A client connection, as shared between its own task, the journal, the watches and the reaper.
+pub(crate) struct ConnectionHandle {
     pub(crate) session: i64,
-    pub(crate) connection: i64,
+    /// The id of this connection, which `Session::connection` refers to.
+    pub(crate) id: i64,
     pub(crate) timeout: Duration,
     pub(crate) address: SocketAddr,
     pub(crate) established: SystemTime,
     pub(crate) account: Arc<Account>,
     pub(crate) caller: RwLock<Caller>,
-    pub(crate) shared: Mutex<Shared>,
+    pub(crate) shared: Mutex<ConnectionState>,
     /// Notified when `shared` changes.
     pub(crate) changed: Notify,
     /// Counts the session against the client's limit on watches, because a session outlives its connection.
     _charge: Charge,
 }
 
-pub(crate) struct Shared {
+pub(crate) struct ConnectionState {
     pub(crate) phase: Phase,
     pub(crate) output: Output,
     /// Commands that were submitted to the journal and have not been executed.
@@ -60,7 +62,7 @@ pub(crate) struct Shared {
     /// Whether one of those commands creates an ephemeral node.
     pub(crate) creates_ephemeral: bool,
     /// The result of the `Resume` command.
-    pub(crate) resumed: Option<Reply>,
+    pub(crate) resume_result: Option<Reply>,
     pub(crate) last_contact: Instant,
     pub(crate) traffic: Traffic,
     pub(crate) last_opcode: i32,
@@ -68,7 +70,7 @@ pub(crate) struct Shared {
     pub(crate) last_reply: (i32, i64),
 }
 
-/// The figures that four-letter words report for one connection, or for all.
+/// The statistics that four-letter words report for one connection, or for all.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Traffic {
     pub(crate) received: u64,
@@ -115,19 +117,19 @@ impl Output {
     }
 }
 
-impl Peer {
+impl ConnectionHandle {
     pub(crate) fn new(
         caller: Caller,
         address: SocketAddr,
         account: Arc<Account>,
     ) -> Option<Arc<Self>> {
-        let shared = Shared {
+        let shared = ConnectionState {
             phase: Phase::Open,
             output: Output::new(&account),
             in_flight: 0,
             timers: VecDeque::new(),
             creates_ephemeral: false,
-            resumed: None,
+            resume_result: None,
             last_contact: Instant::now(),
             traffic: Traffic::default(),
             last_opcode: 0,
@@ -136,7 +138,7 @@ impl Peer {
         Some(Arc::new(Self {
             _charge: account.charge(Resource::Watches, 1).ok()?,
             session: caller.id,
-            connection: caller.session.connection,
+            id: caller.session.connection,
             timeout: caller.session.timeout(),
             address,
             established: SystemTime::now(),
@@ -200,7 +202,7 @@ impl Peer {
         self.update(|shared| shared.phase = shared.phase.max(phase));
     }
 
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Shared)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut ConnectionState)) {
         change(&mut self.shared.lock());
         self.changed.notify_one();
     }

@@ -1,0 +1,18 @@
+//! The wall clock. It can jump, so use `Instant` to measure durations.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+/// Returns the current Unix time, or zero if the clock is set before 1970.
+pub fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Returns [`unix_time`] in seconds.
+pub fn unix_secs() -> u64 {
+    unix_time().as_secs()
+}
+
+/// Returns [`unix_time`] in milliseconds.
+pub fn unix_ms() -> i64 {
+    unix_time().as_millis() as i64
+}
