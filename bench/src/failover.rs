@@ -94,7 +94,7 @@ pub(crate) async fn run(
 
 impl Benchmark<'_> {
     async fn load(&self) -> Result<()> {
-        // With "continue", an overloaded standby would turn this into a measurement of asynchronous writes.
+        // With `on_standby_loss = "continue"`, an overloaded standby would make the writes asynchronous.
         let synchronous = self
             .measure_sites("synchronous", &self.deployment("wait").await?.sites)
             .await?;
@@ -137,7 +137,7 @@ impl Benchmark<'_> {
     }
 
     async fn measure_sites(&self, system: &str, sites: &Sites) -> Result<Vec<Sample>> {
-        // The home's hub serves its region, because the emulator delays the links of all gateways.
+        // Clients in the home region connect to the hub: the WAN emulator would delay even a local gateway's link.
         let (hub, gateway) = (sites.site("us"), &sites.nodes[1]);
         let servers = [
             (address(&hub.endpoint())?, hub.process.id()?),

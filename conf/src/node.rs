@@ -146,7 +146,7 @@ impl Roles {
         }
     }
 
-    /// Returns the rest of `[link]`, on a node behind hubs.
+    /// Returns the keys of `[link]` that only a node behind hubs has.
     pub fn uplink(&self) -> Option<&Uplink> {
         match self {
             Self::Region { uplink, .. } => Some(uplink),

@@ -1,4 +1,4 @@
-//! Requests from the home's hub to a standby site. They use the link of that site's session.
+//! Requests from the home's hub to a standby site. They use the existing link to that site's hub.
 
 use std::time::Duration;
 

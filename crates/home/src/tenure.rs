@@ -53,7 +53,7 @@ impl Tenure {
         }
     }
 
-    /// Wraps the site's cluster, so that each use of it confirms this tenure.
+    /// Wraps the site's cluster, so that it is checked against this tenure. See [`GuardedHome`].
     pub fn guard<H: ?Sized>(&self, home: Arc<H>) -> Arc<GuardedHome<H>> {
         Arc::new(GuardedHome {
             home,
@@ -112,7 +112,8 @@ impl Validity {
     }
 }
 
-/// A cluster whose calls and log fail unless the [`Tenure`] is confirmed.
+/// A cluster whose unary calls, read indexes, watches and log fail unless the [`Tenure`] is confirmed.
+/// Calls to the Cluster and Maintenance services are exempt.
 pub struct GuardedHome<H: ?Sized> {
     home: Arc<H>,
     tenure: Tenure,

@@ -281,7 +281,7 @@ fn range_in(
     )
 }
 
-/// Generates keys that often collide, share prefixes and fill several leaves.
+/// Generates keys that often collide, share prefixes and fill several leaves of the store's index.
 pub(crate) fn key() -> impl Strategy<Value = Vec<u8>> {
     let long = (0..4u8, 0..30u8).prop_map(|(a, b)| {
         [

@@ -16,7 +16,7 @@ use crate::{
     payload::EVENT_BYTES_MIN,
 };
 
-/// Maximum size of an uncompressed payload. A reader needs a snapshot to get past a larger revision.
+/// Maximum size of an uncompressed payload. If one revision exceeds it, readers must load a snapshot.
 pub const RAW_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES_MAX;
 
 /// The frame prefix (14 bytes), five varints (10 each), the group id (8) and the checksum (4), rounded up.

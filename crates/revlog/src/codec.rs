@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn unaligned_batch_leaves_the_decoder_unchanged() {
+    fn out_of_sequence_batch_leaves_the_decoder_unchanged() {
         let (batches, other) = (group(1, 1..=4, 1), group(2, 1..=4, 1));
         let mut decoder = Decoder::new();
         assert_eq!(

@@ -12,7 +12,7 @@ pub const FRAME_BYTES_MAX: usize = 256 << 20;
 /// Maximum size of a snapshot chunk. A record is never split, and etcd advises against requests above 10 MiB.
 pub const CHUNK_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum allocation based on a declared length alone.
+/// Maximum memory reserved for a frame before its bytes arrive, whatever length it declares.
 pub(crate) const PREALLOCATE_BYTES_MAX: usize = 64 << 10;
 
 /// Magic, version, flags.

@@ -29,7 +29,7 @@ const POLICY_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A message that the peer has not read yet, with its share of the backlog quota.
 type QueuedMessage = (Result<Bytes, Failure>, Reservation);
 
-/// Serves one call from `home`, or a read index from `index`. Other kinds of streams are reset.
+/// Forwards one call to `home`, or one read index request to `index`. Other kinds of streams are reset.
 pub(crate) async fn serve_call(
     (kind, send, mut recv): AcceptedStream,
     home: &dyn Home,

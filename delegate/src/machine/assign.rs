@@ -25,7 +25,7 @@ const RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than a member's maximum backoff of 16 s.
 const COMPLAINT_TTL: Duration = Duration::from_secs(20);
 
-/// A region's only member must complain twice, at least this far apart.
+/// If a region has only one member, it takes two complaints at least this far apart to replace the delegate.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time for which a replaced delegate is avoided. Doubles if it is replaced again within [`PENALTY_MAX`].

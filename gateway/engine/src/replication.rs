@@ -64,7 +64,7 @@ pub(crate) struct Replicator {
     engine: Arc<Engine>,
     log: Arc<dyn Log>,
     derived: Vec<Arc<dyn DerivedState>>,
-    /// [`Engine::replacements`] when the last installed snapshot began.
+    /// The value of [`Engine::replacements`] when the installed snapshot was requested.
     replacements: u64,
     /// Notified after each snapshot.
     pub(crate) installed: Arc<Notify>,
@@ -215,7 +215,8 @@ impl Replicator {
         spawn_blocking(rebuild).await.map_err(unavailable)
     }
 
-    /// Installs a snapshot that was requested at `started`. Like a probe, it includes all earlier writes.
+    /// Installs a snapshot that was requested at `started`. It has all writes acknowledged before then,
+    /// so it also counts as a probe.
     fn install(
         &mut self,
         keyspace: &Arc<SharedKeyspace>,

@@ -1,6 +1,6 @@
 //! etcd's `/health`, `/livez` and `/readyz`, and the service `grpc.health.v1.Health`.
 //!
-//! Serializable reads need a complete replica. All other checks are about the home.
+//! The check `serializable_read` needs only a complete replica. The other checks report on the home.
 
 use std::{
     sync::Arc,

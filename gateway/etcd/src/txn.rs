@@ -27,7 +27,8 @@ use crate::{
     wire,
 };
 
-/// Operations and comparisons evaluated under the replica's lock. Nesting multiplies etcd's own limit.
+/// Maximum number of operations and comparisons evaluated under the replica's lock. etcd's own limit is
+/// not enough, because nested transactions can contain many times more.
 const LOCAL_ITEMS_MAX: usize = 1024;
 
 /// Records per range that are read under the lock. 128 such ranges take a few milliseconds.
@@ -239,7 +240,7 @@ mod tests {
         })
     }
 
-    fn from(key: &str) -> Op {
+    fn delete_from(key: &str) -> Op {
         delete(key, b"\0")
     }
 
@@ -254,7 +255,7 @@ mod tests {
         })
     }
 
-    fn keep() -> Op {
+    fn put_ignore_value() -> Op {
         put("k", true, false)
     }
 
@@ -278,18 +279,21 @@ mod tests {
     #[test]
     fn put_that_reuses_a_deleted_key_is_detected() {
         for ops in [
-            vec![from("a"), keep()],
-            vec![from("a"), put("k", false, true)],
-            vec![from("\0"), keep()],
-            vec![from("k"), keep()],
-            vec![delete("b", b"c"), from("a"), keep()],
-            vec![from("z"), from("a"), keep()],
-            vec![from("a"), then(vec![keep()])],
-            vec![then(vec![from("a")]), keep()],
-            vec![then(vec![from("a")]), then(vec![keep()])],
-            vec![then(vec![then(vec![from("a")])]), then(vec![keep()])],
-            vec![or_else(vec![from("a")]), keep()],
-            vec![from("a"), or_else(vec![keep()])],
+            vec![delete_from("a"), put_ignore_value()],
+            vec![delete_from("a"), put("k", false, true)],
+            vec![delete_from("\0"), put_ignore_value()],
+            vec![delete_from("k"), put_ignore_value()],
+            vec![delete("b", b"c"), delete_from("a"), put_ignore_value()],
+            vec![delete_from("z"), delete_from("a"), put_ignore_value()],
+            vec![delete_from("a"), then(vec![put_ignore_value()])],
+            vec![then(vec![delete_from("a")]), put_ignore_value()],
+            vec![then(vec![delete_from("a")]), then(vec![put_ignore_value()])],
+            vec![
+                then(vec![then(vec![delete_from("a")])]),
+                then(vec![put_ignore_value()]),
+            ],
+            vec![or_else(vec![delete_from("a")]), put_ignore_value()],
+            vec![delete_from("a"), or_else(vec![put_ignore_value()])],
         ] {
             assert!(crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
             assert!(crashes_etcd(&branches(vec![], ops.clone())), "{ops:?}");
@@ -300,21 +304,21 @@ mod tests {
     fn harmless_transactions_pass() {
         for ops in [
             vec![],
-            vec![keep(), from("a")],
-            vec![from("z"), keep()],
-            vec![from("a"), put("k", false, false)],
-            vec![then(vec![keep()]), from("a")],
-            vec![then(vec![keep()]), then(vec![from("a")])],
-            vec![keep(), then(vec![from("a")])],
+            vec![put_ignore_value(), delete_from("a")],
+            vec![delete_from("z"), put_ignore_value()],
+            vec![delete_from("a"), put("k", false, false)],
+            vec![then(vec![put_ignore_value()]), delete_from("a")],
+            vec![then(vec![put_ignore_value()]), then(vec![delete_from("a")])],
+            vec![put_ignore_value(), then(vec![delete_from("a")])],
             // etcd rejects the next two itself, and the third deletes nothing.
-            vec![delete("a", b"z"), keep()],
-            vec![delete("k", b""), keep()],
-            vec![delete("z", b"a"), keep()],
+            vec![delete("a", b"z"), put_ignore_value()],
+            vec![delete("k", b""), put_ignore_value()],
+            vec![delete("z", b"a"), put_ignore_value()],
         ] {
             assert!(!crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
         }
         // Only one of two branches runs.
-        let either = branches(vec![from("a")], vec![keep()]);
+        let either = branches(vec![delete_from("a")], vec![put_ignore_value()]);
         assert!(!crashes_etcd(&either));
         assert!(!crashes_etcd(&branches(vec![Op::Txn(either)], vec![])));
     }

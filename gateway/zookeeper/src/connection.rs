@@ -78,8 +78,8 @@ async fn dispatch(frontend: &Frontend, client: &mut Connection) -> Option<()> {
         .ok()?;
     let mut message = Bytes::from(message);
     let request = decode(&mut message).ok()?;
-    let flag = decode::<bool>(&mut message).ok();
-    let mode = if flag == Some(true) {
+    let read_only_flag = decode::<bool>(&mut message).ok();
+    let mode = if read_only_flag == Some(true) {
         Mode::AllowsReadOnly
     } else {
         Mode::RequiresReadWrite
@@ -108,7 +108,10 @@ async fn dispatch(frontend: &Frontend, client: &mut Connection) -> Option<()> {
         .is_some_and(|registration| registration.mode == Mode::ReadOnly);
     let mut out = Vec::new();
     encode_frame(
-        (response, Raw(flag.map(|_| u8::from(read_only)).as_slice())),
+        (
+            response,
+            Raw(read_only_flag.map(|_| u8::from(read_only)).as_slice()),
+        ),
         &mut out,
     );
     send_first_reply(client, &out).await?;

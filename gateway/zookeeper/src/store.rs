@@ -90,7 +90,7 @@ impl Writes {
 pub(crate) struct Store {
     pub(crate) prefix: String,
     pub(crate) replica: Arc<SharedKeyspace>,
-    /// Each value has the number of the step that wrote it.
+    /// Each value has the number of the journal's `Step` that wrote it.
     overlay: BTreeMap<String, (u64, Option<Bytes>)>,
 }
 

@@ -84,7 +84,7 @@ impl Lockout {
         }
     }
 
-    /// Permits the [`Lockout::unlock`] at the end of a promotion or rollback that is starting request.
+    /// Permits the [`Lockout::unlock`] at the end of a promotion or rollback that is starting now.
     pub(super) fn allow_unlock(&self) {
         self.requested.send_if_modified(|request| {
             request.may_unlock = true;

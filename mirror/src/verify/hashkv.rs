@@ -1,9 +1,9 @@
 //! Compares the clusters by etcd's `HashKV`, on every member. **This compacts both clusters.**
 //!
-//! The hash covers the history, and only the standby's history contains the guard key. So the home
-//! deletes the guard at revision C and puts it at C + 1, and the mirror replays both. After a
-//! compaction at C, the histories are identical, and their hashes at C + 1 are compared. Two
-//! revisions are needed because etcd before 3.5.6 cannot hash the compacted revision itself.
+//! The hash covers the history, and the mirror writes the guard key only to the standby. So this module
+//! creates that key at the home too, deletes it at revision C and puts it again at C + 1. The mirror
+//! replays these writes. After a compaction at C, the histories are identical, and their hashes at C + 1
+//! are compared. Two revisions are needed because etcd before 3.5.6 cannot hash the compacted revision itself.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -134,7 +134,7 @@ impl Collector {
         self.last.insert((Instant::now(), json)).1.clone()
     }
 
-    /// Queries the home's hub for all nodes, and every hub of every site directly.
+    /// Gets the status of all nodes through the home's hub. Also queries each site's hubs directly.
     async fn observe(&mut self) {
         let (view, observation) = (&self.view, &mut self.observation);
         let links = view.upstream.links.as_ref();

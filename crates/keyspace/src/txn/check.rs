@@ -129,8 +129,8 @@ impl<'a> Deletes<'a> {
                 self.keys.insert(span.start);
             }
             SpanEnd::Before(end) => self.add_range(span.start, end),
-            // etcd takes the zero byte literally here and sees an empty range. A transaction may
-            // therefore delete all keys from some key on, and put one of them.
+            // In this check, etcd treats `range_end = "\0"` as a literal key, so the range is empty. A
+            // transaction may therefore delete all keys from some key on, and put one of them.
             SpanEnd::Unbounded => {}
         }
     }

@@ -162,7 +162,7 @@ pub enum InvalidTxn {
     ValueProvided,
     #[error("lease is provided")]
     LeaseProvided,
-    /// A put keeps the value or lease of a missing key, or an operation is empty.
+    /// A put sets `ignore_value` or `ignore_lease` for a missing key, or an operation is empty.
     #[error("key not found")]
     KeyNotFound,
     #[error("invalid sort option")]

@@ -31,8 +31,8 @@ const ITEM_BYTES: usize = 128;
 /// Memory of a parsed JSON object: one B-tree node, and the structure it is converted to.
 const JSON_OBJECT_BYTES: usize = 1024;
 
-/// Responses from the home up to this size may use the client's whole limit, so that writes do not
-/// fail while large reads use the half that is available to them.
+/// Responses from the home up to this size may use the client's whole limit. Larger reads may use only
+/// half of it, so they cannot make writes fail.
 const ORDINARY_RESPONSE_BYTES: usize = 4 << 20;
 
 /// How long a large read waits for its client to read earlier responses.
@@ -41,7 +41,7 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Memory of a queued frame besides its payload.
 const FRAME_BYTES: usize = 512;
 
-/// Streams pause when their client has left three quarters of its limit unread.
+/// Streams pause when unread responses fill this many quarters of their client's limit.
 const STREAM_QUARTERS: usize = 3;
 
 /// A paused stream checks again after a delay that doubles between these bounds.
@@ -283,7 +283,7 @@ pub fn note_upstream_bytes(bytes: usize) {
     with_current_usage(|usage| usage.upstream_bytes = usage.upstream_bytes.saturating_add(bytes));
 }
 
-/// Awaits a call to the home and reserves its response while it arrives.
+/// Awaits a call to the home, and reserves memory for the response as it arrives.
 ///
 /// # Errors
 /// The response outgrew a limit. The call is cancelled, but the home has executed it.

@@ -205,7 +205,7 @@ struct Lookup<'a> {
     request: &'a Request,
     domain: &'a Name,
     region: &'a str,
-    /// The address that `_ip` resolves to.
+    /// The client's address, for prepared queries with `Near = "_ip"`.
     from: IpAddr,
 }
 
