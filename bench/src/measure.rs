@@ -12,7 +12,7 @@ use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-/// Linux reports CPU time in this unit, so a measurement should use seconds of CPU.
+/// Linux reports CPU time in ticks of 10 ms, so only measurements of several CPU seconds are accurate.
 const TICK_MICROS: f64 = 10_000.0;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);

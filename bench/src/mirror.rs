@@ -170,7 +170,7 @@ impl Network {
     }
 }
 
-/// The result of one catch-up. CPU time is per revision, and the home's includes its hub.
+/// The result of one catch-up. CPU time is per revision. `home_cpu_us` includes the hub.
 #[derive(Clone, Copy, Serialize)]
 struct CatchUp {
     per_second: f64,

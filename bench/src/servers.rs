@@ -23,7 +23,7 @@ use tempfile::TempDir;
 
 use crate::{delay::DelayProxy, grpc::Client};
 
-/// Slow elections, because members and load share the cores, and room for millions of keys.
+/// The timeouts are long because etcd shares its cores with the load generator. The quota fits millions of keys.
 const ETCD_FLAGS: &str = "--heartbeat-interval=250 --election-timeout=2500 --quota-backend-bytes=8589934592 --logger=zap --log-level=warn";
 
 #[derive(clap::Args)]

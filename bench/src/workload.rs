@@ -29,7 +29,7 @@ const WATCH_PREFIX: &str = "/fan/";
 const DISTINCT_READS: usize = 1 << 16;
 const DISTINCT_WRITES: usize = 1 << 13;
 
-/// The latency of one watch event in this many is recorded.
+/// Latency is recorded only for every Nth watch event.
 const EVENTS_PER_SAMPLE: u64 = 16;
 
 /// Numbered keys under [`PREFIX`] with incompressible values.
@@ -95,6 +95,7 @@ impl Dataset {
             .run(16, write)
             .await?;
         // After large batches, etcd 3.4 reads ten times slower until it commits a batch without keys.
+        // Granting and revoking a lease causes such commits.
         let next_commit = || tokio::time::sleep(Duration::from_millis(300));
         next_commit().await;
         let id = grant_lease(client).await?;

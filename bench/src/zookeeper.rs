@@ -40,7 +40,7 @@ const VALUE: &[u8] = &[b'x'; 100];
 const PERSISTENT: i32 = 0;
 const EPHEMERAL_SEQUENTIAL: i32 = 3;
 
-/// Longer than a section, because the clients do not ping.
+/// The clients do not ping, so their sessions must outlast a section of the benchmark.
 const SESSION_TIMEOUT_MS: i32 = 600_000;
 
 #[derive(clap::Args)]

@@ -35,7 +35,8 @@ tables! {
     #[derive(Copy)]
     pub struct LinkWindow {
         /// Maximum size. A node that lags by more than this gets a snapshot.
-        // It must hold two compression groups of 4 MiB: the current one, and one for readers to start at.
+        // The log is compressed in groups of 4 MiB, and a reader can start only at the beginning of a group.
+        // The minimum fits the current group and the previous one.
         bytes: u64 = or(64 << 20, number(8 << 20..=64 << 30)),
     }
 

@@ -12,6 +12,8 @@
 //! | delegate stalled | 200 + 110 + 800 + 50 | | 220 | 1,380 |
 //! | delegate slow | 200 + 110 + 800 + 50 + 110 | 110 | 220 | 1,600 |
 //! | hub dead, or partition healed | 800 + 50 | 440 | 220 | 1,510 |
+//!
+//! 600 and 800 are timeouts, 200 is the heartbeat interval, 50 is one tick, and 110 is one WAN crossing.
 
 pub(crate) mod assign;
 pub(crate) mod hubs;

@@ -191,8 +191,8 @@ impl Node {
         self.state.components.mirror_advanced.send_replace(());
     }
 
-    /// The regions whose hub has sent the topology record of its own cluster since this node started. The
-    /// record appears in [`Node::topologies`] first.
+    /// The regions whose hub has sent the topology record of its own cluster since this node started. A
+    /// region is added only after its record has been applied to [`Node::topologies`].
     pub fn confirmed_regions(&self) -> watch::Receiver<BTreeSet<String>> {
         self.state.confirmed_regions.subscribe()
     }

@@ -84,7 +84,7 @@ impl PeerClient {
     }
 
     /// Starts or resumes a download of the home's database, with the given etcd credentials.
-    pub async fn spool_as(
+    pub async fn download(
         &self,
         resume: Option<SpoolOffset>,
         credentials: &MetadataMap,

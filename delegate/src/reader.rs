@@ -38,7 +38,7 @@ impl LogOrigin for VirtualCluster {
         Log::snapshot(self).await
     }
 
-    /// The pump positions a hub's window.
+    /// Does nothing: at a hub, the pump sets the window's position.
     fn start_at(&self, _: Revision, _: Option<Epoch>) -> Result<(), LogError> {
         Ok(())
     }

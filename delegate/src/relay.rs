@@ -149,7 +149,8 @@ impl Relay {
         else {
             return;
         };
-        // Release whole batches only. Subscribers never get part of one, and would appear to lag.
+        // Release whole batches only. Subscribers never receive part of a batch, so a partial release would
+        // make them appear to lag.
         let revision = state.cache.round_down(position.revision.min(at.revision));
         if state.released.is_some_and(|released| released < revision) {
             state.released = Some(revision);
@@ -177,6 +178,7 @@ impl Relay {
         })
     }
 
+    /// Sets the regions whose hubs receive unreleased revisions.
     pub(crate) fn send_unreleased_to<'a>(&self, regions: impl Iterator<Item = &'a String> + Clone) {
         let mut state = self.state.lock();
         if state
@@ -217,7 +219,8 @@ impl Relay {
         }
     }
 
-    /// Returns the first revision up to `position` that is not part of `epoch`, or zero if that is unknown.
+    /// Returns the first revision at which a log that ends at `position` differs from the log of `epoch`.
+    /// Returns `None` if they agree, and zero if their epochs have no known common ancestor.
     pub(crate) fn divergence(&self, position: Position, epoch: Epoch) -> Option<Revision> {
         self.state.lock().window.divergence(position, epoch)
     }
@@ -399,7 +402,8 @@ impl Relay {
         }
     }
 
-    /// Returns a cursor from which revision `from` can be decoded, given the batches that the reader has.
+    /// Returns a cursor from which revision `from` can be decoded. `have` is the reader's last compression group
+    /// and the number of its batches that the reader has received.
     pub(crate) fn seek(
         &self,
         from: Revision,

@@ -89,7 +89,7 @@ impl ReplicaSlot {
 /// Returns the next commits from the replica's history, or `None` if it does not reach back to `from`.
 pub(crate) fn history(keyspace: &SharedKeyspace, from: Revision) -> Option<Vec<Commit>> {
     keyspace.read(|keyspace| {
-        // The compaction revision itself is incomplete.
+        // Compaction may have removed some changes of the compaction revision itself.
         if from < keyspace.first_change() || from <= keyspace.compacted() {
             return None;
         }

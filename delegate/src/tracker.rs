@@ -8,7 +8,7 @@ use crate::{link::Link, status::PeerStatus, task};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The number of probes in which QUIC finds the MTU of an Ethernet path.
+/// QUIC needs this many MTU probes to find the MTU of an Ethernet path.
 const MTU_PROBES_MIN: u64 = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -71,8 +71,9 @@ struct Compactions {
     /// The home's revision at the time of its last compaction. Kubernetes and etcd's periodic mode
     /// compact up to it next time.
     head_at_compaction: Option<i64>,
-    /// The home's revision in the first sample, if it had already compacted. It substitutes for
-    /// `head_at_compaction` from the second sample on, which gives a new mirror time to catch up.
+    /// The home's revision in the first sample, if the home had compacted before. It is the
+    /// estimate for `head_at_compaction` until a compaction is observed. It takes effect only with
+    /// the second sample, so that a new mirror has time to catch up before it warns.
     first_head: Option<i64>,
     /// etcd's revision mode retains a fixed number of revisions. This is the largest estimate so far.
     retained: Option<i64>,

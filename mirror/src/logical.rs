@@ -167,7 +167,8 @@ async fn follow(
         tokio::select! {
             result = writer.flush(), if !writer.is_idle() => {
                 result?;
-                // The timestamp is from the start of the write, so this detects a long outage.
+                // `at_unix` was set when the write started. If the write was retried through a long
+                // outage, the checkpoint is already too old and a copy is needed.
                 if let Some(reason) = writer.checkpoint.copy_reason(max_age) {
                     return Ok(reason.to_owned());
                 }

@@ -488,7 +488,8 @@ impl<'a> Promotion<'a> {
         Ok(skipped)
     }
 
-    /// Reads a lease and its TTL override. Returns `None` if it is gone or is itself an override.
+    /// Reads a lease and its TTL override (see [`override_id`]). Returns `None` if the lease is gone
+    /// or is itself an override.
     async fn read_lease(
         &self,
         id: LeaseId,

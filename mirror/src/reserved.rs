@@ -15,7 +15,8 @@ pub(crate) fn is_cluster_local(key: &[u8]) -> bool {
 /// a second mirror cannot apply a revision twice.
 pub const GUARD: &[u8] = b"meridian/v1/mirror/guard";
 
-/// Written on the home by `verify --hashkv`, in each revision that deletes the guard.
+/// Marks the revisions in which `verify --hashkv` deletes the guard key on the home. The mirror's next
+/// transaction compares this key instead of the guard.
 pub const VERIFY_MARK: &[u8] = b"meridian/v1/mirror/mark";
 
 /// Written on the temporary cluster of a drill.

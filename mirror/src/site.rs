@@ -258,8 +258,8 @@ impl SiteHandle {
 
     /// Like [`SiteHandle::position`], with the epoch of the cluster's topology record.
     ///
-    /// Also zero while the cluster cannot commit. An idle home would otherwise keep this standby in sync, and
-    /// its lease grants, which create no revision, would wait for it forever.
+    /// Also zero while the cluster cannot commit, so that the home stops counting this standby as in sync.
+    /// Lease grants create no revision, so an idle home would see no lag, and its grants would wait forever.
     pub fn stored_position(&self) -> Position {
         if self.cx.health.lock().cannot_commit() {
             return Position::default();

@@ -305,5 +305,7 @@ async fn checkpoint_revisions(
     };
     let retry = Retry::POLL.timeout(SPLIT_REVISION_TIMEOUT);
     let revisions = retry.run(read, |read| matches!(read, Ok(None))).await?;
-    revisions.ok_or_else(|| unusable("it stopped within a large revision. Check that it runs"))
+    revisions.ok_or_else(|| {
+        unusable("it has applied only part of a large revision. Check that it is running")
+    })
 }

@@ -21,8 +21,8 @@ pub enum CallClass {
     /// It may change keys, leases, users or roles, or issue a token.
     Writes,
     /// It waits for a lock or an election, possibly forever, so a switchover cancels and repeats it.
-    /// etcd deletes the key of a cancelled call. If the call has no lease, etcd grants one for 60 seconds.
-    /// If such a call had just succeeded, the repeated call waits until that lease expires.
+    /// etcd deletes the key of a cancelled call. A call without a lease gets a new 60-second lease from etcd.
+    /// If it acquired the lock just before it was cancelled, the repeated call waits for that lease to expire.
     Waits,
     /// It changes the cluster's members or their storage, but no key.
     Maintenance,

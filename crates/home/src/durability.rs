@@ -137,8 +137,8 @@ impl LeaseChange {
     }
 }
 
-/// The home of a site's mirror: adds [`UNGATED`] to unary calls and read indexes. Otherwise the hub would hold
-/// back the responses until that same mirror has stored their revisions.
+/// A [`Home`] that adds [`UNGATED`] to unary calls and read indexes. A site's mirror needs it. Otherwise the
+/// hub would hold back the responses until that same mirror has stored their revisions.
 pub struct UngatedHome(pub Arc<dyn Home>);
 
 #[async_trait]

@@ -120,8 +120,8 @@ pub struct GuardedHome<H: ?Sized> {
     serves_clients: bool,
 }
 
-/// Whether `call` grants or revokes a lease of the election, or attaches a key to one. A renewal does no harm,
-/// because it passes only through the hub that holds the lease.
+/// Whether `call` grants or revokes a lease of the election, or attaches a key to one. Renewals are allowed:
+/// only the elected hub forwards them, and it renews that lease anyway.
 fn changes_election(call: &Call) -> Result<bool, DecodeError> {
     let message = call.message.clone();
     let lease = match call.method {

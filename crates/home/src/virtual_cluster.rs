@@ -186,7 +186,7 @@ impl Home for VirtualCluster {
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         let audited = (kind == ReadIndex::Node).then(|| self.audit.position());
         let header = self.home.read_index(kind).await?;
-        // The first call, or the cluster was restored to an earlier revision.
+        // True if the audit has not started yet, or if the cluster was restored to an earlier revision.
         if audited.is_some_and(|audited| header.revision < audited) {
             self.audit.restart(header.revision);
         }

@@ -144,8 +144,9 @@ impl Epochs {
         lowest
     }
 
-    /// Like [`Self::divergence`], for a reader that also has epochs whose parents are unknown. `bases` lists all
-    /// its epochs in ascending order, and the last is the current one. Returns the revision and its epoch.
+    /// Like [`Self::divergence`], but the caller's log may contain epochs that are missing from this tree.
+    /// `bases` lists that log's epochs and their first revisions in ascending order, ending with the current
+    /// epoch. Returns the epoch and the revision at which the log diverges from `position`.
     ///
     /// Without a known common ancestor, each epoch after `position` is assumed to continue the previous one.
     pub fn divergence_among(

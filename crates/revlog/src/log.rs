@@ -21,7 +21,8 @@ pub trait Log: Send + Sync + 'static {
     /// Whether the source no longer has a write that it once delivered, as after a restore from a backup.
     /// Returns false if that cannot be determined, for example because the revision is compacted.
     ///
-    /// A reader calls this before it resumes. The default is for sources that check on every reconnect.
+    /// A reader calls this before it resumes. The default returns false, which suits a source that runs this
+    /// check itself whenever it reconnects.
     async fn has_lost(&self, _write: &Fingerprint) -> Result<bool, LogError> {
         Ok(false)
     }

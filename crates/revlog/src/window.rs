@@ -1,7 +1,7 @@
 //! An in-memory buffer of recent batches, from which readers resume.
 //!
-//! Batches are stored and evicted in whole groups. Groups may overlap but leave no gap, so a reader can
-//! decode everything after a cursor and misses no revision.
+//! Batches are stored and evicted in whole compression groups (see [`GroupId`]). Groups may overlap but leave
+//! no gap, so a reader can decode everything after a cursor and misses no revision.
 
 #[cfg(test)]
 mod tests;
@@ -300,7 +300,7 @@ impl Window {
         if let Some(group) = self.groups.iter().rev().find(holds) {
             return Ok(group.beginning());
         }
-        // The newest group will reach the revision later.
+        // No group contains `from`. Wait for the next group, or for the newest one to grow.
         if from == expected && newest.is_complete() {
             return Ok(newest.end());
         }

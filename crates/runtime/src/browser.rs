@@ -10,8 +10,8 @@ use std::net::Ipv4Addr;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
-/// Marks the requests of Meridian's health checks. Any client can register a check and read its
-/// output, so every node rejects them.
+/// Marks the requests of Meridian's health checks. Every node rejects such requests. Otherwise a client could
+/// register a check against a node's own ports and read the response in the check's output.
 pub const HEALTH_CHECK_HEADER: &str = "x-meridian-health-check";
 
 /// The origins and host names that one HTTP port accepts. In each list, `*` matches everything.
@@ -101,7 +101,7 @@ impl BrowserPolicy {
         let host = authority
             .split_once(':')
             .map_or(authority, |(host, _)| host);
-        // An IPv6 address has no dot before its first colon either.
+        // IPv6 addresses pass too: `host` is then the part before the first colon, which has no dot.
         if !host.contains('.') || host.parse::<Ipv4Addr>().is_ok() {
             return true;
         }

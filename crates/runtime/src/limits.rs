@@ -265,8 +265,8 @@ struct Client {
 }
 
 impl Client {
-    /// Checks the client's usage `own` against `quarters`/4 of its limit (`None` skips that), and the usage of
-    /// all clients against the total limit.
+    /// Checks the client's usage `own` and the usage of all clients, `total`, against their limits. `quarters`
+    /// is how many quarters of the per-client limit may be used; `None` skips the per-client check.
     fn check(
         &self,
         resource: Resource,

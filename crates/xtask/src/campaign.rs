@@ -24,7 +24,7 @@ pub(crate) enum Campaign {
     Faults {
         #[command(flatten)]
         options: Options,
-        /// The sites' `move.durability`. `home` loses writes, which the campaign must report.
+        /// The sites' `move.durability`. Use `home` to check that the campaign detects lost writes.
         #[arg(long, default_value = "standby", value_parser = ["standby", "home"])]
         durability: String,
     },

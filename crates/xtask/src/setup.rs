@@ -172,7 +172,8 @@ fn has_python_clients(tools: &Path) -> bool {
     process::output(python.args(["-c", "import etcd3, consul"])).is_ok()
 }
 
-/// Only `bin/python` works afterwards. The environment's other scripts contain the temporary path.
+/// Creates a virtual environment. Use only its `bin/python`: the other scripts in `bin` refer to the temporary
+/// path where it was built.
 fn install_python_clients(tools: &Path) -> Result<()> {
     create_atomically(tools, "venv", |dir| {
         execute(Command::new("python3").args(["-m", "venv"]).arg(dir))

@@ -22,8 +22,8 @@ const NOT_SENT: i32 = 1;
 const REJECTED: i32 = 2;
 const UNKNOWN: i32 = 3;
 
-/// Appended to the method of a call that needs a standby. A hub of release 0.1 would ignore the metadata,
-/// but it rejects unknown methods.
+/// Appended to the method name if the response must wait for a standby. A hub of release 0.1 would silently
+/// ignore the [`DURABILITY`] metadata. With the suffix, it rejects the call as an unknown method.
 const DURABLE_SUFFIX: &str = " with meridian-durability";
 
 /// A response, with the payload frame that follows [`ResponseBody::Success`].

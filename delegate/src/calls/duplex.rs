@@ -179,7 +179,8 @@ async fn write(send: &mut SendStream, flow: &FlowControl, mut messages: Response
     }
 }
 
-/// Unread bytes per call and direction, plus one message. Allows 4.7 MB/s at an RTT of 220 ms.
+/// Limits the unread bytes per call and direction. The last message may exceed the limit.
+/// Allows 4.7 MB/s at an RTT of 220 ms.
 const CREDIT_BYTES: i64 = 1 << 20;
 
 /// Credit is returned in steps of this size.

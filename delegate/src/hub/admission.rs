@@ -105,7 +105,8 @@ enum Decision {
 }
 
 impl State {
-    /// While the role is unknown, the newest epoch may be this hub's own.
+    /// Whether a newer epoch than this hub's exists. False while the role is unknown, because this hub may
+    /// turn out to lead that epoch.
     fn is_superseded(&self) -> bool {
         self.newest_epoch > self.epoch && self.mode != Mode::Unknown && !self.is_unelected
     }

@@ -44,7 +44,7 @@ impl GatedHome {
         })
     }
 
-    /// Returns what `call` must wait for before it is sent, if its response could not be released now.
+    /// Returns the condition that `call` must wait for before it is sent, or `None` if it can be sent now.
     pub(super) fn unmet_condition(&self, call: &Call, class: CallClass) -> Option<Condition> {
         let condition = match class {
             _ if call.needs_standby() && self.release.has_standbys() => Condition::STANDBY,
@@ -92,7 +92,8 @@ impl GatedHome {
         }
     }
 
-    /// Returns `revealed`, or else a revision that covers every response that etcd has sent so far.
+    /// Returns the highest revision that a response may depend on: `revealed` if it is known, and otherwise
+    /// etcd's current revision.
     async fn revision_or_read_index(
         &self,
         revealed: Option<Revision>,

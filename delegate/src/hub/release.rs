@@ -266,7 +266,7 @@ impl ReleaseGate {
         if state.allows(condition) {
             return None;
         }
-        // Calls time out roughly in the order of their revisions.
+        // Remove the entries of calls that have timed out. Those are usually the lowest revisions.
         while let Some((&oldest, waiters)) = state.waiters.range(FIRST_REVISION.next()..).next()
             && waiters.is_closed()
         {

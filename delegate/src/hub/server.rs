@@ -166,7 +166,8 @@ impl HubServer {
             return Ok(());
         }
         tracing::info!(%node, %address, "node joined");
-        // The node's previous delegate may be this hub. A hub never joins itself, so do not reserve the role for it.
+        // The registry reserves the delegate role until the node's previous delegate reconnects. Skip that if
+        // it was this hub, which never connects to itself.
         hello
             .current_delegate
             .take_if(|delegate| *delegate == self.local.me);
@@ -268,7 +269,8 @@ impl HubServer {
                 beat.mirrored = Some(0);
             }
         } else if beat.is_site_mirror && self.release.is_synchronous() {
-            // A position without an epoch releases nothing, so the standby must not count as in sync either.
+            // The release gate ignores a position without an epoch. Record revision 0, so that this standby
+            // does not count as in sync.
             beat.mirrored = beat.mirrored.map(|_| 0);
         }
         self.registry
@@ -291,7 +293,7 @@ impl HubServer {
 
     fn move_notice(&self) -> ControlBody {
         ControlBody::Moved(MoveNotice {
-            // Read before the record, which is stored before it is confirmed.
+            // Read the flag before the record. Otherwise an older record could be sent as confirmed.
             is_confirmed: self.admission.is_confirmed(),
             topology: self.local.topology_bytes(),
             forwards: self.admission.forwards(),

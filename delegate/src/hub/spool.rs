@@ -109,7 +109,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Returns the file `id`, one that is still in use, or a new one.
+    /// Returns the current file if it has this `id` or is still being read or written. Otherwise creates a new one.
     async fn open(
         &self,
         id: u64,

@@ -2,8 +2,8 @@
 //!
 //! A simple token (`PREFIX.INDEX`) contains the raft index at which it was issued, and etcd waits to reach
 //! that index before it validates the token. After a move to a cluster with a shorter raft log, clients would
-//! hang instead of logging in again. A token is rejected here only if etcd responds to an invalid token but
-//! not to this one.
+//! hang instead of logging in again. The hub rejects a token only if a request with it times out, while
+//! etcd promptly rejects a deliberately invalid token.
 
 use std::{
     sync::Arc,
@@ -95,7 +95,7 @@ impl TokenChecker {
         metadata: &MetadataMap,
     ) -> Result<(), CallError> {
         let epoch = self.admission.epoch();
-        // If etcd ignores tokens, a response does not validate the token's index.
+        // If etcd ignores tokens, a response would not prove that it has reached the token's index.
         if !validates_tokens(home).await {
             return Ok(());
         }

@@ -63,8 +63,8 @@ const DATAGRAM_BYTES: usize = 4 << 10;
 /// Reduces ACKs from 500 to 100 per second at 1,000 revisions per second. Losses are still reported at once.
 const PACKETS_PER_ACK: u32 = 10;
 
-/// A node that changes hubs may need a compression group of 350 KB (decision 0006). That takes five round
-/// trips with the ten packets of RFC 9002, and two with a hundred.
+/// The initial congestion window. A node that changes hubs may need a compression group of 350 KB (decision
+/// 0006). That takes five round trips with RFC 9002's window of ten packets, and two with this one.
 const INITIAL_WINDOW_BYTES: u64 = 100 * MTU_MAX as u64;
 
 pub(super) fn transport_config(window_bytes: u64, congestion: Congestion) -> Arc<TransportConfig> {

@@ -120,7 +120,7 @@ pub struct Heartbeat {
     /// The sender's newest epoch. It is not signed, so only earlier releases act on it.
     #[prost(uint64, tag = "7")]
     pub epoch: u64,
-    /// Whether that mirror writes to a cluster that can become the home.
+    /// Whether the sender's mirror writes to a cluster that can become the home.
     #[prost(bool, tag = "8")]
     pub is_site_mirror: bool,
     /// The epoch of the topology record in that cluster, or zero.

@@ -17,7 +17,8 @@ pub(crate) const REDIAL_DELAY: Duration = Duration::from_millis(200);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
-/// Interval at which preferred hubs are retried. Until all its nodes use one hub, a region has two delegates.
+/// Interval at which preferred hubs are retried. Each hub assigns its own delegate, so a region receives the log
+/// twice while its nodes use two hubs.
 pub(crate) const FAILBACK_DELAY: Duration = Duration::from_secs(10);
 
 /// The failback delay doubles when a hub fails sooner than this.
@@ -28,8 +29,8 @@ pub(crate) const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(160);
 /// A standby's hub is polled because it may be promoted.
 pub(crate) const STANDBY_REDIAL_DELAY: Duration = Duration::from_millis(400);
 
-/// For a hub of the home that is not elected. It delays its reply in case it is elected, so a short delay
-/// ensures that a hello is almost always pending there.
+/// Delay before redialling a hub of the home that is not elected. Such a hub holds each hello for a while before
+/// it declines. With a short delay, a hello is almost always waiting there when the hub wins an election.
 const ELECTION_REDIAL_DELAY: Duration = Duration::from_millis(10);
 
 /// A hub's position in the list of known hubs.

@@ -39,8 +39,8 @@ use crate::{
 /// Limits the hubs that one topology record can add. A region has one or two.
 const LEADERS_MAX: usize = 8;
 
-/// Time for a last message to reach a former peer: the new assignment for a delegate, which may have lost its
-/// hub, or the new record for a hub without a lease.
+/// How long a replaced session stays open to deliver a last message. A former delegate that has lost its hub
+/// needs the new assignment. A former hub without a lease needs the new topology record.
 const LINGER_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Driver {
@@ -175,7 +175,8 @@ impl Driver {
         };
         self.end_inactive_sessions();
         let (home, next) = (&record.home, next_home(&record));
-        // Nodes connect to the next home in advance, except its own hub, which still needs the old home's log.
+        // After a hand-over, nodes connect to the next home in advance. The uplink of that site's elected hub
+        // does not, because it still needs the old home's log.
         let event = if next != home && !self.node.is_hub_of(next) {
             hubs::Event::NextLeaders(self.hubs_of(&record, next))
         } else if self.node.is_hub_of(home) {

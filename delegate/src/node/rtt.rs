@@ -84,7 +84,8 @@ async fn ping(local: Arc<LocalNode>, (node, address): RttTarget, sample: Sample)
                 if timeout(PING_INTERVAL, link.closed()).await.is_ok() {
                     break;
                 }
-                // Not earlier: a peer that rejects our certificate closes the link after it is established.
+                // Reset only after the link has stayed open: a peer that rejects our certificate closes it
+                // just after the handshake.
                 backoff.reset();
             },
             Err(error) => tracing::debug!(%node, address, %error, "RTT measurement failed"),

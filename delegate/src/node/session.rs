@@ -131,6 +131,7 @@ async fn run_hub_session(
                     }
                 }
             },
+            // Reports the mirror's progress, but not before `next_mirror_report` if that is set.
             Ok(()) = OptionFuture::from(next_mirror_report.map(sleep_until)).then(|_| mirror_advanced.changed()) => {
                 let is_synchronous = node.local.relay().released().is_some();
                 next_mirror_report = (!is_synchronous).then(|| Instant::now() + MIRROR_REPORT_INTERVAL);
@@ -226,7 +227,8 @@ async fn open_control<'a>(
     Ok(ControlStream::new(&node.local, link, send, recv))
 }
 
-/// Sends a hello and stores the record in the reply. Returns `None` if the peer is a hub that does not lead.
+/// Sends a hello, and stores the topology record that the reply contains. Returns `None` if the peer is a hub
+/// that does not lead.
 async fn exchange_hello(
     node: &NodeState,
     control: &mut ControlStream<'_>,
@@ -268,12 +270,12 @@ async fn exchange_hello(
 
 /// Accepts links from members. Nodes of other regions may only measure their RTT.
 pub(super) async fn accept_links(node: Arc<NodeState>) {
-    let (members, probes) = (LinkSlots::new(), LinkSlots::new());
+    let (members, rtt_links) = (LinkSlots::new(), LinkSlots::new());
     let local = &node.local;
     while let Some(link) = local.endpoint.accept().await {
         match link.peer().region == local.me.region {
             true => members.spawn(&local.tasks, link, |link| serve_link(node.clone(), link)),
-            false => probes.spawn(&local.tasks, link, reject_streams),
+            false => rtt_links.spawn(&local.tasks, link, reject_streams),
         }
     }
 }

@@ -50,6 +50,7 @@ pub(super) struct NodeState {
     pub(super) assignment: watch::Sender<Option<Assignment>>,
     /// The hubs that have a session with this node.
     pub(super) connected_hubs: watch::Sender<BTreeSet<NodeName>>,
+    /// The regions whose hub has sent the topology record of its own cluster.
     pub(super) confirmed_regions: watch::Sender<BTreeSet<String>>,
     /// The highest revision that the log source reported as compacted. `i64::MAX` after the log was discarded.
     pub(super) compacted_revision: AtomicI64,
@@ -105,8 +106,10 @@ pub(super) enum HubEvent {
     Moved {
         forwards: bool,
     },
-    /// The session carries no log or calls, but prevents redials until it ends. Either it polls a standby, or
-    /// its hub runs in this process, or its hub is already connected under another address.
+    /// The session carries no log or calls. The driver does not dial its address again until it ends.
+    ///
+    /// This happens if the hub belongs to a standby that the home polls, runs in this process, or is already
+    /// connected under another address.
     Inactive,
     Down(SessionError),
 }

@@ -43,7 +43,8 @@ pub(super) async fn run(
 ) {
     let report = |event| node.report(Report::Stream(id, event));
     let LogServer { relay, replica, .. } = &node.local.server;
-    // An empty relay gets its position from a snapshot, which is fetched from the current source.
+    // An empty relay needs a snapshot before it can subscribe. Report `Up` now, so that this link becomes the
+    // source from which the snapshot is fetched.
     let was_empty = relay.at().is_none();
     if was_empty {
         report(StreamEvent::Up).await;

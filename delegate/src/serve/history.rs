@@ -17,8 +17,8 @@ use crate::{
 /// If the replica delivers nothing for this long, the subscriber reads the window instead.
 const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Limits the rounds (up to 1 MiB each) spent on revisions that the window also has. On a busy log the
-/// subscriber might never reach the end.
+/// Maximum number of history reads (up to 1 MiB each) for revisions that are also in the window. Without this
+/// limit, a subscriber of a busy log might never catch up and switch to the window.
 pub(super) const ROUNDS_MAX: u32 = 64;
 
 /// Reads from the replica's history, or at a hub from etcd's.
@@ -57,7 +57,8 @@ impl<'s> History<'s> {
         Ok(batches)
     }
 
-    /// Whether to read the window from the start of a group instead. Call once per round.
+    /// Whether the subscriber should stop reading history, and read the window from the start of a group.
+    /// Call it once after each [`Self::next`].
     pub(super) fn should_give_up(&mut self, next: Revision) -> bool {
         if self.server.relay.seek(next, None).is_err() {
             return false;
@@ -120,7 +121,8 @@ impl<'s> History<'s> {
 }
 
 pub(super) fn replica_history(server: &LogServer, from: Revision) -> Option<Vec<Commit>> {
-    // The replica gets a revision only once it is released, so a standby must not wait for it there.
+    // The replica has only released revisions. A standby must not wait for the replica to get an unreleased
+    // one, because the release waits for that standby.
     server
         .relay
         .at()

@@ -62,7 +62,8 @@ pub(crate) async fn serve_log(
     if scope.is_restricted() {
         // The redactor has to decode from the start of a compression group.
         request.have = None;
-        // The reply would confirm a guess about a key that the subscriber may not read.
+        // Ignore a `last_write` outside the scope. Otherwise the subscriber could use the reply to test guesses
+        // about a key that it may not read.
         request
             .last_write
             .take_if(|write| !scope.contains(&write.key));
@@ -128,7 +129,7 @@ async fn admit(server: &LogServer, request: &SubscribeRequest) -> Result<Generat
     if !relay.cluster_id().matches(ClusterId(request.cluster_id)) {
         return Err(RejectReason::OtherCluster.into());
     }
-    // A subscriber with a newer epoch must keep its log.
+    // If the subscriber's epoch is newer than ours, reply `Behind`, so that it does not discard its log.
     let at = relay.at().filter(|at| at.epoch >= epoch);
     let current = at.ok_or(RejectReason::Behind)?.epoch;
     if relay
@@ -269,6 +270,7 @@ impl<'s> Subscriber<'s> {
             match (&source, batches.first()) {
                 (BatchSource::Window(_) | BatchSource::Join(_), None) => {
                     if self.site.is_some() {
+                        // There are no new batches, but the released position may have advanced.
                         self.send_batches(send, &[]).await?;
                     }
                     let _ = changes.changed().await;
@@ -296,8 +298,8 @@ impl<'s> Subscriber<'s> {
             self.send_batches(send, &batches).await?;
             if let BatchSource::History(history) = &mut source {
                 if self.is_gated {
-                    // Let the window catch up and switch to it: a subscriber that waits for more history from etcd
-                    // is not notified of releases.
+                    // Wait for the window to catch up, so that this subscriber can switch to it. While this task
+                    // waits for more history from etcd, it cannot announce releases.
                     self.server.catches_up_to(self.next.previous()).await;
                 }
                 if let Some(window) = self.enter_window() {
@@ -364,7 +366,8 @@ impl<'s> Subscriber<'s> {
         if let Some(source) = resumed.or_else(|| self.enter_window()) {
             return Ok(source);
         }
-        // The start of the current group can be megabytes back, which takes minutes on a lossy WAN.
+        // Prefer the replica's history. Sending the current group from its start can mean megabytes, which
+        // take minutes on a lossy WAN.
         match replica_history(self.server, self.next) {
             Some(_) => Ok(BatchSource::History(History::new(self.server, self.next))),
             None => self.seek(have),

@@ -37,7 +37,7 @@ use schedule::{CheckKey, ResultSource};
 use state::Action;
 pub(crate) use writer::write_results;
 
-/// The range of the time between two polls. It is shorter when a TTL is about to expire.
+/// The normal and the minimum time between two polls. A poll comes early when a TTL is about to expire.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
@@ -165,6 +165,7 @@ async fn probe_once(
         let reachable = probe::is_reachable(access, record.machine?).await;
         return machine_health(checks, key, reachable);
     }
+    // The runner's policy may allow a check that this gateway's forbids, so do not report a failure.
     if record.runner != checks.store.name && access.validate(record).is_err() {
         return None;
     }

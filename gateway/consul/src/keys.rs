@@ -54,7 +54,7 @@ impl Borrow<str> for Lowercase {
 pub(crate) fn names(key: &[u8]) -> Option<Vec<Lowercase>> {
     let parse = |segment: &str| {
         let name = Lowercase::new(&segment.replace("%2f", "/").replace("%25", "%"));
-        // A second spelling of a name would be a record that no API call can update or delete.
+        // Accept only the canonical spelling: the API could not update or delete a record under another.
         (escape(name.as_str()) == segment).then_some(name)
     };
     // No record has more than three names, so a fourth one is enough to reject the key.

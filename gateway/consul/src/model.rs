@@ -65,8 +65,8 @@ pub(crate) struct GatewayRecord {
     pub(crate) http: String,
     /// The node of its machine, in lower case.
     pub(crate) node: String,
-    /// The revision of its snapshot. A snapshot omits earlier deletions, so the gateway reports no index
-    /// below it. The other gateways raise their indexes to match.
+    /// The lowest Consul index that the gateway reports: the revision of the snapshot that it loaded.
+    /// A snapshot does not show when earlier deletions happened. The other gateways adopt this floor too.
     pub(crate) index_floor: u64,
 }
 

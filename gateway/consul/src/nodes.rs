@@ -321,7 +321,7 @@ pub(crate) async fn monitor(store: Arc<Store>) {
     store.run_while_active(work).await;
 }
 
-/// The `serfHealth` checks of dead client machines and of nodes without their gateway.
+/// The `serfHealth` checks of dead client machines, and of gateway machines with no live gateway.
 fn failed_node_checks(store: &Store) -> Vec<Arc<Check>> {
     let gateways = store.gateways();
     let is_down = |check: &&Arc<Check>| match check.record.machine {

@@ -53,7 +53,7 @@ pub struct Regions {
 struct Snapshot {
     orders: BTreeMap<Arc<str>, Arc<[Arc<str>]>>,
     records: BTreeMap<Arc<str>, RttReport>,
-    /// When each region without a reporting gateway last had one.
+    /// When each region stopped reporting. Regions that still report have no entry.
     silent_since: BTreeMap<Arc<str>, Instant>,
 }
 
@@ -140,7 +140,8 @@ impl Regions {
         silent_since.max((self.replica_age)())
     }
 
-    /// Returns a time beyond the staleness limit, for a region that stopped reporting before this gateway started.
+    /// Returns an instant old enough to count as stale. It is used for a region that stopped reporting
+    /// before this gateway started.
     pub(crate) fn already_stale_instant(&self) -> Instant {
         let now = Instant::now();
         let long = self.config.staleness_max + Duration::from_secs(1);

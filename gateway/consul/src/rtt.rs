@@ -82,7 +82,7 @@ pub(crate) async fn follow(store: Arc<Store>) {
                 .read(|index| index.reporters.contains_key(&**region))
             {
                 true => None,
-                // The key outlives its last renewal by the lease's TTL.
+                // The reporter key expires one TTL after its last renewal, so the silence began then.
                 false => since.or(Instant::now().checked_sub(LEASE_TTL)),
             };
         }

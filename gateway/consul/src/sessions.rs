@@ -71,7 +71,7 @@ pub(crate) fn find_live(store: &Store, draft: &mut Draft, id: &str) -> Option<Ar
 }
 
 /// Increments a session's lock counter for a new lock or query. A concurrent attempt to end the session
-/// then conflicts, and so cannot miss it.
+/// then conflicts and retries, so it also removes the new lock or query.
 pub(crate) fn count_lock(draft: &mut Draft, session: &Session) {
     let key = keys::locks(&session.region, &session.record.id);
     let count: u64 = draft.get_json(&key).unwrap_or(0);

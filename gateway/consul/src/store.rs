@@ -30,7 +30,7 @@ const WRITE_ATTEMPTS_MAX: u32 = 24;
 /// Maximum time for all attempts of a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum time to wait for the replica when a request can also proceed without it.
+/// Maximum time to wait for the replica to catch up, if the request can proceed anyway.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(700);

@@ -108,7 +108,7 @@ pub struct Authorizer {
     updates: watch::Sender<()>,
     /// Signals only when the policy is replaced or dropped, because this wakes every watch stream.
     versions: watch::Sender<()>,
-    /// The next poll must confirm the policy as of this time.
+    /// The next poll does not accept a copy of the policy that a hub cached before this time.
     required_as_of: Mutex<Instant>,
     poll_now: Notify,
     tokens: Tokens,

@@ -85,7 +85,8 @@ impl EpochHistory {
         while !condition() && changes.changed().await.is_ok() {}
     }
 
-    /// If `position` is lost, returns where the current history diverged from the one that contains it.
+    /// Returns where the current history diverged from the history of `position`, or `None` if the
+    /// position is not lost.
     pub(crate) fn divergence(&self, position: Position) -> Option<EpochBase> {
         let bases = self.bases.read();
         let bases = bases.iter().map(|(&epoch, &base)| (epoch, base));

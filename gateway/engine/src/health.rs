@@ -114,7 +114,7 @@ impl Outage {
 /// Detects a home whose revision stays below the replica's, as after a restore from a backup.
 #[derive(Default)]
 pub(crate) struct RegressionDetector {
-    /// The replica's revision at some time. Only probes sent later can be compared with it.
+    /// A time, and the replica's revision at that time. Only probes sent later are compared with it.
     baseline: Option<(Instant, Revision)>,
     /// The start and length of the current run of probes whose revision was below the baseline.
     behind: Option<(Instant, u32)>,

@@ -23,8 +23,9 @@ use crate::{
     replication::{DerivedState, Replicator},
 };
 
-/// How often the authentication setting is checked. In local mode, rejected probes normally detect
-/// it first; the slow check covers a home that accepts this node's certificate as a login.
+/// How often the authentication setting is checked. Local mode checks less often, because a rejected
+/// probe normally shows that authentication was enabled. The check is still needed if the home accepts
+/// this node's certificate as a login, and therefore rejects no probes.
 const AUTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const LOCAL_AUTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -112,7 +112,7 @@ pub(crate) struct Connection {
     common_name: Option<String>,
     /// The highest revision in any response on this connection. Later reads must see at least this one.
     floor: AtomicI64,
-    /// The newest epoch in which the floor is known to exist.
+    /// The newest epoch in which the floor was checked and found not to be lost.
     epoch: AtomicU64,
     /// [`Engine::replacements`] when the floor was set.
     replacements: AtomicU64,
@@ -161,8 +161,8 @@ impl Connection {
         Ok(revision)
     }
 
-    /// Records the revision of a response. If a failover has lost the floor, it stays unchanged until
-    /// the client has received an error for it.
+    /// Raises the floor to the revision of a response. If the floor's revision was lost in a failover,
+    /// the floor stays unchanged until a read has reported the loss to the client.
     pub(crate) fn raise_floor(&self, revision: Revision) {
         if self.floor().is_ok_and(|floor| floor < revision) {
             self.floor.fetch_max(revision.get(), Ordering::Relaxed);

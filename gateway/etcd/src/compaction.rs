@@ -1,9 +1,9 @@
 //! Applies the home's compactions to the replica.
 //!
-//! etcd does not announce a compaction. The gateway finds one by reading a key from the home at the
-//! oldest revision that the replica still serves: once a second, and with every linearizable read of
-//! an explicit revision. If the home requires authentication, the periodic check runs only when a
-//! client asks for history, with that client's credentials.
+//! etcd does not announce a compaction. To detect one, the gateway reads a key from the home at the
+//! oldest revision that the replica still serves. This check runs once a second, and with every
+//! linearizable read of an explicit revision. If the home requires authentication, the periodic check
+//! runs only when a client asks for history, with that client's credentials.
 
 use std::{
     sync::{Arc, atomic::Ordering},

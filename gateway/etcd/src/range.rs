@@ -42,7 +42,7 @@ const SORT_STEP_BYTES: usize = 8 << 10;
 /// Chunks of a `RangeStream` that are read ahead of the client. Each has up to 1 MiB.
 const CHUNKS_AHEAD: usize = 2;
 
-/// Time limit of a `RangeStream`. The replica keeps all history since the start of an open scan.
+/// Time limit of a `RangeStream`. While a scan is open, the replica cannot evict newer history.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Records per chunk of a `RangeStream` that was read from the home in one call.

@@ -3,9 +3,11 @@
 //! A range that spans the prefix becomes the part before it and the part after it. Two cases depend on
 //! the state of the keyspace:
 //!
-//! - etcd evaluates a compare on an empty range against an all-zero key, so an empty part must be left out.
-//! - etcd allows a put after a delete "from this key on", but not after a bounded delete. Such a delete
-//!   can stay unbounded only while no reserved key exists.
+//! - If a compare's range has no keys, etcd compares with a record whose fields are all zero. A part
+//!   without keys must therefore be left out.
+//! - etcd rejects a transaction that puts a key inside a deleted range, unless that range has no end.
+//!   Splitting such a range gives its first part an end. So if etcd rejects the split transaction, the
+//!   delete is sent unsplit, which is safe only while no reserved key exists.
 //!
 //! For these the rewrite assumes which ranges are empty, and an outer transaction checks the assumptions.
 //! If one is wrong nothing is executed, and the response has the key counts for the next attempt.

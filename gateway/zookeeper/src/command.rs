@@ -113,8 +113,9 @@ pub(crate) fn resume(
         Some(session) => {
             session.password_hash == caller.session.password_hash && session.connection != 0
         }
-        // The session may have ended and lost its tombstone. That is ruled out only if the client has
-        // seen the zxid of every purged tombstone.
+        // Without a record, the session may have expired, and its tombstone may have been purged.
+        // That is ruled out only if the client has seen a zxid at least as high as that of every
+        // purged tombstone.
         None => last_zxid >= purged_zxid(txn),
     };
     if !valid || tombstone(txn, caller.id).is_some() {

@@ -48,7 +48,8 @@ pub(crate) struct ConnectionHandle {
     pub(crate) shared: Mutex<ConnectionState>,
     /// Notified when `shared` changes.
     pub(crate) changed: Notify,
-    /// Counts the session against the client's limit on watches, because a session outlives its connection.
+    /// Counts the session as one watch in the client's limits. The limit on connections cannot
+    /// bound sessions, because a session outlives its connection.
     _charge: Charge,
 }
 

@@ -172,7 +172,8 @@ async fn copy(target: &mut Client, batch: &[NodeSnapshot]) -> io::Result<Vec<Str
 }
 
 async fn compare(target: &mut Client, batch: &[NodeSnapshot]) -> io::Result<Vec<String>> {
-    // Skipped ephemeral children count as deleted. That changes both fields, but not their sum.
+    // The target counts each skipped ephemeral child as deleted: `cversion` is one higher and
+    // `num_children` one lower than in the source. Only their sum is comparable.
     let comparable = |stat: Stat| Stat {
         cversion: stat.cversion.wrapping_add(stat.num_children),
         num_children: 0,

@@ -26,8 +26,9 @@ const STEP_BYTES: usize = 128;
 /// Limits how many zxids one entry can skip.
 const EPOCH_STEP_MAX: i64 = 1 << 20;
 
-/// A small request can rewrite nodes with large ACLs, and every gateway keeps the results in memory.
-/// Bytes written beyond this multiple of a request's size count towards its entry's `EXCESS_BYTES_MAX`.
+/// A small request can rewrite nodes with large ACLs, and every gateway keeps the results in
+/// memory. A request may therefore write this many times its own size. Anything more is excess, and
+/// all requests of one entry share a budget of `EXCESS_BYTES_MAX` for it.
 const AMPLIFICATION_MAX: usize = 16;
 const EXCESS_BYTES_MAX: i64 = 4 << 20;
 
@@ -175,7 +176,8 @@ impl Journal {
             Some((decode::<Command>(&mut input).ok()?, remaining - input.len()))
         });
         for (command, bytes) in commands.skip(self.position.commands as usize) {
-            // The last writes of an entry are recorded below, together with its deletion.
+            // Record the previous command's writes. Those of the last command are recorded after
+            // the loop, in the same step as the deletion of the entry.
             self.record(revision, writes, 0);
             let mut txn = Transaction::new(
                 &self.store,

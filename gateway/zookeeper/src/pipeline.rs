@@ -110,7 +110,8 @@ pub(crate) struct Pipeline<'a> {
 }
 
 impl Drop for Pipeline<'_> {
-    /// Counts the writes in flight as canceled now, because the session outlives the connection.
+    /// Drops the timers of the writes in flight, which records them as canceled. Otherwise they
+    /// would keep running, because the session holds the `ConnectionHandle` after a disconnect.
     fn drop(&mut self) {
         self.conn.shared.lock().timers = VecDeque::new();
     }
@@ -262,7 +263,8 @@ impl<'a> Pipeline<'a> {
                 Err(Error::ConnectionLoss)
             }
             Ok(read) => {
-                // Only this task takes the write lock, so nested read locks cannot deadlock.
+                // `ReadExecutor` may read-lock `conn.caller` again. That cannot deadlock, because
+                // only this task takes its write lock.
                 let identities = &conn.caller.read().identities;
                 ReadExecutor {
                     store,

@@ -36,8 +36,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long tombstones and the records of idle gateways are kept.
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// How many tombstones of expired sessions with ephemeral nodes are kept beyond `RETENTION`. Once one
-/// is purged, a session without a record can resume only if its client has seen that tombstone's zxid.
+/// Sessions that expired with ephemeral nodes keep their tombstones beyond `RETENTION`, up to this
+/// many. Purging such a tombstone has a cost: any session without a record can then resume only if
+/// its client has seen that tombstone's zxid.
 const EXPIRED_OWNERS_MAX: usize = 50_000;
 
 pub(crate) struct Reaper<'a> {
@@ -58,7 +59,8 @@ pub(crate) struct Reaper<'a> {
 #[derive(Default)]
 struct TickWrites {
     heartbeat: bool,
-    /// Grouped by the gateway, if any, whose heartbeat must be unchanged for them to be appended.
+    /// The commands to append. Those under `Some(gateway)` are appended only if that gateway has
+    /// sent no new heartbeat. Those under `None` are unconditional.
     commands: HashMap<Option<i64>, Vec<Command>>,
     unused_gateway: Option<i64>,
 }

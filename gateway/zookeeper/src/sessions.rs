@@ -66,9 +66,9 @@ pub(crate) fn random_id() -> i64 {
     positive(random_password().as_slice().get_i64())
 }
 
-/// Derives a session's id and a longer hash from its password, so that any gateway can check the
-/// password without a shared secret. An ephemeral node reveals its owner's id, so from then on the
-/// longer hash is checked too. The session's record stores it.
+/// Derives a session's id and a 128-bit hash from its password. Any gateway can therefore check a
+/// password against the id, without a shared secret. Ephemeral nodes make their owner's id public,
+/// so the session's record also stores the longer hash, which is checked too.
 pub(crate) fn hash_password(password: &[u8]) -> (i64, (i64, i64)) {
     let hash = digest(&SHA256, password);
     let mut hash = hash.as_ref();

@@ -25,8 +25,8 @@ use crate::{
 
 /// Executes a sequence of request frames, and panics if a restarted gateway would have another tree.
 ///
-/// An odd xid also writes a checkpoint. After a negative xid come a key and a value that are
-/// written directly to etcd.
+/// A frame with an odd xid also triggers a checkpoint. A frame with a negative xid contains a key
+/// and a value instead of a request, and they are written directly to the keyspace.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
     let (mut simulation, mut input) = (Simulation::new(), Bytes::copy_from_slice(input));

@@ -59,6 +59,7 @@ records! {
     /// The sender of a request.
     #[derive(Default)]
     pub(crate) struct Caller {
+        /// The session id.
         id: i64,
         /// The record to store if the session has none yet.
         session: Session,

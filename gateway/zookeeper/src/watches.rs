@@ -207,15 +207,16 @@ impl Watches {
         last_zxid: i64,
         mut restored: HashMap<&str, WatchKinds>,
     ) {
-        // Events do not advance a client's zxid, so an idle client reports an old one. It has
-        // received the events from before its connection broke.
+        // Events do not advance a client's zxid, so an idle client reports an old one. Replay only
+        // recent events: the client received the older ones before its connection broke.
         let window = 2 * conn.timeout;
-        // Owners of ephemeral nodes could not reconnect during a grace period.
-        let now = match &self.grace_period {
+        // Owners of ephemeral nodes cannot reconnect during a failover's grace period. After a
+        // recent one, the window is therefore measured back from the start of that period.
+        let window_end = match &self.grace_period {
             Some(grace) if grace.end.elapsed() < window => grace.start,
             _ => Instant::now(),
         };
-        let is_old = |zxid: i64, time: &Instant| zxid <= last_zxid || now - *time > window;
+        let is_old = |zxid: i64, time: &Instant| zxid <= last_zxid || window_end - *time > window;
         let start = self
             .history
             .partition_point(|(zxid, time, _)| is_old(*zxid, time));

@@ -280,11 +280,11 @@ impl Writer {
                 if since.elapsed() >= takeover_delay {
                     takeover_zxid = journal.position.zxid;
                 }
-                let is_own = journal.oldest_pending().is_some_and(|oldest| {
+                let is_responsible = journal.oldest_pending().is_some_and(|oldest| {
                     oldest.entry.starts_with(own_entries.as_bytes()) || oldest.zxid < takeover_zxid
                 });
                 let delay = match journal.backlog_bytes {
-                    _ if sent || !is_own => takeover_delay,
+                    _ if sent || !is_responsible => takeover_delay,
                     CHECKPOINT_BYTES.. => Duration::ZERO,
                     _ => CHECKPOINT_DELAY,
                 };
@@ -304,8 +304,8 @@ impl Writer {
         }
     }
 
-    /// Records the end of each failover's grace period, by which the sessions of the former home's
-    /// clients have timed out.
+    /// Records the end of each failover's grace period. The period lasts until the sessions of all
+    /// clients of the former home have timed out.
     pub(crate) async fn end_grace_periods(&self, max_session_timeout: Duration) {
         let grace = max_session_timeout + EXPIRY_DELAY;
         let (mut last_epoch, mut since) = (0, Instant::now());

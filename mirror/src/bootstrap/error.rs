@@ -76,8 +76,8 @@ pub enum BootstrapError {
     #[error(
         "the home is itself a standby. Run `meridian mirror promote` on it, or \
              mirror its home instead. If only logical mirrors write to it, an older \
-             release has left a marker lease there: upgrade them all, then remove it \
-             (etcdctl lease revoke {MARKER})"
+             release has left a marker lease there: upgrade those mirrors, then revoke \
+             the lease (etcdctl lease revoke {MARKER})"
     )]
     HomeIsStandby,
     #[error(

@@ -228,7 +228,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the commands that the operator will have to run, with a placeholder in the token.
+    /// Returns the commands that the operator will have to run. The snapshot's checksum is not
+    /// known yet, so `--initial-cluster-token` contains a placeholder for it.
     pub fn commands(&self) -> Vec<Commands> {
         self.commands_for("CHECKSUM", &self.local_dirs())
     }

@@ -138,7 +138,8 @@ pub(crate) struct PromotionState {
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Stage {
     Detaching,
-    /// Every remaining lease is in the journal.
+    /// All leases that still have to be granted again are listed in the promotion's journal (see
+    /// [`crate::promote`]).
     Granting,
     Done,
 }
@@ -175,7 +176,8 @@ pub(crate) async fn is_promoted(
     if state.is_none() || logical_name.is_some() {
         return Ok(state.is_some());
     }
-    // A newer topology record means that the site may have handed the home over and be a standby again.
+    // Ignore a promotion that is older than the topology record. Since then, the site may have
+    // handed the home over and become a standby again.
     let (_, topology) = cluster.get(topology::KEY).await?;
     Ok(topology.is_none_or(|topology| topology.mod_revision() < written))
 }

@@ -93,7 +93,8 @@ pub struct LeaseKeeper {
     hold: OnceCell<Hold>,
     table: Mutex<LeaseTable>,
     access: Mutex<Access>,
-    /// Excludes grants during a sweep, so that a swept lease that is needed again is granted again.
+    /// Makes grants wait while [`Self::sweep`] revokes ended leases. Otherwise a grant could find
+    /// that a lease exists just before the sweep revokes it.
     sweep_lock: RwLock<()>,
     /// The replay locks this exclusively while it writes, so that [`Self::apply_change`] never
     /// revokes a lease to which a key is being attached.

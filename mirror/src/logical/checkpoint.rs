@@ -50,7 +50,8 @@ pub struct Checkpoint {
     /// A digest of `home_revision`, to detect that the home was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<String>,
-    /// How the home has changed, if it lost mirrored revisions. No mirror continues from such a checkpoint.
+    /// Set if the home has lost revisions that were already mirrored. The text describes the
+    /// symptom, for the error message. No mirror continues from such a checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<String>,
     /// A random id of the mirror process that wrote this.

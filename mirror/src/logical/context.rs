@@ -32,7 +32,8 @@ use crate::{
 /// How long batches stay small after the standby has rejected one as too large.
 const BATCH_GROWTH_INTERVAL: Duration = Duration::from_secs(300);
 
-/// How long to wait for one revision from the log. One whose keys were all compacted never arrives.
+/// How long to wait for one revision from the log. A revision never arrives if a compaction has
+/// removed all its keys.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A larger jump suggests `etcdutl snapshot restore --bump-revision`. It would take three hours at
@@ -111,7 +112,7 @@ pub enum LogicalError {
     #[error(
         "the copy of mirror `{name}` has been promoted. Stop the mirror. Mirroring \
              again would delete keys that the home does not have; list them with \
-             `meridian run --dry-run`. To do so, delete two keys on the standby (etcdctl \
+             `meridian run --dry-run`. To mirror again, delete two keys on the standby (etcdctl \
              del meridian/v1/mirror/logical/{name}, then etcdctl del \
              meridian/v1/mirror/promoted/{name}) and restart the mirror"
     )]

@@ -7,9 +7,9 @@
 //! Two kinds of revision delete the guard, and the conditions then check another key:
 //!
 //! - `verify --hashkv` writes the *mark* key ([`VERIFY_MARK`]).
-//! - A new topology record restarts the count, because any cluster can be a standby after it. Its
-//!   value is compared too: after a failover, the former home can have a different record at the
-//!   same revision.
+//! - A revision writes a topology record. The count restarts there, so that a former home, which
+//!   has no guard, can become a standby. The conditions also compare the record's value: after a
+//!   failover, the former home can have a different record at the same revision.
 
 use std::collections::{BTreeSet, HashSet};
 

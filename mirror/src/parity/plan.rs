@@ -1,9 +1,10 @@
 //! Turns revisions into guarded transactions, and groups those into pipelined batches.
 //!
 //! etcd handles each request in its own goroutine, so pipelined requests reach raft slightly out of
-//! order. One early transaction fails its guard, and then so do all later ones. Each transaction
-//! therefore carries the previous revisions as alternatives, and applies whichever is next
-//! (decision 0008). Raft proposals keep their order and need no alternatives (decision 0011).
+//! order. A transaction that overtakes its predecessor fails its guard, and then so do all later
+//! ones. Each transaction therefore carries the previous revisions as alternatives, and applies
+//! whichever is next (decision 0008). Raft proposals keep their order and need no alternatives
+//! (decision 0011).
 
 use std::{
     collections::{BTreeSet, HashSet, VecDeque},
@@ -26,7 +27,7 @@ use crate::{
 /// Transactions per batch. etcd commits many with one disk write, but a failed batch wastes them.
 pub(super) const BATCH_WIDTH_MAX: usize = 64;
 
-/// At this width, half of the transactions succeed in any order.
+/// In a batch this small, at least half of the transactions succeed, however they are reordered.
 const BATCH_WIDTH_MIN: usize = 4;
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -166,8 +167,9 @@ fn replay_ops(records: &[Record]) -> Vec<WriteOp> {
     ops
 }
 
-/// Makes `ops` put the guard, or delete it, exactly once. If the home did the same, its operation
-/// keeps its position, so that `verify --hashkv` finds equal histories.
+/// Makes `ops` put the guard (if `puts`) or delete it, exactly once. If the home's revision already
+/// contains that operation, it stays in its position, so that `verify --hashkv` finds equal
+/// histories.
 fn write_guard(ops: &mut Vec<WriteOp>, puts: bool) {
     // A range delete can remove the guard after the home's put.
     let may_keep = !ops

@@ -165,7 +165,8 @@ impl Queue {
     fn push(&mut self, commits: &[Commit], trust: &Trust) {
         for commit in commits {
             let topology = topology_in(&commit.records, trust);
-            // After a handover only a new epoch may follow, not a lease expiry on the former home.
+            // Only the first revision of a later epoch may follow a handover. Anything else, such
+            // as a lease expiry on the former home, must not be mirrored.
             if let Some((epoch, message)) = self.handover()
                 && topology.as_ref().is_none_or(|next| next.epoch <= epoch)
             {
@@ -602,7 +603,8 @@ impl<'a> Replay<'a> {
                 )
             }
             Failure::TooManyOps => {
-                // Large transactions have two nested levels of 43 operations.
+                // `home::cluster` nests a large transaction in three levels, of which the lower two
+                // are 43 operations wide. etcd's limit applies to the sum of the widths.
                 let needed = (ops.div_ceil(43 * 43) + 1 + 2 * 43).max(128);
                 format!(
                     "revision {revision} has too many operations for the standby: {ops}. Restart \

@@ -25,7 +25,8 @@ use super::{
 /// How long a failover waits for the home to confirm that it has a quorum.
 const HOME_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The mirror polls the home every second. After this long without a response no probe is needed.
+/// The mirror polls the home every second. After this long without a response, a failover treats the home
+/// as down and does not probe it again.
 const HOME_DOWN_AFTER: Duration = Duration::from_secs(10);
 
 /// How long counting the leased keys may take.
@@ -229,8 +230,8 @@ pub(super) async fn check_direct_writes(
     }
 }
 
-/// Returns `None` for a delete that may be a lease expiry, that is, unless its key is known to have had
-/// no lease.
+/// Returns `None` for a delete that may be a lease expiry. A delete is kept only if etcd confirms that its
+/// key had no lease.
 async fn skip_lease_expiry(cluster: &Cluster, write: DirectWrite) -> Option<DirectWrite> {
     if !write.is_delete {
         return Some(write);

@@ -75,7 +75,7 @@ pub trait WritePause: Send + Sync + 'static {
     fn waiting(&self) -> usize;
 }
 
-/// A site's access to its hub and links, which this crate does not depend on.
+/// A site's access to its hub and links. It is a trait because this crate does not depend on `delegate`.
 #[async_trait]
 pub trait SiteHub: Send + Sync + 'static {
     /// Sets the hub's role.

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hand_over_leaves_time_for_leases_at_the_measured_speed_and_for_their_keys() {
+    fn hand_over_deadline_reserves_time_to_restore_leases_and_keys() {
         let deadline = Instant::now() + Duration::from_secs(5);
         let by = |leases, millis, keys| {
             let per_lease = Some(Duration::from_millis(millis));

@@ -294,7 +294,7 @@ impl Driver {
         let promoted = self.cx.state.get().promoted_epoch;
         let record = self.machine.record().filter(|own| own.epoch != promoted);
         Revision::new(record.map_or(i64::MAX, |record| match &record.signature {
-            // The first epoch has base 1, whenever it started.
+            // The first epoch's base is always 1, so use the revision that created the record.
             Some(signature) if record.epoch == 1 => signature.key.create_revision,
             Some(_) | None => record.base,
         }))
@@ -342,7 +342,8 @@ impl Driver {
                 Ok(None) => (WriteOutcome::Conflict, None),
                 Err(error) => (WriteOutcome::Rejected, Some(error)),
             };
-            // Only an open record is retried. Clients wait for the outcome of the others.
+            // Back off before an open record is retried. Report a failed fence or hand-over at once,
+            // because clients are waiting.
             if error.is_some() && is_open {
                 sleep(retry_delay).await;
             }

@@ -25,7 +25,8 @@ use crate::Standby;
 
 pub use machine::{Candidacy, ElectionRole};
 
-/// Tickets are below this number. Release tokens use the lease ids below it, election leases the rest.
+/// The number of possible tickets. A release token's lease id is derived from its ticket. An election
+/// lease's id is derived from a number at or above this one, so the two never collide.
 const TICKETS: u32 = 1 << 31;
 
 /// Added to the ticket, so that the lease never expires.

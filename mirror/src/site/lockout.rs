@@ -104,7 +104,7 @@ impl Lockout {
         let target = match role {
             Role::Leading(_) => LockState::Unlocked,
             Role::Standby(_) => LockState::Locked,
-            // Needed after a restart. Otherwise the drain has already locked.
+            // The drain normally locks before the hand-over, so this matters only after a restart.
             Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => {
                 LockState::Locked
             }

@@ -65,7 +65,7 @@ pub(super) enum Event {
     Failover,
     /// A failover to which the arbiter has granted this epoch.
     Claimed(u64),
-    /// The arbiter has granted this epoch, but its topology record has not arrived.
+    /// The arbiter has recorded another home with this epoch, whose topology record has not arrived.
     Superseded(u64),
 }
 
@@ -433,7 +433,8 @@ impl Machine {
     }
 
     /// Returns a later record of the same epoch that peers have: a fence that etcd did not store, or a
-    /// record that was deleted. Peers follow it until it is superseded, and a hand-over is final.
+    /// record that was deleted. Peers act on that record, so the home must write a newer one. If it is a
+    /// hand-over, the home must step down instead.
     fn newer_than(&self, local: &Topology) -> Option<&Topology> {
         let known = self.newest_known.as_ref()?;
         ((known.epoch, &known.home) == (local.epoch, &local.home) && known.supersedes(local))

@@ -252,7 +252,8 @@ impl Move {
     }
 
     pub(super) fn report_promoted(&mut self, leases: u64, keys: u64) {
-        let text = format!("restored {leases} leases, which rewrote their {keys} keys twice");
+        let text =
+            format!("restored {leases} leases; each of their {keys} keys was rewritten twice");
         self.step(MoveStep::Promote, text);
     }
 

@@ -188,8 +188,8 @@ fn replace_record(value: Bytes, expect: Revision) -> Step {
     }
 }
 
-/// Replaces the record that was written at `expect`. A takeover also passes the guard that it has read,
-/// so that no late transaction of the mirror can be applied before or after this one.
+/// Replaces the record that was written at `expect`. A takeover also passes the guard that it has read. The
+/// write then fails if a late mirror transaction was applied first, and otherwise blocks all later ones.
 pub(super) async fn write(
     cluster: &Cluster,
     record: &Topology,

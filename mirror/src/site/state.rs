@@ -31,8 +31,8 @@ pub(super) struct Contents {
     /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
     #[serde(rename = "no_copy")]
     pub(super) mismatch: Option<String>,
-    /// The TTLs, by lease id, of a former home's leases that exceed `lease_hold` but were never extended by
-    /// it. A promotion must not shorten them.
+    /// The TTLs, by lease id, of long leases that this cluster granted while it was the home. These TTLs
+    /// exceed `lease_hold` but do not include it, so a promotion must not subtract it.
     #[serde(default, rename = "unheld")]
     pub(super) leases_without_hold: BTreeMap<i64, i64>,
     /// The last epoch in which this site finished a promotion.
@@ -41,9 +41,9 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    /// Whether `record` should replace the saved one. Within an epoch, a later open record does, because it
-    /// may have a newer certificate. So does a hand-over, because a former home must not lead again if the
-    /// record in its cluster becomes unusable. A fence does not.
+    /// Whether `record` should replace the saved one. Within an epoch, any later record except a fence is
+    /// saved. An open record may have a newer certificate. A saved hand-over keeps a former home from leading
+    /// again if the record in its cluster becomes unusable.
     pub(super) fn is_older_than(&self, record: &Topology) -> bool {
         let is_later = self
             .record

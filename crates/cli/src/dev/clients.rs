@@ -66,7 +66,7 @@ impl Watch {
         while self.buffered.is_empty() {
             let batch = timeout(TIMEOUT, self.changes.next()).await?;
             match batch.context("the watch ended")? {
-                // This watch requires a leader, so the gateway ends it if a move takes over 3 s.
+                // This watch requires a leader, so the gateway ends it if a move lasts longer than 3 s.
                 Err(WatchError::Call(_)) if self.reconnects < RECONNECTS_MAX => {
                     self.reconnects += 1;
                     let home = self.client.home();

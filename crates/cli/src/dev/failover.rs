@@ -157,7 +157,7 @@ fn listen(dir: &Path) -> Result<(UnixListener, File)> {
 async fn serve(listener: &UnixListener, demo: &mut Demo, regions: &[Region]) -> Result<Infallible> {
     loop {
         let (mut stream, _) = listener.accept().await?;
-        // The former home is restarted even if the command was interrupted.
+        // Ignore write errors, so that the former home is restarted even if `kill-home` disconnects.
         let mut report =
             async |line: String| drop(stream.write_all((line + "\n").as_bytes()).await);
         let result = kill_home(demo, regions, &mut report).await;

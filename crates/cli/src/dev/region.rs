@@ -251,7 +251,7 @@ pub(super) async fn open_home(
     };
     let tasks = tasks.clone();
     let opened = tokio::task::spawn_blocking(move || EmbeddedHome::open(config, &tasks)).await;
-    // Flattened, because the message already includes its source.
+    // The error's message already includes its source, so `context` would print the source twice.
     let home = opened
         .context("cannot open the home")?
         .map_err(|error| anyhow!("--dir: {error}"))?;

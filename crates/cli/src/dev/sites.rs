@@ -230,7 +230,7 @@ impl Site {
              [admin]\nlisten = \"{admin_address}\"\n",
             REGIONS[0],
         );
-        // The user's MERIDIAN__ variables are meant for their own nodes.
+        // Use an empty environment, so that the user's MERIDIAN__ variables do not affect the demo.
         Ok(meridian_conf::parse(
             &text,
             &dir.join("hub.toml"),

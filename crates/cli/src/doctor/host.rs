@@ -172,7 +172,7 @@ fn check_validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
     } else if left < 0 {
         Check::Certificates.error(format!("{key} expired at {date}"), fix)
     } else {
-        // Short-lived certificates are normally renewed after two thirds of their lifetime.
+        // Short-lived certificates are normally renewed with a third of their lifetime left, so warn only at a quarter.
         let level = Level::warning_if(left < RENEWAL_SECONDS.min((until - from) / 4));
         Check::Certificates.finding(level, format!("{key} expires at {date}"), fix)
     }

@@ -18,7 +18,7 @@ use crate::status::render::items;
 
 const CLOCK_SKEW_MAX_MS: i64 = 1000;
 
-/// QUIC's minimum is 1,200 bytes. With less than this, one more tunnel breaks the link.
+/// Smaller payloads cause a warning: one more tunnel would push them below QUIC's minimum of 1,200 bytes.
 const UDP_PAYLOAD_LOW: u64 = 1230;
 
 pub(super) const MTU_FIX: &str =
@@ -48,8 +48,8 @@ impl Peers {
         }
     }
 
-    /// Returns the findings for all nodes. `local` is a node's name and the checks that this command ran for it.
-    /// Of the checks that this node reports itself, only errors are kept.
+    /// Returns the findings for all nodes. `local` has the local node's name and the results of this command's own
+    /// host checks. They replace the host findings in that node's status, except for errors.
     pub(super) fn evaluate(&self, local: Option<(String, HostReport)>) -> Vec<Finding> {
         let (mut findings, mut hosts) = (Vec::new(), Vec::new());
         let mut versions = NodesByValue::from([(

@@ -71,7 +71,7 @@ pub(super) async fn probe_hubs(
         )
     });
     let mut findings = Vec::new();
-    // If the node is stopped, one unreachable address of its site is its own, and is not an error.
+    // A stopped hub cannot respond at its own address, so ignore the first unreachable address of its site.
     let mut own_site = is_stopped.then(|| format!("move.sites.{}", conf.node.region));
     for ((key, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
         if let Ok(mtu) = mtu {

@@ -86,8 +86,8 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
 /// The cluster to create.
 pub(crate) struct TargetCluster {
     name: String,
-    /// The initial cluster token. It must differ from the home's, or equal peer URLs would
-    /// result in equal ids.
+    /// The initial cluster token. It must differ from the home's, because etcd derives cluster and member
+    /// ids from the token and the peer URLs.
     token: String,
     hold: Duration,
     client_urls: Vec<String>,

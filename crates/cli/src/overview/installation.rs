@@ -16,7 +16,7 @@ use super::{
     report::{Observation, ObservedNode},
 };
 
-/// A standby that may lack writes older than this is falling behind.
+/// A standby counts as behind if a failover to it could lose more than this many seconds of writes.
 const LOSS_WARNING_SECONDS: f64 = 10.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub(super) struct InstallationState<'a> {
     pub(super) moving_to: Option<&'a str>,
     /// The home's failover status, or a standby's if the home does not respond.
     pub(super) failover: FailoverStatus,
-    /// Whether writes stop while no standby stores them.
+    /// Whether writes are synchronous and wait while no standby is in sync.
     pub(super) needs_standby: bool,
     /// The sites other than the home.
     pub(super) sites: Vec<&'a str>,
@@ -174,7 +174,7 @@ impl<'a> InstallationState<'a> {
         let hub = &self.observation.nodes[&standby.node];
         let own = hub.report.overview.failover.as_ref();
         let reaches_arbiter = own.is_some_and(|own| own.arbiter_reachable);
-        // The standby acts on the arbiter's record as it reads it, and it may be configured with another arbiter.
+        // Check the standby's own view too: it decides whether to take over, and may use another arbiter.
         let reports_in_sync = own.is_some_and(|own| own.in_sync.as_deref() == Some(region));
         let has_auth = |hub: &ObservedNode| {
             hub.report
@@ -183,14 +183,15 @@ impl<'a> InstallationState<'a> {
                 .is_some_and(|etcd| etcd.auth == Some(true))
         };
         let keeps_auth = has_auth(hub) || !self.home_hub.is_some_and(has_auth);
-        // A home that does not respond may have continued without a standby, and a standby that has just returned lags.
+        // Unless writes wait for a standby, the home may have acknowledged some on its own. To rule that out, the home
+        // must be up and using a standby, and this standby must have caught up.
         let is_synchronous = self.needs_standby
             || (self.home_state == HomeState::Up
                 && !self.failover.without_standby
                 && !is_behind(standby));
         let has_all_writes = match self.failover.automatic {
             true => standby.in_sync && (reaches_arbiter || self.home_hub.is_some()),
-            // The newest write may be on only one site, so all sites must be usable.
+            // Any one standby may be the only one with the newest write, so all of them must be able to take over.
             false => is_synchronous && self.candidates().count() == self.sites.len(),
         };
         Some(Takeover {

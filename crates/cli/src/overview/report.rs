@@ -62,6 +62,7 @@ pub(super) struct Report {
     pub(super) home_has_leader: bool,
     pub(super) link: LinkReport,
     pub(super) mirror: Option<MirrorStatus>,
+    /// The health of the site's etcd cluster. Only the hubs of a site report it.
     pub(super) fitness: Option<SiteHealth>,
     pub(super) election: Option<ElectionReport>,
     pub(super) host: HostReport,

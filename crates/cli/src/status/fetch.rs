@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// A node's status is a few kilobytes; a thousand nodes make a few megabytes.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// The node may still be running.
+/// The admin port did not respond in time. The node may still be running.
 #[derive(Debug, thiserror::Error)]
 #[error("no response within {} s", TIMEOUT.as_secs())]
 pub(crate) struct TimedOut;

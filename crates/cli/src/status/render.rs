@@ -255,7 +255,7 @@ pub(super) fn table(all: &Value) -> Option<String> {
     rows.insert(0, header.split(',').map(str::to_owned).collect());
     let mut lines = vec![String::new(); rows.len()];
     for column in 0..rows[0].len() {
-        // A row's last cell may be long, and does not count.
+        // A row's last cell may be long, so it does not affect the column's width.
         let padded = rows.iter().filter(|row| column + 1 < row.len());
         let width = padded.map(|row| row[column].len()).max().unwrap_or(0);
         for (line, row) in lines.iter_mut().zip(&rows) {

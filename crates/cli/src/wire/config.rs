@@ -61,7 +61,7 @@ pub(super) fn api_config(gateway: &meridian_conf::Gateway, metrics: &Metrics) ->
     }
 }
 
-/// Returns the keys that the node's certificate allows, if they suffice for its roles.
+/// Returns the key prefixes that the node's certificate allows. Fails if the node's roles need other keys.
 pub(super) fn key_scope(conf: &Conf) -> Result<KeyScope> {
     let Some(link) = conf.roles.link() else {
         return Ok(KeyScope::default());
@@ -178,7 +178,8 @@ pub(crate) fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
     read_login(mirror_login.or_else(node_login)).context("cannot log in at the home")
 }
 
-/// The etcd user of the Consul frontend: its own, or that of `[home]` if its clients need a token.
+/// The etcd login of the Consul frontend. Without `gateway.consul.user`, it uses the login of `[home]`,
+/// but only if Consul clients must present a token.
 pub(super) fn consul_login(conf: &Conf) -> Result<Option<Credentials>> {
     let Some(consul) = conf.roles.gateway().and_then(|g| g.consul.as_ref()) else {
         return Ok(None);
@@ -209,7 +210,8 @@ pub(super) fn forwards_clients(conf: &Conf) -> bool {
     conf.roles.gateway().is_some() || matches!(conf.roles, Roles::Hub { .. })
 }
 
-/// Reports a certificate with which etcd clients without a token would act as the node's user.
+/// Rejects a `home.tls` certificate that has a common name. etcd would run forwarded calls that have
+/// no token as the user of that name.
 pub(super) fn certificate_problem(conf: &Conf) -> Option<String> {
     let home = conf.roles.home().filter(|_| forwards_clients(conf))?;
     let uses_tls = home.endpoints.iter().any(|e| e.scheme() == Scheme::Https);

@@ -71,7 +71,8 @@ impl HomeClient {
         tasks: &TaskGroup,
     ) -> Result<Self> {
         let peer = PeerClient::open(&link_config(link), me, hubs, tasks)?;
-        // A site must be able to rebuild its standby while the home waits for one.
+        // In synchronous mode the home's hub holds back responses until a standby has stored them.
+        // Bypass that, because this command may be rebuilding that standby.
         let home = match peer.is_hub() {
             true => Arc::new(UngatedHome(peer.home(tasks))),
             false => peer.home(tasks),
@@ -103,7 +104,7 @@ impl SnapshotSource for HubSnapshots {
         let rest = rest.map(|ResumePoint { id, offset }| SpoolOffset { id, offset });
         let login = self.1.login_metadata().await;
         let login = login.map_err(|error| DownloadError::Interrupted(error.to_string()))?;
-        let spooled = self.0.spool_as(rest, &login).await;
+        let spooled = self.0.download(rest, &login).await;
         let spooled = spooled.map_err(download_error)?;
         Ok(Download {
             id: Some(spooled.id),

@@ -170,7 +170,8 @@ impl SiteView {
         }
     }
 
-    /// Runs a command on the elected hub. If the link fails, the client reports that the last line is missing.
+    /// Runs a command on the elected hub. If the link fails, the output ends without its result line,
+    /// which the client reports as an error.
     fn dispatch(&self, request: String) -> Result<Lines, String> {
         let Some((elected, _)) = self
             .site

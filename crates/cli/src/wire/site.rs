@@ -1,6 +1,7 @@
 //! Connects a site's hub, node and driver.
 //!
-//! The hub serves other nodes while the site is the home, and the node follows another site otherwise. The
+//! A site's hub process contains both a [`Hub`] and a [`Node`], the client side of a link. The `Hub` serves
+//! other nodes while the site is the home. Otherwise the `Node` follows another site's hub. The
 //! driver (`meridian_mirror::site`) switches between the two, runs the mirror and performs moves. It runs only
 //! on the site's elected hub.
 
@@ -368,7 +369,8 @@ impl SiteHub for Site {
             Role::Standby(_) => HomeLocation::Elsewhere,
             Role::Unknown => HomeLocation::Unknown,
         };
-        // The uplink must accept calls whenever the hub forwards them.
+        // The node rejects calls while this flag is set. Clear it first, because the hub may forward
+        // calls through the node as soon as its role changes.
         self.node.set_hub_leading(false);
         self.hub.set_role(role);
         self.node.set_hub_leading(matches!(role, Role::Leading(_)));

@@ -28,7 +28,8 @@ use crate::{Call, CallError, Home, Outcome, Reply, ResponseHeader};
 /// Maximum number of users or roles that are read concurrently.
 const CONCURRENT_CALLS: usize = 64;
 
-/// Needed because etcd blocks a call until its deadline if the token contains a future raft index.
+/// The deadline of a [`TokenCheck`] call. etcd blocks a call until its deadline if the token contains a
+/// future raft index.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Users and roles of a cluster.
@@ -223,8 +224,9 @@ pub struct TokenCheck<'a> {
 impl TokenCheck<'_> {
     /// Succeeds if etcd accepts the token. This also resets the idle timer of a simple token.
     pub async fn validate(self) -> Result<(), CallError> {
-        // The empty transaction needs no permission, but a member that lags may answer it. The read
-        // is linearizable, and etcd checks the token before the permission.
+        // Two calls. The empty transaction needs no permission, but a lagging member may answer it.
+        // The read is linearizable. It may be denied, which still shows that the token is valid,
+        // because etcd checks the token before the permission.
         let lowest_key = [ReadRange {
             key: vec![0],
             range_end: Vec::new(),

@@ -23,8 +23,9 @@ use crate::{
     keepalive::{self, Renewal},
 };
 
-/// A lease move has three levels of transactions: the marker and 63 groups, 63 keys per group, and one put per
-/// key. These widths add up to etcd's default `--max-txn-ops` of 128.
+/// Keys per nested transaction of a [`LeaseMove`]. etcd adds up the operations of all nesting levels: 64 at
+/// the top (the marker and 63 groups), 63 keys in a group, and 1 put for a key. That makes 128, the default
+/// `--max-txn-ops`.
 const MOVE_GROUP_KEYS: usize = 63;
 
 /// Maximum number of keys in a [`LeaseMove`].

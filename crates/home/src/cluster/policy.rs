@@ -22,7 +22,8 @@ const READ_ATTEMPTS: usize = 4;
 /// for it until their cached permissions expire.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The test token's idle time doubles between these limits. The total stays below etcd's default TTL.
+/// [`TokenTtlProbe`] doubles its token's idle time from `IDLE_MIN` to `IDLE_MAX`. The sum of these times
+/// stays below etcd's default token TTL.
 const IDLE_MIN: Duration = Duration::from_secs(4);
 const IDLE_MAX: Duration = Duration::from_secs(128);
 

@@ -26,7 +26,8 @@ use crate::{CallError, ResponseHeader};
 /// Leaves room for the checkpoint's put.
 const FLAT_OPS_MAX: usize = TXN_OPS_MAX - 1;
 
-/// 63 nested transactions and the checkpoint's put leave 64 operations for each.
+/// The top level has 63 nested transactions and the checkpoint's put. That leaves a width of 64 for each
+/// nested transaction.
 const TWO_LEVEL_WIDTH: usize = 64;
 
 /// The top level has 41 nested transactions and the checkpoint's put. That leaves a width of 43 for each of

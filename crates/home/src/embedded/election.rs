@@ -392,7 +392,7 @@ struct Observer {
     pending: VecDeque<(Revision, Record)>,
 }
 
-/// Who leads the election. Each revision is the next one to read.
+/// The election's leader, if known. The `Revision` is where the observer continues to read the history.
 enum ObserverState {
     Unknown,
     NoLeader(Revision),

@@ -27,7 +27,7 @@ pub(super) struct Writer {
     pub(super) pending: PendingState,
     pub(super) disk: Disk,
     pub(super) committed: Arc<CommittedState>,
-    /// Physical compactions, which respond once the disk has reached their revision.
+    /// Pending physical compactions. Each gets its response once the disk is compacted to its revision.
     pub(super) compactions: Vec<(i64, Responder<Revision>)>,
     replies: Vec<Box<dyn FnOnce() + Send>>,
 }

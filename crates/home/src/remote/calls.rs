@@ -126,8 +126,8 @@ pub(super) async fn unary(
     result.inspect_err(|error| span.fail(format_args!("{:?}", error.code)))
 }
 
-/// Defragments every member, one at a time, because a gateway's clients cannot address a single one.
-/// A member does not serve while it is defragmented, so this fails as soon as any member is unreachable.
+/// Defragments every member, one at a time, because a gateway's clients cannot address a single one. Fails as
+/// soon as any member is unreachable: defragmenting blocks a second member, which could cost the quorum.
 async fn defragment(pool: &Pool, call: Call, call_timeout: Duration) -> Result<Reply, CallError> {
     let connected = |endpoint: &Arc<Endpoint>| {
         endpoint.connection().ok_or_else(|| {
@@ -311,7 +311,8 @@ async fn try_open(
             metadata.clone(),
             requests.clone()
         ));
-        // The driver only dispatches the call; the connection then stays open until the call ends.
+        // The driver is needed only to send the call. After it is dropped, hyper keeps the connection open
+        // until the call ends.
         let opened = tokio::select! {
             opened = &mut opening => opened,
             _ = driver => opening.await,

@@ -36,13 +36,14 @@ const CATCH_UP_REVISIONS_MIN: i64 = 4 * SEGMENT_REVISIONS;
 /// Memory for all segments in flight.
 const BUDGET_BYTES: usize = 64 << 20;
 
-/// The reservation per segment allows 32, 8 or 2 segments in parallel. More segments are faster, because etcd
-/// rereads the history up to its newest revision every 100 ms, once for all lagging watches.
+/// Memory reserved per segment. These sizes allow 32, 8 and 2 segments in parallel. More parallel segments are
+/// faster, because all lagging watches share one read of the history, which etcd repeats every 100 ms.
 const SEGMENT_BYTES_MIN: usize = BUDGET_BYTES / 32;
 const SEGMENT_BYTES_INITIAL: usize = BUDGET_BYTES / 8;
 const SEGMENT_BYTES_MAX: usize = BUDGET_BYTES / 2;
 
-/// A segment reserves this multiple of the previous segment's size, or half the multiple after a large one.
+/// A segment reserves `MARGIN` times the size of the last completed segment. Above [`SEGMENT_BYTES_INITIAL`],
+/// the factor drops to `MARGIN / 2`.
 const MARGIN: usize = 4;
 
 /// After an overflow, the minimum reservation shrinks by 1/`FLOOR_DECAY` with each segment.

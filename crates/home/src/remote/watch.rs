@@ -26,7 +26,8 @@ use crate::{
     transport::{grpc, timeouts::WATCH_OPEN_TIMEOUT},
 };
 
-/// Short, because a client's watch on the home needs a progress notification to switch to the replica.
+/// How often a range watch requests progress. It is short because a client's watch that is catching up from the
+/// home can switch to the replica only after a progress notification.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long history is read from a member without a leader before another member is tried.

@@ -273,8 +273,8 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
     queue.push_back(item);
 }
 
-/// Whether this is a key that a site writes to its own cluster, bypassing the hub by design. The checkpoint of
-/// a logical mirror is not: its writes into the home are reported.
+/// Whether this is a key that a site writes to its own cluster, bypassing the hub by design. This excludes a
+/// logical mirror's checkpoint, so that such a mirror's writes to the home are reported.
 fn is_site_record(record: &Record) -> bool {
     record
         .key()

@@ -194,7 +194,7 @@ impl<'a> Overlay<'a> {
 
 fn evaluate_compare(keyspace: &Keyspace, compare: &Compare) -> bool {
     let all = keyspace.all_match(&compare.range.span(), |r| satisfies(r.fields(), compare));
-    // A missing value looks like an empty one on the wire, so etcd fails that comparison.
+    // In etcd, a value comparison always fails if the key does not exist. Other fields compare as zero.
     let is_value = matches!(compare.target, CompareTarget::Value(_));
     all.unwrap_or_else(|| !is_value && satisfies(Fields::default(), compare))
 }
@@ -215,7 +215,8 @@ fn satisfies(fields: Fields<'_>, compare: &Compare) -> bool {
     }
 }
 
-/// etcd compares a negative revision with the compacted one, which is -1 before any compaction.
+/// Returns the revision to read at, or `None` for the current one. As in etcd, a negative revision counts as
+/// compacted, except that -1 means the current revision until the first compaction.
 fn resolve_revision(
     keyspace: &Keyspace,
     revision: Option<Revision>,

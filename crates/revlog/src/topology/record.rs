@@ -83,7 +83,7 @@ pub struct Topology {
     pub succession: Vec<EpochEntry>,
     /// The hubs (host:port) of every region that can be home.
     pub sites: BTreeMap<String, Vec<String>>,
-    /// All current and former sites. A region's index is its slot for failover epochs. Empty while it equals
+    /// All current and former sites. A region's index is its slot for failover epochs. An empty list stands for
     /// the keys of `sites`.
     #[serde(default, skip_serializing_if = "Vec::is_empty", rename = "places")]
     pub site_slots: Vec<String>,
@@ -214,8 +214,9 @@ impl Topology {
     }
 
     /// Returns the epoch that `home` claims at the arbiter, given the highest `epoch` it has seen. The result
-    /// exceeds the epoch of a concurrent switchover. A switchover at the end of a slot is numbered like a
-    /// failover, so a claim from the second half of a slot skips one more block.
+    /// must exceed the epoch of any concurrent switchover. A switchover that exhausts its slot jumps to the
+    /// next block (see `epoch_above`). If `epoch` is in the second half of its slot, the claim therefore skips
+    /// that block.
     pub fn claimable_epoch(&self, epoch: u64, home: &str) -> u64 {
         let next = self.epoch_above(epoch, home, true);
         match epoch % EPOCHS_PER_SLOT < EPOCHS_PER_SLOT / 2 {

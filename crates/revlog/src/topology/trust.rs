@@ -15,7 +15,7 @@ use super::{
     record::{KeyVersion, Signature},
 };
 
-/// The highest epoch or turn. Neither counter can overflow from here.
+/// The highest accepted `epoch` or `turn`. It is low enough that incrementing them never overflows.
 pub const EPOCH_MAX: u64 = 1 << 48;
 
 /// How far an epoch may be ahead of the last accepted one: 100 failovers.
@@ -290,7 +290,8 @@ impl Trust {
             .as_ref()
             .filter(|newest| newest.epoch > record.epoch);
         match newer.zip(site) {
-            // After a failover the new home reuses the key versions of lost revisions.
+            // A record of an older epoch was written after this site became the home. Its signature can still
+            // match, because after a failover the new home reuses the key versions of lost revisions.
             Some((newer, site))
                 if newer.home == site && stored.mod_revision().get() >= newer.base =>
             {

@@ -58,7 +58,7 @@ pub(super) async fn listen<S, A, F>(
             closed.run_until_cancelled(serving).await;
             closed.cancel();
         });
-        // Answer requests that have arrived before a burst of connections can displace them.
+        // Yield so that pending requests are answered. Otherwise a burst of new connections could evict them.
         tokio::task::yield_now().await;
     }
 }

@@ -176,7 +176,7 @@ async fn download(
     client: &PeerClient,
     resume: Option<SpoolOffset>,
 ) -> Result<SpoolDownload, SpoolError> {
-    timeout(TIMEOUT, client.spool_as(resume, &MetadataMap::new()))
+    timeout(TIMEOUT, client.download(resume, &MetadataMap::new()))
         .await
         .unwrap()
 }
@@ -283,7 +283,7 @@ async fn every_request_is_authorized() {
     );
     let mut credentials = MetadataMap::new();
     credentials.insert("token", "root.1".parse().unwrap());
-    let admitted = client.spool_as(Some(resume), &credentials).await.unwrap();
+    let admitted = client.download(Some(resume), &credentials).await.unwrap();
     assert_eq!(admitted.id, first.id);
 }
 

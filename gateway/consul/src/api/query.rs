@@ -112,8 +112,8 @@ fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> 
         "name '{name}' aliases an existing query ID"
     );
     if !name.is_empty() || definition.is_template() {
-        // Check both: the reservation outlives a query that was deleted with its session, and a query that
-        // was written directly to etcd has no reservation.
+        // Check both the reservation and the index. A reservation outlives a query that was deleted with its
+        // session, and a query that was written directly to etcd has no reservation.
         let reserved = draft
             .get(&keys::query_name(name))
             .and_then(|stored| String::from_utf8(stored.value.into()).ok());

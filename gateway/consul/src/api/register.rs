@@ -36,6 +36,7 @@ struct ServiceRegistration {
     name: String,
     check: Option<CheckRegistration>,
     checks: Vec<CheckRegistration>,
+    // "*" receives all other fields: see `decode::EMBEDDED`.
     #[serde(rename = "*")]
     record: ServiceRecord,
 }
@@ -54,6 +55,7 @@ struct CheckRegistration {
     args: Vec<String>,
     docker_container_id: String,
     os_service: String,
+    // "*" receives all other fields: see `decode::EMBEDDED`.
     #[serde(rename = "*")]
     definition: CheckDefinition,
 }
@@ -328,7 +330,7 @@ async fn heartbeat(request: &Request, status: Status, output: &str) -> Result<Re
     ensure!(
         DURABILITY.try_with(|value| *value) != Ok(Durability::Standby),
         BAD_REQUEST,
-        "meridian: header Meridian-Durability: check results are written in the background. Omit it for this request"
+        "meridian: header Meridian-Durability cannot be standby here, because check results are written in the background. Omit the header"
     );
     request.checks.heartbeat(&check, status, output).await;
     Ok(Response::default())

@@ -73,6 +73,7 @@ struct CheckOp {
 #[serde(default, rename_all = "PascalCase")]
 struct Versioned<T: Default> {
     modify_index: u64,
+    // "*" receives all other fields: see `decode::EMBEDDED`.
     #[serde(rename = "*")]
     record: T,
 }
@@ -138,7 +139,7 @@ struct Transaction<'a> {
     store: &'a Store,
     draft: &'a mut Draft,
     region: &'a str,
-    /// The indexes of the draft's own writes are still zero here.
+    /// Records that this transaction writes have zero indexes here. [`execute`] fills them in after the commit.
     results: Vec<Value>,
     /// The estimated memory of the results.
     bytes: usize,

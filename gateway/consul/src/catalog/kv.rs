@@ -9,7 +9,7 @@ use crate::{keys::Lowercase, kv::Entry};
 /// About 6 MB at 100 bytes per key.
 const DELETIONS_MAX: usize = 65_536;
 
-/// Deleting a longer key raises the index of all prefixes instead.
+/// The longest key whose deletion is recorded. Deleting a longer key raises the index of all prefixes.
 const DELETED_KEY_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]

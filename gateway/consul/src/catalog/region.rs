@@ -358,7 +358,8 @@ impl RegionIndex {
                 }
             }
             if entry.node.is_none() && entry.services.is_empty() && entry.checks.is_empty() {
-                // Queries on this node now get the index of all nodes, which must not be lower.
+                // Queries for the removed node now return `nodes_index`. Raise it, so that their index does
+                // not go backwards.
                 self.nodes_index.raise_to(entry.index);
                 self.nodes.remove(&node);
             }

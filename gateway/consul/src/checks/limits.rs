@@ -14,8 +14,8 @@ const SLOTS: usize = 256;
 /// The capacity of a [`WriteBudget`].
 const BURST: Duration = Duration::from_secs(40);
 
-/// A pool of probe slots. A node gets a slot only while it holds fewer than are free, so some always
-/// remain for other nodes.
+/// A pool of probe slots. A catalog node gets another slot only if the pool has more free slots than that
+/// node already holds. One node can therefore take at most half of what the others leave.
 #[derive(Default)]
 pub(super) struct SlotPool(Arc<Mutex<SlotCounts>>);
 

@@ -77,8 +77,8 @@ pub(super) struct CheckState {
     grace: Duration,
     /// For `serfHealth`: whether the machine has ever answered this gateway.
     pub(super) has_answered: bool,
-    /// Whether no gateway created its node's `serfHealth`. Any gateway may then take the check over.
-    /// This applies to the single node per region that earlier releases used.
+    /// Whether the check's node lacks a `serfHealth` check that a gateway created. Any gateway may then take the
+    /// check over. This is the case for nodes from earlier releases, which used one node per region.
     pub(super) node_has_no_agent: bool,
     write_budget: WriteBudget,
     critical_since: Option<Instant>,

@@ -128,7 +128,8 @@ fn put_update(store: &Store, draft: &mut Draft, (node, id): &CheckKey, update: &
         && let Some(mut record) = stored.decode::<CheckRecord>()
         && update.apply(&mut record, stored.indexes.create, &store.name)
     {
-        // One oversized record must not fail the batch, nor keep its old status.
+        // If the record is too large, replace its output, so that the new status can still be written.
+        // If it still does not fit, skip it, so that it does not fail the batch.
         let limit = keys::record_bytes_max(&record_key).saturating_sub(record_key.len());
         let mut value = to_json(&record);
         if value.len() > limit {

@@ -16,8 +16,8 @@ pub(crate) enum Schema {
 use Schema::{Bool, Fields, List, Map, Number, Text};
 
 impl Schema {
-    /// Returns the type of the field at `path`, and its value in an object that omits it. A missing map key is
-    /// null, which is equal to nothing.
+    /// Returns the type of the field at `path`, and the default to use if an object omits the field.
+    /// The default for a missing map key is null, which never compares equal to a value.
     pub(super) fn field(&self, path: &[String]) -> Option<(Self, Value)> {
         match (path, self) {
             ([], Text) => Some((Text, "".into())),

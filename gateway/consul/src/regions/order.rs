@@ -93,7 +93,8 @@ impl RegionOrder {
         gain > MARGIN && gain * 100 > *other * MARGIN_PERCENT
     }
 
-    /// Terminates because each move resolves at least one pair and creates none.
+    /// Moves each region ahead of those that it has overtaken. This terminates because a region only
+    /// overtakes one with a higher RTT.
     fn reorder(&mut self) {
         while let Some((to, from)) = self.next_move() {
             let region = self.regions.remove(from);

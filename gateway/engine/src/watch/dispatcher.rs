@@ -146,8 +146,8 @@ impl Dispatcher {
         canceled
     }
 
-    /// Announces that the next change, at `base`, starts an epoch. Watchers that wait for a revision
-    /// that only the former home had start here instead.
+    /// Announces that the next change, at `base`, starts an epoch. A watcher without an explicit start
+    /// revision may be waiting for a higher revision of the former home. It starts at `base` instead.
     pub(crate) fn begin_epoch(&mut self, base: Revision) {
         for (_, watcher) in &mut self.watchers {
             if watcher.spec.start == Revision::ZERO && watcher.next > base {
@@ -223,7 +223,7 @@ impl Dispatcher {
     }
 
     /// Records that a watcher has received everything below `cursor.next`. `last_event` is the last revision
-    /// that bypassed the queue, or zero.
+    /// that the caller delivers directly instead of through the queue, or zero.
     pub(super) fn advance(&mut self, cursor: &CatchUpCursor, last_event: Revision) {
         let rollbacks = self
             .rollbacks

@@ -56,8 +56,8 @@ struct State {
     charge: Option<Charge>,
     /// The number of items taken so far.
     taken: u64,
-    /// Watchers that must catch up, each with the value of `taken` at which it may start. Its queued
-    /// events have been delivered by then.
+    /// Watchers that must catch up. Each waits until `taken` reaches the number stored with it, so that
+    /// its queued events are delivered first.
     lagging: VecDeque<(WatcherHandle, u64)>,
     canceled: Vec<(WatchId, WatcherHandle, Cancellation)>,
 }
@@ -147,7 +147,7 @@ impl StreamQueue {
         self.wake.notify_one();
     }
 
-    /// Records the stream's current watchers, and drops the entries of removed ones once there are many.
+    /// Records the number of watchers, and drops removed watchers from `lagging` if it has grown too long.
     /// A client can create and cancel watchers faster than they catch up.
     pub(super) fn set_watchers(&self, handles: impl ExactSizeIterator<Item = WatcherHandle>) {
         let mut state = self.state.lock();

@@ -56,7 +56,7 @@ pub(super) type CheckedRequests = BoxStream<'static, Result<(WatchRequest, Verdi
 
 pub(super) enum Verdict {
     Allowed,
-    /// The home allowed the watch at this position, where a watch on the home would have started.
+    /// The home allowed the watch at this position. By default the watch starts after it, as on the home.
     AllowedAt(Position),
     Denied(String),
 }

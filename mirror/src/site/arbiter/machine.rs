@@ -86,7 +86,8 @@ pub(super) struct Heartbeat {
 pub(crate) enum Claim {
     /// The home's lease has expired. The standby's cluster is at this revision.
     Automatic(Revision),
-    /// An operator has accepted the loss of revisions up to this epoch.
+    /// An operator has requested a failover while this was the highest epoch. The request does not
+    /// apply to a later epoch.
     Operator(u64),
 }
 
@@ -135,7 +136,8 @@ pub(super) struct Machine {
     writer: u64,
     /// The highest epoch that the site has seen in a topology record.
     epoch: u64,
-    /// False until the hub has read its own cluster, which may be the home of a later epoch.
+    /// Whether the site is a standby. False until the hub has read its own cluster, because that cluster
+    /// may be the home of a later epoch.
     is_standby: bool,
     leadership: Option<Leadership>,
     record: Option<Record>,

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// How long one read confirms the elected hub. Two reads in a row may be lost.
 pub(super) const VALIDITY: Duration = Duration::from_millis(500);
 
-/// [`VALIDITY`], on a clock that runs up to 10 % faster than the predecessor's.
+/// How long a new hub waits for its predecessor: [`VALIDITY`] plus 10 % for clock drift.
 const TAKEOVER_DELAY: Duration = Duration::from_millis(550);
 
 const READ_INTERVAL: Duration = Duration::from_millis(150);
@@ -148,7 +148,7 @@ impl Machine {
             return None;
         }
         if self.has_ticket() {
-            // This hub was replaced although it runs. Two slow hubs must not keep replacing each other.
+            // Another hub replaced this live one. Two slow hubs must not keep replacing each other.
             self.grace = GRACE_MAX;
         }
         self.resign();

@@ -123,7 +123,7 @@ impl Simulator {
             self.is_unlucky(30),
             self.is_unlucky(60),
         );
-        let (hub, unused) = (&mut self.hubs[index], self.counter);
+        let (hub, fresh_ticket) = (&mut self.hubs[index], self.counter);
         let now = Duration::from_micros(self.now * hub.rate);
         if freezes {
             hub.frozen_until = self.now + self.rng.u64(..3_000);
@@ -148,10 +148,10 @@ impl Simulator {
                     sent
                 };
                 hub.machine
-                    .observe((sent, now), lease, Candidacy::default(), unused)
+                    .observe((sent, now), lease, Candidacy::default(), fresh_ticket)
             }
             Response::Revoked { then_grant } => Some(Command::Grant(then_grant)),
-            Response::TokenTaken => Some(hub.machine.inherit(unused)),
+            Response::TokenTaken => Some(hub.machine.inherit(fresh_ticket)),
             Response::Other => {
                 let renews = hub.machine.has_ticket();
                 return self.send(index, Request::Read { sent: now, renews });
@@ -221,7 +221,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), &'static str> {
 }
 
 #[test]
-fn at_most_one_hub_is_elected_and_one_is_after_the_faults() {
+fn at_most_one_hub_is_elected_and_the_election_recovers_after_faults() {
     for seed in 0..SEEDS {
         assert_eq!(run(seed, None), Ok(()), "seed {seed}");
     }

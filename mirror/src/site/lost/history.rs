@@ -224,7 +224,7 @@ fn lost_key(event: &Event) -> LostKey {
 pub(in crate::site) struct Cursor {
     pub(super) path: PathBuf,
     bytes: u64,
-    /// The revision after the last one before this position.
+    /// The next revision to read or append.
     pub(super) next: Revision,
 }
 

@@ -85,7 +85,8 @@ struct Simulator {
     config_version: u64,
     faults_off: bool,
     operator: Operator,
-    left: u64,
+    /// The epoch that the last failover ended.
+    failed_epoch: u64,
 }
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -124,7 +125,7 @@ impl Simulator {
             config_version: 0,
             faults_off: false,
             operator,
-            left: 0,
+            failed_epoch: 0,
         };
         (0..3).for_each(|at| simulator.start(at));
         simulator
@@ -181,8 +182,8 @@ impl Simulator {
                     return self.event(at, Event::WriteFinished(WriteOutcome::Rejected));
                 }
                 let undoes = record.phase == Phase::Open && !takes_over && expect > Revision::ZERO;
-                let is_again = !takes_over && expect == Revision::ZERO && record.turn > 0;
-                if undoes && bug == Bug::NoRollback || is_again && bug == Bug::NoRewrite {
+                let rewrites = !takes_over && expect == Revision::ZERO && record.turn > 0;
+                if undoes && bug == Bug::NoRollback || rewrites && bug == Bug::NoRewrite {
                     return;
                 }
                 if takes_over && bug == Bug::WrongBase {
@@ -320,14 +321,14 @@ impl Simulator {
         let (Role::Standby(record) | Role::Paused(record)) = &self.nodes[at].role else {
             return None;
         };
-        let of = match &record.phase {
+        let home = match &record.phase {
             Phase::HandedOver { to, .. } if to != NAMES[at] => to,
             Phase::HandedOver { .. } | Phase::Open | Phase::Fenced { .. } => &record.home,
         };
         NAMES
             .iter()
-            .position(|name| name == of)
-            .filter(|of| *of != at)
+            .position(|name| name == home)
+            .filter(|home| *home != at)
     }
 
     fn mirror_next(&mut self, at: usize) {
@@ -451,19 +452,18 @@ impl Simulator {
         }
         // A sequential operator does not fail over during a move, and does not switch over from an outdated
         // home.
-        let of =
-            |simulator: &Self, of: usize| simulator.nodes[of].record().map(|(record, _)| record);
-        let epoch = |of_it: usize| of(self, of_it).map_or(0, |record| record.epoch);
+        let record_at = |site: usize| self.nodes[site].record().map(|(record, _)| record);
+        let epoch = |site: usize| record_at(site).map_or(0, |record| record.epoch);
         let is_newest = (0..3).all(|other| epoch(other) <= epoch(at));
-        let is_open = |other| of(self, other).is_none_or(|record| record.phase == Phase::Open);
+        let is_open = |other| record_at(other).is_none_or(|record| record.phase == Phase::Open);
         let is_idle = (0..3).all(is_open)
             && !self
                 .net
                 .iter()
                 .any(|message| matches!(message, Message::Write(..)));
-        let is_left = self.failed_over && epoch(at) <= self.left;
+        let is_outdated = self.failed_over && epoch(at) <= self.failed_epoch;
         let is_sequential = self.operator == Operator::Sequential;
-        if (!is_newest || is_left) && is_sequential {
+        if (!is_newest || is_outdated) && is_sequential {
             return;
         }
         let is_newest = is_newest || !is_sequential;
@@ -481,7 +481,7 @@ impl Simulator {
         if may_fail_over && self.failovers < failovers_max && self.moves > 0 && is_copy {
             self.failed_over = true;
             self.failovers += 1;
-            self.left = self.nodes[at]
+            self.failed_epoch = self.nodes[at]
                 .record()
                 .map_or(0, |(record, _)| record.epoch);
             return self.event(at, Event::Failover);

@@ -78,7 +78,8 @@ fn until_moved(commits: Commits, mut location: watch::Receiver<HomeLocation>) ->
 
 #[async_trait]
 impl Log for SiteLog {
-    /// A snapshot continues after a move. The reader determines its epoch from the topology record in it.
+    /// A move cancels a snapshot only while it is being opened. Once open, it is read to the end: the reader
+    /// determines its epoch from the topology record in it.
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         let (log, mut location) = self.current().await?;
         cancel_on_move(&mut location, log.snapshot()).await

@@ -216,7 +216,8 @@ impl Siblings {
         problems
     }
 
-    /// The configured addresses that do not respond. `None` unless one of them must belong to another hub.
+    /// The configured addresses that do not respond. `None` if all respond, or if the only one that does not
+    /// may be this hub's own address.
     pub(super) fn unresponsive(&self) -> Option<Vec<String>> {
         let addresses = self.addresses.borrow();
         let is_down = |address: &&String| {

@@ -25,7 +25,8 @@ const STEP_DOWN_TIMEOUT: Duration = Duration::from_millis(300);
 /// After this long without a response from etcd, the elected hub resigns if another hub claims to be elected.
 const REPLACED_AFTER: Duration = Duration::from_millis(1500);
 
-/// Like [`REPLACED_AFTER`], if another hub does not respond. Longer than a leader election in etcd.
+/// After this long without a response from etcd, the elected hub resigns if a sibling is unreachable too.
+/// Longer than a leader election in etcd.
 const ISOLATED_AFTER: Duration = Duration::from_secs(5);
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -218,7 +219,7 @@ impl Supervisor {
         // The driver may have set a role before it stopped.
         site.set_role(&Role::Unknown);
         site.set_location(HomeLocation::Elsewhere);
-        // End the tenure last, because calls outside a tenure are not checked.
+        // End the tenure last: afterwards, new calls reach etcd without a check that this hub is elected.
         site.tenure.end();
     }
 }

@@ -186,7 +186,7 @@ struct Simulator<'a> {
     now: Millis,
     faults_end: Millis,
     latency: Millis,
-    /// Messages per thousand that are lost, and as many are very late.
+    /// How many of 1,000 messages are lost. The same share arrives very late.
     loss: u32,
     cut_until: [[Millis; 4]; 4],
     next_id: u64,
