@@ -1,11 +1,12 @@
 //! `meridian status`, `meridian doctor`, `meridian config check`, and errors at startup.
 
-use std::{fs, net::TcpListener, process::Command};
+use std::{fs, net::TcpListener};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     expect,
     gateway::{binary, run_cli},
+    process::clean_command,
     request,
     sites::{Sites, SitesPlan},
     wait::{TIMEOUT, eventually},
@@ -17,7 +18,7 @@ use serde_json::Value;
 use crate::region::Region;
 
 fn stdout_of(args: &[&str]) -> Result<String> {
-    meridian_tests::process::stdout_of(Command::new(binary()).args(args))
+    meridian_tests::process::stdout_of(clean_command(&binary()).args(args))
 }
 
 fn number(status: &Value, path: &str) -> Result<i64> {

@@ -18,6 +18,7 @@ use meridian_tests::{
     client::Client,
     expect,
     gateway::{self, Dev},
+    process::clean_command,
     request,
     wait::{TIMEOUT, eventually, faster_than, retry_if, within},
     watching::{self, WatchStream},
@@ -246,7 +247,7 @@ async fn tour_completes_every_step() -> Result<()> {
 }
 
 async fn run_tour() -> Result<()> {
-    let mut command = tokio::process::Command::new(gateway::binary());
+    let mut command = tokio::process::Command::from(clean_command(&gateway::binary()));
     command
         .args(["dev", "--tour", "--rtt", "20ms"])
         .stdin(Stdio::null())

@@ -10,6 +10,7 @@ use meridian_tests::{
     pki::{Authority, Identity, NodeCertificate},
     ports,
     process::Process,
+    process::clean_command,
     release::Release,
     request,
     wait::{TIMEOUT, eventually, within},
@@ -20,7 +21,6 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream, UnixStream},
-    process::Command,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
@@ -56,7 +56,7 @@ fn contains(text: &str, expected: &str) -> Result<()> {
 
 /// Runs a command in `dir` and returns all that it printed.
 async fn meridian(dir: &Path, args: &str) -> Result<String> {
-    let mut command = Command::new(gateway::binary());
+    let mut command = tokio::process::Command::from(clean_command(&gateway::binary()));
     let output = command
         .current_dir(dir)
         .args(args.split_whitespace())

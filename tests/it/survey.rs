@@ -13,6 +13,7 @@ use meridian_tests::{
     cluster::{Cluster, EtcdConfig},
     expect, gateway,
     process::Process,
+    process::clean_command,
     release::Release,
     request,
     wait::{TIMEOUT, eventually},
@@ -27,7 +28,7 @@ fn survey(endpoints: &[String], extra_args: &[&str]) -> Result<(Value, Option<i3
         status,
         stdout,
         stderr,
-    } = Command::new(gateway::binary())
+    } = clean_command(&gateway::binary())
         .args(["move", "survey", "--json", "--endpoints"])
         .arg(endpoints.join(","))
         .args(extra_args)
@@ -176,7 +177,7 @@ async fn reported_commands_rebuild_a_cluster_without_quorum() -> Result<()> {
 #[test]
 fn survey_fails_if_no_endpoint_responds() -> Result<()> {
     let unreachable = "http://127.0.0.1:1".to_owned();
-    let out = Command::new(gateway::binary())
+    let out = clean_command(&gateway::binary())
         .args(["move", "survey", "--endpoints", &unreachable])
         .output()?;
     let stderr = String::from_utf8_lossy(&out.stderr).into_owned();

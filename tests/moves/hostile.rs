@@ -9,7 +9,9 @@ use meridian_tests::{
     client::Client,
     gateway::binary,
     pki::NodeCertificate,
-    plain_http, request,
+    plain_http,
+    process::clean_command,
+    request,
     sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
     wait::eventually,
 };
@@ -240,7 +242,7 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
 }
 
 async fn repair(sites: &Sites, region: &str, home: &str) -> Result<()> {
-    let output = tokio::process::Command::new(binary())
+    let output = tokio::process::Command::from(clean_command(&binary()))
         .args(["move", "repair", "--yes", "--home", home, "--config"])
         .arg(sites.site(region).process.file())
         .output()

@@ -12,7 +12,9 @@ use meridian_etcd_api::{
 use meridian_tests::{
     gateway::binary,
     link::Site,
-    ports, request,
+    ports,
+    process::clean_command,
+    request,
     sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan, cluster_revision},
     wait::{TIMEOUT, eventually, within},
     wan::Conditions,
@@ -301,7 +303,7 @@ async fn second_hub_is_refused(site: &Site) -> Result<()> {
     }
     let file = site.process.file().with_file_name("second.toml");
     fs::write(&file, config)?;
-    let mut command = tokio::process::Command::new(binary());
+    let mut command = tokio::process::Command::from(clean_command(&binary()));
     command
         .args(["run", "--config"])
         .arg(file)

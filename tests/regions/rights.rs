@@ -1,6 +1,6 @@
 //! Node certificates from `meridian pki`: revocation, and restriction to key prefixes.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use meridian_tests::{
     gateway::binary,
     link::NodePlan,
     pki::{Authority, Identity},
+    process::clean_command,
     regions::{Regions, RegionsPlan},
     request::{self, get, list, op_put, op_range, op_txn, put, txn},
     wait::{TIMEOUT, eventually},
@@ -20,7 +21,7 @@ use tonic::{Code, Status};
 use crate::STALL_TIMEOUT;
 
 fn pki(dir: &Path, arguments: &str) -> Result<()> {
-    let mut command = Command::new(binary());
+    let mut command = clean_command(&binary());
     command
         .current_dir(dir)
         .arg("pki")

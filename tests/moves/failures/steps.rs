@@ -7,6 +7,7 @@ use meridian_tests::{
     gateway::binary,
     mirror::{Mirror, MirrorPlan},
     plain_http,
+    process::clean_command,
     release::Release,
     request, standby,
     wait::{TIMEOUT, within},
@@ -235,7 +236,7 @@ impl Deployment {
 /// Runs the command line; returns whether it succeeded, and its output.
 async fn meridian(arguments: &str, journal: &Journal) -> Result<(bool, String)> {
     let tools = Release::newest()?.etcd.with_file_name("");
-    let mut command = Command::new(binary());
+    let mut command = Command::from(clean_command(&binary()));
     command.args(arguments.split(' ')).kill_on_drop(true);
     command.env(
         "PATH",

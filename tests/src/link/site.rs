@@ -17,6 +17,7 @@ use crate::{
     gateway::binary,
     pki::{Authority, NodeCertificate},
     plain_http, ports,
+    process::clean_command,
     wait::{eventually, within},
     wan::{Conditions, Gate, UdpWan},
 };
@@ -239,7 +240,7 @@ impl Site {
     }
 
     fn command(&self, args: &[&str]) -> tokio::process::Command {
-        let mut command = tokio::process::Command::new(binary());
+        let mut command = tokio::process::Command::from(clean_command(&binary()));
         command
             .args(args)
             .arg("--admin")

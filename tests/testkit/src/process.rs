@@ -51,7 +51,7 @@ impl Process {
     ) -> Result<Self> {
         Self::spawn(
             name,
-            Command::new(program).args(args).envs(env.iter().copied()),
+            clean_command(program).args(args).envs(env.iter().copied()),
             log,
         )
     }
