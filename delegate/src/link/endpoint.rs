@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_runtime::{TaskGroup, tls::TlsError};
 use quinn::{EndpointConfig, Incoming, TokioRuntime, VarInt};
 use socket2::SockRef;
@@ -27,6 +28,9 @@ use crate::{metrics, name::NodeName, task};
 
 /// Covers DNS, two round trips of 220 ms, and two lost packets at up to a second each.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The delay between connection attempts that RFC 8305 recommends.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 
 /// Concurrent incoming handshakes. Each costs about 0.5 ms of CPU.
 const HANDSHAKES_MAX: usize = 256;
@@ -156,22 +160,34 @@ impl Endpoint {
     }
 
     async fn connect(&self, address: &str, server_name: &str) -> Result<Link, LinkError> {
-        let mut result = Err(LinkError::Timeout);
-        let _ = timeout(HANDSHAKE_TIMEOUT, async {
-            match tokio::net::lookup_host(address).await {
-                Err(error) => result = Err(LinkError::Resolve(error)),
-                Ok(remotes) => {
-                    for remote in remotes {
-                        result = self.dial(remote, server_name).await;
-                        if result.is_ok() {
-                            break;
-                        }
-                    }
-                }
+        let connecting = async {
+            let remotes = tokio::net::lookup_host(address).await;
+            self.dial_any(remotes.map_err(LinkError::Resolve)?, server_name)
+                .await
+        };
+        let result = timeout(HANDSHAKE_TIMEOUT, connecting).await;
+        result
+            .unwrap_or(Err(LinkError::Timeout))
+            .inspect_err(|_| metrics::count(metrics::DIALS_FAILED))
+    }
+
+    /// Returns the first link that is established, or the last error. An address that does not respond delays
+    /// the next one by [`NEXT_ADDRESS_DELAY`].
+    pub(super) async fn dial_any(
+        &self,
+        mut remotes: impl Iterator<Item = SocketAddr>,
+        server_name: &str,
+    ) -> Result<Link, LinkError> {
+        let (mut dials, mut last_error) = (FuturesUnordered::new(), LinkError::Timeout);
+        loop {
+            dials.extend(remotes.next().map(|remote| self.dial(remote, server_name)));
+            match timeout(NEXT_ADDRESS_DELAY, dials.next()).await {
+                Ok(Some(Ok(link))) => return Ok(link),
+                Ok(Some(Err(error))) => last_error = error,
+                Ok(None) => return Err(last_error),
+                Err(_) => {}
             }
-        })
-        .await;
-        result.inspect_err(|_| metrics::count(metrics::DIALS_FAILED))
+        }
     }
 
     async fn dial(&self, remote: SocketAddr, server_name: &str) -> Result<Link, LinkError> {

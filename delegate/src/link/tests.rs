@@ -319,6 +319,19 @@ async fn a_stopping_node_closes_its_links() {
 }
 
 #[tokio::test]
+async fn unresponsive_address_does_not_hide_the_next_one() {
+    let pair = LinkPair::new().await;
+    let unresponsive = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let remotes = [
+        unresponsive.local_addr().unwrap(),
+        pair.hub.address.parse().unwrap(),
+    ];
+    let dialing = (pair.node.endpoint).dial_any(remotes.into_iter(), identity::HUB_NAME);
+    let link = timeout(TIMEOUT, dialing).await.unwrap().unwrap();
+    assert_eq!(*link.peer(), node("us", "hub-1"));
+}
+
+#[tokio::test]
 async fn dial_times_out() {
     let pair = LinkPair::new().await;
     let unresponsive = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
