@@ -207,20 +207,23 @@ async fn read_index_at(
     message: Bytes,
     deadline: Instant,
 ) -> Result<ResponseHeader, CallError> {
-    let deadline = deadline.min(Instant::now() + READ_INDEX_ATTEMPT_TIMEOUT);
+    let slow_at = Instant::now() + READ_INDEX_ATTEMPT_TIMEOUT;
     let call = Call {
         metadata: require_leader_metadata(),
         ..Call::new(Method::KvRange, message)
     };
     let Ok(result) = timeout_at(
-        deadline.into(),
+        deadline.min(slow_at).into(),
         grpc::unary(&target.connection.client, call),
     )
     .await
     else {
-        target
-            .endpoint
-            .eject(EJECTION_TIMEOUT, "a read index timed out");
+        // An attempt that the caller's deadline cut short does not show that the member is slow.
+        if slow_at <= deadline {
+            target
+                .endpoint
+                .eject(EJECTION_TIMEOUT, "a read index timed out");
+        }
         return Err(grpc::timed_out());
     };
     let reply = result.map_err(|failure| eject_if_unhealthy(&target.endpoint, failure))?;
