@@ -110,7 +110,10 @@ async fn wait(
         let position = Position { epoch, revision };
         engine.check_position(position, deadline).await?;
     }
-    if level != Level::Linearizable && engine.misses_acknowledged_write() {
+    // A linearizable read includes the acknowledged writes, but not necessarily a later revision.
+    let min_revision = call.options.min_revision;
+    let needs_later_revision = min_revision.is_some_and(|(_, min)| min > engine.acknowledged());
+    if level != Level::Linearizable && !needs_later_revision && engine.misses_acknowledged_write() {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
         let until = deadline.map_or(until, |deadline| deadline.min(until));
         let caught_up = match call.credential() {

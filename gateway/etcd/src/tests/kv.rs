@@ -464,6 +464,20 @@ async fn stalled_replica_hides_an_acknowledged_write_only_while_the_home_is_unre
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_replica_does_not_make_a_read_ignore_its_min_revision() {
+    let gateway = TestGateway::start().await;
+    gateway.upstream.stall_log();
+    let mut kv = gateway.kv().await;
+    let written = put(&mut kv, "k", "v").await.header.unwrap().revision;
+    let mut read = tonic::Request::new(get("k"));
+    read.set_timeout(std::time::Duration::from_secs(2));
+    read.metadata_mut()
+        .insert("meridian-min-revision", (written + 1).into());
+    kv.range(read).await.unwrap_err();
+    gateway.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_older_than_local_history_are_forwarded() {
     let gateway = TestGateway::start_with(None, |config| config.history.revisions = 1).await;
     let mut kv = gateway.kv().await;
