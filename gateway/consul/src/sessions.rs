@@ -86,26 +86,31 @@ pub(crate) async fn end(store: &Store, id: &str, reason: EndReason) -> Result<()
     else {
         return Ok(());
     };
-    let (has_locks, lease) = store.catalog.read(|index| {
-        (
-            index.kv.locked_keys(id).next().is_some(),
-            index.session_lease(id),
-        )
-    });
-    let delay_lease = match go::to_duration(session.record.lock_delay).min(LOCK_DELAY_MAX) {
-        delay if has_locks && delay >= LOCK_DELAY_MIN => Some(store.grant_lease(delay).await?),
-        _ => None,
-    };
-    while !store
-        .write(|draft| end_batch(store, draft, &session, delay_lease))
-        .await?
-    {}
+    let lease = store.catalog.read(|index| index.session_lease(id));
+    let has_locks = |index: &CatalogIndex| index.kv.locked_keys(id).next().is_some();
+    let (mut delay_lease, mut is_deleted) = (None, false);
+    while !is_deleted {
+        if let Some(delay) = lock_delay(&session)
+            && delay_lease.is_none()
+            && store.catalog.read(has_locks)
+        {
+            delay_lease = Some(store.grant_lease(delay).await?);
+        }
+        is_deleted = store
+            .write(|draft| end_batch(store, draft, &session, delay_lease))
+            .await?;
+    }
     // A forged session must not make the gateway revoke someone else's lease.
     if lease == Some(session.record.lease) {
         store.revoke_lease(LeaseId::new(session.record.lease)).await;
     }
     metrics::count_by(metrics::SESSIONS_ENDED, "reason", reason.as_str());
     Ok(())
+}
+
+fn lock_delay(session: &Session) -> Option<Duration> {
+    let delay = go::to_duration(session.record.lock_delay).min(LOCK_DELAY_MAX);
+    (delay >= LOCK_DELAY_MIN).then_some(delay)
 }
 
 /// Releases as much of a session as fits into one transaction. Returns whether the session is now deleted.
@@ -135,6 +140,10 @@ fn end_batch(
             .collect();
         Ok((locked, index.queries.ids_for_session(id)))
     })?;
+    // The session's first lock has arrived since the caller looked. The caller grants the lease and tries again.
+    if !locked.is_empty() && delay_lease.is_none() && lock_delay(session).is_some() {
+        return Ok(false);
+    }
     for key in locked.iter().take(BATCH_MAX) {
         let stored = draft.get(&store.kv_key(key)).unwrap_or_default();
         let entry = Entry::decode(&stored.value);

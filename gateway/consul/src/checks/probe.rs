@@ -4,7 +4,7 @@ use std::{borrow::Cow, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use http::{HeaderName, Method, Request, Response, Uri, header};
+use http::{HeaderName, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
 use meridian_runtime::browser::HEALTH_CHECK_HEADER;
@@ -143,20 +143,15 @@ async fn udp(access: Access<'_>, target: &str, timeout: Duration) -> Result<Stri
 }
 
 async fn http(access: Access<'_>, definition: &CheckDefinition) -> Result<ProbeResult> {
-    let method: Method = or_default(&definition.method, "GET")
-        .to_uppercase()
-        .parse()?;
-    let mut url = definition.http.clone();
+    let mut next = Cow::Borrowed(definition);
     for _ in 0..=REDIRECTS_MAX {
-        let (response, body) = http_exchange(access, definition, &method, &url)
-            .await?
-            .into_parts();
+        let (response, body) = http_exchange(access, &next).await?.into_parts();
         let status = match (
             response.status.as_u16(),
             response.headers.get(header::LOCATION),
         ) {
             (300..400, Some(location)) if !definition.disable_redirects => {
-                url = url::Url::parse(&url)?.join(location.to_str()?)?.into();
+                redirect(next.to_mut(), response.status, location.to_str()?)?;
                 continue;
             }
             (200..300, _) => Status::Passing,
@@ -164,8 +159,10 @@ async fn http(access: Access<'_>, definition: &CheckDefinition) -> Result<ProbeR
             _ => Status::Critical,
         };
         let output = format!(
-            "HTTP {method} {}: {} Output: {body}",
-            definition.http, response.status
+            "HTTP {} {}: {} Output: {body}",
+            http_method(definition)?,
+            definition.http,
+            response.status
         );
         return Ok(ProbeResult::new(status, output));
     }
@@ -176,16 +173,41 @@ async fn http(access: Access<'_>, definition: &CheckDefinition) -> Result<ProbeR
     .into())
 }
 
+fn http_method(definition: &CheckDefinition) -> Result<Method> {
+    let name = or_default(&definition.method, "GET");
+    Ok(name.to_uppercase().parse()?)
+}
+
+/// Points `definition` at `location`. As in Consul, 301 to 303 turn the request into a GET, and another host
+/// does not receive the credentials.
+fn redirect(definition: &mut CheckDefinition, status: StatusCode, location: &str) -> Result<()> {
+    let from = url::Url::parse(&definition.http)?;
+    let to = from.join(location)?;
+    if matches!(status.as_u16(), 301..=303) && http_method(definition)? != Method::HEAD {
+        definition.method.clear();
+        definition.body.clear();
+    }
+    if to.host() != from.host() {
+        let is_for_this_host = |name: &str| {
+            [header::AUTHORIZATION, header::COOKIE, header::HOST]
+                .iter()
+                .any(|header| header == name)
+        };
+        definition.header.retain(|name, _| !is_for_this_host(name));
+    }
+    definition.http = to.into();
+    Ok(())
+}
+
 /// Sends one request on a new connection, and reads the start of the response body.
 async fn http_exchange(
     access: Access<'_>,
     definition: &CheckDefinition,
-    method: &Method,
-    url: &str,
 ) -> Result<Response<String>> {
+    let url = &definition.http;
     let target = authority(url).ok_or_else(|| format!("invalid URL {url:?}"))?;
     let uri: Uri = url.parse()?;
-    let request = http_request(definition, method, &uri)?;
+    let request = http_request(definition, &uri)?;
     let is_https = uri.scheme_str() == Some("https");
     let stream = connect(
         access,
@@ -218,15 +240,11 @@ async fn http_exchange(
     drive(connection, exchange).await
 }
 
-fn http_request(
-    definition: &CheckDefinition,
-    method: &Method,
-    uri: &Uri,
-) -> Result<Request<Full<Bytes>>> {
+fn http_request(definition: &CheckDefinition, uri: &Uri) -> Result<Request<Full<Bytes>>> {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     // The HTTP ports of all Meridian nodes refuse requests with this header.
     let request = Request::builder()
-        .method(method)
+        .method(http_method(definition)?)
         .uri(path)
         .header(HEALTH_CHECK_HEADER, "1");
     let mut request = request.body(Full::from(definition.body.clone()))?;
@@ -429,10 +447,30 @@ mod tests {
     }
 
     #[test]
+    fn redirects_keep_credentials_on_the_host_and_bodies_only_with_307_and_308() {
+        let definition = serde_json::json!({
+            "HTTP": "http://a:1/", "Method": "POST", "Body": "x",
+            "Header": {"Authorization": ["s"], "COOKIE": ["c"], "host": ["h"], "Accept": ["*/*"]},
+        });
+        let after = |status, location| {
+            let mut next = serde_json::from_value(definition.clone()).unwrap();
+            redirect(&mut next, StatusCode::from_u16(status).unwrap(), location).unwrap();
+            (
+                http_method(&next).unwrap(),
+                next.body.len(),
+                next.header.len(),
+            )
+        };
+        assert_eq!(after(307, "/health"), (Method::POST, 1, 4));
+        assert_eq!(after(302, "https://a:2/"), (Method::GET, 0, 4));
+        assert_eq!(after(308, "//b/"), (Method::POST, 1, 1));
+    }
+
+    #[test]
     fn url_credentials_become_an_authorization_header() {
         let uri = "http://me:p%40ss@10.0.0.1:80/".parse().expect("a URL");
         let definition = CheckDefinition::default();
-        let request = http_request(&definition, &Method::GET, &uri).expect("a request");
+        let request = http_request(&definition, &uri).expect("a request");
         assert_eq!(request.headers()["host"], "10.0.0.1:80");
         assert_eq!(request.headers()["authorization"], "Basic bWU6cEBzcw==");
     }
