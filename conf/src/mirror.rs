@@ -53,7 +53,7 @@ tables! {
         advertise: Option<HostPort> = optional(host_port()),
         /// Extra TTL of leases on a standby, so that they survive an outage of the mirror.
         lease_hold: Duration = or("1h", lease_hold()),
-        /// Lets etcd users with the role `meridian-direct` write to this cluster only while it is the home.
+        /// Revokes the access of the etcd role `meridian-direct` while this cluster is a standby.
         lockout: bool = or(false, boolean()),
         /// How long a switchover may pause writes before it is rolled back.
         max_pause: Duration = or("5s", duration("500ms", "1m")),
@@ -67,8 +67,8 @@ tables! {
         on_standby_loss: Option<StandbyLoss> = optional(one_of(&[("continue", StandbyLoss::Continue), ("wait", StandbyLoss::Wait)])),
         /// The lag after which a standby is no longer in sync.
         standby_timeout: Duration = or("2s", duration("1s", "1m")),
-        /// How long the home may serve without reaching either the arbiter or all other sites. An automatic
-        /// failover starts after this time plus 10 %. Only used with an arbiter.
+        /// How long the home keeps serving once it has lost contact with the arbiter and at least one other site.
+        /// An automatic failover starts after this time plus 10 %. Only used with an arbiter.
         home_lease: Duration = or("5s", duration("2s", "1m")),
         /// Enables automatic failover: a small etcd cluster with members in three locations. Use the same
         /// cluster at every site.
