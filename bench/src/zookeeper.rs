@@ -73,6 +73,7 @@ struct Benchmark<'a> {
     options: &'a Options,
     launcher: &'a Launcher,
     report: &'a Report,
+    /// Each directory has `CHILDREN` nodes, so this is also the tree's size in thousands.
     directories: usize,
     sessions: usize,
     round: Duration,

@@ -67,6 +67,7 @@ impl ZooKeeper {
 
     pub(crate) fn listeners(&self) -> [Listener; 2] {
         let fix = "add [gateway.zookeeper.tls], or set gateway.zookeeper.allow_plaintext = true";
+        // `Some(fix)` restricts the listener to loopback addresses.
         let restriction = (self.tls.is_none() && !self.allow_plaintext).then_some(fix);
         [
             ("gateway.zookeeper.listen", Some(self.listen), restriction),

@@ -118,10 +118,10 @@ impl Epochs {
             .binary_search_by_key(&epoch, |start| start.epoch)
     }
 
-    /// Returns the first revision up to `position` that is not part of the log of epoch `current`, or `None`
-    /// if all are. Returns revision zero if the two epochs have no known common ancestor.
+    /// Returns the first revision at which a log that ends at `position` differs from the log of epoch `current`.
+    /// Returns `None` if they agree, and revision zero if the two epochs have no known common ancestor.
     pub fn divergence(&self, position: Position, current: Epoch) -> Option<Revision> {
-        // A reader in a later epoch has already checked its position against this one.
+        // A reader whose epoch is later than `current` has already checked its position against `current`.
         let (mut ours, mut theirs) = (current, position.epoch.min(current));
         let mut lowest: Option<Revision> = None;
         while ours != theirs {

@@ -137,8 +137,8 @@ impl Server {
 
     /// Accepts connections until shutdown, and runs `handler` in a new task for each.
     ///
-    /// The handler also gets some of the connections over the limit, for a short time, to report the error
-    /// (see [`Account::is_rejected`]). It is cancelled when the client's certificate is revoked.
+    /// Some connections over the limit are also passed to `handler`, which has a short time to send the client an
+    /// error (see [`Account::is_rejected`]). A handler is cancelled when its client's certificate is revoked.
     pub fn listen<H, F>(
         &self,
         listener: TcpListener,

@@ -405,6 +405,7 @@ impl Charge {
             .saturating_add(more);
         match self.oversize_slot {
             None => client.check(self.resource, own, total, Some(quarters)),
+            // `usize::MAX` keeps an oversize response out of the share that is reserved for light clients.
             Some(_) => client.check(self.resource, usize::MAX, total, None),
         }
     }

@@ -121,6 +121,7 @@ impl Campaign {
                 options.repeat(workspace, RELAY_FAULTS, 10, &networks)
             }
             Self::MirrorFaults(options) => {
+                // `ETCD` is a version prefix: rounds alternate between the newest etcd and 3.4.
                 options.repeat(workspace, MIRROR_FAULTS, 10, &["ETCD=3.", "ETCD=3.4."])
             }
             Self::Moves(options) => {

@@ -230,7 +230,8 @@ impl ReleaseGate {
             let is_stalled = state
                 .stalled_since
                 .is_some_and(|since| now - since > STALL_TIMEOUT);
-            // Other standbys get only released revisions, so they do not diverge if a required one takes over.
+            // Normally only the required standbys get unreleased revisions. The others then cannot diverge
+            // if a required standby takes over.
             let is_needed = |region: &&String| {
                 state.is_moving || is_stalled || state.required(true).includes(region)
             };
@@ -279,7 +280,8 @@ impl ReleaseGate {
         Some(state.waiters.entry(revision).or_default().subscribe())
     }
 
-    /// Sends a lease change to all standbys, and waits for the required ones. The caller sets the timeout.
+    /// Sends the grant or revocation of an etcd lease to all standbys, and waits for the required ones. The caller
+    /// sets the timeout.
     pub(super) async fn store_lease(
         &self,
         change: LeaseChange,
@@ -300,6 +302,7 @@ impl ReleaseGate {
         }
     }
 
+    /// Whether `regions` include the required standbys. `FIRST_REVISION` serves only as a placeholder position.
     fn satisfies_policy(&self, regions: &[String], needs_standby: bool) -> bool {
         let positions = regions
             .iter()

@@ -31,7 +31,7 @@ const MAX_LINGER_DELAY: Duration = Duration::from_micros(500);
 /// Shorter delays are skipped, because switching to a blocking thread takes about as long.
 const MIN_DELAY: Duration = Duration::from_micros(100);
 
-/// Tokio's timer fires up to this late, so a blocking thread sleeps for shorter delays.
+/// Tokio's timer can be late by this much, so shorter delays use `thread::sleep` on a blocking thread.
 const TIMER_PRECISION: Duration = Duration::from_millis(2);
 
 /// A successful probe.
@@ -54,6 +54,7 @@ pub(crate) enum ProbePurpose {
 #[derive(Default)]
 pub(crate) struct Probes {
     /// Reads subscribe to the result of the next probe.
+    /// The channel is closed while no read is waiting.
     next: Mutex<watch::Sender<Option<ProbeResult>>>,
     requested: Notify,
 }

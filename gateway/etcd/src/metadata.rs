@@ -78,7 +78,8 @@ impl CallOptions {
 
     /// Returns the level of a read and the lowest revision that it may see.
     ///
-    /// Metadata overrides the request's `serializable` flag. If both entries are present, both apply.
+    /// Metadata overrides the request's `serializable` flag. If a client sets both a minimum revision and a maximum
+    /// staleness, both apply.
     pub(crate) fn read_level(&self, serializable: bool, floor: Revision) -> (Level, Revision) {
         match (self.min_revision, self.max_staleness) {
             (None, None) if serializable => (Level::Serializable, floor),

@@ -120,7 +120,7 @@ pub(crate) fn decode<M: Message + Default>(message: &mut Bytes) -> Result<M, Fai
 
 /// Denies a request that targets a reserved key, lease, lock or election. Returns the message to forward.
 pub(crate) async fn check_target(call: &Call<'_>, mut message: Bytes) -> Result<Bytes, Failure> {
-    // Locks and elections use the keys under `NAME/`.
+    // `name` and `leader` return whether their argument is reserved. Locks and elections use the keys under `NAME/`.
     let name = |name: Bytes| contains(&name) || PREFIX.strip_suffix(b"/") == Some(&name[..]);
     let leader = |leader: Option<LeaderKey>| {
         leader.is_some_and(|leader| {

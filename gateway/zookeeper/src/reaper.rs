@@ -1,8 +1,8 @@
 //! Heartbeats, and the expiry of sessions, containers and TTL nodes.
 //!
 //! A gateway expires its own sessions when their clients stop sending. It expires those of another
-//! gateway when that gateway's heartbeats stop, in a transaction that fails if one has arrived
-//! meanwhile. Every gateway does this, so there is no leader to elect.
+//! gateway when that gateway's heartbeats stop, in a transaction that fails if a new heartbeat
+//! has arrived. Every gateway does this, so there is no leader to elect.
 
 use std::{
     collections::HashMap,
@@ -36,9 +36,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long tombstones and the records of idle gateways are kept.
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// Sessions that expired with ephemeral nodes keep their tombstones beyond `RETENTION`, up to this
-/// many. Purging such a tombstone has a cost: any session without a record can then resume only if
-/// its client has seen that tombstone's zxid.
+/// How many tombstones are kept beyond `RETENTION` for sessions that expired with ephemeral nodes.
+///
+/// After such a tombstone is purged, its session is indistinguishable from one that never needed a record.
+/// A session without a record can then resume only if its client has seen the purged tombstone's zxid.
 const EXPIRED_OWNERS_MAX: usize = 50_000;
 
 pub(crate) struct Reaper<'a> {
@@ -51,7 +52,7 @@ pub(crate) struct Reaper<'a> {
     records: (i64, HashMap<i64, Session>),
     /// Each gateway's last heartbeat, and when it was first seen.
     heartbeats: HashMap<i64, (Revision, Instant)>,
-    /// Connections that closed before their session record was stored, and the start of their timeout.
+    /// This gateway's stored sessions that have no connection here: when each one's timeout starts, by connection id.
     orphans: HashMap<i64, Instant>,
 }
 
@@ -127,6 +128,7 @@ impl<'a> Reaper<'a> {
         {
             let expire = Command::Expire { id, connection };
             if connection == 0 {
+                // The session has ended, but some of its ephemeral nodes are not deleted yet.
                 work.add(None, expire);
             } else if gateway == state.gateway {
                 work.heartbeat |= session.ephemerals > 0;
@@ -150,7 +152,8 @@ impl<'a> Reaper<'a> {
                 }
             } else {
                 let silence = silence(self.heartbeats[&gateway].1);
-                // Our own heartbeats show whether the home has been accepting writes.
+                // The other gateway may be silent because the home rejects writes. Send our own heartbeat to
+                // test that: if it fails, all timeouts restart.
                 work.heartbeat |= session.ephemerals > 0 && silence > EXPIRY_DELAY;
                 if session.ephemerals > 0 && silence > session.timeout() + EXPIRY_DELAY {
                     work.add(Some(gateway), expire);
@@ -283,6 +286,7 @@ fn sweep(store: &Store, work: &mut TickWrites) {
     let mut tombstones = store.load_all::<Tombstone>(TOMBSTONES);
     tombstones.sort_unstable_by_key(|(_, tombstone)| tombstone.zxid);
     for (newer, (id, tombstone)) in tombstones.into_iter().rev().enumerate() {
+        // The zxid is zero unless the session expired with ephemeral nodes.
         if (tombstone.zxid == 0 || newer >= EXPIRED_OWNERS_MAX)
             && tombstone.time_ms < now_ms - RETENTION.as_millis() as i64
         {

@@ -219,6 +219,8 @@ impl ArbiterClient {
     }
 
     /// Sends heartbeats to `region` and records its promises while this site is the home. Never returns.
+    ///
+    /// A promise is the response to a heartbeat: a length of time during which `region` will not take over.
     pub(super) async fn run_heartbeats<F: Future<Output = Option<Bytes>>>(
         &self,
         region: &str,

@@ -14,6 +14,7 @@ use crate::{
     wire::Upstream,
 };
 
+/// Bytes of compressed log that a node keeps. `link::WINDOW_BYTES` is unrelated: it is QUIC's flow control window.
 const WINDOW_BYTES: usize = 64 << 20;
 
 pub(super) struct Links {

@@ -89,6 +89,9 @@ pub(crate) type Socket = Either<TcpStream, TlsStream<TcpStream>>;
 pub(crate) type Driver = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
 
 /// Creates a dialer for each endpoint. Reads the TLS files only if an endpoint uses `https`.
+///
+/// Set `forwards_clients` if the connections carry clients' calls. The certificate must then have no common
+/// name, because etcd would run calls without a token as that user.
 pub(crate) fn dialers(
     endpoints: &[String],
     files: Option<RemoteTls>,

@@ -69,7 +69,7 @@ struct IdleConnection {
 
 impl PeerPort {
     /// Creates a client, which connects on first use. If the member requires client certificates, the one in
-    /// `tls` must come from its peer authority.
+    /// `tls` must be signed by the member's peer CA (`--peer-trusted-ca-file`).
     pub fn new(
         url: &str,
         tls: Option<RemoteTls>,
@@ -89,6 +89,8 @@ impl PeerPort {
     }
 
     /// Proposes entries in order. Not cancel-safe: a dropped call may have delivered them.
+    ///
+    /// `member` is the header of a response from this member. It supplies the member id and the cluster id.
     pub(crate) async fn propose(
         &self,
         member: &ResponseHeader,

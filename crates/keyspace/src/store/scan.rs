@@ -10,7 +10,7 @@ use crate::{KeySpan, RangeQuery, RangeSummary, Record, Revision, SpanEnd};
 /// The work that one step may do.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
-    /// Keys and nodes to visit.
+    /// Keys and B-tree nodes to visit.
     pub(crate) visits: usize,
     /// Bytes to pass to the sink.
     pub(crate) bytes: usize,
@@ -191,7 +191,7 @@ impl<'q> RangeScan<'q> {
         self.taken >= self.read_limit
     }
 
-    /// Counts a node's keys without visiting them.
+    /// Counts the keys of a leaf or branch without visiting them.
     fn skip(&mut self, live: usize, last: Option<&Record>, budget: &mut Budget) {
         self.count += live as i64;
         budget.visits = budget.visits.saturating_sub(1);

@@ -15,10 +15,11 @@ use super::{
     record::{KeyVersion, Signature},
 };
 
-/// The highest accepted `epoch` or `turn`. It is low enough that incrementing them never overflows.
+/// The highest accepted `epoch` or `turn` (the number of write pauses and rollbacks in an epoch) of a record.
+/// It is low enough that incrementing them never overflows.
 pub const EPOCH_MAX: u64 = 1 << 48;
 
-/// How far an epoch may be ahead of the last accepted one: 100 failovers.
+/// How far an epoch may be ahead of the last accepted one: 100 failovers, each of which adds about 10,000.
 const EPOCH_STEP_MAX: u64 = 1_000_000;
 
 /// Separates these signatures from the TLS handshakes that use the same key.
@@ -44,7 +45,7 @@ pub enum Validity {
 
 /// A node's private key and the certificate authorities that it trusts.
 pub trait Keyring: Send + Sync {
-    /// Signs `message`, which covers `key`.
+    /// Signs `message`. `key` identifies the write of the etcd key that `message` is for.
     ///
     /// # Errors
     /// Why the private key cannot sign.

@@ -22,7 +22,7 @@ use crate::{
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// Maximum time that a probe may hold its slot.
+/// Caps a check's timeout, because only a limited number of probes can run at a time.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// How long a machine may take to accept or refuse a connection.

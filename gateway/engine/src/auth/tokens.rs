@@ -92,7 +92,8 @@ impl Tokens {
             .retain(|_, token| now.duration_since(token.checked_at) < IDLE_TIMEOUT);
     }
 
-    /// Returns the cached identity, unless it is inconclusive and the policy has changed since.
+    /// Returns the cached identity. An identity that does not determine the token's permissions is returned only
+    /// if the policy has not changed since the token was checked.
     pub(super) fn identity(&self, token: &[u8], state: &PolicyState) -> Option<Identity> {
         let accepted = self.accepted.get(token)?;
         let policy = state.policy.as_ref()?;
