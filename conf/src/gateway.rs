@@ -74,8 +74,8 @@ tables! {
 
     /// Limits on clients.
     pub struct Limits {
-        /// Limits DNS amplification: UDP responses per second and client network that are over three times as large as
-        /// their query. 0 disables the limit.
+        /// Maximum number of large DNS responses per second to one client network, over UDP. A response is large if it is
+        /// over three times the size of its query. 0 disables the limit.
         dns_responses_per_second: u64 = or(1000, number(0..=1_000_000)),
         /// TCP connections on all client ports.
         connections: Limit = table(limit(1, 10_240, 32_768)),

@@ -47,7 +47,7 @@ tables! {
     pub struct Browsers {
         /// Origins of the web pages that may call this port.
         allowed_origins: Vec<String> = or_empty(list(string("SCHEME://HOST[:PORT] or *", origin))),
-        /// Names accepted in the `Host` header, besides the advertised ones. With TLS, the default is to accept all.
+        /// Additional names accepted in the `Host` header. With TLS, the default is to accept all.
         allowed_hosts: Vec<String> = or_empty(list(string("NAME, *.DOMAIN or *", host_pattern))),
     }
 }

@@ -59,7 +59,7 @@ tables! {
     pub struct Tracing checked by check {
         /// The collector's OTLP/HTTP port, usually 4318.
         endpoint: Endpoint = required(endpoint()),
-        /// How many of a million requests and log batches are traced. A client's `traceparent` overrides it.
+        /// Number of requests and log batches to trace, per million. A client's `traceparent` overrides it.
         samples_per_million: u64 = or(1000, number(0..=1_000_000)),
         /// TLS settings for an `https` endpoint.
         tls: Option<ClientTls> = optional_table(ClientTls::read),

@@ -12,7 +12,7 @@ use quinn::{EndpointConfig, Incoming, TokioRuntime, VarInt};
 use socket2::SockRef;
 use tokio::{
     sync::{Mutex, Semaphore, mpsc},
-    time::timeout,
+    time::{Instant, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -160,34 +160,35 @@ impl Endpoint {
     }
 
     async fn connect(&self, address: &str, server_name: &str) -> Result<Link, LinkError> {
-        let connecting = async {
-            let remotes = tokio::net::lookup_host(address).await;
-            self.dial_any(remotes.map_err(LinkError::Resolve)?, server_name)
-                .await
-        };
-        let result = timeout(HANDSHAKE_TIMEOUT, connecting).await;
-        result
-            .unwrap_or(Err(LinkError::Timeout))
-            .inspect_err(|_| metrics::count(metrics::DIALS_FAILED))
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        match timeout_at(deadline, tokio::net::lookup_host(address)).await {
+            Ok(Ok(remotes)) => self.dial_any(remotes, server_name, deadline).await,
+            Ok(Err(error)) => Err(LinkError::Resolve(error)),
+            Err(_) => Err(LinkError::Timeout),
+        }
+        .inspect_err(|_| metrics::count(metrics::DIALS_FAILED))
     }
 
-    /// Returns the first link that is established, or the last error. An address that does not respond delays
-    /// the next one by [`NEXT_ADDRESS_DELAY`].
+    /// Returns the first link that is established. An address that does not respond delays the next one by
+    /// [`NEXT_ADDRESS_DELAY`]. If all fail, a failed handshake is reported rather than a timeout.
     pub(super) async fn dial_any(
         &self,
         mut remotes: impl Iterator<Item = SocketAddr>,
         server_name: &str,
+        deadline: Instant,
     ) -> Result<Link, LinkError> {
-        let (mut dials, mut last_error) = (FuturesUnordered::new(), LinkError::Timeout);
-        loop {
+        let (mut dials, mut error) = (FuturesUnordered::new(), LinkError::Timeout);
+        while Instant::now() < deadline {
             dials.extend(remotes.next().map(|remote| self.dial(remote, server_name)));
-            match timeout(NEXT_ADDRESS_DELAY, dials.next()).await {
+            let next_at = deadline.min(Instant::now() + NEXT_ADDRESS_DELAY);
+            match timeout_at(next_at, dials.next()).await {
                 Ok(Some(Ok(link))) => return Ok(link),
-                Ok(Some(Err(error))) => last_error = error,
-                Ok(None) => return Err(last_error),
-                Err(_) => {}
+                Ok(Some(Err(new))) if !matches!(error, LinkError::Handshake(_)) => error = new,
+                Ok(Some(Err(_))) | Err(_) => {}
+                Ok(None) => break,
             }
         }
+        Err(error)
     }
 
     async fn dial(&self, remote: SocketAddr, server_name: &str) -> Result<Link, LinkError> {

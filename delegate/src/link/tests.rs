@@ -326,8 +326,9 @@ async fn unresponsive_address_does_not_hide_the_next_one() {
         unresponsive.local_addr().unwrap(),
         pair.hub.address.parse().unwrap(),
     ];
-    let dialing = (pair.node.endpoint).dial_any(remotes.into_iter(), identity::HUB_NAME);
-    let link = timeout(TIMEOUT, dialing).await.unwrap().unwrap();
+    let (endpoint, deadline) = (&pair.node.endpoint, tokio::time::Instant::now() + TIMEOUT);
+    let dialing = endpoint.dial_any(remotes.into_iter(), identity::HUB_NAME, deadline);
+    let link = dialing.await.unwrap();
     assert_eq!(*link.peer(), node("us", "hub-1"));
 }
 

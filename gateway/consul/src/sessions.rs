@@ -140,7 +140,7 @@ fn end_batch(
             .collect();
         Ok((locked, index.queries.ids_for_session(id)))
     })?;
-    // The session's first lock has arrived since the caller looked. The caller grants the lease and tries again.
+    // The session acquired its first lock after `end` checked. `end` grants the lease and retries.
     if !locked.is_empty() && delay_lease.is_none() && lock_delay(session).is_some() {
         return Ok(false);
     }

@@ -13,12 +13,18 @@ use meridian_engine::{
 use meridian_etcd_api::{
     EtcdError,
     etcdserverpb::{RangeRequest, TxnRequest, request_op::Request},
+    fields::header_revision,
 };
 use meridian_keyspace::Revision;
 use tokio::time::timeout_at;
 use tonic::Code;
 
-use crate::{auth, call::Call, failure::Failure};
+use crate::{
+    auth,
+    call::{Call, Reply},
+    failure::Failure,
+    wire::PREFIX_BYTES,
+};
 
 /// How long a non-linearizable read waits for an acknowledged write that the replica lacks.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -110,10 +116,7 @@ async fn wait(
         let position = Position { epoch, revision };
         engine.check_position(position, deadline).await?;
     }
-    // A linearizable read includes the acknowledged writes, but not necessarily a later revision.
-    let min_revision = call.options.min_revision;
-    let needs_later_revision = min_revision.is_some_and(|(_, min)| min > engine.acknowledged());
-    if level != Level::Linearizable && !needs_later_revision && engine.misses_acknowledged_write() {
+    if level != Level::Linearizable && engine.misses_acknowledged_write() {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
         let until = deadline.map_or(until, |deadline| deadline.min(until));
         let caught_up = match call.credential() {
@@ -130,6 +133,20 @@ async fn wait(
     match call.credential() {
         None => Ok(anonymous(level, deadline).await?),
         Some(credential) => as_user(credential, level).await,
+    }
+}
+
+/// Fails if the home's response to a forwarded read is older than the client's minimum revision.
+pub(crate) fn check_min_revision(call: &Call<'_>, reply: &Reply) -> Result<(), Failure> {
+    let required = call.options.required_revision();
+    match header_revision(&reply.body[PREFIX_BYTES..]) {
+        Some(at) if at < required => {
+            let text = format!(
+                "meridian: etcd responded at revision {at}, but this read needs {required}; retry later"
+            );
+            Err(Failure::new(Code::Unavailable, text))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -81,13 +81,19 @@ impl CallOptions {
     /// Metadata overrides the request's `serializable` flag. If a client sets both a minimum revision and a maximum
     /// staleness, both apply.
     pub(crate) fn read_level(&self, serializable: bool, floor: Revision) -> (Level, Revision) {
-        match (self.min_revision, self.max_staleness) {
-            (None, None) if serializable => (Level::Serializable, floor),
-            (None, None) => (Level::Linearizable, floor),
-            (Some((_, revision)), None) => (Level::Session(revision), floor),
-            (None, Some(age)) => (Level::Bounded(age), floor),
-            (Some((_, revision)), Some(age)) => (Level::Bounded(age), floor.max(revision)),
-        }
+        let level = match (self.min_revision, self.max_staleness) {
+            (None, None) if serializable => Level::Serializable,
+            (None, None) => Level::Linearizable,
+            (Some((_, revision)), None) => Level::Session(revision),
+            (_, Some(age)) => Level::Bounded(age),
+        };
+        (level, floor.max(self.required_revision()))
+    }
+
+    /// Returns the client's minimum revision, or zero.
+    pub(crate) fn required_revision(&self) -> Revision {
+        self.min_revision
+            .map_or(Revision::ZERO, |(_, revision)| revision)
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tonic::Code;
 
 use crate::{
-    admission::{admit, admit_now},
+    admission::{admit, admit_now, check_min_revision},
     body::{self, MESSAGE_BYTES_MAX},
     call::{Call, Reply, StreamResult, UnaryResult},
     compaction,
@@ -170,7 +170,8 @@ async fn try_read_range(
 }
 
 async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: HiddenKeys) -> UnaryResult {
-    let acknowledged = call.engine().acknowledged();
+    let required = call.options.required_revision();
+    let required = required.max(call.engine().acknowledged());
     let mut request = request.clone();
     // In a transaction a negative revision would not mean "the newest".
     request.revision = request.revision.max(0);
@@ -182,10 +183,11 @@ async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: HiddenKe
             }
         };
         let revision = header_revision(&reply.body[PREFIX_BYTES..]);
-        if !request.serializable || revision >= Some(acknowledged) {
+        if !request.serializable || revision >= Some(required) {
+            check_min_revision(call, &reply)?;
             return Ok(reply);
         }
-        // The member that responded lags behind the one that acknowledged a write.
+        // The member that responded lags behind the cluster.
         request.serializable = false;
     }
 }
@@ -255,6 +257,11 @@ async fn forward_streaming(
     hidden: HiddenKeys,
 ) -> StreamResult {
     if hidden.is_none() {
+        // A lagging member could respond below the client's minimum revision.
+        let request = RangeRequest {
+            serializable: request.serializable && call.options.min_revision.is_none(),
+            ..request.clone()
+        };
         return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;
     }
     let reply = forward_range(call, request, hidden).await?;

@@ -17,7 +17,7 @@ use meridian_runtime::limits::{self, ResponseKind};
 use prost::Message;
 
 use crate::{
-    admission::{ReadRequest, admit},
+    admission::{ReadRequest, admit, check_min_revision},
     body::MESSAGE_BYTES_MAX,
     call::{Call, Reply, UnaryResult},
     compaction,
@@ -68,7 +68,11 @@ async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
             }
         }
     }
-    forward::unary(call, message.into()).await
+    let reply = forward::unary(call, message.into()).await?;
+    if txn.is_read_only() {
+        check_min_revision(call, &reply)?;
+    }
+    Ok(reply)
 }
 
 /// Evaluates a read-only transaction under one lock. Returns `None` if it must be forwarded.

@@ -469,11 +469,28 @@ async fn stalled_replica_does_not_make_a_read_ignore_its_min_revision() {
     gateway.upstream.stall_log();
     let mut kv = gateway.kv().await;
     let written = put(&mut kv, "k", "v").await.header.unwrap().revision;
-    let mut read = tonic::Request::new(get("k"));
-    read.set_timeout(std::time::Duration::from_secs(2));
-    read.metadata_mut()
-        .insert("meridian-min-revision", (written + 1).into());
-    kv.range(read).await.unwrap_err();
+    fn at_least<T>(revision: i64, staleness: Option<&str>, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        let metadata = request.metadata_mut();
+        metadata.insert("meridian-min-revision", revision.into());
+        if let Some(age) = staleness {
+            metadata.insert("meridian-max-staleness", age.parse().unwrap());
+        }
+        request
+    }
+    let txn = TxnRequest {
+        success: vec![Request::RequestRange(get("k")).into()],
+        ..Default::default()
+    };
+    // The home cannot serve a revision that does not exist yet.
+    for (min, expected) in [(written, None), (written + 1, Some(Code::Unavailable))] {
+        for staleness in [None, Some("1ms")] {
+            let range = kv.range(at_least(min, staleness, get("k"))).await;
+            assert_eq!(range.err().map(|status| status.code()), expected);
+        }
+        let txn = kv.txn(at_least(min, None, txn.clone())).await;
+        assert_eq!(txn.err().map(|status| status.code()), expected);
+    }
     gateway.stop().await;
 }
 
