@@ -25,7 +25,7 @@ use crate::{
 pub(crate) const PREFIX: &str = "/load/";
 const WATCH_PREFIX: &str = "/fan/";
 
-/// Far more than the 2,048 responses that grpc-proxy caches, as in a real keyspace.
+/// grpc-proxy caches 2,048 responses. Use far more distinct reads, so that most miss its cache, as in a real keyspace.
 const DISTINCT_READS: usize = 1 << 16;
 const DISTINCT_WRITES: usize = 1 << 13;
 

@@ -65,7 +65,7 @@ tables! {
         trusted_proxies: Vec<IpNet> = or_empty(networks()),
         /// Address at which other machines reach the HTTP API. Defaults to `http`.
         advertise: Option<SocketAddr> = optional(address()),
-        /// The etcd user for Consul requests. Defaults to the user in `[home]` if there are tokens.
+        /// The etcd user for Consul requests. If `tokens` is set, it defaults to the user in `[home]`.
         login: Option<Login> = all_or_none(Login::read),
         /// What health checks may do.
         checks: ConsulChecks = table(ConsulChecks::read),

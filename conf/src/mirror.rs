@@ -53,7 +53,8 @@ tables! {
         advertise: Option<HostPort> = optional(host_port()),
         /// Extra TTL of leases on a standby, so that they survive an outage of the mirror.
         lease_hold: Duration = or("1h", lease_hold()),
-        /// Grants the etcd role `meridian-direct` access to all keys while this cluster is the home, and revokes it otherwise.
+        /// Grants the etcd role `meridian-direct` access to all keys while this cluster is the home, and revokes
+        /// that access otherwise.
         lockout: bool = or(false, boolean()),
         /// How long a switchover may pause writes before it is rolled back.
         max_pause: Duration = or("5s", duration("500ms", "1m")),

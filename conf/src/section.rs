@@ -11,8 +11,8 @@ use crate::values::{Parser, RawValue, wrong_type};
 
 /// Declares structs and a `read` function for each.
 ///
-/// The right side of a field is a call to a method of [`Key`]. `checked by METHOD` validates the struct
-/// once all of its fields are valid.
+/// In each field, the expression after `=` calls a method of [`Key`]. `checked by METHOD` validates the
+/// struct once all of its fields are valid.
 macro_rules! tables {
     ($(
         $(#[$attribute:meta])*

@@ -255,7 +255,7 @@ impl Hub {
         self.server.directory.insert(&self.local.me, None, urls);
     }
 
-    /// The gateways of this hub's region that are connected to it, and its own.
+    /// The connected gateways of this hub's region, including the gateway in this process.
     pub fn region_gateways(&self) -> Vec<GatewayAddress> {
         self.server.directory.of_region(&self.local.me.region)
     }
@@ -277,14 +277,15 @@ impl Hub {
         self.server.admission.set_uplink(node.home(), link);
     }
 
-    /// Stores a record from a peer or the state file. A newer epoch stops the hub until its role is set.
+    /// Stores a record from a peer or the state file. If the record has a newer epoch, the hub stops serving
+    /// until [`Hub::set_role`] is called for that epoch.
     pub fn observe_topology(&self, record: &Topology) {
         self.local.observe_topology(record);
         self.server.admission.observe_epoch(record.epoch());
     }
 
-    /// Stores a record that was read from this hub's own cluster. Other sites can rely on it even before the
-    /// role is set.
+    /// Stores a record that was read from this hub's own cluster. From then on, the hub marks the record
+    /// that it sends to other sites as confirmed, even if it has no role yet.
     pub fn confirm_topology(&self, record: &Topology) {
         self.local.observe_topology(record);
         self.server.admission.confirm();

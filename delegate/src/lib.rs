@@ -13,7 +13,7 @@
 //! | hub right | The entry in a certificate that permits a node to act as a hub |
 //! | session | The control stream and the heartbeats between a node and its hub or delegate |
 //! | term | The sequence number of a delegate assignment. It is unrelated to Raft |
-//! | record | The topology record, except where the code handles keys |
+//! | record | The topology record. In code that handles keys, a key with its value and metadata |
 //! | relay, window | A process's buffer of recent compressed log batches |
 //! | group | Consecutive batches that share a compression context. Decoding must start at the first |
 //! | pump | The hub's task that watches the home and fills the relay |

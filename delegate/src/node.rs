@@ -209,7 +209,8 @@ impl Node {
         task::publish(&self.state.components.is_hub_unelected, !is_elected);
     }
 
-    /// Sets whether this process's hub leads. Calls then fail as not sent instead of waiting for a link.
+    /// Sets whether this process's hub leads. While it does, a call that has no link to another hub fails with
+    /// `Outcome::NotSent` instead of waiting for one.
     pub fn set_hub_leading(&self, leads: bool) {
         task::publish(&self.state.links.own_hub_leads, leads);
     }

@@ -273,7 +273,8 @@ impl Reader {
     fn take_released(&mut self) -> Option<Vec<Commit>> {
         let mut count = self.pending.len();
         if let Some(released) = self.relay.released().filter(|_| !self.reads_unreleased) {
-            // After a reset, the same numbers may be released for other commits.
+            // If the relay was reset, the released revision numbers may refer to other commits than the pending
+            // ones, so read them again.
             if self.relay.generation() != self.pending_generation {
                 self.pending.clear();
                 self.source = ReadSource::Unpositioned;

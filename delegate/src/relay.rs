@@ -80,12 +80,12 @@ struct State {
     group_requested: bool,
     /// The cluster id and epoch from the topology record. Set only on a hub that has a record.
     hub_identity: Option<(ClusterId, Epoch)>,
-    /// The local cluster's own id, before a record replaced it with the first home's.
+    /// The local cluster's own id, before the topology record replaced it with the initial home's cluster id.
     former_cluster_id: ClusterId,
     /// A reader chose the position without naming an epoch, and no batch has arrived since.
     epoch_is_assumed: bool,
     newest_epoch: Epoch,
-    /// How often the log was discarded as part of another history.
+    /// How many times the log was discarded because its history differed from the home's.
     discards: u64,
     /// The last revision that clients may see, if the relay is gated. Never beyond the window's position.
     released: Option<Revision>,
@@ -416,7 +416,8 @@ impl Relay {
         })
     }
 
-    /// Like [`Self::seek`], but only if the reader can continue the group that it has.
+    /// Like [`Self::seek`], but returns `None` unless the reader can continue in the middle of its last compression
+    /// group, `have`.
     pub(crate) fn resume(
         &self,
         from: Revision,

@@ -6,7 +6,7 @@ use meridian_keyspace::{Commit, Fingerprint, Revision, SharedKeyspace};
 use meridian_revlog::Epoch;
 use parking_lot::Mutex;
 
-/// Changes copied per read lock, which takes about 50 µs.
+/// Maximum number of changes to copy while holding the read lock. Copying them takes about 50 µs.
 const HISTORY_CHANGES: usize = 256;
 
 /// Limits the size of a batch of history.

@@ -43,7 +43,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(600);
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs a logical mirror until an operator has to act. `leases` must have the mirror's name.
+/// Runs a logical mirror until an operator has to act. `leases` must have been started with
+/// `config.name` as its `logical_name`.
 ///
 /// Cancel safe: the next run continues from the checkpoint.
 pub async fn run(

@@ -202,7 +202,7 @@ pub fn fuzz_journal_entry(value: &[u8]) {
     let _ = JournalEntry::decode(value);
 }
 
-/// Renews leases during `work`, so that the first do not expire before the last are restored.
+/// Renews leases during `work`, so that those restored early do not expire before it ends.
 async fn renew_during<T, E>(
     standby: &Cluster,
     only: Option<&Mutex<BTreeSet<LeaseId>>>,
@@ -358,7 +358,8 @@ impl<'a> Promotion<'a> {
         self.write_state(state, written).await
     }
 
-    /// Replaces promotion keys that came from the home with the start of a new promotion.
+    /// Discards promotion state and journal entries that were mirrored from the home, and stores the
+    /// initial state of a new promotion instead.
     ///
     /// A promotion revokes the marker lease before it changes anything. So while that lease exists,
     /// there is nothing to resume, whatever the keys contain.

@@ -41,7 +41,8 @@ pub(crate) fn is_json() -> bool {
     FORMAT.get() == Some(&Format::Json)
 }
 
-/// Prints JSON, or text that is already printable. Unlike `println!`, it does not panic on a closed pipe.
+/// Prints `text` unchanged, so it must be JSON or already free of control characters. Unlike `println!`, it does
+/// not panic on a closed pipe.
 pub(crate) fn show_formatted(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }

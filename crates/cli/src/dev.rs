@@ -145,7 +145,7 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     let upstream = root.child("home");
     restore(&dir, &dir.join("standby")).context("cannot create the standby")?;
     let home = open_home(dir.clone(), vec![us.client_url()?], &upstream).await?;
-    // Only the mirror uses the standby. The gateway in ap serves the home.
+    // Only the mirror uses the standby. The gateway in ap serves the home's data, like the other gateways.
     let standby_home = open_home(dir.join("standby"), Vec::new(), &upstream).await?;
     let links = root.child("links");
     let builder = Links::new(&dir, links.clone())?;

@@ -185,7 +185,7 @@ pub(crate) struct Node {
     drain: Duration,
 }
 
-/// Connects to the home as configured. Also returns the site, if this node is one.
+/// Connects to the home as configured. Also returns the site, if this node is a site's hub.
 async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc<site::Site>>)> {
     let me = node_name(conf);
     let remote = |home| {

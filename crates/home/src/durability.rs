@@ -159,7 +159,8 @@ impl Home for UngatedHome {
         self.0.stream(call).await
     }
 
-    /// Sends an anonymous read, because a read index carries no metadata.
+    /// Sends an anonymous range request instead, because [`Home::read_index`] cannot carry the [`UNGATED`]
+    /// metadata.
     async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         let request = RangeRequest {
             key: Bytes::from_static(&[0]),

@@ -62,8 +62,8 @@ pub struct RemoteConfig {
     pub connections: usize,
     /// This node's own login. It is never used for a client's call.
     pub credentials: Option<Credentials>,
-    /// Whether clients' calls use these connections. Then a certificate with a common name is
-    /// refused, because etcd would run every call without a token as that user.
+    /// Whether clients' calls use these connections. If so, the client certificate must have no common
+    /// name, because etcd would use it as the user name for every call that has no token.
     pub forwards_clients: bool,
 }
 

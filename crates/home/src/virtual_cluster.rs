@@ -37,8 +37,8 @@ pub use audit::{DIRECT_WRITE_WINDOW, DirectWrite};
 
 const UNSET: u64 = 0;
 
-/// Each move adds this to the presented raft term. A cluster that holds an election every minute needs
-/// two years to use it up.
+/// The raft terms reserved for each epoch number in the responses to clients. A cluster that holds an
+/// election every minute needs two years to use them up.
 const TERMS_PER_EPOCH: u64 = 1_000_000;
 
 /// The response metadata that holds the home's epoch.

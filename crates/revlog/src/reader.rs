@@ -21,7 +21,7 @@ pub struct Splitter<T> {
     kind: Kind,
     parse: fn(Bytes) -> Result<T, DecodeError>,
     chunks: VecDeque<Bytes>,
-    /// The start of a frame that spans several chunks.
+    /// The start of a frame that arrives in several pieces.
     partial: Vec<u8>,
     failed: Option<DecodeError>,
 }

@@ -190,7 +190,7 @@ impl Window {
     /// Appends a batch.
     ///
     /// A new group may start with revisions that the window already has. They are kept as decompression
-    /// context. Such a group is evicted if another one starts before it has reached the window's position.
+    /// context. If that group is still behind the window's position when the next group starts, it is evicted.
     pub fn push(&mut self, batch: Batch) -> Result<PushOutcome, PushError> {
         let at = self.position.ok_or(PushError::Unpositioned)?;
         let at = self.admit_epoch(at, &batch)?;
@@ -312,7 +312,8 @@ impl Window {
         })
     }
 
-    /// Returns the cursor after the reader's last batch, if that group leads to `from`.
+    /// Returns the cursor after the first `count` batches of group `id`, if the reader can continue there and
+    /// receive revision `from`.
     fn resume(&self, from: Revision, (id, count): (GroupId, u32)) -> Option<Cursor> {
         let index = usize::try_from(count).ok()?;
         let newest = self.groups.back()?.serial;

@@ -205,7 +205,7 @@ impl TaskGroup {
         let guard = TaskGuard::register(&self.group, path);
         let id = guard.id;
         let body = async move {
-            // Declared first, so that the task is unregistered only after it is dropped.
+            // Declared first, so that the task's future is dropped before the guard unregisters the task.
             let guard = guard;
             task.await;
             if kind == TaskKind::Permanent && !guard.group.token.is_cancelled() {

@@ -192,7 +192,7 @@ async fn read_ahead(mut messages: Responses, queue: mpsc::Sender<QueuedMessage>,
     while let Some(mut message) = messages.next().await {
         let mut reservation = backlog.reservation();
         let bytes = size_of::<QueuedMessage>() + message.as_ref().map_or(0, Bytes::len);
-        // A stream that keeps up does not fail because of the peer's other streams.
+        // All streams of the peer share the quota. Exceeding it fails only those that have unread messages.
         let is_behind = queue.capacity() < queue.max_capacity();
         if let (Err(error), true) = (reservation.grow(bytes), is_behind) {
             message = Err(error.into());

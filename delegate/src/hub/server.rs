@@ -183,7 +183,8 @@ impl HubServer {
 
     async fn redirect(&self, mut control: ControlStream<'_>) -> Result<(), StreamError> {
         control.send(self.move_notice()).await?;
-        // A gateway disconnects. The home site keeps the link and repeats its hello, to detect a failover.
+        // A gateway now disconnects. A hub of the home site keeps the link and repeats its hello, to find out
+        // whether this site has taken over.
         while let Ok(ControlBody::Hello(hello)) = control.recv(LINGER_TIMEOUT).await {
             self.observe_hello(&mut control, &hello);
             control.send(self.move_notice()).await?;
@@ -259,7 +260,8 @@ impl HubServer {
     fn handle_heartbeat(&self, link: &Link, id: LinkId, mut beat: Heartbeat) {
         if let Some(position) = beat.site_position() {
             self.release.report(link, position);
-            // After a failover, a site may not have noticed yet that it has revisions of another history.
+            // After a failover, a standby may have diverged without having detected it yet. Record revision 0
+            // for it, so that it does not count as caught up.
             if self
                 .local
                 .relay()

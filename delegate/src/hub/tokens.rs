@@ -1,9 +1,9 @@
-//! Rejects auth tokens from a former home, on which etcd would block.
+//! Rejects auth tokens that a former home issued, if they would make etcd block.
 //!
 //! A simple token (`PREFIX.INDEX`) contains the raft index at which it was issued, and etcd waits to reach
 //! that index before it validates the token. After a move to a cluster with a shorter raft log, clients would
-//! hang instead of logging in again. The hub rejects a token only if a request with it times out, while
-//! etcd promptly rejects a deliberately invalid token.
+//! hang instead of logging in again. The hub rejects a token only if two things are true: a request with the
+//! token times out, and etcd promptly rejects a deliberately invalid token, which shows that it is responsive.
 
 use std::{
     sync::Arc,
@@ -29,7 +29,8 @@ const INVALID_TOKEN: &str = "meridian-probe";
 
 pub(super) struct TokenChecker {
     admission: Arc<Admission>,
-    /// A raft index that the home has reached. In a later epoch it may be a rebuilt cluster with a lower index.
+    /// A raft index that the home has reached, and the epoch for which that holds. In a later epoch, the home
+    /// may be a rebuilt cluster with a lower index.
     applied: Mutex<(Epoch, u64)>,
 }
 

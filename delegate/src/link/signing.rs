@@ -175,7 +175,7 @@ mod tests {
         })
     }
 
-    /// Whether a link, etcd and the state file accept `record`.
+    /// Whether `trust` accepts `record` from each source: a link, etcd and the state file.
     fn verdicts(trust: &Trust, record: &Topology) -> [bool; 3] {
         [
             trust.read_message(&record.to_bytes(), &"a peer").is_some(),

@@ -117,7 +117,8 @@ pub struct Heartbeat {
     /// The last revision that the sender's mirror has applied.
     #[prost(int64, optional, tag = "6")]
     pub mirrored: Option<i64>,
-    /// The sender's newest epoch. It is not signed, so only earlier releases act on it.
+    /// The sender's newest epoch. Sent only for earlier releases: this release ignores it, because it is
+    /// not signed.
     #[prost(uint64, tag = "7")]
     pub epoch: u64,
     /// Whether the sender's mirror writes to a cluster that can become the home.

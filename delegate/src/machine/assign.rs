@@ -325,7 +325,7 @@ impl Region {
         }
     }
 
-    /// Returns the live candidate with the highest revision, preferring nodes without a penalty, and then hubs.
+    /// Returns the best live candidate. The criteria, in order, are: no penalty, a hub, the highest revision.
     fn best_candidate(
         &self,
         now: Duration,

@@ -47,7 +47,8 @@ const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(30);
 /// Four round trips of 220 ms.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time for a restarted hub to catch up with this node. Generous, because its link also carries calls.
+/// Time for a restarted hub to catch up with this node. It is long, because dropping the hub would also
+/// close the link that carries this node's calls.
 const HUB_BEHIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Consecutive failed subscriptions after which a hub is dropped.

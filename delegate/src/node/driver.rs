@@ -39,8 +39,9 @@ use crate::{
 /// Limits the hubs that one topology record can add. A region has one or two.
 const LEADERS_MAX: usize = 8;
 
-/// How long a replaced session stays open to deliver a last message. A former delegate that has lost its hub
-/// needs the new assignment. A former hub without a lease needs the new topology record.
+/// How long a replaced session stays open, so that this node can send the peer a last message. The previous
+/// delegate needs the new assignment if it has lost its hub. The previous hub needs the new topology record if it
+/// has lost the home's lease.
 const LINGER_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Driver {
@@ -175,8 +176,8 @@ impl Driver {
         };
         self.end_inactive_sessions();
         let (home, next) = (&record.home, next_home(&record));
-        // After a hand-over, nodes connect to the next home in advance. The uplink of that site's elected hub
-        // does not, because it still needs the old home's log.
+        // After a hand-over, nodes connect to the next home's hubs in advance. The exception is the uplink of the
+        // next home's elected hub, which still needs the old home's log.
         let event = if next != home && !self.node.is_hub_of(next) {
             hubs::Event::NextLeaders(self.hubs_of(&record, next))
         } else if self.node.is_hub_of(home) {
@@ -416,7 +417,8 @@ impl Driver {
             if let Some(SessionPhase::Moved { .. }) = self.phase(former) {
                 metrics::count(metrics::MOVES);
             }
-            // A hub without a lease must still receive the new record. It then fails its waiting calls as not sent.
+            // If the former hub has lost the home's lease, keep its session open briefly to send it the new
+            // topology record. That hub then fails its waiting calls with `Outcome::NotSent`.
             if let Some(session) = self
                 .sessions
                 .remove(&former)

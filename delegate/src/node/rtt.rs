@@ -14,7 +14,7 @@ use tokio_util::sync::DropGuard;
 
 use crate::{local::LocalNode, name::NodeName, task};
 
-/// One node per region is enough.
+/// Maximum number of nodes to measure. One per region is enough.
 const TARGETS_MAX: usize = 64;
 
 /// QUIC's smoothed RTT follows a change within about ten pings.

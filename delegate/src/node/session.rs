@@ -53,8 +53,8 @@ pub(super) async fn connect_to_hub(
         report(HubEvent::Inactive).await;
         return std::future::pending().await;
     }
-    // The configuration and the topology record may name one hub differently. A second hello would make
-    // the hub drop the first session, with its open calls.
+    // The configuration and the topology record may list the same hub under different addresses. A second hello
+    // would make the hub drop the first session, with its open calls.
     let connected = &node.connected_hubs;
     if !connected.send_if_modified(|hubs| hubs.insert(hub.clone())) {
         link.close("this node is already connected under another address");

@@ -108,8 +108,8 @@ pub(super) enum HubEvent {
     },
     /// The session carries no log or calls. The driver does not dial its address again until it ends.
     ///
-    /// This happens if the hub belongs to a standby that the home polls, runs in this process, or is already
-    /// connected under another address.
+    /// This happens in three cases: the hub runs in this process, the hub is already connected under another
+    /// address, or this node is the home's uplink and only polls a standby's hub.
     Inactive,
     Down(SessionError),
 }

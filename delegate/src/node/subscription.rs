@@ -119,7 +119,7 @@ async fn subscribe(
     Ok((LogReply::into_result(reply), recv))
 }
 
-/// Returns the next bytes of the batches. A gated stream also states how far they are released.
+/// Returns the next chunk of encoded batches. On a gated stream, also returns the last released position.
 async fn next_chunk(
     recv: &mut RecvStream,
     is_gated: bool,

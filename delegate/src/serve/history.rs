@@ -121,8 +121,8 @@ impl<'s> History<'s> {
 }
 
 pub(super) fn replica_history(server: &LogServer, from: Revision) -> Option<Vec<Commit>> {
-    // The replica has only released revisions. A standby must not wait for the replica to get an unreleased
-    // one, because the release waits for that standby.
+    // Do not read an unreleased revision from the replica, because that could deadlock. The replica gets a revision
+    // only after its release, and the release waits for the standby, which may be this subscriber.
     server
         .relay
         .at()

@@ -109,7 +109,7 @@ fn group_of(request: &SubscribeRequest) -> Option<(GroupId, u32)> {
     Some((GroupId::new(have.group), have.batches))
 }
 
-/// Checks that this log continues the subscriber's. Returns the generation for which that holds.
+/// Checks that the subscriber's log is a prefix of this node's log. Returns the relay generation that was checked.
 async fn admit(server: &LogServer, request: &SubscribeRequest) -> Result<Generation, Rejection> {
     let (relay, from, have) = (
         &server.relay,
@@ -144,8 +144,9 @@ async fn admit(server: &LogServer, request: &SubscribeRequest) -> Result<Generat
     if !caught_up {
         return Err(RejectReason::Behind.into());
     }
-    // No check is needed if the subscriber continues one of our compression groups, which proves a common
-    // history, or if its epoch differs, which was checked above.
+    // Check that our history contains the subscriber's last write. Skip this if its epoch differs, because the
+    // divergence check above covers that case. Also skip it if the subscriber continues one of our compression
+    // groups, which proves a common history.
     if let Some(write) = &request.last_write
         && epoch == current
         && relay.resume(from, have).is_none()

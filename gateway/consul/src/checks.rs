@@ -4,8 +4,8 @@
 //! or that took it over from a dead gateway. The runner writes each new status to the home, and all
 //! gateways, including the runner, read it from the log. So they all report the same index.
 //!
-//! Only a result that cannot be written is applied locally first ([`crate::catalog::LocalResult`]). A gateway
-//! that is cut off from the home also runs the other gateways' checks, for its own responses.
+//! A gateway applies a result locally only if it cannot write it ([`crate::catalog::LocalResult`]). A gateway that
+//! is cut off from the home also runs the other gateways' checks, and uses those results only in its own responses.
 
 mod client;
 mod limits;
@@ -165,7 +165,7 @@ async fn probe_once(
         let reachable = probe::is_reachable(access, record.machine?).await;
         return machine_health(checks, key, reachable);
     }
-    // The runner's policy may allow a check that this gateway's forbids, so do not report a failure.
+    // This gateway's policy may forbid a check that the runner's policy allows, so do not report a failure.
     if record.runner != checks.store.name && access.validate(record).is_err() {
         return None;
     }

@@ -29,7 +29,7 @@ pub(crate) struct Draft {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoredValue {
     pub(crate) value: Bytes,
-    /// Zero means the revision that the draft will get.
+    /// An index is zero if the draft's own write sets it, because that revision is not known until the commit.
     pub(crate) indexes: Indexes,
 }
 
@@ -176,7 +176,8 @@ impl Draft {
         Ok((guards, ops))
     }
 
-    /// If there are too many guards, the missing keys of each kind of record share one range guard.
+    /// Returns a guard for each read. If that exceeds etcd's limit, the keys that were read but did not exist
+    /// are grouped by [`keys::kind`], and each group gets one range guard.
     fn guards(&self) -> Vec<Guard> {
         let too_many = self.read_keys.len() + self.read_ranges.len() > TXN_OPS_MAX;
         let (mut guards, mut missing) = (self.read_ranges.clone(), Vec::new());

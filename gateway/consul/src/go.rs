@@ -7,7 +7,7 @@ use regex_lite::{Regex, RegexBuilder};
 const REGEX_SOURCE_BYTES_MAX: usize = 1024;
 const REGEX_COMPILED_BYTES_MAX: usize = 32 << 10;
 
-/// A search needs memory for every group in every state.
+/// Limits capture groups, because matching needs memory proportional to groups times NFA states.
 const REGEX_GROUPS_MAX: usize = 32;
 
 /// Compiles a client's regular expression within fixed limits. As in Go, `\w`, `\d` and `\s` are ASCII only.

@@ -66,7 +66,8 @@ pub(crate) struct GatewayRecord {
     /// The node of its machine, in lower case.
     pub(crate) node: String,
     /// The lowest Consul index that the gateway reports: the revision of the snapshot that it loaded.
-    /// A snapshot does not show when earlier deletions happened. The other gateways adopt this floor too.
+    /// A lower index could miss a deletion, because a snapshot does not record when keys were deleted.
+    /// The other gateways raise their indexes to this floor too.
     pub(crate) index_floor: u64,
 }
 

@@ -82,7 +82,7 @@ pub(crate) async fn follow(store: Arc<Store>) {
                 .read(|index| index.reporters.contains_key(&**region))
             {
                 true => None,
-                // The reporter key expires one TTL after its last renewal, so the silence began then.
+                // The reporter key has expired, so the region has already been silent for one TTL.
                 false => since.or(Instant::now().checked_sub(LEASE_TTL)),
             };
         }
@@ -90,7 +90,7 @@ pub(crate) async fn follow(store: Arc<Store>) {
             .iter()
             .filter_map(|(region, since)| Some((Arc::clone(region), (*since)?)));
         store.regions.update(&known, records, silent.collect());
-        // The timeout discovers regions that have records but no gateway.
+        // Also poll: a new region with catalog records but no gateway does not wake the waiter.
         let _ = tokio::time::timeout(MEASURE_INTERVAL, waiter.changed()).await;
     }
 }

@@ -361,8 +361,8 @@ impl Engine {
     /// missing write with [`Engine::misses_acknowledged_write`].
     pub async fn acknowledge(&self, revision: Revision, deadline: Option<Instant>) {
         // A missing or lagging replica must not delay every write. After a timeout, writes skip the wait
-        // until the replica has applied the write that timed out. The newest write is not the target,
-        // because under load the replica might never reach it.
+        // until the replica has applied the write that timed out. Requiring the newest write instead
+        // could disable the wait forever, because under load the replica might never reach it.
         let timed_out = Revision::new(self.writes.timed_out.load(Relaxed));
         if self.replica.is_loaded() && timed_out.min(self.acknowledged()) <= self.revision() {
             let now = Instant::now();

@@ -153,7 +153,7 @@ impl Replica {
 #[derive(Default)]
 pub(crate) struct Freshness {
     state: Mutex<PendingProbes>,
-    /// The latest such T, in nanoseconds since `origin` plus one; zero if there is none.
+    /// The latest T whose R is applied, stored as `1 + nanoseconds since origin`; zero if there is none.
     as_of: AtomicU64,
     origin: OnceLock<Instant>,
 }

@@ -257,7 +257,7 @@ impl Replicator {
         let (engine, keyspace) = (&self.engine, &state.keyspace);
         if let Some(start) = self.divergence(state.epoch, keyspace.revision()) {
             self.roll_back(keyspace, start).await?;
-            // The source has sent the lost revisions again, so it has not seen the move yet.
+            // If the same rollback repeats, the log source has not seen the move yet and resent the lost revisions.
             if state.last_rollback.replace(start) == Some(start) {
                 return Ok(Retry::Later);
             }

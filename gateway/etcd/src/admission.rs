@@ -151,7 +151,7 @@ pub(crate) fn check_min_revision(call: &Call<'_>, reply: &Reply) -> Result<(), F
 }
 
 /// Admits a read that has a credential. The permissions are checked again after the wait for the
-/// replica, because the client controls how long that takes.
+/// replica, because a client can prolong the wait, for example by requiring a future revision.
 async fn authorize(
     call: &Call<'_>,
     credential: Credential<'_>,

@@ -117,7 +117,8 @@ pub(crate) async fn status(call: &Call<'_>, message: Bytes) -> UnaryResult {
 /// Handles `MoveLeader`.
 pub(crate) async fn move_leader(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let request = MoveLeaderRequest::decode(message.clone()).map_err(Failure::malformed_request)?;
-    // The home checks the client's permission first, and then rejects a gateway's id.
+    // The call is forwarded so that the home checks the client's permission. If that check passes, the home
+    // returns one of these two errors, because a gateway is not one of its members.
     let rejected = match forward::unary(call, message).await {
         Err(failure) if failure.is(EtcdError::BAD_LEADER_TRANSFEREE) => failure,
         Err(failure) if failure.is(EtcdError::NOT_LEADER) => failure,

@@ -48,7 +48,7 @@ pub(crate) fn response_dropped(method: Method, exceeded: LimitExceeded) -> Failu
 /// Unread messages would otherwise fill HTTP/2 receive windows, which no client limit covers. On a
 /// connection to the home, they would also block the calls of all other clients.
 pub(crate) fn read_ahead(call: &Call<'_>, resource: Resource, mut messages: Frames) -> Frames {
-    // The charge of each message limits the queue.
+    // The channel needs no bound of its own: each queued message counts towards the client's limit.
     let (sender, mut receiver) = mpsc::channel(Semaphore::MAX_PERMITS);
     let account = Arc::clone(&call.connection.account);
     let tasks = call.frontend().server.tasks();

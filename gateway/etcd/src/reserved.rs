@@ -107,9 +107,9 @@ pub(crate) async fn check(call: &Call<'_>, key: &[u8], end: &[u8]) -> Result<Hid
 
 /// Decodes a request, and canonicalizes `message` so that the home cannot parse it differently.
 ///
-/// `message` is encoded again only if its length differs from the canonical length, as it does with
-/// redundant fields. Use this only for messages without enums: a negative enum value can be encoded in
-/// fewer bytes than its canonical form, which could hide a redundant field.
+/// A duplicate or unknown field makes a message longer than its canonical encoding, so `message` is encoded
+/// again only if the two lengths differ. Use this only for messages without enums: a negative enum value
+/// can be shorter than its canonical form, which could cancel out the length of an extra field.
 pub(crate) fn decode<M: Message + Default>(message: &mut Bytes) -> Result<M, Failure> {
     let request = M::decode(message.clone()).map_err(Failure::malformed_request)?;
     if request.encoded_len() != message.len() {

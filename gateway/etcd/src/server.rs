@@ -136,7 +136,7 @@ fn http() -> auto::Builder<TokioExecutor> {
         // Otherwise a client that disconnects from a quiet watch or a lock would never be noticed.
         .half_close(false)
         .max_buf_size(HEADER_BYTES_MAX as usize)
-        // Queue response buffers with their charges instead of copying them.
+        // Makes hyper queue response buffers instead of copying them, so they stay charged to the client until sent.
         .writev(true)
         .title_case_headers(true);
     builder

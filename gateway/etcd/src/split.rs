@@ -164,7 +164,7 @@ impl Rewrite<'_> {
 
     fn compare(&mut self, compare: &Compare) -> Vec<Compare> {
         let mut parts = parts(&compare.key, &compare.range_end);
-        // The home rejects an empty key, so that part has to reach it.
+        // If the key is empty, keep both parts, so that the home rejects the request as it would the original.
         if parts.len() == 2 && !compare.key.is_empty() {
             for part in &parts {
                 self.assumed.insert(part.clone(), self.empty.contains(part));

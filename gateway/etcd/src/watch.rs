@@ -36,7 +36,8 @@ use crate::{
     wire,
 };
 
-/// How long a new stream waits for the replica before it is forwarded. A small keyspace loads faster.
+/// How long a new stream waits for the replica before it is forwarded. A small keyspace loads within
+/// this time.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(3);
 const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -157,7 +158,8 @@ fn prepare(
     is_operator: bool,
 ) -> Result<(WatchSpec, Position), String> {
     let (engine, epoch) = (connection.engine(), connection.engine().epoch());
-    // A lost floor is not an error here: a watch is canceled only if the loss affects it.
+    // The floor is the highest revision that this connection has seen. If a failover lost it, use the
+    // last surviving revision instead of failing: a watch is canceled only if the loss affects it.
     let floor = connection
         .floor()
         .unwrap_or_else(|lost| lost.diverged_at.base.previous());

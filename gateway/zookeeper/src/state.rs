@@ -123,7 +123,8 @@ impl State {
                     if reply.is_ok() {
                         sessions.attach(&conn);
                     }
-                    // As in `Reaper::check_sessions`, the client may have abandoned this connection.
+                    // Start the session timeout `EXPIRY_DELAY` late: the client may already use another
+                    // gateway, which can keep answering for that long (see `Reaper::check_sessions`).
                     let timeout_start = Instant::now() + EXPIRY_DELAY;
                     conn.update(|shared| {
                         (shared.resume_result, shared.last_contact) = (Some(reply), timeout_start)

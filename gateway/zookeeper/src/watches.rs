@@ -284,7 +284,7 @@ fn triggered_kinds(event: EventType) -> WatchKinds {
     }
 }
 
-/// Shrinks a map that is mostly empty. The client limits count only the watches that exist.
+/// Shrinks a map that is mostly empty, because unused capacity is not charged to the client.
 fn release_capacity<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
     if map.capacity() > 8 * (map.len() + 2) {
         map.shrink_to(2 * map.len());

@@ -476,7 +476,7 @@ impl LeaseKeeper {
         let mut backoff = Retry::with_delays(200, 5000).backoff();
         let (mut round, mut failures, mut marker_misses) = (0, 0, 0);
         while !self.was_promoted() {
-            // An unchecked target of a logical mirror could be the home itself.
+            // Until a logical mirror has checked its standby, that cluster could be the home itself.
             if self.logical_name.is_some() && self.access() != Access::Checked {
                 sleep(SYNC_INTERVAL).await;
                 continue;

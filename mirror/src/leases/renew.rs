@@ -14,7 +14,8 @@ pub(super) const RENEW_BATCH: usize = 256;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(8);
 const CONCURRENT_BATCHES: usize = 8;
 
-/// Enough to reach one of seven members twice, even if a few lag.
+/// [`list_since`] needs two responses from the same up-to-date member. This is enough for seven
+/// members, even if a few lag.
 const LIST_ATTEMPTS: usize = 12;
 
 /// Renews all leases except the marker. Returns the id and TTL of each.

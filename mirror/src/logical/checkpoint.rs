@@ -47,7 +47,7 @@ pub struct Checkpoint {
     /// The epoch of `home_revision`, or zero if the home has never moved. Old releases omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
-    /// A digest of `home_revision`, to detect that the home was restored from a backup.
+    /// A digest of the changes in `home_revision`, to detect that the home was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<String>,
     /// Set if the home has lost revisions that were already mirrored. The text describes the

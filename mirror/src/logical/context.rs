@@ -36,8 +36,8 @@ const BATCH_GROWTH_INTERVAL: Duration = Duration::from_secs(300);
 /// removed all its keys.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A larger jump suggests `etcdutl snapshot restore --bump-revision`. It would take three hours at
-/// 10,000 writes per second.
+/// If the home is this far ahead of the checkpoint, it was probably restored with `etcdutl snapshot
+/// restore --bump-revision`. Ordinary writes would need three hours at 10,000 per second.
 const REVISION_JUMP_MAX: i64 = 100_000_000;
 const MIRRORS_MAX: i64 = 1000;
 
@@ -279,8 +279,8 @@ impl Context {
         Ok(())
     }
 
-    /// Checks that this mirror may continue from `stored`. Also returns a new header of the home,
-    /// because a running mirror may have advanced the checkpoint past an earlier one.
+    /// Checks that this mirror may continue from `stored`. Also returns a fresh header from the home:
+    /// a running mirror may have advanced the checkpoint past the revision in an older header.
     pub(super) async fn validate(
         &self,
         stored: Option<Record>,

@@ -101,9 +101,9 @@ impl Guard {
             topology,
             topology_value,
         };
-        // Delete the guard only if the resulting state is unique: the revision writes a topology
-        // record or a mark, or the guard was inherited. Otherwise the conditions of an earlier
-        // transaction would match again.
+        // A revision that writes a topology record always deletes the guard. If the home deletes the
+        // guard, the standby does so too only if the revision writes the mark or the guard was
+        // inherited. Otherwise the conditions of an earlier transaction would match again.
         let is_deleted = last_write(commit, GUARD).is_some_and(Record::is_tombstone);
         if next.topology == at || (is_deleted && (next.mark == at || self.is_inherited)) {
             (next.mod_revision, next.version, next.is_inherited) = (Revision::ZERO, 0, false);

@@ -140,10 +140,10 @@ fn continues_run(previous: &WriteOp, next: &WriteOp) -> bool {
     low < high && !(&low[..]..=&high[..]).contains(&GUARD)
 }
 
-/// Returns the operations that repeat `records`. An unbounded delete must be replayed as such, or
-/// etcd would reject the put that follows it.
+/// Returns the operations that replay `records`. A delete without an upper bound stays a range
+/// delete, because etcd rejects a later put of a deleted key after any other kind of delete.
 ///
-/// If it also deletes the guard, later puts get a sub-revision one higher than at the home.
+/// If that range includes the guard, later puts get a sub-revision one higher than at the home.
 /// `HashKV` shows that until those keys are written again.
 fn replay_ops(records: &[Record]) -> Vec<WriteOp> {
     let unbounded = unbounded_deletes(records);

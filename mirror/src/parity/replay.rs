@@ -77,7 +77,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Cancels `work` when the mirror drains. It must not write to the standby.
+    /// Runs `work`, and cancels it when the mirror drains. `work` must not write to the standby.
     pub(super) async fn unless_draining<F: Future>(&self, work: F) -> Result<F::Output, Stop> {
         let result = self.drain.run_until_cancelled(work).await;
         result.ok_or(Stop::Drained)

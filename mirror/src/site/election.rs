@@ -35,7 +35,7 @@ const TTL_BASE_S: i64 = 1_000_000_000;
 /// The TTL of a release token. A successor that starts later waits as it would after a crash.
 const TOKEN_TTL_S: i64 = 600;
 
-/// A read also renews the lease if the last renewal is this old, which is every other read.
+/// A read also renews the lease if the last renewal is this old. Normally, every second read does.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A read without a response is repeated at the next member after this time.

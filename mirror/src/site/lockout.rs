@@ -243,7 +243,7 @@ async fn revoke_writes(
     grant_pending_until: Option<Instant>,
 ) -> Result<(), String> {
     require_auth(cluster).await?;
-    // Read permissions that an operator has granted stay.
+    // Keep any read-only permissions that an operator has granted.
     let permissions = ensure_role(cluster).await?;
     for permission in permissions
         .iter()

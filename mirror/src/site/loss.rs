@@ -13,7 +13,7 @@ const COUNT_VALID_FOR: Duration = Duration::from_secs(10);
 pub enum AcceptedLoss {
     /// At most this many revisions. Requires recent contact with the home.
     Revisions(u64),
-    /// The writes of at most this much time.
+    /// Any writes, provided that the standby was up to date at most this long ago.
     Age(Duration),
     /// Both limits. The first applies only to revisions that are known to be missing.
     Both(u64, Duration),

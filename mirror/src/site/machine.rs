@@ -82,7 +82,7 @@ pub(super) enum Command {
     /// Save the record in the state file.
     Persist(Topology),
     SetRole(Role),
-    /// Wait until no write is in flight, and for the target's mirror.
+    /// Wait for the writes in flight. In a switchover, also wait for the target to catch up.
     Drain,
     StartMirror,
     StopMirror,
@@ -421,7 +421,8 @@ impl Machine {
             Phase::Open => match self.newer_than(&record).cloned() {
                 Some(newer) if newer.leads(&self.config.region) => self.reopen(&newer),
                 Some(_) => self.follow(),
-                // Only once, so that two hubs with different site lists do not overwrite each other forever.
+                // Update the site list only before the promotion, so that two hubs with different lists do
+                // not overwrite each other forever.
                 None if !self.is_promoted && record.sites != self.config.sites => {
                     self.reopen(&record)
                 }
@@ -560,7 +561,8 @@ impl Machine {
         // A client can delete the record in etcd, so it is saved on a standby too.
         let unsaved = newest.filter(|newest| newest.epoch > self.persisted_epoch);
         commands.extend(unsaved.cloned().map(Command::Persist));
-        // A write that completed after the mirror had started would diverge unnoticed.
+        // Drain first. A write that completed after the mirror had started would cause an undetected
+        // divergence.
         commands.extend(match self.writes_in_flight {
             true => self.enter(State::SteppingDown, [Command::Drain]),
             false => self.enter(State::Following, [Command::StartMirror]),

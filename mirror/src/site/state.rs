@@ -42,8 +42,8 @@ pub(super) struct Contents {
 
 impl Contents {
     /// Whether `record` should replace the saved one. Within an epoch, any later record except a fence is
-    /// saved. An open record may have a newer certificate. A saved hand-over keeps a former home from leading
-    /// again if the record in its cluster becomes unusable.
+    /// saved. A [`Phase::Open`] record is saved because it may be signed with a newer certificate. A hand-over
+    /// is saved so that a former home cannot lead again if the record in its cluster becomes unusable.
     pub(super) fn is_older_than(&self, record: &Topology) -> bool {
         let is_later = self
             .record

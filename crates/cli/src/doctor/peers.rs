@@ -49,7 +49,7 @@ impl Peers {
     }
 
     /// Returns the findings for all nodes. `local` has the local node's name and the results of this command's own
-    /// host checks. They replace the host findings in that node's status, except for errors.
+    /// host checks. Of the host findings that the local node reports itself, only the errors are kept.
     pub(super) fn evaluate(&self, local: Option<(String, HostReport)>) -> Vec<Finding> {
         let (mut findings, mut hosts) = (Vec::new(), Vec::new());
         let mut versions = NodesByValue::from([(

@@ -71,7 +71,8 @@ pub(super) async fn probe_hubs(
         )
     });
     let mut findings = Vec::new();
-    // A stopped hub cannot respond at its own address, so ignore the first unreachable address of its site.
+    // If this node is a stopped hub, its own address is unreachable. Assume that it is the first unreachable
+    // address of its site, and do not report it.
     let mut own_site = is_stopped.then(|| format!("move.sites.{}", conf.node.region));
     for ((key, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
         if let Ok(mtu) = mtu {

@@ -22,7 +22,8 @@ const LOSS_WARNING_SECONDS: f64 = 10.0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HomeState {
     Up,
-    /// The home's hub has just read from etcd, but is not leading or has no lease. If that lasts, the home is down.
+    /// The home's hub recently read from etcd, but is not serving as the home or lacks the home's lease. This is
+    /// normal just after a move or a restart. If it persists, the home is down.
     Changing,
     /// The home responded to a recent read, but this node has no status from the home's hub.
     Unconfirmed,
@@ -183,15 +184,15 @@ impl<'a> InstallationState<'a> {
                 .is_some_and(|etcd| etcd.auth == Some(true))
         };
         let keeps_auth = has_auth(hub) || !self.home_hub.is_some_and(has_auth);
-        // Unless writes wait for a standby, the home may have acknowledged some on its own. To rule that out, the home
-        // must be up and using a standby, and this standby must have caught up.
+        // With `on_standby_loss = "continue"`, the home may have acknowledged writes that no standby has. Writes then
+        // count as synchronous only if the home is up and currently uses a standby, and this standby has caught up.
         let is_synchronous = self.needs_standby
             || (self.home_state == HomeState::Up
                 && !self.failover.without_standby
                 && !is_behind(standby));
         let has_all_writes = match self.failover.automatic {
             true => standby.in_sync && (reaches_arbiter || self.home_hub.is_some()),
-            // Any one standby may be the only one with the newest write, so all of them must be able to take over.
+            // The newest write may be on only one standby, and it could be any of them. So all must be able to take over.
             false => is_synchronous && self.candidates().count() == self.sites.len(),
         };
         Some(Takeover {

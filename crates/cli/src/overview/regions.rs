@@ -215,7 +215,8 @@ fn page_url(node: &ObservedNode) -> Option<String> {
     is_reachable.then(|| format!("{scheme}://{host}:{}/", admin.port()))
 }
 
-/// Lists the epochs of the topology record, with the details and failed moves that the hubs have stored.
+/// Lists past moves, the newest first. Completed moves come from the topology record. The hubs' journals add
+/// times, write pauses and failed moves.
 pub(super) fn moves(observation: &Observation) -> Vec<Move> {
     let journals = observation
         .nodes

@@ -46,7 +46,8 @@ impl Privilege {
             GeneralName::URI(uri) if uri.starts_with(&prefix_uri(b"")) => Some(*uri),
             _ => None,
         }));
-        // Each byte is encoded separately, so a URI starts with another exactly if its prefix does.
+        // Percent-encoding works byte by byte, so `starts_with` gives the same result on the URIs
+        // as on the key prefixes.
         let is_allowed = |prefix: &String| {
             let uri = prefix_uri(prefix.as_bytes());
             allowed.iter().any(|old| uri.starts_with(*old))

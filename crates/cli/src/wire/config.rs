@@ -171,7 +171,8 @@ pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
     limits
 }
 
-/// The login of mirrors and commands at the home: that of `[mirror.home]`, otherwise that of `[home]`.
+/// The credentials that mirrors and CLI commands use to log in to the home. They come from `[mirror.home]`
+/// if it is set, and otherwise from `[home]`.
 pub(crate) fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
     let mirror_login = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
     let node_login = || conf.roles.home().and_then(|home| home.login.as_ref());

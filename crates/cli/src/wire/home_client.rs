@@ -71,7 +71,7 @@ impl HomeClient {
         tasks: &TaskGroup,
     ) -> Result<Self> {
         let peer = PeerClient::open(&link_config(link), me, hubs, tasks)?;
-        // In synchronous mode the home's hub holds back responses until a standby has stored them.
+        // In synchronous mode the home's hub holds back responses until a standby has stored their revisions.
         // Bypass that, because this command may be rebuilding that standby.
         let home = match peer.is_hub() {
             true => Arc::new(UngatedHome(peer.home(tasks))),

@@ -202,7 +202,8 @@ async fn record_history(
             seconds,
         );
         if let Some(drill_file) = drill_file.clone() {
-            // A hub that had no contact with the home cannot determine when an epoch began.
+            // Record the start of an epoch only if the home was available at the previous sample.
+            // Otherwise the epoch may have begun much earlier.
             let new_epoch = last_epoch
                 .is_some_and(|last| 0 < last && last < engine.epoch)
                 .then_some(engine.epoch);

@@ -212,8 +212,9 @@ pub struct LeaseMoveResult {
 }
 
 impl Cluster {
-    /// Moves keys in one revision. Returns `None` if the marker's condition fails, so a retry is safe. Fails
-    /// without changing anything if a new lease does not exist.
+    /// Moves keys in one revision. Returns `None` if the marker's condition fails. A retry is safe, because
+    /// that condition fails once the move is committed. Fails without changing anything if a new lease does
+    /// not exist.
     pub async fn move_leases(
         &self,
         lease_move: &LeaseMove,

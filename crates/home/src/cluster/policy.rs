@@ -15,7 +15,7 @@ use crate::{
     api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange},
 };
 
-/// Attempts to read users and roles without a concurrent change.
+/// Maximum number of attempts to get a consistent copy of the users and roles.
 const READ_ATTEMPTS: usize = 4;
 
 /// AuthStatus is a raft proposal, which a leader change can drop. Without this timeout, all callers would wait

@@ -23,7 +23,8 @@ use crate::{CallError, ResponseHeader};
 // A transaction's width is the length of its longest list of compares or operations. The widths of a
 // transaction and of all that enclose it count towards `TXN_OPS_MAX`.
 
-/// Leaves room for the checkpoint's put.
+/// Maximum number of operations without nesting. One slot is reserved for the put that updates the
+/// checkpoint of a [`CheckpointedWrite`].
 const FLAT_OPS_MAX: usize = TXN_OPS_MAX - 1;
 
 /// The top level has 63 nested transactions and the checkpoint's put. That leaves a width of 64 for each

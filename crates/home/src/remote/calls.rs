@@ -127,7 +127,7 @@ pub(super) async fn unary(
 }
 
 /// Defragments every member, one at a time, because a gateway's clients cannot address a single one. Fails as
-/// soon as any member is unreachable: defragmenting blocks a second member, which could cost the quorum.
+/// soon as any member is unreachable: a member is blocked while it defragments, so the cluster could lose quorum.
 async fn defragment(pool: &Pool, call: Call, call_timeout: Duration) -> Result<Reply, CallError> {
     let connected = |endpoint: &Arc<Endpoint>| {
         endpoint.connection().ok_or_else(|| {

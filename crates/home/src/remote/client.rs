@@ -1,7 +1,7 @@
 //! This node's own calls to etcd: read indexes, snapshots and the check for a restored cluster.
 //!
-//! Only [`NodeClient`] uses the node's token. Clients' calls and the probes for authentication never carry
-//! it.
+//! Only [`NodeClient`] uses the node's token. Clients' calls never carry it, and neither do the calls that
+//! test whether authentication is enabled.
 
 use std::{
     sync::Arc,

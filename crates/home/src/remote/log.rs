@@ -42,8 +42,8 @@ const SEGMENT_BYTES_MIN: usize = BUDGET_BYTES / 32;
 const SEGMENT_BYTES_INITIAL: usize = BUDGET_BYTES / 8;
 const SEGMENT_BYTES_MAX: usize = BUDGET_BYTES / 2;
 
-/// A segment reserves `MARGIN` times the size of the last completed segment. Above [`SEGMENT_BYTES_INITIAL`],
-/// the factor drops to `MARGIN / 2`.
+/// A segment reserves `MARGIN` times the size of the last completed segment. If that exceeds
+/// [`SEGMENT_BYTES_INITIAL`], it reserves that constant or `MARGIN / 2` times the size, whichever is larger.
 const MARGIN: usize = 4;
 
 /// After an overflow, the minimum reservation shrinks by 1/`FLOOR_DECAY` with each segment.
@@ -92,7 +92,7 @@ impl LogReader {
             let commits = match source {
                 Source::Parallel(catch_up) => match catch_up.next().await {
                     Some(Ok(commits)) => commits,
-                    // If an error persists, the single watch returns it.
+                    // The catch-up ended or failed. Switch to a single watch, which reports a persistent error.
                     end => {
                         if matches!(&end, Some(Err(error)) if is_too_large(error)) {
                             self.single_watch_until =
@@ -149,7 +149,7 @@ impl LogReader {
 
 type BufferedWatch = mpsc::Receiver<(Result<Vec<Commit>, WatchError>, OwnedSemaphorePermit)>;
 
-/// Reads `watch` into a buffer. Closes it when the buffer is full or the receiver is dropped.
+/// Reads `watch` into a buffer. Closes the watch when the buffer is full or the receiver is dropped.
 fn spawn_buffer(mut watch: HomeWatch, tasks: &TaskGroup) -> BufferedWatch {
     let (sender, receiver) = mpsc::channel(BUFFER_BATCHES);
     let (stop, budget) = (

@@ -227,7 +227,8 @@ pub(super) async fn watch_range(
     from: Revision,
 ) -> Result<RangeChanges, WatchError> {
     match open_range(client, range.clone(), from).await {
-        // Committed history needs no leader. But the member may be partitioned and never catch up.
+        // A member without a leader can still serve committed history. Read from it only for a limited time,
+        // because it may be partitioned and never catch up.
         Err(WatchError::Call(error)) if error.is(EtcdError::NO_LEADER) => {
             let changes = open_range(&client.allowing_no_leader(), range, from).await?;
             let changes = changes.take_until(tokio::time::sleep(LEADERLESS_WATCH_TIMEOUT));

@@ -91,7 +91,7 @@ pub(crate) type Driver = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>
 /// Creates a dialer for each endpoint. Reads the TLS files only if an endpoint uses `https`.
 ///
 /// Set `forwards_clients` if the connections carry clients' calls. The certificate must then have no common
-/// name, because etcd would run calls without a token as that user.
+/// name, because etcd would use it as the user name for every call that has no token.
 pub(crate) fn dialers(
     endpoints: &[String],
     files: Option<RemoteTls>,

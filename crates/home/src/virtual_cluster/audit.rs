@@ -72,7 +72,7 @@ struct State {
     puts: VecDeque<DirectWrite>,
     /// Separate from `puts`, so that expiring leases cannot displace sampled puts.
     deletes: VecDeque<DirectWrite>,
-    /// When calls ended with an unknown outcome. Each accounts for one unmatched revision.
+    /// When calls ended with an unknown outcome. Each can explain one unmatched put and one unmatched delete.
     unknown: VecDeque<Instant>,
 }
 
@@ -273,8 +273,8 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
     queue.push_back(item);
 }
 
-/// Whether this is a key that a site writes to its own cluster, bypassing the hub by design. This excludes a
-/// logical mirror's checkpoint, so that such a mirror's writes to the home are reported.
+/// Whether this is a key that a site writes to its own cluster, bypassing the hub by design. A logical
+/// mirror's checkpoint does not count, so the audit reports a logical mirror that writes to the home.
 fn is_site_record(record: &Record) -> bool {
     record
         .key()
@@ -294,7 +294,8 @@ fn is_lock_key(record: &Record) -> bool {
             .ends_with(format!("{:x}", lease.get().unsigned_abs()).as_bytes())
 }
 
-/// The revision that a call created. If it changed nothing, its header names another writer's revision.
+/// Returns the revision that a call created, or `None` if the call changed nothing. In that case the response
+/// header has another writer's revision.
 fn created_revision(method: Method, response: &[u8]) -> Option<Revision> {
     let has_written = match method {
         Method::KvDeleteRange => has_deleted(response),

@@ -18,7 +18,8 @@ pub const RECORD_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of epochs listed in a record.
 pub const SUCCESSION_MAX: usize = 32;
 
-/// The size of a slot: the epoch numbers reserved for one region's failover and the switchovers after it.
+/// Epoch numbers are divided into blocks of 10,000, and each block has one slot per region. A failover takes
+/// the first number of a slot, and the switchovers after it take the following numbers.
 const EPOCHS_PER_SLOT: u64 = 100;
 
 /// Number of regions whose failovers get distinct epochs.
@@ -214,9 +215,11 @@ impl Topology {
     }
 
     /// Returns the epoch that `home` claims at the arbiter, given the highest `epoch` it has seen. The result
-    /// must exceed the epoch of any concurrent switchover. A switchover that exhausts its slot jumps to the
-    /// next block (see `epoch_above`). If `epoch` is in the second half of its slot, the claim therefore skips
-    /// that block.
+    /// must exceed the epoch of any concurrent switchover.
+    ///
+    /// A claim normally uses the next block of epoch numbers (see `EPOCHS_PER_SLOT`). But a switchover also
+    /// jumps to that block when its slot has no numbers left. So if `epoch` is in the second half of its slot,
+    /// the claim uses the block after the next one.
     pub fn claimable_epoch(&self, epoch: u64, home: &str) -> u64 {
         let next = self.epoch_above(epoch, home, true);
         match epoch % EPOCHS_PER_SLOT < EPOCHS_PER_SLOT / 2 {
@@ -371,7 +374,7 @@ impl Topology {
     }
 
     /// Returns the first revision at which a cluster may differ from this record's home. `own` is that
-    /// cluster's newest record. Returns `None` if the cluster has followed this epoch.
+    /// cluster's newest record. Returns `None` if the history in `own` includes this record's epoch.
     pub fn divergence(&self, own: &Self) -> Option<Revision> {
         // Clusters that were set up separately use the same numbers for different epochs.
         let pairs = self

@@ -70,8 +70,8 @@ pub enum ResponseKind {
     Complete,
     /// A range that is being read. It may use half of the limit, or else the oversize slot.
     Range,
-    /// Any other response that is being built. It may use half of the limit. It never gets the slot,
-    /// because a transaction can repeat the same data many times.
+    /// Any other response that is being built. It may use half of the limit. It never gets the oversize
+    /// slot, because a small transaction can read the same data many times and produce a huge response.
     Other,
 }
 

@@ -106,7 +106,7 @@ impl CatalogIndex {
         gateways.map(|((_, name), record)| (name.as_str(), record))
     }
 
-    /// Whether a client's index is above the `current` one because a failover discarded its revision.
+    /// Whether `client_index` is a revision that a failover discarded, and is therefore above the `current` index.
     pub(crate) fn is_discarded(&self, client_index: u64, current: u64) -> bool {
         current < client_index && client_index <= self.discarded_up_to
     }

@@ -56,7 +56,8 @@ impl Drop for Slot {
     }
 }
 
-/// A token bucket that is measured in time. After a burst, it allows one write per `cost`.
+/// A token bucket that limits the rate of writes. Each write costs a duration, and the bucket refills in real time.
+/// Once it is empty, a write must wait for the cost of the previous one.
 #[derive(Debug, Default)]
 pub(super) struct WriteBudget {
     full_at: Option<Instant>,

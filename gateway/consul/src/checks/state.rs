@@ -287,7 +287,8 @@ impl CheckState {
         self.restart_ttl(self.ttl_started_at.max(now));
     }
 
-    /// Takes the check over if its runner is gone. The checks of a gateway's machine stay on that machine.
+    /// Takes the check over if its runner is gone. If the check belongs to a machine that runs gateways, only a
+    /// gateway on that machine may take it over.
     fn poll_takeover(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
         let record = &self.record;
         let is_local = record.node.eq_ignore_ascii_case(&gateways.own_node);

@@ -190,8 +190,9 @@ impl Reply {
         }
     }
 
-    /// Replaces the contents of `into` with the reply. To make it fit, drops the additional TXT records
-    /// first, then answers, and the additional addresses only if no answer would fit otherwise.
+    /// Replaces the contents of `into` with the reply. If the reply is too large, drops the TXT records of the
+    /// additional section, and then as many answers as needed. Drops the addresses of the additional section only
+    /// if no answer would fit otherwise.
     pub(super) fn write(&self, request: &Request, config: &ZoneConfig, into: &mut Vec<u8>) {
         let is_address_query = matches!(
             request.query.query_type(),

@@ -376,8 +376,8 @@ impl Lookup<'_> {
         Some(reply)
     }
 
-    /// Builds the distinct records of `instances`, in order. Stops at one more than the reply can hold, so a
-    /// large service costs little and the truncation is still noticed.
+    /// Builds the distinct records of `instances`, in order. Stops early, so that a large service costs little.
+    /// Builds one record more than the reply can hold, so that [`Reply::write`] detects the truncation.
     fn instances(&self, instances: &[&Arc<Instance>], ttl: Duration) -> Option<Reply> {
         instances.first()?;
         let (limit, ttl) = (

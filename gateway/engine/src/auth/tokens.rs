@@ -92,8 +92,8 @@ impl Tokens {
             .retain(|_, token| now.duration_since(token.checked_at) < IDLE_TIMEOUT);
     }
 
-    /// Returns the cached identity. An identity that does not determine the token's permissions is returned only
-    /// if the policy has not changed since the token was checked.
+    /// Returns the cached identity. If it is `Unknown`, or `OneOfRoots` with a user who has lost that role,
+    /// it is returned only if the policy has not changed since the token was checked.
     pub(super) fn identity(&self, token: &[u8], state: &PolicyState) -> Option<Identity> {
         let accepted = self.accepted.get(token)?;
         let policy = state.policy.as_ref()?;

@@ -244,7 +244,8 @@ impl PermissionGuard {
             has_denied |= stream.cancel_if(is_denied, DENIED);
             self.checked = user;
         }
-        // The client's exact user is unknown, so it may still have the permission.
+        // If the gateway cannot identify the exact user, the denial may be wrong. End the stream, so
+        // that the client reopens its watches and they are checked again.
         if has_denied && !matches!(self.identity, Identity::User(_)) {
             return Err(reopen_error());
         }

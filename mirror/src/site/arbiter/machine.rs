@@ -122,7 +122,8 @@ struct Leadership {
     /// When the last successful write of the record was sent.
     renewed: Option<Instant>,
     standbys: BTreeMap<String, StandbyProgress>,
-    /// Every standby that the record names, or that a delayed write could make it name.
+    /// The standbys that the hub waits for: every one that is recorded as in sync, or that a pending
+    /// write could still record as in sync.
     required: BTreeSet<String>,
     candidate: Option<Candidate>,
     /// The highest revision that the release policy has allowed at a probe.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-/// How long one read confirms the elected hub. Two reads in a row may be lost.
+/// How long a hub stays elected after sending a successful read. Long enough to tolerate two lost reads.
 pub(super) const VALIDITY: Duration = Duration::from_millis(500);
 
 /// How long a new hub waits for its predecessor: [`VALIDITY`] plus 10 % for clock drift.
@@ -74,7 +74,7 @@ pub(super) struct Machine {
     role: ElectionRole,
     /// The ticket of this hub's latest claim.
     ticket: Option<Ticket>,
-    /// Reads that are sent from this time on confirm the hub. Set when it first reads its ticket.
+    /// The earliest send time of a read that can make this hub elected. Set when it first reads its ticket.
     ready_at: Option<Duration>,
     /// No other hub is elected before this time.
     exclusive_until: Duration,
@@ -148,7 +148,8 @@ impl Machine {
             return None;
         }
         if self.has_ticket() {
-            // Another hub replaced this live one. Two slow hubs must not keep replacing each other.
+            // This hub was replaced while still running. Wait longer, so that two slow hubs do not keep
+            // replacing each other.
             self.grace = GRACE_MAX;
         }
         self.resign();

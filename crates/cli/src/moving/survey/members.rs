@@ -60,7 +60,7 @@ pub(super) struct QuorumLoss {
     /// Index of the most up-to-date member's probe.
     pub(super) newest: usize,
     pub(super) behind: Vec<Lag>,
-    /// Revisions that the standby is behind that member. Negative if it is ahead.
+    /// How many revisions the standby lags behind the most up-to-date member. Negative if it is ahead.
     pub(super) standby_lacks: Option<i64>,
 }
 

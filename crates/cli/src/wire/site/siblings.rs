@@ -67,7 +67,8 @@ pub(super) struct HubState {
     /// When the hub passed its checks at startup.
     started: Option<SystemTime>,
     pub(super) is_elected: bool,
-    /// `[move.sites]` omits this hub or one of its siblings, so other nodes probably lack this hub's address.
+    /// Whether this hub's `[move.sites]` omits the hub itself or a sibling. In either case, other nodes
+    /// probably do not have this hub's address.
     pub(super) is_unlisted: bool,
     /// The site has asked the other sites for a newer epoch, so the next elected hub need not wait for them.
     pub(super) has_queried_sites: bool,
@@ -181,7 +182,7 @@ impl Siblings {
             .pop()
     }
 
-    /// The instance numbers of the other hubs that respond and are listed in `[move.sites]`.
+    /// The random ids ([`Sibling::instance`]) of the other hubs that respond and are listed in `[move.sites]`.
     pub(super) fn listed_instances(&self) -> Vec<u64> {
         self.responding(|sibling, report| {
             (report.hub.started.is_some() && !report.hub.is_unlisted).then(|| sibling.instance())
