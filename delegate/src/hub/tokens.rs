@@ -147,5 +147,26 @@ fn token_of(metadata: &MetadataMap) -> Option<AsciiMetadataValue> {
 fn index_of(metadata: &MetadataMap) -> Option<u64> {
     let token = token_of(metadata)?;
     let token = String::from_utf8_lossy(token.as_bytes());
-    token.split_once('.')?.1.parse().ok()
+    let (_, index) = token.split_once('.')?;
+    // Rust accepts a plus sign. etcd rejects it at once, which would be taken as proof that it has reached the index.
+    index.parse().ok().filter(|_| !index.starts_with('+'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_tokens_that_etcd_can_parse_have_an_index() {
+        for (token, index) in [
+            ("a.7", Some(7)),
+            ("a.+7", None),
+            ("a.7.8", None),
+            ("7", None),
+        ] {
+            let mut metadata = MetadataMap::new();
+            metadata.insert("token", token.parse().unwrap());
+            assert_eq!(index_of(&metadata), index, "{token}");
+        }
+    }
 }
