@@ -392,7 +392,13 @@ async fn transactions_can_read_and_write_where_they_have_deleted() -> Result<()>
         let (status, text) = transact(consul, &ops).await?;
         ensure!(status == expected, "{}: {status} {text}", json!(ops));
     }
-    Ok(())
+    let (_, text) = transact(consul, &[key("get-or-empty", 1)]).await?;
+    let entry = &serde_json::from_str::<Value>(&text)?["Results"][0]["KV"];
+    expect::same(
+        "missing key",
+        json!([entry["Key"], entry["Value"]]),
+        json!(["txn/001", null]),
+    )
 }
 
 async fn get_encoded(consul: Consul, path: &str, encoding: &'static str) -> Result<HttpResponse> {

@@ -208,7 +208,10 @@ impl Transaction<'_> {
                 "failed to delete key {name:?}, index is stale"
             ),
             "get" => ensure!(self.draft.exists(&key), "key {name:?} doesn't exist"),
-            "get-or-empty" => {}
+            "get-or-empty" => {
+                let stored = self.draft.get(&key).unwrap_or_default();
+                return self.add_entry(verb, &key, &stored);
+            }
             "check-not-exists" => ensure!(!self.draft.exists(&key), "key {name:?} exists"),
             "check-session" | "check-index" => {
                 let stored = self
