@@ -473,7 +473,7 @@ async fn config_check_prints_absolute_paths_and_rejects_a_foreign_certificate() 
 }
 
 #[tokio::test]
-async fn exported_lost_writes_are_readable_by_their_owner_only() -> Result<()> {
+async fn exported_lost_writes_are_private_and_never_overwritten() -> Result<()> {
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("existing"), "")?;
     for file in ["new", "existing"] {
@@ -485,5 +485,16 @@ async fn exported_lost_writes_are_readable_by_their_owner_only() -> Result<()> {
         let mode = fs::metadata(dir.path().join(file))?.permissions().mode();
         expect::same(file, mode & 0o777, 0o600)?;
     }
-    Ok(())
+    let earlier = dir.path().join("earlier");
+    fs::write(&earlier, "{}")?;
+    meridian(
+        dir.path(),
+        "move lost-tail --admin 127.0.0.1:1 --export earlier",
+    )
+    .await?;
+    expect::same(
+        "earlier export",
+        fs::read_to_string(earlier)?.as_str(),
+        "{}",
+    )
 }

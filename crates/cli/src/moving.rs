@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use meridian_conf::Conf;
 use meridian_runtime::TaskGroup;
@@ -106,7 +106,7 @@ struct Remote<T: Args> {
 
 #[derive(Args)]
 struct LostTail {
-    /// Also write the list to this file, one revision per line
+    /// Also write the list to this new file, one revision per line
     #[arg(long, value_name = "FILE")]
     export: Option<PathBuf>,
 }
@@ -207,15 +207,21 @@ async fn lost_tail(Remote { args, admin }: &Remote<LostTail>) -> Result<Exit> {
     result
 }
 
-/// Creates or truncates a file that only its owner can read: the export contains values.
-fn create_private(path: &Path) -> std::io::Result<File> {
+/// Creates a file that only its owner can read: the export contains values. Never overwrites an earlier export,
+/// which may be the only copy of the lost writes.
+fn create_private(path: &Path) -> Result<File> {
     let file = File::options()
-        .write(true)
+        .append(true)
         .create(true)
-        .truncate(true)
         .mode(0o600)
         .open(path)?;
-    if file.metadata()?.is_file() {
+    let metadata = file.metadata()?;
+    if metadata.is_file() {
+        ensure!(
+            metadata.len() == 0,
+            "{} is not empty. Choose another file",
+            path.display()
+        );
         file.set_permissions(Permissions::from_mode(0o600))?;
     }
     Ok(file)

@@ -127,7 +127,7 @@ fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Resul
 struct Printer {
     bar: ProgressBar,
     continuous: bool,
-    /// Whether every report so far found the clusters equal, or why there is no report.
+    /// Whether every report so far found the clusters equal, or why the last run has no report.
     all_equal: Result<bool, String>,
 }
 
@@ -145,13 +145,17 @@ impl Printer {
             // A newer node can send lines that this release cannot parse.
             Err(_) => return Ok(()),
             Ok(Line::Progress(progress)) => return self.draw(progress),
-            Ok(Line::Failed { reason }) if self.continuous => (
-                format!("verification failed: {reason}"),
-                serde_json::json!({ "error": reason }),
-            ),
             Ok(Line::Failed { reason }) => {
-                self.all_equal = Err(reason);
-                return Ok(());
+                if self.all_equal != Ok(false) {
+                    self.all_equal = Err(reason.clone());
+                }
+                if !self.continuous {
+                    return Ok(());
+                }
+                (
+                    format!("verification failed: {reason}"),
+                    serde_json::json!({ "error": reason }),
+                )
             }
             Ok(Line::Ended { report }) => {
                 self.all_equal = Ok(report.is_proven() && self.all_equal != Ok(false));
@@ -291,6 +295,11 @@ mod tests {
         assert_eq!(exit_after(&[&different, &equal]), Ok(Exit::Failure));
         assert_eq!(exit_after(&[progress, failed]), Err("down".to_owned()));
         assert!(exit_after(&[progress]).is_err());
+
+        let mut continuous = Printer::new(true);
+        continuous.print(&equal).unwrap();
+        continuous.print(failed).unwrap();
+        assert_eq!(continuous.finish().unwrap_err().to_string(), "down");
     }
 
     #[test]

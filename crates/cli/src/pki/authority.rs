@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use meridian_delegate::{NodeName, link::prefix_uri};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
@@ -157,6 +158,20 @@ impl Authority {
                 .context("cannot parse the certificate")?;
             let (_, parsed) = x509_parser::parse_x509_certificate(&der)
                 .context("cannot parse the certificate")?;
+            // All CAs of `meridian pki init` have the same name, so only the signature identifies the issuer.
+            let key =
+                UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, self.issuer.key().public_key_raw());
+            if key
+                .verify(
+                    parsed.tbs_certificate.as_ref(),
+                    &parsed.signature_value.data,
+                )
+                .is_err()
+            {
+                bail!(
+                    "this CA did not issue the certificate. Set --dir to the directory of the CA that did"
+                );
+            }
             let new = entry(parsed.raw_serial(), validity.not_before + CLOCK_SKEW_MAX);
             if revoked_certs
                 .iter()
@@ -239,4 +254,27 @@ fn params(name: &str, days: u32) -> Result<CertificateParams> {
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     Ok(params)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_issuer_can_revoke_a_certificate() {
+        let [(issuer, _), (other, _)] = [(); 2].map(|()| Authority::create().unwrap());
+        let subject = Subject {
+            node: NodeName {
+                region: "eu".into(),
+                name: "gateway-1".into(),
+            },
+            privilege: Privilege::Node,
+            days: 1,
+            hosts: Vec::new(),
+        };
+        let certificate = issuer.issue(&subject).unwrap().cert;
+        issuer.revocation_list(None, Some(&certificate)).unwrap();
+        let error = other.revocation_list(None, Some(&certificate)).unwrap_err();
+        assert!(error.to_string().contains("did not issue"), "{error}");
+    }
 }

@@ -357,7 +357,9 @@ mod tests {
             sites = {{ us = ['10.0.0.1:7379'], eu = ['10.0.1.1:7379'] }}
             arbiter = {{ endpoints = ['http://10.0.2.1:2379', 'http://10.0.2.2:2379'] }}"
         );
-        let mirror = "[mirror.standby]
+        let mirror = "[mirror]
+            name = 'standby'
+            [mirror.standby]
             endpoints = ['http://10.0.3.1:2379']
             peers = { endpoints = ['http://10.0.3.1:2380'] }";
         for tables in [&site, mirror] {
