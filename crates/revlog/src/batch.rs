@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn continuing_batch_has_at_most_20_bytes_of_overhead() {
+    fn continuing_batch_has_at_most_21_bytes_of_overhead() {
         let batches = group(1 << 60, 1_000_000..=1_000_001, 1);
         let continuing = &batches[1];
         assert_eq!(continuing.start(), None);

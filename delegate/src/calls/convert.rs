@@ -139,7 +139,7 @@ impl From<Failure> for WatchError {
 impl From<QuotaExceeded> for Failure {
     /// Clients retry after `Unavailable`.
     fn from(_: QuotaExceeded) -> Self {
-        let text = "meridian: this gateway has exceeded its hub's limit on open streams or unread data; retry later";
+        let text = "meridian: this gateway has too many open streams, or too much unread data, at its hub; retry later";
         CallError::new(Code::Unavailable, text, Outcome::Rejected).into()
     }
 }

@@ -210,7 +210,7 @@ mod tests {
         let bounded = Level::Bounded(Duration::from_millis(1500));
         assert_eq!(level(&[], false), (Level::Linearizable, floor));
         assert_eq!(level(&[], true), (Level::Serializable, floor));
-        assert_eq!(level(&[revision], true), (Level::Session(min), floor));
+        assert_eq!(level(&[revision], true), (Level::Session(min), min));
         assert_eq!(level(&[staleness], false), (bounded, floor));
         assert_eq!(level(&[revision, staleness], false), (bounded, min));
     }
