@@ -112,10 +112,7 @@ async fn wait(
     let (engine, deadline) = (call.engine(), call.options.deadline);
     let anonymous = |level, deadline| engine.admit_for(Reader::Anonymous, level, floor, deadline);
     let as_user = |credential, level| Box::pin(authorize(call, credential, request, level, floor));
-    if let Some((Some(epoch), revision)) = call.options.min_revision {
-        let position = Position { epoch, revision };
-        engine.check_position(position, deadline).await?;
-    }
+    check_min_position(call).await?;
     if level != Level::Linearizable && engine.misses_acknowledged_write() {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
         let until = deadline.map_or(until, |deadline| deadline.min(until));
@@ -134,6 +131,15 @@ async fn wait(
         None => Ok(anonymous(level, deadline).await?),
         Some(credential) => as_user(credential, level).await,
     }
+}
+
+/// Fails if the client's minimum revision names an epoch, and a failover has lost that revision.
+pub(crate) async fn check_min_position(call: &Call<'_>) -> Result<(), Failure> {
+    if let Some((Some(epoch), revision)) = call.options.min_revision {
+        let (position, deadline) = (Position { epoch, revision }, call.options.deadline);
+        call.engine().check_position(position, deadline).await?;
+    }
+    Ok(())
 }
 
 /// Fails if the home's response to a forwarded read is older than the client's minimum revision.

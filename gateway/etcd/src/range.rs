@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_engine::{Admission, View};
 use meridian_etcd_api::{
-    EtcdError, convert,
+    EtcdError, Method, convert,
     etcdserverpb::{RangeRequest, RangeResponse, request_op::Request},
     fields::header_revision,
 };
@@ -22,7 +22,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tonic::Code;
 
 use crate::{
-    admission::{admit, admit_now, check_min_revision},
+    admission::{admit, admit_now, check_min_position, check_min_revision},
     body::{self, MESSAGE_BYTES_MAX},
     call::{Call, Reply, StreamResult, UnaryResult},
     compaction,
@@ -64,6 +64,7 @@ pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let read = || serve(call, &request, hidden);
     if message.len() > MESSAGE_BYTES_MAX {
         // The home decides whether it accepts a request of this size.
+        check_min_position(call).await?;
         Box::pin(forward_range(call, &request, hidden)).await
     } else if request.revision > 0 {
         let checked = compaction::read_and_refresh(call, &request.key, request.serializable, read);
@@ -256,15 +257,10 @@ async fn forward_streaming(
     request: &RangeRequest,
     hidden: HiddenKeys,
 ) -> StreamResult {
-    if hidden.is_none() {
-        // A lagging member could respond below the client's minimum revision.
-        let request = RangeRequest {
-            serializable: request.serializable && call.options.min_revision.is_none(),
-            ..request.clone()
-        };
+    if hidden.is_none() && call.options.min_revision.is_none() {
         return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;
     }
-    let reply = forward_range(call, request, hidden).await?;
+    let reply = forward_range(&call.with_method(Method::KvRange), request, hidden).await?;
     let mut last: RangeResponse = reply.decode()?;
     let frames = stream::iter(std::mem::take(&mut last.kvs))
         .chunks(CHUNK_RECORDS)

@@ -17,7 +17,7 @@ use meridian_runtime::limits::{self, ResponseKind};
 use prost::Message;
 
 use crate::{
-    admission::{ReadRequest, admit, check_min_revision},
+    admission::{ReadRequest, admit, check_min_position, check_min_revision},
     body::MESSAGE_BYTES_MAX,
     call::{Call, Reply, UnaryResult},
     compaction,
@@ -68,11 +68,28 @@ async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
             }
         }
     }
-    let reply = forward::unary(call, message.into()).await?;
-    if txn.is_read_only() {
-        check_min_revision(call, &reply)?;
+    if txn.is_read_only() && call.options.min_revision.is_some() {
+        return Box::pin(forward_with_min_revision(call, request.clone())).await;
     }
+    forward::unary(call, message.into()).await
+}
+
+async fn forward_with_min_revision(call: &Call<'_>, mut request: TxnRequest) -> UnaryResult {
+    check_min_position(call).await?;
+    // A serializable read could reach a member that lags behind the minimum revision.
+    make_linearizable(&mut request);
+    let reply = forward::unary(call, request.encode_to_vec().into()).await?;
+    check_min_revision(call, &reply)?;
     Ok(reply)
+}
+
+/// etcd treats a transaction as serializable only if all its operations are serializable ranges.
+fn make_linearizable(request: &mut TxnRequest) {
+    for op in request.success.iter_mut().chain(&mut request.failure) {
+        if let Some(Request::RequestRange(range)) = &mut op.request {
+            range.serializable = false;
+        }
+    }
 }
 
 /// Evaluates a read-only transaction under one lock. Returns `None` if it must be forwarded.

@@ -488,6 +488,8 @@ async fn stalled_replica_does_not_make_a_read_ignore_its_min_revision() {
             let range = kv.range(at_least(min, staleness, get("k"))).await;
             assert_eq!(range.err().map(|status| status.code()), expected);
         }
+        let stream = kv.range_stream(at_least(min, None, get("k"))).await;
+        assert_eq!(stream.err().map(|status| status.code()), expected);
         let txn = kv.txn(at_least(min, None, txn.clone())).await;
         assert_eq!(txn.err().map(|status| status.code()), expected);
     }
