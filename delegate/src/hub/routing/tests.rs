@@ -61,16 +61,16 @@ impl Home for NamedHome {
         unreachable!("not used by these tests")
     }
 
-    /// Like etcd, blocks on a token from a future raft index and rejects a malformed one.
+    /// Like etcd 3.4, blocks on a token from a future raft index and rejects a malformed one.
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
         let token = call.metadata.get("token");
         if let Some(token) = token.filter(|_| self.validates_tokens.load(Ordering::SeqCst)) {
             let index = token.to_str().unwrap().split_once('.');
-            let Some((_, index)) = index else {
+            let Some(index) = index.and_then(|(_, index)| index.parse::<i64>().ok()) else {
                 self.respond().await;
                 return Err(CallError::rejected(EtcdError::INVALID_AUTH_TOKEN.into()));
             };
-            if index.parse::<u64>().unwrap() > self.index.load(Ordering::SeqCst) {
+            if index.cast_unsigned() > self.index.load(Ordering::SeqCst) {
                 std::future::pending::<()>().await;
             }
         }
@@ -368,6 +368,19 @@ async fn put_with_old_token(fixture: &Fixture) -> Result<Reply, CallError> {
     let response = fixture.home.unary(call);
     let response = tokio::time::timeout(Duration::from_secs(10), response).await;
     response.expect("the call does not block")
+}
+
+#[tokio::test]
+async fn forged_tokens_neither_block_nor_turn_off_the_check() {
+    let fixture = Fixture::new();
+    fixture.promote();
+    for token in ["x.9223372036854775808", "x.+900", "x.-1", OLD_TOKEN] {
+        let mut call = Call::new(Method::KvPut, Bytes::new());
+        call.metadata.insert("token", token.parse().unwrap());
+        let response = tokio::time::timeout(Duration::from_secs(10), fixture.home.unary(call));
+        let error = response.await.expect(token).unwrap_err();
+        assert_eq!(error.code, Code::Unauthenticated, "{token}");
+    }
 }
 
 #[tokio::test]
