@@ -1023,7 +1023,7 @@ fn setting(name: &str, default: u64) -> u64 {
 
 #[test]
 fn automatic_failover_keeps_its_guarantees() {
-    let (first, seeds) = (setting("MERIDIAN_SEED", 1), setting("MERIDIAN_SEEDS", 300));
+    let (first, seeds) = (setting("MERIDIAN_SEED", 1), setting("MERIDIAN_SEEDS", 500));
     let mut totals = Totals::default();
     let run = |seed| Some((seed, Simulator::new(seed, None, &mut totals).run()?));
     let violations: Vec<_> = (first..first + seeds).filter_map(run).take(20).collect();
