@@ -105,7 +105,7 @@ impl TokenChecker {
                 self.record_applied(epoch, index_of(metadata).unwrap_or_default());
                 return Ok(());
             }
-            // etcd rejects a malformed token without waiting, so this does not show that it has reached the index.
+            // Do not record the index: etcd rejects a malformed token without waiting for it.
             ProbeResult::Rejected => return Ok(()),
             ProbeResult::TimedOut => {}
         }

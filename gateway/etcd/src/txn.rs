@@ -83,7 +83,8 @@ async fn forward_with_min_revision(call: &Call<'_>, mut request: TxnRequest) -> 
     Ok(reply)
 }
 
-/// etcd treats a transaction as serializable only if all its operations are serializable ranges.
+/// Clears `serializable` on the top-level ranges. That is enough, because etcd treats a transaction as
+/// serializable only if all its operations are serializable ranges.
 fn make_linearizable(request: &mut TxnRequest) {
     for op in request.success.iter_mut().chain(&mut request.failure) {
         if let Some(Request::RequestRange(range)) = &mut op.request {
