@@ -249,8 +249,11 @@ async fn readers_share_a_snapshot_while_it_arrives() {
 async fn failed_snapshot_is_restarted() {
     let fixture = Fixture::new();
     fixture.home.fail_after.store(50, Ordering::SeqCst);
+    // The failure resets the stream, which discards an unread reply. Delay it until the download has started.
+    fixture.home.gate.send_replace(50);
     let (client, _tasks) = fixture.client();
     let mut first = download(&client, None).await.unwrap();
+    fixture.home.gate.send_replace(usize::MAX);
     let cut = take(&mut first, usize::MAX).await;
     assert!(
         matches!(cut, Err(SpoolError::Interrupted(_))),
