@@ -142,6 +142,14 @@ pub(crate) async fn check_min_position(call: &Call<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns the revision that an etcd member must have reached to serve a forwarded serializable read.
+/// A response from an earlier revision could hide a write that the client has already seen.
+pub(crate) fn min_member_revision(call: &Call<'_>) -> Revision {
+    let seen = call.connection.floor().unwrap_or_default();
+    let required = call.options.required_revision();
+    required.max(seen).max(call.engine().acknowledged())
+}
+
 /// Fails if the home's response to a forwarded read is older than the client's minimum revision.
 pub(crate) fn check_min_revision(call: &Call<'_>, reply: &Reply) -> Result<(), Failure> {
     let required = call.options.required_revision();

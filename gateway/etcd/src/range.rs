@@ -13,7 +13,7 @@ use meridian_etcd_api::{
     fields::header_revision,
 };
 use meridian_keyspace::{
-    ReadError, RevisionFilter,
+    ReadError, Revision, RevisionFilter,
     shared::{Scan, Step},
 };
 use meridian_runtime::limits::{self, ResponseKind};
@@ -22,7 +22,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tonic::Code;
 
 use crate::{
-    admission::{admit, admit_now, check_min_position, check_min_revision},
+    admission::{admit, admit_now, check_min_position, check_min_revision, min_member_revision},
     body::{self, MESSAGE_BYTES_MAX},
     call::{Call, Reply, StreamResult, UnaryResult},
     compaction,
@@ -171,8 +171,7 @@ async fn try_read_range(
 }
 
 async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: HiddenKeys) -> UnaryResult {
-    let required = call.options.required_revision();
-    let required = required.max(call.engine().acknowledged());
+    let required = min_member_revision(call);
     let mut request = request.clone();
     // In a transaction a negative revision would not mean "the newest".
     request.revision = request.revision.max(0);
@@ -258,6 +257,9 @@ async fn forward_streaming(
     hidden: HiddenKeys,
 ) -> StreamResult {
     if hidden.is_none() && call.options.min_revision.is_none() {
+        // Only the last chunk has a revision, which is too late to detect a lagging member.
+        let mut request = request.clone();
+        request.serializable &= min_member_revision(call) == Revision::ZERO;
         return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;
     }
     let reply = forward_range(&call.with_method(Method::KvRange), request, hidden).await?;

@@ -8,6 +8,7 @@ use meridian_etcd_api::{
         compare::{CompareResult, CompareTarget},
         request_op::Request,
     },
+    fields::header_revision,
 };
 use meridian_keyspace::{
     ReadError, SpanEnd,
@@ -17,14 +18,14 @@ use meridian_runtime::limits::{self, ResponseKind};
 use prost::Message;
 
 use crate::{
-    admission::{ReadRequest, admit, check_min_position, check_min_revision},
+    admission::{ReadRequest, admit, check_min_position, check_min_revision, min_member_revision},
     body::MESSAGE_BYTES_MAX,
     call::{Call, Reply, UnaryResult},
     compaction,
     failure::Failure,
     forward,
     limits::{check_response_size, txn_items},
-    wire,
+    wire::{self, PREFIX_BYTES},
 };
 
 /// Maximum number of operations and comparisons evaluated under the replica's lock. etcd's own limit is
@@ -68,17 +69,22 @@ async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
             }
         }
     }
-    if txn.is_read_only() && call.options.min_revision.is_some() {
-        return Box::pin(forward_with_min_revision(call, request.clone())).await;
+    if txn.is_read_only() {
+        return Box::pin(forward_read(call, request)).await;
     }
     forward::unary(call, message.into()).await
 }
 
-async fn forward_with_min_revision(call: &Call<'_>, mut request: TxnRequest) -> UnaryResult {
+async fn forward_read(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
     check_min_position(call).await?;
-    // A serializable read could reach a member that lags behind the minimum revision.
-    make_linearizable(&mut request);
-    let reply = forward::unary(call, request.encode_to_vec().into()).await?;
+    let required = min_member_revision(call);
+    let mut reply = forward::unary(call, request.encode_to_vec().into()).await?;
+    if request.is_serializable() && header_revision(&reply.body[PREFIX_BYTES..]) < Some(required) {
+        // The member that responded lags behind the cluster.
+        let mut request = request.clone();
+        make_linearizable(&mut request);
+        reply = forward::unary(call, request.encode_to_vec().into()).await?;
+    }
     check_min_revision(call, &reply)?;
     Ok(reply)
 }

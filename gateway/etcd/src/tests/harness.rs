@@ -10,8 +10,11 @@ use std::{
 };
 
 use async_trait::async_trait;
+use futures_util::{StreamExt, stream};
 use meridian_engine::{Engine, EngineConfig, Mode};
-use meridian_etcd_api::etcdserverpb::{PutRequest, PutResponse, RangeRequest, kv_client::KvClient};
+use meridian_etcd_api::etcdserverpb::{
+    PutRequest, PutResponse, RangeRequest, TxnRequest, kv_client::KvClient,
+};
 use meridian_home::{
     Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex,
     Replies, Reply, ResponseHeader, StreamCall, WatchError,
@@ -25,7 +28,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tonic::{Code, transport::Channel};
 
-use crate::{FrontendConfig, FrontendHandle, serve};
+use crate::{FrontendConfig, FrontendHandle, admission::ReadRequest, serve};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -71,6 +74,7 @@ impl TestGateway {
             hung: watch::Sender::new(None),
             forged_puts: watch::Sender::new(0),
             auth: AtomicBool::new(false),
+            lagging_member: parking_lot::Mutex::new(None),
             txn_error: parking_lot::Mutex::new(None),
         });
         let home: Arc<dyn Home> = upstream.clone();
@@ -166,6 +170,7 @@ pub(super) struct FaultyHome {
     /// How many puts with [`FUTURE_TOKEN`] have arrived.
     pub(super) forged_puts: watch::Sender<usize>,
     auth: AtomicBool,
+    lagging_member: parking_lot::Mutex<Option<Arc<dyn Home>>>,
     txn_error: parking_lot::Mutex<Option<EtcdError>>,
 }
 
@@ -195,6 +200,27 @@ impl FaultyHome {
     /// From now on the log delivers nothing, while calls still work.
     pub(super) fn stall_log(&self) {
         self.log_stalled.store(true, Ordering::SeqCst);
+    }
+
+    /// From now on, serializable reads reach `member`.
+    pub(super) fn send_serializable_reads_to(&self, member: Arc<dyn Home>) {
+        *self.lagging_member.lock() = Some(member);
+    }
+
+    fn member_for(&self, method: Method, message: &[u8]) -> Arc<dyn Home> {
+        let is_serializable = match method {
+            Method::KvRange | Method::KvRangeStream => {
+                RangeRequest::decode(message).is_ok_and(|range| range.serializable)
+            }
+            Method::KvTxn => TxnRequest::decode(message).is_ok_and(|txn| txn.is_serializable()),
+            _ => false,
+        };
+        let lagging = self
+            .lagging_member
+            .lock()
+            .clone()
+            .filter(|_| is_serializable);
+        lagging.unwrap_or_else(|| self.home.clone())
     }
 
     pub(super) fn disconnect(&self) {
@@ -254,15 +280,23 @@ impl Home for FaultyHome {
         if let Some(txn_error) = txn_error.filter(|_| call.method == Method::KvTxn) {
             return Err(CallError::rejected(txn_error.into()));
         }
-        self.home.unary(call).await
+        self.member_for(call.method, &call.message)
+            .unary(call)
+            .await
     }
 
-    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
+    async fn stream(&self, mut call: StreamCall) -> Result<Replies, CallError> {
         self.check()?;
         if self.streams_hang() {
             self.hung
                 .send_modify(|hung| *hung = hung.map(|hung| hung + 1));
             std::future::pending::<()>().await;
+        }
+        if call.method == Method::KvRangeStream {
+            let request = call.requests.next().await.unwrap();
+            let member = self.member_for(call.method, &request);
+            call.requests = stream::iter([request]).boxed();
+            return member.stream(call).await;
         }
         self.home.stream(call).await
     }
@@ -323,9 +357,8 @@ impl Log for FaultyHome {
             }
             batch
         });
-        Ok(Box::pin(futures_util::StreamExt::filter(
-            commits,
-            move |_| std::future::ready(!stalled.load(Ordering::SeqCst)),
-        )))
+        Ok(Box::pin(StreamExt::filter(commits, move |_| {
+            std::future::ready(!stalled.load(Ordering::SeqCst))
+        })))
     }
 }
