@@ -224,9 +224,14 @@ async fn deregister(store: Arc<Store>, node: String, service: String) {
             .node(&node)
             .delete_agent_service(draft, &store.catalog, &service))
     });
-    if let Err(error) = deletion.await {
-        return tracing::debug!(node, service, %error, "deregistration of a critical service failed");
+    match deletion.await {
+        Ok(true) => {
+            metrics::count(metrics::DEREGISTERED);
+            tracing::info!(node, service, "service deregistered: critical for too long");
+        }
+        Ok(false) => {}
+        Err(error) => {
+            tracing::debug!(node, service, %error, "deregistration of a critical service failed")
+        }
     }
-    metrics::count(metrics::DEREGISTERED);
-    tracing::info!(node, service, "service deregistered: critical for too long");
 }

@@ -50,15 +50,16 @@ pub(crate) enum ResolveError {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QuerySet {
     by_id: BTreeMap<String, Arc<PreparedQuery>>,
-    /// By lowercase name. The catch-all template has the empty name.
-    by_name: HashMap<String, Arc<PreparedQuery>>,
+    /// By lowercase name, oldest first. The catch-all template has the empty name.
+    /// Only a direct write to etcd can give two queries the same name.
+    by_name: HashMap<String, Vec<Arc<PreparedQuery>>>,
     by_session: BTreeMap<String, BTreeSet<String>>,
     /// The number of templates with each name length. A lookup tries only prefixes of these lengths.
     template_lengths: BTreeMap<usize, usize>,
 }
 
 impl QuerySet {
-    /// Adds or replaces a query. If another query has the same name, that one keeps it.
+    /// Adds or replaces a query. If several queries have the same name, the oldest owns it.
     pub(crate) fn insert(&mut self, definition: Definition, indexes: Indexes) {
         let id = definition.id.clone();
         self.remove(&id);
@@ -72,7 +73,11 @@ impl QuerySet {
             *self.template_lengths.entry(name.len()).or_default() += 1;
         }
         if prepared.definition.is_template() || !name.is_empty() {
-            self.by_name.entry(name).or_insert(Arc::clone(&prepared));
+            let named = self.by_name.entry(name).or_default();
+            let position = named.partition_point(|other| {
+                (other.indexes.create, &other.definition.id) < (indexes.create, &id)
+            });
+            named.insert(position, Arc::clone(&prepared));
         }
         if !session.is_empty() {
             let ids = self.by_session.entry(session.to_lowercase()).or_default();
@@ -96,12 +101,11 @@ impl QuerySet {
                 self.template_lengths.remove(&name.len());
             }
         }
-        if self
-            .by_name
-            .get(&name)
-            .is_some_and(|entry| Arc::ptr_eq(entry, &removed))
-        {
-            self.by_name.remove(&name);
+        if let Some(named) = self.by_name.get_mut(&name) {
+            named.retain(|other| !Arc::ptr_eq(other, &removed));
+            if named.is_empty() {
+                self.by_name.remove(&name);
+            }
         }
         let session = session.to_lowercase();
         if let Some(ids) = self.by_session.get_mut(&session) {
@@ -121,7 +125,7 @@ impl QuerySet {
     }
 
     pub(crate) fn by_name(&self, name: &str) -> Option<&Arc<PreparedQuery>> {
-        self.by_name.get(&name.to_lowercase())
+        self.by_name.get(&name.to_lowercase())?.first()
     }
 
     /// Returns the ids of the queries that are bound to a session.
@@ -141,7 +145,7 @@ impl QuerySet {
             return Err(ResolveError::TemplateById);
         }
         let found = by_id
-            .or_else(|| self.by_name.get(&lower))
+            .or_else(|| self.by_name.get(&lower)?.first())
             .or_else(|| self.longest_prefix(&lower));
         let prepared = Arc::clone(found.ok_or(ResolveError::NotFound)?);
         if prepared.definition.is_template() && id_or_name.len() > TEMPLATE_NAME_BYTES_MAX {
@@ -159,7 +163,7 @@ impl QuerySet {
         lengths
             .filter_map(|(length, _)| lower.get(..*length))
             .find_map(|prefix| {
-                let found = self.by_name.get(prefix)?;
+                let found = self.by_name.get(prefix)?.first()?;
                 found.definition.is_template().then_some(found)
             })
     }
@@ -239,6 +243,21 @@ mod tests {
         assert_eq!(queries.resolve("").unwrap_err(), ResolveError::EmptyName);
         // An unknown id is treated as a name, which the catch-all template matches.
         assert_eq!(found(&queries, &uuid(9)).0, uuid(2));
+    }
+
+    #[test]
+    fn shared_name_belongs_to_the_oldest_remaining_query() {
+        let mut queries = QuerySet::default();
+        // A snapshot is loaded in the order of ids, not of creation.
+        for (id, create) in [(1, 30), (2, 10), (3, 20)] {
+            let modify = create;
+            queries.insert(query(id, "web", false), Indexes { create, modify });
+        }
+        for id in [2, 3, 1] {
+            assert_eq!(found(&queries, "web").0, uuid(id));
+            queries.remove(&uuid(id));
+        }
+        assert!(queries.by_name("web").is_none());
     }
 
     #[test]

@@ -1,10 +1,7 @@
 //! The endpoints that describe a Consul cluster: members, servers and network coordinates. A region's gateways
 //! appear as its servers, and each gateway reports itself as the leader.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use meridian_engine::Level;
 use serde::{Deserialize, Serialize};
@@ -18,7 +15,7 @@ use crate::{
     error::{Result, api_error, ensure},
     filter::schema,
     keys::{self, Lowercase},
-    model::{Coordinate, Status},
+    model::{Coordinate, NodeRecord, Status, or_default},
     nodes::{self, Agent, GOSSIP_PORT, VERSION, host_port, server_address},
     store::Store,
 };
@@ -161,16 +158,16 @@ pub(super) async fn leader(request: &Request) -> Result<Response> {
 }
 
 pub(super) async fn peers(request: &Request) -> Result<Response> {
-    Ok(Response::json(&servers(&request.store).await?))
+    let servers = servers(&request.store).await?;
+    Ok(Response::json(&Vec::from_iter(servers.keys())))
 }
 
 pub(super) async fn raft_configuration(request: &Request) -> Result<Response> {
     let store = &request.store;
-    let servers = servers(store).await?.into_iter().map(|address| {
+    let servers = servers(store).await?.into_iter().map(|(address, node)| {
         let is_self = address == server_address(&store.config.address);
         json!({
-            "ID": if is_self { Agent::own(store).id(store) } else { address.clone() },
-            "Node": store.config.agent, "Address": address,
+            "ID": or_default(&node.id, &address), "Node": node.node, "Address": address,
             "Leader": is_self && store.engine.has_leader(), "Voter": true, "ProtocolVersion": "3",
         })
     });
@@ -179,30 +176,66 @@ pub(super) async fn raft_configuration(request: &Request) -> Result<Response> {
     ))
 }
 
-async fn servers(store: &Store) -> Result<BTreeSet<String>> {
+async fn servers(store: &Store) -> Result<BTreeMap<String, NodeRecord>> {
     store.admit(Level::Serializable).await?;
-    Ok(store.catalog.read(|index| {
-        let addresses = index
-            .gateways(&store.region)
-            .flat_map(|(_, gateway)| gateway.http.parse::<SocketAddr>());
-        let hosts = addresses
-            .map(|address| address.ip().to_string())
-            .chain([store.config.address.clone()]);
-        hosts.map(|host| server_address(&host)).collect()
-    }))
+    let own = Agent::own(store).record(store);
+    Ok(store
+        .catalog
+        .read(|index| server_nodes(index, &store.region, own)))
+}
+
+/// Returns `own` and the nodes of the region's other live gateways, by server address.
+fn server_nodes(
+    index: &CatalogIndex,
+    region: &str,
+    own: NodeRecord,
+) -> BTreeMap<String, NodeRecord> {
+    let mut servers = BTreeMap::new();
+    for (name, gateway) in index.gateways(region) {
+        if gateway.node != own.node.to_lowercase()
+            && let Ok(http) = gateway.http.parse::<SocketAddr>()
+        {
+            let node = match &index.region(region).node(&gateway.node).node {
+                Some(node) => node.record.clone(),
+                None => NodeRecord {
+                    node: or_default(&gateway.node, name).to_owned(),
+                    ..NodeRecord::default()
+                },
+            };
+            servers.insert(server_address(&http.ip().to_string()), node);
+        }
+    }
+    servers.insert(server_address(&own.address), own);
+    servers
 }
 
 /// Puts this region at the origin, and each other region on an axis at the distance of its measured RTT.
 pub(super) async fn region_coordinates(request: &Request) -> Result<Response> {
     let store = &request.store;
     store.admit(Level::Serializable).await?;
-    Ok(Response::list(store.known_regions().iter().enumerate().map(|(axis, region)| {
-        let mut vec = [0.0; DIMENSIONS];
-        vec[axis % DIMENSIONS] = store.regions.rtt(&store.region, region).unwrap_or_default().as_secs_f64();
-        let coord = json!({"Vec": vec, "Error": 0.1, "Adjustment": 0.0, "Height": 1e-5});
-        let node = json!({"Node": format!("{}.{region}", store.config.agent), "Segment": "", "Coord": coord});
-        json!({"Datacenter": region, "AreaID": "wan", "Coordinates": [node]})
-    })))
+    let gateways = store.catalog.read(nodes::gateway_nodes);
+    Ok(Response::list(
+        store
+            .known_regions()
+            .iter()
+            .enumerate()
+            .map(|(axis, region)| {
+                let mut vec = [0.0; DIMENSIONS];
+                vec[axis % DIMENSIONS] = store
+                    .regions
+                    .rtt(&store.region, region)
+                    .unwrap_or_default()
+                    .as_secs_f64();
+                let coord = json!({"Vec": vec, "Error": 0.1, "Adjustment": 0.0, "Height": 1e-5});
+                let remote = gateways
+                    .iter()
+                    .find(|node| node.region == *region && *region != store.region);
+                let name = remote.map_or(&store.config.agent, |node| &node.record.node);
+                let node =
+                    json!({"Node": format!("{name}.{region}"), "Segment": "", "Coord": coord});
+                json!({"Datacenter": region, "AreaID": "wan", "Coordinates": [node]})
+            }),
+    ))
 }
 
 pub(super) async fn node_coordinate(request: &Request) -> Result<Response> {
@@ -245,4 +278,33 @@ pub(super) async fn update_coordinate(request: &Request) -> Result<Response> {
         Ok(Response::default())
     };
     request.store.write(plan).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Fixture;
+
+    #[test]
+    fn each_server_is_listed_once_under_its_own_name() {
+        let fixture = Fixture::new();
+        for (node, http) in [("a", "10.9.9.9:8500"), ("b", "10.0.0.2:8500")] {
+            let gateway = json!({"HTTP": http, "Node": node});
+            fixture.put(keys::gateway("us", node), &gateway);
+        }
+        fixture.put(keys::node("us", "b"), &json!({"Node": "B"}));
+        let own = NodeRecord {
+            node: "A".to_owned(),
+            address: "10.0.0.1".to_owned(),
+            ..NodeRecord::default()
+        };
+        let servers = fixture.catalog.read(|index| server_nodes(index, "us", own));
+        let servers = servers
+            .iter()
+            .map(|(address, node)| format!("{} {address}", node.node));
+        assert_eq!(
+            Vec::from_iter(servers),
+            ["A 10.0.0.1:8300", "B 10.0.0.2:8300"]
+        );
+    }
 }

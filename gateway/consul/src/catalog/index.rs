@@ -78,14 +78,18 @@ impl CatalogIndex {
     /// Returns the regions with a live gateway and then those with records. A name may repeat.
     pub(crate) fn region_names(&self) -> impl Iterator<Item = &str> {
         let with_gateway = self.gateways.keys().map(|(region, _)| region);
+        let with_records = self
+            .regions
+            .iter()
+            .filter(|(_, region)| region.has_records());
         with_gateway
-            .chain(self.regions.keys())
+            .chain(with_records.map(|(name, _)| name))
             .map(Lowercase::as_str)
     }
 
     /// Returns whether any client has used the Consul API, at any gateway.
     pub(crate) fn is_used(&self) -> bool {
-        self.region_names().next().is_some() || self.queries.all().next().is_some()
+        !self.gateways.is_empty() || !self.regions.is_empty() || self.queries.all().next().is_some()
     }
 
     pub(crate) fn session(&self, id: &str) -> Option<&Arc<Session>> {

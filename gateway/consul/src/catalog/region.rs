@@ -157,6 +157,12 @@ impl DirtyInstances {
 }
 
 impl RegionIndex {
+    /// Returns whether anything is registered. An emptied region stays in the catalog, so that its
+    /// indexes do not go backwards.
+    pub(crate) fn has_records(&self) -> bool {
+        !self.nodes.is_empty() || !self.coordinates.is_empty()
+    }
+
     /// Returns what is registered on a node. The entry of an unknown node is empty.
     pub(crate) fn node(&self, name: &str) -> &NodeEntry {
         static EMPTY: LazyLock<NodeEntry> = LazyLock::new(NodeEntry::default);

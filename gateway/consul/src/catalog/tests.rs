@@ -197,6 +197,17 @@ fn deleting_a_node_does_not_lower_its_index() {
 }
 
 #[test]
+fn region_is_no_longer_listed_after_its_last_record_is_deleted() {
+    let fixture = Fixture::new();
+    let listed = || fixture.catalog.read(|index| index.region_names().count());
+    fixture.write(&web());
+    assert_eq!(listed(), 1);
+    let keys = web().into_iter().map(|(key, _)| (key, None));
+    let gone = fixture.write(&keys.collect::<Vec<_>>());
+    assert_eq!((listed(), fixture.index("web")), (0, gone));
+}
+
+#[test]
 fn invalid_record_is_counted_and_skipped() {
     let fixture = Fixture::new();
     fixture.write(&[(keys::node("us", "n1"), Some(json!(3)))]);

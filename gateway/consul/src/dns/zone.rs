@@ -241,7 +241,7 @@ impl Lookup<'_> {
         zone.regions.is_known(self.region)
             || zone
                 .catalog
-                .read(|index| index.regions.contains_key(self.region))
+                .read(|index| index.region(self.region).has_records())
     }
 
     fn wants(&self, record_type: RecordType) -> bool {
