@@ -110,7 +110,10 @@ impl Lockout {
             }
             Role::Paused(_) | Role::Unknown => return,
         };
-        self.request_if(target, |request| request.target != target);
+        // A site that is demoted during its promotion is still locked, but must not unlock later.
+        self.request_if(target, |request| {
+            request.target != target || request.may_unlock
+        });
     }
 
     /// Locks direct clients out. Once this succeeds, etcd rejects their writes.
@@ -355,8 +358,13 @@ mod tests {
         assert_eq!(requested(&lockout), (2, LockState::Locked));
         lockout.set_role(&Role::Standby(record(Phase::Open)));
         assert_eq!(requested(&lockout), (2, LockState::Locked));
+        // Demoted during a promotion, while still locked.
+        lockout.allow_unlock();
+        lockout.set_role(&Role::Standby(record(Phase::Open)));
+        lockout.unlock().await;
+        assert_eq!(requested(&lockout), (3, LockState::Locked));
         lockout.set_role(&Role::Leading(record(Phase::Open)));
-        assert_eq!(requested(&lockout), (3, LockState::Unlocked));
+        assert_eq!(requested(&lockout), (4, LockState::Unlocked));
     }
 
     #[tokio::test]
