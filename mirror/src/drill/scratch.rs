@@ -152,6 +152,8 @@ impl Scratch {
             ("initial-cluster", &format!("drill={peer}")),
             // A promotion's transactions can be larger than a client's request.
             ("max-request-bytes", "10485760"),
+            // No quota: the standby's database may be larger than the default of 2 GiB.
+            ("quota-backend-bytes", "-1"),
         ] {
             command.arg(format!("--{flag}={value}"));
         }
