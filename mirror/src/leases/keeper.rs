@@ -145,9 +145,14 @@ impl LeaseKeeper {
     pub fn mark_checked_with_targets(&self, targets: &[String]) {
         let previous = mem::replace(&mut *self.targets.lock(), targets.to_vec());
         if previous != targets {
-            self.table.lock().clear_foreign();
+            self.recheck_foreign_leases();
         }
         self.mark_checked();
+    }
+
+    /// Makes the next list of the standby's leases determine the owner of each unknown lease again.
+    pub(crate) fn recheck_foreign_leases(&self) {
+        self.table.lock().clear_foreign();
     }
 
     /// Reports that other clients write to the standby, so that new leases there may be theirs.
@@ -521,7 +526,7 @@ impl LeaseKeeper {
         let list = self.home_health.record(self.home.leases().await);
         let ids = list.iter().flat_map(|(_, ids)| ids).copied();
         let at_home: HashSet<LeaseId> = ids.filter(|id| !self.is_marker(*id)).collect();
-        if !is_parity {
+        if !is_parity && list_standby {
             let unclaimed = self.table.lock().unclaimed(&on_standby);
             let claim = |id| self.adopt_if_mirrored(id, at_home.contains(&id), hold);
             for_each_lease(unclaimed, claim).await?;
@@ -662,7 +667,32 @@ fn next_renewal(ttl: i64, hold: Hold) -> Instant {
 
 #[cfg(test)]
 mod tests {
+    use meridian_home::embedded::{EmbeddedConfig, EmbeddedHome};
+
     use super::*;
+
+    #[tokio::test]
+    async fn foreign_lease_is_not_queried_again() {
+        let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::root("test"));
+        let config = EmbeddedConfig {
+            dir: dir.path().to_owned(),
+            name: "m".into(),
+            client_urls: vec![],
+        };
+        let cluster = Cluster::new(EmbeddedHome::open(config, &tasks).unwrap(), None);
+        let (foreign, hold) = (LeaseId::new(7), Duration::from_secs(100));
+        for (id, ttl) in [(foreign, 600), (LOGICAL_MARKER, marker_ttl(Hold::of(hold)))] {
+            cluster.lease_grant(id, ttl).await.unwrap();
+        }
+        // The standby stays unchecked, so the keeper does not sync in the background.
+        let keeper = LeaseKeeper::start(Some("one"), &cluster, &cluster, hold, &tasks);
+        for list_standby in [true, false] {
+            keeper.sync(list_standby, &mut 0).await.unwrap();
+        }
+        let listed = HashSet::from([foreign]);
+        assert!(keeper.table.lock().unclaimed(&listed).is_empty());
+        let _ = tasks.stop(Duration::from_secs(10)).await;
+    }
 
     #[test]
     fn home_is_lost_only_while_calls_keep_failing() {

@@ -65,6 +65,8 @@ impl<'a> Writer<'a> {
             match write(context, leases, next, after, Vec::new()).await {
                 Ok((checkpoint, revision)) => {
                     leases.mark_checked_with_targets(&checkpoint.targets);
+                    // The previous writer may have attached keys to leases that had none.
+                    leases.recheck_foreign_leases();
                     return Ok(Self {
                         context,
                         leases,
