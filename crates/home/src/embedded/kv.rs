@@ -163,10 +163,16 @@ pub(super) fn range_stream(node: &Arc<Node>, message: Bytes) -> Result<Replies, 
         .map_err(EtcdError::from)?;
     let at = scan.revision();
     drop(scan);
+    // Clients watch from the header's revision, so it must not include writes made during the stream.
+    let header = match request.revision > 0 {
+        true => node.header(),
+        false => node.header_at(at),
+    };
     request.revision = at.get();
     let chunks = Chunks {
         node: Arc::clone(node),
         at,
+        header,
         from: request.key.clone(),
         sent: 0,
         request,
@@ -187,6 +193,7 @@ pub(super) fn range_stream(node: &Arc<Node>, message: Bytes) -> Result<Replies, 
 struct Chunks {
     node: Arc<Node>,
     at: Revision,
+    header: Option<pb::ResponseHeader>,
     from: Bytes,
     sent: usize,
     request: pb::RangeRequest,
@@ -213,7 +220,7 @@ impl Chunks {
         if done {
             response.count = self.count().await?;
             response.more = !self.request.count_only && self.sent < response.count as usize;
-            response.header = self.node.header();
+            response.header = self.header;
         }
         Ok((
             encode(&pb::RangeStreamResponse {

@@ -220,8 +220,10 @@ async fn merged_range_stream_equals_range() {
         one("k00000"),
         one("none"),
     ] {
-        let (requests, mut replies) = f.stream_of(Method::KvRangeStream, request.clone()).await;
+        let expected = f.range(request.clone()).await;
+        let (requests, mut replies) = f.stream_of(Method::KvRangeStream, request).await;
         drop(requests);
+        f.put("k11127", "written during the stream").await;
         let mut merged = pb::RangeResponse::default();
         use futures_util::StreamExt;
         while let Some(message) = replies.messages.next().await {
@@ -230,7 +232,7 @@ async fn merged_range_stream_equals_range() {
                 .merge(&part.range_response.unwrap().encode_to_vec()[..])
                 .unwrap();
         }
-        assert_eq!(merged, f.range(request).await);
+        assert_eq!(merged, expected);
     }
 }
 
