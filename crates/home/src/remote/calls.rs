@@ -296,10 +296,16 @@ async fn try_open(
                 if method == Method::Watch {
                     dialer.stream_window = CLIENT_WATCH_WINDOW_BYTES;
                 }
-                let (connection, driver) = dialer
-                    .dial()
-                    .await
-                    .map_err(|_| CallError::no_connection())?;
+                let Ok((connection, driver)) = dialer.dial().await else {
+                    metrics::dial_failed();
+                    if Instant::now() >= connect_by {
+                        return Err(CallError::no_connection());
+                    }
+                    metrics::call_retried(method);
+                    failed_endpoint = Some(target.endpoint);
+                    backoff.pause().await;
+                    continue;
+                };
                 (connection.client, driver)
             }
             Consumer::Node => (target.connection.client, Box::pin(std::future::pending())),

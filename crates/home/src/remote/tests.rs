@@ -316,6 +316,30 @@ async fn unsent_stream_is_retried_on_another_endpoint() {
 }
 
 #[tokio::test]
+async fn failed_dial_of_a_dedicated_connection_is_retried_on_another_endpoint() {
+    let healthy = Member::start(Behavior::Answer).await;
+    let urls = ["http://127.0.0.1:1".to_owned(), healthy.url()];
+    let dialers = dialers(&urls, None, false).unwrap();
+    let (shared, _driver) = dialers[1].dial().await.unwrap();
+    let endpoints = dialers
+        .into_iter()
+        .map(|dialer| Arc::new(Endpoint::new(dialer, 1)));
+    let pool = Pool::new(endpoints.collect());
+    // Both endpoints have a shared connection, but the first accepts no new ones.
+    let _registrations = [0, 1].map(|index| pool.endpoints()[index].register(0, shared.clone()));
+    let call = StreamCall {
+        method: Method::Watch,
+        metadata: MetadataMap::new(),
+        requests: stream::pending().boxed(),
+    };
+    let opening =
+        calls::open_limited_stream(&pool, call, TIMEOUT, usize::MAX, calls::Consumer::Client);
+    let opened = tokio::time::timeout(TIMEOUT, opening).await.unwrap();
+    assert!(opened.is_ok());
+    assert_eq!(healthy.calls(), 1);
+}
+
+#[tokio::test]
 async fn read_index_tries_the_next_endpoint_after_a_timeout() {
     let silent = Member::start(Behavior::Hang).await;
     let healthy = Member::start(Behavior::Range { revision: 41 }).await;
