@@ -137,14 +137,20 @@ impl Spool {
             metadata: credentials.clone(),
             ..Call::new(Method::AuthUserList, Bytes::new())
         };
-        if self.home.auth_enabled().await?
-            && let Err(CallError { message, .. }) = self.home.unary(call).await
-        {
-            return Err(rejection(format!(
-                "the home has authentication enabled and responded: {message}. Use a user with the role root."
-            )));
+        if !self.home.auth_enabled().await? {
+            return Ok(());
         }
-        Ok(())
+        let Err(error) = self.home.unary(call).await else {
+            return Ok(());
+        };
+        let mut rejection = SpoolRejection::from(error);
+        if !rejection.retryable {
+            rejection.reason = format!(
+                "the home has authentication enabled and responded: {}. Use a user with the role root.",
+                rejection.reason
+            );
+        }
+        Err(rejection)
     }
 
     async fn create(&self, credentials: MetadataMap) -> Result<Arc<SpoolFile>, SpoolRejection> {

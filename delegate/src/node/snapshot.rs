@@ -48,6 +48,7 @@ pub(super) async fn fetch(node: Arc<NodeState>) -> Result<LogSnapshot, LogError>
     }
     let download = Download {
         node,
+        head,
         transfer,
         last_key: Bytes::new(),
         progress: SnapshotProgress {
@@ -99,12 +100,6 @@ impl Transfer {
                 "{peer} sent a snapshot of epoch {epoch}, but the current epoch is {current}"
             )));
         }
-        if request
-            .resume
-            .is_some_and(|resume| resume.revision != head.revision)
-        {
-            return Err(unavailable(format!("{peer} resumed another snapshot")));
-        }
         Ok(Self {
             head,
             recv,
@@ -131,6 +126,8 @@ impl Transfer {
 /// A whole snapshot, which may take several transfers.
 struct Download {
     node: Arc<NodeState>,
+    /// The head of the first transfer.
+    head: SnapshotHead,
     transfer: Transfer,
     last_key: Bytes,
     progress: SnapshotProgress,
@@ -151,6 +148,7 @@ impl Download {
                 Err(LogError::Compacted { .. }) => {
                     return Err(unavailable("the snapshot's revision was compacted"));
                 }
+                Err(error) if !self.is_same_snapshot() => return Err(error),
                 Err(error) => tracing::debug!(%error, "cannot resume the snapshot"),
                 page => return page,
             }
@@ -188,8 +186,18 @@ impl Download {
             }
             (opened, _) => opened?,
         };
+        if !self.is_same_snapshot() {
+            return Err(unavailable("the home changed during the snapshot"));
+        }
         self.progress.resumed += 1;
         self.read().await
+    }
+
+    /// Whether the current transfer continues the first. In another epoch, a revision may have different keys.
+    fn is_same_snapshot(&self) -> bool {
+        let (first, current) = (self.head, self.transfer.head);
+        ClusterId(first.cluster_id).matches(ClusterId(current.cluster_id))
+            && (first.epoch, first.revision) == (current.epoch, current.revision)
     }
 }
 
@@ -206,14 +214,11 @@ mod tests {
         link::Endpoint,
         local::LocalNode,
         serve::LogServer,
-        testing::{CertKind, LinkPair, log::rev, node},
+        testing::{CertKind, LinkPair, TIMEOUT, log::rev, node},
     };
 
-    /// Fetches an empty snapshot at revision 20 of `epoch`. Returns the result and the relay's new position.
-    async fn fetch_at(
-        epoch: u64,
-        start: Option<Position>,
-    ) -> (Result<Revision, LogError>, Option<Position>) {
+    /// Starts a node whose log source is the pair's hub.
+    async fn start_node() -> (LinkPair, Arc<NodeState>) {
         let (pair, me) = (LinkPair::new().await, node("eu", "gw-2"));
         let (config, tasks) = (
             pair.authority.issue(&me, CertKind::Member),
@@ -226,28 +231,51 @@ mod tests {
             config.trust().unwrap(),
             tasks,
         );
+        let (state, _) = NodeState::new(local, String::new());
+        state.source.send_replace(Some(pair.link.clone()));
+        (pair, state)
+    }
+
+    /// Responds to one request with the head of a snapshot at revision 20, and sends no keys.
+    async fn serve_head(pair: &LinkPair, epoch: u64, keys_total: u64) {
+        let (_, mut send, _recv) = pair.accepted.accept().await.unwrap();
+        let head = SnapshotHead {
+            cluster_id: 1,
+            epoch,
+            revision: 20,
+            keys_total,
+        };
+        send.finish_with(&SnapshotReply::new(Ok(head)))
+            .await
+            .unwrap();
+    }
+
+    /// Fetches an empty snapshot at revision 20 of `epoch`. Returns the result and the relay's new position.
+    async fn fetch_at(
+        epoch: u64,
+        start: Option<Position>,
+    ) -> (Result<Revision, LogError>, Option<Position>) {
+        let (pair, state) = start_node().await;
+        let local = state.local.clone();
         if let Some(start) = start {
             local.relay().reset_to(ClusterId(1), start);
         }
-        let (state, _) = NodeState::new(local.clone(), String::new());
-        state.source.send_replace(Some(pair.link.clone()));
-        let serving = async {
-            let (_, mut send, _recv) = pair.accepted.accept().await.unwrap();
-            let head = SnapshotHead {
-                cluster_id: 1,
-                epoch,
-                revision: 20,
-                keys_total: 0,
-            };
-            send.finish_with(&SnapshotReply::new(Ok(head)))
-                .await
-                .unwrap();
-        };
-        let (snapshot, ()) = tokio::join!(fetch(state), serving);
+        let (snapshot, ()) = tokio::join!(fetch(state), serve_head(&pair, epoch, 0));
         (
             snapshot.map(|snapshot| snapshot.revision),
             local.relay().at(),
         )
+    }
+
+    #[tokio::test]
+    async fn snapshot_does_not_resume_in_a_newer_epoch() {
+        let (pair, state) = start_node().await;
+        let (snapshot, ()) = tokio::join!(fetch(state), serve_head(&pair, 1, 1));
+        let mut pages = snapshot.unwrap().pages;
+        let resuming = async { tokio::join!(pages.next(), serve_head(&pair, 2, 1)) };
+        let (page, ()) = tokio::time::timeout(TIMEOUT, resuming).await.unwrap();
+        let error = page.unwrap().unwrap_err().to_string();
+        assert!(error.contains("the home changed"), "{error}");
     }
 
     #[tokio::test]

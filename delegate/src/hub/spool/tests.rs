@@ -39,6 +39,7 @@ struct DatabaseHome {
     /// The next snapshot fails after this many parts.
     fail_after: AtomicUsize,
     has_auth: AtomicBool,
+    is_down: AtomicBool,
     snapshots: AtomicUsize,
 }
 
@@ -49,6 +50,7 @@ impl DatabaseHome {
             gate: watch::Sender::new(usize::MAX),
             fail_after: AtomicUsize::new(usize::MAX),
             has_auth: AtomicBool::new(false),
+            is_down: AtomicBool::new(false),
             snapshots: AtomicUsize::new(0),
         })
     }
@@ -88,6 +90,7 @@ impl Home for DatabaseHome {
             }
             .encode_to_vec(),
             Method::AuthUserList if call.metadata.get("token").is_some() => Vec::new(),
+            Method::AuthUserList if self.is_down.load(Ordering::SeqCst) => return Err(broken()),
             _ => return Err(CallError::etcd(EtcdError::USER_EMPTY, Outcome::Rejected)),
         };
         Ok(Reply {
@@ -199,6 +202,8 @@ async fn take(spooled: &mut SpoolDownload, bytes: usize) -> Result<Vec<u8>, Spoo
 #[tokio::test]
 async fn interrupted_download_resumes_without_a_second_snapshot() {
     let fixture = Fixture::new();
+    // Data that has arrived stays readable after the link closes. Hold back the rest until then.
+    fixture.home.gate.send_replace(70);
     let (client, tasks) = fixture.client();
     let mut first = download(&client, None).await.unwrap();
     assert_eq!(
@@ -214,6 +219,7 @@ async fn interrupted_download_resumes_without_a_second_snapshot() {
         matches!(ended, Err(SpoolError::Interrupted(_))),
         "the link is closed"
     );
+    fixture.home.gate.send_replace(usize::MAX);
     let (client, _tasks) = fixture.client();
     let resume = SpoolOffset {
         id: first.id,
@@ -288,6 +294,19 @@ async fn every_request_is_authorized() {
     credentials.insert("token", "root.1".parse().unwrap());
     let admitted = client.download(Some(resume), &credentials).await.unwrap();
     assert_eq!(admitted.id, first.id);
+}
+
+#[tokio::test]
+async fn outage_during_authorization_is_retryable() {
+    let fixture = Fixture::new();
+    fixture.home.has_auth.store(true, Ordering::SeqCst);
+    fixture.home.is_down.store(true, Ordering::SeqCst);
+    let (client, _tasks) = fixture.client();
+    let error = download(&client, None).await.err();
+    assert!(
+        matches!(error, Some(SpoolError::Interrupted(_))),
+        "{error:?}"
+    );
 }
 
 #[tokio::test]
