@@ -163,6 +163,8 @@ impl HubServer {
         }
         control.welcome(self.admission.epoch()).await?;
         if hello.protocol != PROTOCOL {
+            // The node reads this hub's version from the welcome. A reset would discard it.
+            control.send.finish();
             return Ok(());
         }
         tracing::info!(%node, %address, "node joined");
@@ -236,7 +238,11 @@ impl HubServer {
                     control.send(self.move_notice()).await?;
                 }
                 // The node starts a new session in the new epoch.
-                () = self.admission.wait_until_serving(), if !leads => return Ok(()),
+                () = self.admission.wait_until_serving(), if !leads => {
+                    // A reset could discard the move notice. Without it, the node would abort its open calls.
+                    control.send.finish();
+                    return Ok(());
+                }
                 changed = assignments.changed() => {
                     let (Ok(()), Some(assignment)) = (changed, assignments.borrow_and_update().clone()) else {
                         // The node has a newer link, perhaps to another address of this hub.

@@ -24,7 +24,7 @@ use crate::{
     Hub, Node,
     hub::HubConfig,
     link::{
-        Endpoint, StreamKind,
+        Endpoint, RecvStream, StreamError, StreamKind,
         wire::{self, ControlBody},
     },
     name::NodeName,
@@ -541,6 +541,46 @@ async fn standby_hub_rejects_nodes() {
         hello(&link, &me, Default::default()).await,
         HelloReply::Moved(first.to_bytes())
     );
+    tasks.stop(TIMEOUT).await;
+    sites.stop().await;
+}
+
+/// A reset would discard the messages that the node has not read yet.
+#[tokio::test]
+async fn hub_ends_sessions_without_resetting_the_control_stream() {
+    async fn next(recv: &mut RecvStream) -> Option<ControlBody> {
+        match recv.message_within::<wire::Control>(TIMEOUT).await {
+            Err(StreamError::Ended) => None,
+            message => message.unwrap().body,
+        }
+    }
+
+    let sites = Sites::new();
+    let us = sites.site("us", true, &[]);
+    let leading = Role::Leading(record(&[&us], &us, None, FIRST));
+    us.hub.set_role(&leading);
+    let (me, tasks) = (node("eu", "gw-1"), TaskGroup::root("raw"));
+    let endpoint =
+        Endpoint::open(None, &sites.pki.issue(&me, CertKind::Member), &me, &tasks).unwrap();
+    let link = endpoint.connect_hub(&us.address()).await.unwrap();
+    for protocol in [wire::PROTOCOL + 1, wire::PROTOCOL] {
+        let (mut send, mut recv) = link.open(StreamKind::Control).await.unwrap();
+        let hello = wire::Control::from(ControlBody::Hello(wire::Hello {
+            protocol,
+            name: Some(me.clone()),
+            ..Default::default()
+        }));
+        send.message(&hello).await.unwrap();
+        let reply = next(&mut recv).await;
+        assert!(matches!(reply, Some(ControlBody::Welcome(_))), "{reply:?}");
+        if protocol == wire::PROTOCOL {
+            // The session ends when the hub leads again.
+            us.hub.set_role(&Role::Unknown);
+            while !matches!(next(&mut recv).await.unwrap(), ControlBody::Moved(_)) {}
+            us.hub.set_role(&leading);
+        }
+        while next(&mut recv).await.is_some() {}
+    }
     tasks.stop(TIMEOUT).await;
     sites.stop().await;
 }
