@@ -25,6 +25,8 @@ pub use frame::{FrameBuffer, FrameDecoder, FrameError};
 pub use identity::{NodeIdentity, prefix_uri};
 pub(crate) use peers::LinkSlots;
 pub use quota::QuotaExceeded;
+#[cfg(test)]
+pub(crate) use quota::Quotas;
 pub(crate) use quota::{Quota, Reservation};
 pub use stream::{CloseReason, RecvStream, SendStream, StreamError, StreamKind};
 

@@ -17,6 +17,7 @@ use meridian_home::{
     embedded::{EmbeddedConfig, EmbeddedHome},
 };
 use meridian_runtime::TaskGroup;
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use parking_lot::Mutex;
 use prost::Message;
 use rcgen::{
@@ -38,6 +39,36 @@ pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     while !condition() {
         assert!(Instant::now() < deadline, "timed out: {what}");
         sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Returns the names of the counters and gauges that `action` uses on this thread.
+pub(crate) fn metrics_used_by(action: impl FnOnce()) -> Vec<String> {
+    let names = MetricNames::default();
+    metrics::with_local_recorder(&names, action);
+    names.0.into_inner()
+}
+
+#[derive(Default)]
+struct MetricNames(Mutex<Vec<String>>);
+
+impl Recorder for MetricNames {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        self.0.lock().push(key.name().to_owned());
+        Counter::noop()
+    }
+
+    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+        self.0.lock().push(key.name().to_owned());
+        Gauge::noop()
+    }
+
+    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+        Histogram::noop()
     }
 }
 

@@ -21,7 +21,7 @@ pub trait Home: Send + Sync + 'static {
         HomeStatus::default()
     }
 
-    /// Counts reconnections after the loss of all connections. The cluster may have been replaced meanwhile.
+    /// Changes on reconnection after the loss of all connections. The cluster may have been replaced meanwhile.
     /// A `Home` that wraps another must forward this.
     fn generation(&self) -> u64 {
         0

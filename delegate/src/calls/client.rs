@@ -1,7 +1,10 @@
 //! The node's end of calls.
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -113,6 +116,8 @@ pub(crate) struct LinkHome {
     /// Shared by the whole region while this node is the delegate.
     pub(crate) region_index: Arc<ReadIndexBatcher>,
     status: Mutex<HomeStatus>,
+    /// The generation that the hub last reported.
+    generation: AtomicU64,
     tasks: TaskGroup,
 }
 
@@ -137,6 +142,7 @@ impl LinkHome {
             client,
             region_index: ReadIndexBatcher::for_region(Box::new(probe), &tasks),
             status: Mutex::new(initial_status.into()),
+            generation: AtomicU64::new(0),
             tasks,
         });
         task::spawn_permanent(&home.tasks, "home status", home.clone().refresh_status());
@@ -147,7 +153,10 @@ impl LinkHome {
         loop {
             let started = Instant::now();
             match self.client.query(StreamKind::Describe, LINK_TIMEOUT).await {
-                Ok(ResponseBody::Description(status)) => *self.status.lock() = status.into(),
+                Ok(ResponseBody::Description(status)) => {
+                    self.generation.store(status.generation, Ordering::Relaxed);
+                    *self.status.lock() = status.into();
+                }
                 other => {
                     let problem = other
                         .err()
@@ -186,6 +195,10 @@ impl LinkHome {
 impl Home for LinkHome {
     fn describe(&self) -> HomeStatus {
         self.status.lock().clone()
+    }
+
+    fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Relaxed)
     }
 
     async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {

@@ -166,8 +166,8 @@ impl From<HomeHeader> for ResponseHeader {
     }
 }
 
-impl From<HomeStatus> for HomeDescription {
-    fn from(status: HomeStatus) -> Self {
+impl HomeDescription {
+    pub(super) fn new(status: HomeStatus, generation: u64) -> Self {
         let endpoints = status.endpoints.into_iter().map(|endpoint| HomeEndpoint {
             url: endpoint.url,
             version: endpoint.version,
@@ -180,6 +180,7 @@ impl From<HomeStatus> for HomeDescription {
             replicated: status.replicated,
             version: status.version,
             endpoints: endpoints.collect(),
+            generation,
         }
     }
 }

@@ -21,7 +21,10 @@ use super::{
 use crate::link::{
     AcceptedStream, FrameBuffer, Quota, RecvStream, Reservation, SendStream, StreamError,
     StreamKind,
-    wire::{AuthStatus, CallHead, CallResponse, Failure, ResponseBody, Success, WatchRangeHead},
+    wire::{
+        AuthStatus, CallHead, CallResponse, Failure, HomeDescription, ResponseBody, Success,
+        WatchRangeHead,
+    },
 };
 
 const POLICY_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,7 +84,8 @@ pub(crate) async fn serve_call(
             respond(send, recv, result).await
         }
         StreamKind::Describe => {
-            let body = ResponseBody::Description(home.describe().into());
+            let description = HomeDescription::new(home.describe(), home.generation());
+            let body = ResponseBody::Description(description);
             respond(send, recv, async { Ok((body, None)) }).await
         }
         _ => Ok(()),
@@ -193,13 +197,39 @@ async fn read_ahead(mut messages: Responses, queue: mpsc::Sender<QueuedMessage>,
         let mut reservation = backlog.reservation();
         let bytes = size_of::<QueuedMessage>() + message.as_ref().map_or(0, Bytes::len);
         // All streams of the peer share the quota. Exceeding it fails only those that have unread messages.
-        let is_behind = queue.capacity() < queue.max_capacity();
-        if let (Err(error), true) = (reservation.grow(bytes), is_behind) {
+        if queue.capacity() == queue.max_capacity() {
+            reservation.grow_unchecked(bytes);
+        } else if let Err(error) = reservation.grow(bytes) {
             message = Err(error.into());
         }
         let is_last = message.is_err();
         if queue.send((message, reservation)).await.is_err() || is_last {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, stream};
+
+    use super::*;
+    use crate::{link::Quotas, metrics::LINKS_REJECTED, testing::metrics_used_by};
+
+    #[test]
+    fn only_a_failed_stream_counts_as_a_quota_rejection() {
+        let backlog = Quotas::default().backlog;
+        let mut other_streams = backlog.reservation();
+        other_streams.grow(1 << 30).unwrap();
+        let metrics_after = |unread: usize| {
+            let (queue, _queued) = mpsc::channel(unread);
+            let messages: Responses = stream::repeat_with(|| Ok(Bytes::new()))
+                .take(unread)
+                .boxed();
+            let reading = read_ahead(messages, queue, &backlog);
+            metrics_used_by(|| reading.now_or_never().unwrap())
+        };
+        assert!(metrics_after(1).is_empty());
+        assert_eq!(metrics_after(2), [LINKS_REJECTED]);
     }
 }

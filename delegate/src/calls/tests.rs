@@ -199,6 +199,15 @@ async fn interrupted_write_has_unknown_outcome_and_is_not_retried() {
 }
 
 #[tokio::test]
+async fn node_reports_the_generation_of_its_hub() {
+    let fixture = Fixture::new().await;
+    eventually("the node receives the generation", || {
+        fixture.home.generation() == ScriptedHome::GENERATION
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn interrupted_read_is_retried() {
     let fixture = Fixture::new().await;
     fixture

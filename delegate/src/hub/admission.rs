@@ -166,6 +166,7 @@ pub(super) struct Permit {
 impl Admission {
     /// Starts as the leader of epoch zero. Keeps `log_access` open if and only if the hub serves.
     pub(super) fn new(log_access: watch::Sender<LogAccess>) -> Arc<Self> {
+        gauge!(metrics::HUB_SERVING).set(1.0);
         Arc::new(Self {
             state: watch::Sender::default(),
             log_access,

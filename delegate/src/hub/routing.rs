@@ -90,7 +90,7 @@ impl RoutedHome {
 #[async_trait]
 impl Home for RoutedHome {
     fn generation(&self) -> u64 {
-        self.home.generation()
+        self.admission.uplink().unwrap_or(&self.home).generation()
     }
 
     fn describe(&self) -> HomeStatus {

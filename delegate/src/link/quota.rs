@@ -97,12 +97,17 @@ impl Reservation {
     /// Fails if the quota was already used up. The last addition may exceed the limit, so that a
     /// single very large response still passes.
     pub(crate) fn grow(&mut self, amount: usize) -> Result<(), QuotaExceeded> {
-        self.amount += amount;
-        if self.quota.used.fetch_add(amount, Ordering::Relaxed) >= self.quota.limit {
+        if self.grow_unchecked(amount) >= self.quota.limit {
             metrics::link_rejected("quota");
             return Err(QuotaExceeded);
         }
         Ok(())
+    }
+
+    /// Grows regardless of the limit. Returns the quota's previous usage.
+    pub(crate) fn grow_unchecked(&mut self, amount: usize) -> usize {
+        self.amount += amount;
+        self.quota.used.fetch_add(amount, Ordering::Relaxed)
     }
 
     pub(super) fn release(&mut self) {

@@ -47,12 +47,14 @@ pub(super) struct Target {
 
 impl Pool {
     pub(super) fn new(endpoints: Vec<Arc<Endpoint>>) -> Self {
+        // Generations start at the Unix time, so a node also sees a change when its hub restarts or is replaced.
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         Self {
             endpoints,
             round_robin_index: AtomicUsize::new(0),
             sticky_index: AtomicUsize::new(0),
             connected: watch::Sender::new(0),
-            generation: AtomicU64::new(0),
+            generation: AtomicU64::new(now.as_nanos() as u64),
         }
     }
 

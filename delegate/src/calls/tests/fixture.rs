@@ -60,6 +60,7 @@ pub(super) struct ScriptedHome {
 
 impl ScriptedHome {
     pub(super) const CLUSTER: u64 = 0xc1;
+    pub(super) const GENERATION: u64 = 7;
 
     fn new() -> Arc<Self> {
         Arc::new(Self {
@@ -115,6 +116,10 @@ impl ScriptedHome {
 
 #[async_trait]
 impl Home for ScriptedHome {
+    fn generation(&self) -> u64 {
+        Self::GENERATION
+    }
+
     fn describe(&self) -> HomeStatus {
         HomeStatus {
             kind: "etcd",

@@ -6,7 +6,7 @@ use meridian_keyspace::Revision;
 use meridian_revlog::topology::Topology;
 
 use super::*;
-use crate::testing::log::FakeCluster;
+use crate::testing::{log::FakeCluster, metrics_used_by};
 
 fn record(epoch: u64, phase: Phase) -> Topology {
     let first = Topology::first("us", Revision::new(10), 7, BTreeMap::new());
@@ -57,6 +57,12 @@ fn routes(admission: &Arc<Admission>) -> [&'static str; 4] {
         CallClass::Maintenance,
     ]
     .map(|class| route(admission, class))
+}
+
+#[test]
+fn hub_without_a_topology_record_exports_the_serving_metric() {
+    let used = metrics_used_by(|| drop(admission()));
+    assert_eq!(used, [metrics::HUB_SERVING]);
 }
 
 #[test]
