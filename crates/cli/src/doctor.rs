@@ -5,7 +5,7 @@ pub(crate) mod host;
 mod peers;
 mod probes;
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use anyhow::Result;
 use clap::Args;
@@ -192,7 +192,7 @@ fn count(findings: &[Finding], level: Level) -> usize {
         .count()
 }
 
-/// Formats sorted findings.
+/// Formats sorted findings. A finding that several nodes share is listed once.
 fn render(findings: &[Finding], verbose: bool) -> String {
     let mut lines = Vec::new();
     for group in findings.chunk_by(|a, b| a.check == b.check) {
@@ -202,23 +202,19 @@ fn render(findings: &[Finding], verbose: bool) -> String {
             text(&check),
             group.len()
         ));
-        for finding in group
-            .iter()
-            .filter(|finding| verbose || finding.level != Level::Ok)
-        {
-            let level = text(&json!(finding.level)).to_uppercase();
-            let node = finding
-                .node
-                .as_ref()
-                .map(|node| format!("{node}: "))
-                .unwrap_or_default();
-            lines.push(format!("  {level:<8} {node}{}", finding.message));
-            lines.extend(
-                finding
-                    .fix
-                    .as_ref()
-                    .map(|fix| format!("           Fix: {fix}")),
-            );
+        let mut shown = BTreeMap::<_, Vec<&str>>::new();
+        for finding in group {
+            if verbose || finding.level != Level::Ok {
+                let key = (finding.level, &finding.message, &finding.fix);
+                let nodes = shown.entry(key).or_default();
+                nodes.extend(finding.node.as_deref());
+            }
+        }
+        for ((level, message, fix), nodes) in shown {
+            let level = text(&json!(level)).to_uppercase();
+            let (nodes, colon) = (nodes.join(", "), if nodes.is_empty() { "" } else { ": " });
+            lines.push(format!("  {level:<8} {nodes}{colon}{message}"));
+            lines.extend(fix.as_ref().map(|fix| format!("           Fix: {fix}")));
         }
     }
     // Text from other nodes must not add lines.
@@ -242,5 +238,14 @@ mod tests {
         ];
         let expected = "disk           1 of 2 passed\n  ERROR    eu/a: full [2J\n           Fix: Free space.\n";
         assert_eq!(render(&findings, false), expected);
+    }
+
+    #[test]
+    fn warning_that_several_nodes_share_is_listed_once() {
+        let findings = [("eu/a", "low"), ("eu/a", "slow"), ("us/b", "low")]
+            .map(|(node, message)| Check::Disk.warning(message, "Replace it.").on_node(node));
+        let report = render(&findings, false);
+        assert!(report.contains("WARNING  eu/a, us/b: low\n"), "{report}");
+        assert_eq!(report.matches("WARNING").count(), 2, "{report}");
     }
 }

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_mirror::status::MirrorStatus;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
     command::{Exit, block_on, is_json, show_formatted},
@@ -70,20 +71,22 @@ async fn watch(options: &Options, first: String) -> Result<Exit> {
     let bar = (io::stdout().is_terminal() && !is_json()).then(live_display);
     let mut ticks = tokio::time::interval(REDRAW_INTERVAL);
     ticks.tick().await;
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for Ctrl-C")?;
     let mut text = render(options, &first)?;
     loop {
         match &bar {
             Some(bar) => bar.set_message(text),
             None => show_formatted(&text),
         }
-        tokio::select! {
-            _ = ticks.tick() => {}
-            stop = tokio::signal::ctrl_c() => {
-                stop.context("cannot wait for Ctrl-C")?;
-                break;
-            }
-        }
-        text = match fetch::get(&options.admin, PATH).await {
+        let next = async {
+            ticks.tick().await;
+            fetch::get(&options.admin, PATH).await
+        };
+        let fetched = tokio::select! {
+            fetched = next => fetched,
+            _ = interrupt.recv() => break,
+        };
+        text = match fetched {
             Ok(document) => render(options, &document)?,
             Err(error) if is_json() => {
                 serde_json::json!({ "unreachable": format!("{error:#}") }).to_string()

@@ -237,6 +237,7 @@ fn assess_standby(
     }
     let verified = mirror.last_verify.as_ref();
     let is_following = mirror.state == State::Following;
+    let is_stalled = mirror.state == State::Blocked || (mirror.state == State::Waiting && !is_site);
     let obstacle = match mirror.state {
         State::Diverged => Some("it has diverged from the home"),
         State::NeedsBootstrap => Some("it must be rebuilt from a snapshot"),
@@ -246,9 +247,8 @@ fn assess_standby(
         _ if mirror.state == State::Copying || mirror.mirrored_revision <= 0 => {
             Some("its copy is not confirmed yet")
         }
-        State::Waiting | State::Blocked if !is_site && node.report.home_has_leader => {
-            Some("its mirror cannot write to it")
-        }
+        // While the home is down, such a standby can still take over at the revision that it has.
+        _ if is_stalled && node.report.home_has_leader => Some("its mirror cannot write to it"),
         _ => None,
     };
     let etcd_problem = node

@@ -127,6 +127,7 @@ fn only_a_usable_standby_counts() {
     for (pointer, value) in [
         ("", Value::Null),
         ("/mirror/state", json!("diverged")),
+        ("/mirror/state", json!("blocked")),
         ("/mirror/mirrored_revision", json!(0)),
         ("/mirror/mode", json!("logical")),
         ("/fitness/signing_problem", json!("expired")),

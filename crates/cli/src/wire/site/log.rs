@@ -44,7 +44,6 @@ impl SiteLog {
             .wait_for(|location| *location != HomeLocation::Unknown)
             .await;
         let is_here = known.map_err(|_| moved())?.eq(&HomeLocation::Here);
-        location.mark_unchanged();
         let log = match is_here {
             true => &self.own,
             false => &self.elsewhere,
