@@ -191,6 +191,10 @@ impl Report {
         let sections = self.sections.take();
         for name in &self.selected {
             ensure!(
+                !sections.is_empty(),
+                "this benchmark has no sections: omit --sections"
+            );
+            ensure!(
                 sections.contains(&name.as_str()),
                 "unknown section {name}: choose from {}",
                 sections.join(", ")

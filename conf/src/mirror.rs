@@ -68,7 +68,7 @@ tables! {
         on_standby_loss: Option<StandbyLoss> = optional(one_of(&[("continue", StandbyLoss::Continue), ("wait", StandbyLoss::Wait)])),
         /// The lag after which a standby is no longer in sync.
         standby_timeout: Duration = or("2s", duration("1s", "1m")),
-        /// How long the home keeps serving once it has lost contact with the arbiter and at least one other site.
+        /// How long the home keeps serving without renewing its lease. Either the arbiter or all other sites together renew it.
         /// An automatic failover starts after this time plus 10 %. Only used with an arbiter.
         home_lease: Duration = or("5s", duration("2s", "1m")),
         /// Enables automatic failover: a small etcd cluster with members in three locations. Use the same
