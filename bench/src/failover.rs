@@ -94,7 +94,7 @@ pub(crate) async fn run(
 
 impl Benchmark<'_> {
     async fn load(&self) -> Result<()> {
-        // With `on_standby_loss = "continue"`, an overloaded standby would make the writes asynchronous.
+        // Use `on_standby_loss = "wait"`. With "continue", an overloaded standby would make the writes asynchronous.
         let synchronous = self
             .measure_sites("synchronous", &self.deployment("wait").await?.sites)
             .await?;
@@ -309,7 +309,7 @@ impl Benchmark<'_> {
     }
 }
 
-/// Returns each load for each index into [`ORIGINS`].
+/// Returns every combination of [`LOADS`] and [`ORIGINS`], as (name, operation, clients, index of the origin).
 fn cases() -> impl Iterator<Item = (String, Operation, usize, usize)> {
     LOADS.into_iter().flat_map(|(name, operation, clients)| {
         [0, 1].map(|origin| {

@@ -1,7 +1,7 @@
 //! A minimal gRPC client and echo server on plain HTTP/2.
 //!
 //! The load generator shares the machine with the server. To stay cheap, it sends requests that are
-//! already encoded and skips the responses.
+//! already encoded and does not decode their responses.
 
 use std::{net::SocketAddr, sync::Arc};
 

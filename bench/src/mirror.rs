@@ -77,7 +77,7 @@ enum Mode {
     Logical,
 }
 
-/// Parity comes first, because any other writer makes the standby diverge.
+/// All modes share one standby. The parity modes run first, because the logical mirror's writes make it diverge.
 const MODES: [(Mode, &str); 3] = [
     (Mode::PeerPorts, "parity over peer ports"),
     (Mode::ClientPorts, "parity over client ports"),

@@ -94,7 +94,7 @@ impl Dataset {
         Schedule::Count(self.keys.div_ceil(batch))
             .run(16, write)
             .await?;
-        // After large batches, etcd 3.4 reads ten times slower until it commits a batch without keys.
+        // After large transactions, etcd 3.4 serves reads ten times slower until its backend makes a commit without keys.
         // Granting and revoking a lease causes such commits.
         let next_commit = || tokio::time::sleep(Duration::from_millis(300));
         next_commit().await;
@@ -296,7 +296,7 @@ impl FanOut {
         })
     }
 
-    /// Counts delivered events as operations. Fails unless each watcher receives as many events as were written.
+    /// Counts delivered events as operations. Fails unless their total is the number of puts times the watchers.
     pub(crate) async fn run(&self, schedule: Schedule) -> Result<Throughput> {
         let started = Instant::now();
         let put = async |n: usize| {

@@ -441,7 +441,7 @@ async fn connect(address: SocketAddr, session: ConnectRequest) -> Result<Client>
 async fn connect_all(address: SocketAddr, sessions: Vec<ConnectRequest>) -> Result<Vec<Client>> {
     let clients = RefCell::new(Vec::new());
     let open = async |n: usize| {
-        // Like real clients, try again. The server may still count the previous connections.
+        // Retry, as real clients do: connections that were just closed may still count toward the server's limit.
         let attempt = || connect(address, sessions[n].clone());
         let client = eventually(CONNECT_TIMEOUT, "a session opens", attempt).await?;
         clients.borrow_mut().push(client);

@@ -34,7 +34,7 @@ pub(crate) struct ControlStream<'a> {
     topology: watch::Receiver<Option<Topology>>,
     /// The last record from the peer.
     peer_topology: Bytes,
-    /// Whether to send the peer's records back to it. This is how a node finds out that its hub has the record.
+    /// Whether to send the peer's records back to it. The echo confirms to a node that its hub has the record.
     echoes: bool,
     ticks: Interval,
     sent: u64,
@@ -170,7 +170,7 @@ impl<'a> ControlStream<'a> {
 /// The progress of this process's mirror.
 pub(crate) enum MirrorPosition {
     Plain(Arc<dyn Fn() -> Revision + Send + Sync>),
-    /// The mirror's standby can become the home.
+    /// The mirror of a site, whose standby can become the home.
     Site(Arc<dyn SiteService>),
 }
 

@@ -173,8 +173,8 @@ impl Hub {
         self.server.admission.set_role(role);
     }
 
-    /// Sets the regions of the other sites, and where every revision must be stored before clients see it.
-    /// Call this once, before the hub gets a role.
+    /// Sets the regions of the other sites. `durability` determines whether a standby must store a revision
+    /// before clients see it. Call this once, before the hub gets a role.
     pub fn set_standbys(&self, regions: BTreeSet<String>, durability: Durability) {
         self.server.release.configure(regions, durability);
         task::spawn_permanent(
@@ -194,7 +194,7 @@ impl Hub {
         self.server.release.set_policy(policy);
     }
 
-    /// Sends a small request to the connected hubs of `region`, and returns the first answer. See
+    /// Sends a site's heartbeat to the connected hubs of `region`, and returns the first response. See
     /// [`SiteService::answer_heartbeat`](crate::SiteService::answer_heartbeat).
     pub async fn heartbeat(&self, region: &str, request: Bytes) -> Option<Bytes> {
         let mut links = self.server.registry.lock().links();
@@ -232,7 +232,7 @@ impl Hub {
         self.server.admission.set_elected(is_elected);
     }
 
-    /// Excludes the revisions that earlier hubs may have written from [`Hub::direct_writes`].
+    /// Makes [`Hub::direct_writes`] ignore revisions up to `revision`, which earlier hubs may have written.
     pub fn ignore_writes_up_to(&self, revision: Revision) {
         self.cluster.ignore_writes_up_to(revision);
     }
@@ -265,7 +265,7 @@ impl Hub {
         self.server.admission.pause_writes()
     }
 
-    /// Extends the timeout of waiting calls to outlast a switchover that may take `pause`.
+    /// Lets calls wait longer than `pause`, the expected duration of a switchover, before they time out.
     pub fn expect_pause(&self, pause: Duration) {
         self.server.admission.expect_pause(pause);
     }
@@ -284,8 +284,8 @@ impl Hub {
         self.server.admission.observe_epoch(record.epoch());
     }
 
-    /// Stores a record that was read from this hub's own cluster. From then on, the hub marks the record
-    /// that it sends to other sites as confirmed, even if it has no role yet.
+    /// Stores a record that was read from this hub's own cluster. From then on, even without a role, the hub
+    /// reports to other sites that it has read its own cluster (`MoveNotice::is_confirmed`).
     pub fn confirm_topology(&self, record: &Topology) {
         self.local.observe_topology(record);
         self.server.admission.confirm();

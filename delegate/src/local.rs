@@ -116,7 +116,7 @@ impl LocalNode {
         while let Some(accepted) = link.accept().await {
             let (kind, link) = (accepted.0, link.clone());
             let serving = match kind {
-                // These can contain any key. Dropping the stream rejects it.
+                // The responses to these requests can contain any key. Dropping the stream rejects it.
                 StreamKind::Status | StreamKind::StatusAll | StreamKind::Spool
                     if link.peer_identity().scope.is_restricted() =>
                 {

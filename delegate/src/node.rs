@@ -191,8 +191,9 @@ impl Node {
         self.state.components.mirror_advanced.send_replace(());
     }
 
-    /// The regions whose hub has sent the topology record of its own cluster since this node started. A
-    /// region is added only after its record has been applied to [`Node::topologies`].
+    /// The regions that have confirmed the topology since this node started. A hub confirms it by sending its
+    /// record after it has read one from its own cluster. A region is added only after its record has been
+    /// applied to [`Node::topologies`].
     pub fn confirmed_regions(&self) -> watch::Receiver<BTreeSet<String>> {
         self.state.confirmed_regions.subscribe()
     }
@@ -209,8 +210,8 @@ impl Node {
         task::publish(&self.state.components.is_hub_unelected, !is_elected);
     }
 
-    /// Sets whether this process's hub leads. While it does, a call that has no link to another hub fails with
-    /// `Outcome::NotSent` instead of waiting for one.
+    /// Sets whether this process's hub leads. While it does, calls do not wait for a link to another hub.
+    /// If there is none, they fail with `Outcome::NotSent`.
     pub fn set_hub_leading(&self, leads: bool) {
         task::publish(&self.state.links.own_hub_leads, leads);
     }

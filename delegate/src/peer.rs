@@ -143,7 +143,7 @@ impl LinkProvider for PeerClient {
 /// Longer than the hub's own timeouts towards etcd.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Where an interrupted download continues.
+/// Where an interrupted download continues in the *spool*, the hub's temporary copy of the database file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpoolOffset {
     /// The download's [`SpoolDownload::id`].

@@ -273,8 +273,8 @@ impl Reader {
     fn take_released(&mut self) -> Option<Vec<Commit>> {
         let mut count = self.pending.len();
         if let Some(released) = self.relay.released().filter(|_| !self.reads_unreleased) {
-            // If the relay was reset, the released revision numbers may refer to other commits than the pending
-            // ones, so read them again.
+            // If the relay was reset, the released revision numbers may now refer to different commits.
+            // Discard the pending commits and read them again.
             if self.relay.generation() != self.pending_generation {
                 self.pending.clear();
                 self.source = ReadSource::Unpositioned;

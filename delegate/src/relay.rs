@@ -425,8 +425,8 @@ impl Relay {
     ) -> Option<ReadCursor> {
         let state = self.state.lock();
         let cursor = state.window.seek(from, Some(have?)).ok()?;
-        let without = state.window.seek(from, None).ok()?;
-        (cursor != without).then_some(ReadCursor {
+        let group_start = state.window.seek(from, None).ok()?;
+        (cursor != group_start).then_some(ReadCursor {
             generation: state.generation,
             cursor,
         })
@@ -489,7 +489,7 @@ impl State {
     }
 }
 
-/// One second at 16,000 revisions of 1 KiB per second. The replica shares most of this memory.
+/// Holds one second of a log with 16,000 revisions per second, of 1 KiB each. The replica shares most of this memory.
 const CACHE_BYTES: usize = 16 << 20;
 
 /// Recent uncompressed batches, so that a hub's replica need not decode what the hub has just encoded.

@@ -50,7 +50,7 @@ impl ReplicaSlot {
     /// The replica, if it is loaded and valid.
     pub(crate) fn replica(&self) -> Option<Arc<SharedKeyspace>> {
         let source = self.source.get()?;
-        // Read first, so that the replica is at least as new as this epoch.
+        // Read the epoch first, so that the replica is at least as new as that epoch.
         let epoch = source.epoch();
         let replica = source.replica()?;
         let invalidated = self.invalidated.lock();

@@ -10,8 +10,8 @@ use crate::{
     name::NodeName,
 };
 
-/// Time for a node to send its status. A request for all nodes can take twice as long, because it first waits
-/// for a collection in progress. That must fit into the requester's timeout of 2.8 s.
+/// Time for a node to send its status. Collecting the status of all nodes can take twice as long, because the hub
+/// first finishes any earlier collection. The total must fit into the requester's timeout of 2.8 s.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1250);
 
 /// A process's role in distributing the log.
@@ -67,7 +67,7 @@ pub struct LinkStatus {
     /// A hub's role: `leading`, `paused`, `standby`, `superseded`, `waiting` (not elected) or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hub_role: Option<&'static str>,
-    /// The nodes that are connected to a hub.
+    /// The nodes that are connected to this hub, by region. `None` if this process is not a hub.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub regions: Option<Vec<RegionStatus>>,
 }

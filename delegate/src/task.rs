@@ -35,7 +35,7 @@ where
     tasks.spawn_permanent(name, until(tasks.token(), task));
 }
 
-/// Like [`spawn`], but the task is also dropped with the returned guard.
+/// Like [`spawn`], but dropping the returned guard also cancels the task.
 pub(crate) fn spawn_guarded<F>(tasks: &TaskGroup, name: &'static str, task: F) -> DropGuard
 where
     F: Future<Output = ()> + Send + 'static,

@@ -71,9 +71,9 @@ struct Compactions {
     /// The home's revision at the time of its last compaction. Kubernetes and etcd's periodic mode
     /// compact up to it next time.
     head_at_compaction: Option<i64>,
-    /// The home's revision in the first sample, if the home had compacted before. It is the
-    /// estimate for `head_at_compaction` until a compaction is observed. It takes effect only with
-    /// the second sample, so that a new mirror has time to catch up before it warns.
+    /// The initial estimate for `head_at_compaction`: the home's revision in the first sample.
+    /// `None` if the home had never compacted by then. It is used only from the second sample on,
+    /// so that a new mirror has time to catch up before it warns.
     first_head: Option<i64>,
     /// etcd's revision mode retains a fixed number of revisions. This is the largest estimate so far.
     retained: Option<i64>,

@@ -143,8 +143,10 @@ async fn fetch(
     Ok(received)
 }
 
-/// Fails if the hashes differ. Returns the copy's revision and whether they could be compared, which
-/// is impossible if the standby has compacted since the snapshot.
+/// Compares the copy's hash with the standby's, and fails if they differ.
+///
+/// Returns the copy's revision, and whether the comparison was possible. It is not possible if the
+/// standby has compacted since the snapshot.
 async fn compare(standby: &Cluster, scratch: &Cluster) -> Result<(Revision, bool), DrillError> {
     let restored = scratch.hash_kv(Revision::ZERO).await;
     let restored = restored.map_err(|error| DrillError::Scratch(error.to_string()))?;

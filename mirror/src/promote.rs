@@ -67,7 +67,8 @@ pub struct PromoteOptions {
     pub without_hold: BTreeMap<LeaseId, i64>,
     /// Limits the promotion to the leases of one logical mirror.
     pub logical: Option<LogicalScope>,
-    /// Whether a site's new topology record already blocks the mirror's late transactions.
+    /// Whether delayed transactions of the mirror can no longer be applied. True at a site, where
+    /// writing the new topology record has invalidated their guards.
     pub is_fenced: bool,
     /// A promotion key that was written before this revision is not resumed.
     pub resume_from: Revision,
@@ -374,7 +375,8 @@ impl<'a> Promotion<'a> {
         let Some(hold) = with_retries(|| current_hold(self.standby)).await? else {
             return Ok(());
         };
-        // A home that was itself promoted has a promotion key. Do not report that one.
+        // If the home was once promoted, its promotion key was mirrored here. That alone is no
+        // reason for a warning.
         if self.read_state().await?.0.is_some() || page.count > 1 {
             reserved::report_ignored(PROMOTION, "no promotion has started on this standby");
         }

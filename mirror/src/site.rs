@@ -259,8 +259,8 @@ impl SiteHandle {
     /// Like [`SiteHandle::position`], with the epoch of the cluster's topology record.
     ///
     /// Also zero while the cluster cannot commit, so that the home stops counting this standby as in sync.
-    /// Otherwise an idle home would see no lag, because lease grants create no revision, and synchronous
-    /// grants would wait for this standby forever.
+    /// Lease grants create no revision, so an idle home would otherwise see no lag. Its synchronous grants
+    /// would then wait for this standby forever.
     pub fn stored_position(&self) -> Position {
         if self.cx.health.lock().cannot_commit() {
             return Position::default();

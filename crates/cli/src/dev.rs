@@ -142,11 +142,11 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     wire::describe_metrics();
     metrics.start_upkeep(&root);
 
-    let upstream = root.child("home");
+    let home_tasks = root.child("home");
     restore(&dir, &dir.join("standby")).context("cannot create the standby")?;
-    let home = open_home(dir.clone(), vec![us.client_url()?], &upstream).await?;
+    let home = open_home(dir.clone(), vec![us.client_url()?], &home_tasks).await?;
     // Only the mirror uses the standby. The gateway in ap serves the home's data, like the other gateways.
-    let standby_home = open_home(dir.join("standby"), Vec::new(), &upstream).await?;
+    let standby_home = open_home(dir.join("standby"), Vec::new(), &home_tasks).await?;
     let links = root.child("links");
     let builder = Links::new(&dir, links.clone())?;
     let us_upstream = builder.start_hub("us", home)?;
@@ -189,7 +189,7 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
         let groups = [
             ("mirror", mirror_tasks, COMPONENT_STOP_TIMEOUT),
             ("links", links, COMPONENT_STOP_TIMEOUT),
-            ("home", upstream, HOME_STOP_TIMEOUT),
+            ("home", home_tasks, HOME_STOP_TIMEOUT),
             ("dev", root, COMPONENT_STOP_TIMEOUT),
         ];
         let mut is_clean = ended.into_iter().all(|ended| ended);

@@ -109,8 +109,8 @@ fn main() -> ExitCode {
         json,
     } = Arguments::parse();
     command::set_format(if json { Format::Json } else { output });
-    // Snapshots, exports and state files hold cluster data, and so do the files that child processes
-    // such as etcdutl create. Certificates and man pages are public.
+    // Make new files private, including those of child processes such as etcdutl: snapshots, exports and
+    // state files hold cluster data. Certificates and man pages are public.
     if !matches!(command, Command::Pki(_) | Command::Generate(_)) {
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     }

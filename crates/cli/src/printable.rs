@@ -14,7 +14,7 @@ pub(crate) fn printable_line(text: &str) -> String {
     text.replace(is_unsafe, " ")
 }
 
-/// Like [`printable_line`], but keeps line breaks. Any output can contain text from clients or other nodes.
+/// Like [`printable_line`], but keeps line breaks.
 pub(crate) fn printable_lines(text: &str) -> String {
     Vec::from_iter(text.split('\n').map(printable_line)).join("\n")
 }

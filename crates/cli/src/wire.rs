@@ -1,5 +1,7 @@
 //! Builds a node's components from its configuration and connects them.
 //!
+//! A `…Plan` holds what a component needs to start. A `…View` is a shared handle to a started component.
+//!
 //! Files and ports are checked before anything starts. Shutdown goes from the clients towards the home:
 //! frontends, engine, mirror, upstream, and the admin port last.
 
@@ -318,7 +320,7 @@ pub(crate) async fn start_node(
     let gateway = Gateway::start(plan, upstream, root)?;
     gateway.view().host.start(conf, root);
     let access = listener::admin_access(&conf.admin)?;
-    // Started last, so that its first expiry check covers all certificates.
+    // All certificates are loaded by now, so the first check for expiring certificates covers them all.
     metrics.start_upkeep(root);
     let page = page::start(gateway.view(), Some(conf), &mirror_tasks);
     let admin = admin::serve(admin, access, gateway.view().routes(metrics, page))

@@ -146,7 +146,8 @@ fn compare(compare: &pb::Compare) -> Compare {
     }
 }
 
-/// A missing value, or the value of another target, counts as zero.
+/// Returns `None` for an unknown target. An operand that is missing or does not match the target counts as
+/// zero or empty.
 fn compare_target(compare: &pb::Compare) -> Option<CompareTarget> {
     use pb::compare::{CompareTarget as Target, TargetUnion};
     let target = Target::try_from(compare.target).ok()?;

@@ -76,7 +76,7 @@ impl<'a> Iterator for Fields<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        // prost would allocate an error at the end of every message.
+        // Check for the end first: `decode_key` would allocate an error for empty input.
         if self.0.is_empty() {
             return None;
         }

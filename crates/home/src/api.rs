@@ -21,8 +21,8 @@ pub trait Home: Send + Sync + 'static {
         HomeStatus::default()
     }
 
-    /// Changes on reconnection after the loss of all connections. The cluster may have been replaced meanwhile.
-    /// A `Home` that wraps another must forward this.
+    /// Returns a number that changes on each reconnection after all connections were lost. If it changes,
+    /// the cluster may have been replaced. A `Home` that wraps another must forward this method.
     fn generation(&self) -> u64 {
         0
     }

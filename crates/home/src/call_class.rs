@@ -21,8 +21,10 @@ pub enum CallClass {
     /// It may change keys, leases, users or roles, or issue a token.
     Writes,
     /// It waits for a lock or an election, possibly forever, so a switchover cancels and repeats it.
-    /// etcd deletes the key of a cancelled call. A call without a lease gets a new 60-second lease from etcd.
-    /// If it acquired the lock just before it was cancelled, the repeated call waits for that lease to expire.
+    ///
+    /// etcd deletes the key of a cancelled call, unless the call has just acquired the lock. In that case, a
+    /// call without a lease blocks its own retry for up to 60 seconds: etcd grants each attempt a new lease,
+    /// and the first lease holds the lock until it expires.
     Waits,
     /// It changes the cluster's members or their storage, but no key.
     Maintenance,
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn txn_is_a_read_only_if_all_its_operations_are() {
+    fn txn_counts_as_a_write_unless_all_its_operations_are_reads() {
         let nested = |txn| op(Request::RequestTxn(txn));
         let of = |success, failure| class_of(Method::KvTxn, &txn(success, failure));
         assert_eq!(of(vec![get()], vec![]), CallClass::Reads);

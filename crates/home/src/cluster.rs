@@ -70,7 +70,7 @@ impl Cluster {
         Self::new(home, login.map(|login| login.credentials.clone()))
     }
 
-    /// Creates a client whose calls go through [`Tenure::guard`]. Raft proposals are not checked.
+    /// Creates a client whose calls go through [`Tenure::guard`]. Raft proposals bypass that guard.
     pub fn guarded_by(&self, tenure: &Tenure) -> Self {
         Self {
             home: tenure.guard(self.home.clone()),

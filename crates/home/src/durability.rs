@@ -28,7 +28,7 @@ use crate::{
 /// The hub that waits for the standby removes it.
 pub const DURABILITY: &str = "meridian-durability";
 
-/// The metadata of [`Call::ungated`]. A hub accepts it only from hub certificates.
+/// The request metadata that [`Call::ungated`] sets. A hub accepts it only from hub certificates.
 pub const UNGATED: &str = "meridian-ungated";
 
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(4);
@@ -78,7 +78,8 @@ impl Call {
                 ))
     }
 
-    /// Fails if the call still has the [`DURABILITY`] metadata, which means that no hub waits for a standby.
+    /// Fails if the call still has the [`DURABILITY`] metadata. A hub that can wait for a standby would have
+    /// removed it.
     pub(crate) fn check_durability(&self) -> Result<(), CallError> {
         if self.needs_standby() {
             let text = "meridian: meridian-durability is standby, but the home has no standby site. Configure [move] and connect this gateway to its hubs, or omit the option";

@@ -58,7 +58,7 @@ impl RequiredStandbys {
         let highest = |region: Option<&str>| {
             let matching = positions
                 .clone()
-                .filter(|(of, _)| region.is_none_or(|region| region == *of));
+                .filter(|(name, _)| region.is_none_or(|region| region == *name));
             matching.map(|(_, at)| at).max().unwrap_or(Revision::ZERO)
         };
         match self {
@@ -70,7 +70,7 @@ impl RequiredStandbys {
         }
     }
 
-    /// Whether a release can depend on `region`, whose mirror therefore needs unreleased revisions.
+    /// Whether the hub may wait for the standby in `region`. If so, that region's mirror needs unreleased revisions.
     pub fn includes(&self, region: &str) -> bool {
         match self {
             Self::Any => true,
@@ -84,6 +84,6 @@ impl RequiredStandbys {
 pub struct ReleasePolicy {
     /// The hub releases responses only while this lease is valid.
     pub lease: HomeLease,
-    /// The standbys that must store a revision with [`Durability::Standby`] before it is released.
+    /// With [`Durability::Standby`], these standbys must store a revision before it is released.
     pub standbys: RequiredStandbys,
 }

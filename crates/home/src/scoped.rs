@@ -95,8 +95,8 @@ fn reencode_if<M: Message + Default>(
     Some(request.encode_to_vec().into())
 }
 
-/// Whether `txn` is only a permission check: it has no compares, and only reads in its failure branch.
-/// etcd checks the permissions for that branch but never runs it.
+/// Whether `txn` is only a permission check: it has no compares, its success branch is empty, and its
+/// failure branch contains only reads. etcd checks the permissions for the failure branch but never runs it.
 fn is_permission_check(txn: &pb::TxnRequest) -> bool {
     let is_read = |op: &pb::RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
     txn.compare.is_empty() && txn.success.is_empty() && txn.failure.iter().all(is_read)

@@ -33,7 +33,8 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The period in which this hub is the elected one of its site. Clones share it.
 ///
-/// Calls outside a tenure are not checked, because the hub then serves no client from its own cluster.
+/// Calls that start before or after a tenure pass unchecked. This is safe because a hub that is not elected
+/// sends no client calls to its own cluster.
 #[derive(Clone, Default)]
 pub struct Tenure(Arc<Mutex<Option<watch::Sender<Instant>>>>);
 
@@ -62,8 +63,8 @@ impl Tenure {
         })
     }
 
-    /// Like [`Tenure::guard`], but also denies calls that change the election's leases. etcd has no permissions
-    /// for leases, and the hub cannot rely on the gateways' own check.
+    /// Like [`Tenure::guard`], but also denies calls that change the leases used to elect the hub. etcd has no
+    /// permissions for leases, and the hub cannot rely on the gateways' own check.
     pub fn guard_for_clients<H: ?Sized>(&self, home: Arc<H>) -> Arc<GuardedHome<H>> {
         Arc::new(GuardedHome {
             home,

@@ -37,8 +37,8 @@ pub use audit::{DIRECT_WRITE_WINDOW, DirectWrite};
 
 const UNSET: u64 = 0;
 
-/// The raft terms reserved for each epoch number in the responses to clients. A cluster that holds an
-/// election every minute needs two years to use them up.
+/// Each new epoch adds this to the raft term that clients see. A cluster that holds an election every
+/// minute needs two years to reach that many terms.
 const TERMS_PER_EPOCH: u64 = 1_000_000;
 
 /// The response metadata that holds the home's epoch.
@@ -101,8 +101,8 @@ impl VirtualCluster {
         self.audit.restart(revision);
     }
 
-    /// Records that this cluster is the home in `epoch`, and raises its presented raft terms above
-    /// those of all earlier epochs.
+    /// Offsets the raft term in responses, so that it exceeds the terms of all epochs before `epoch`.
+    /// Call it if this cluster is the home in `epoch`.
     pub fn set_term_epoch(&self, epoch: u64) {
         let offset = epoch.saturating_sub(1).saturating_mul(TERMS_PER_EPOCH);
         self.term_offset.store(offset, Ordering::Release);

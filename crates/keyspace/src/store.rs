@@ -122,7 +122,7 @@ impl Keyspace {
         self.len() == 0
     }
 
-    /// Estimates the memory used by all versions and the index. The history shares the versions.
+    /// Estimates the memory used by all records and the index, including records that the history also holds.
     pub fn bytes(&self) -> usize {
         self.index.bytes()
     }

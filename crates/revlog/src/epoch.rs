@@ -69,7 +69,7 @@ pub struct EpochStart {
     pub epoch: Epoch,
     /// Its first revision.
     pub base: Revision,
-    /// The preceding epoch in the same log. Failovers skip numbers.
+    /// The preceding epoch in the same log. Not always `epoch - 1`, because failovers skip numbers.
     pub parent: Epoch,
 }
 
@@ -129,7 +129,7 @@ impl Epochs {
                 return Some(Revision::ZERO);
             };
             let start = self.starts[index];
-            // The first epoch only adds a topology record to the same cluster's log.
+            // Epoch 1 never diverges: it starts when the topology record is created, and the home does not move.
             if start.epoch > Epoch::FIRST && start.base <= position.revision {
                 lowest = Some(lowest.map_or(start.base, |lowest| lowest.min(start.base)));
             }

@@ -164,7 +164,7 @@ impl Window {
         }
     }
 
-    /// The position after the newest revision.
+    /// The window's current epoch and newest revision.
     pub const fn position(&self) -> Option<Position> {
         self.position
     }

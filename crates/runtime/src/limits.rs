@@ -211,7 +211,7 @@ impl Limiter {
     }
 
     /// Charges a new connection. A connection over the limit gets an account that rejects every
-    /// request, or nothing if there are too many of those as well.
+    /// request. Returns `None` if the limit of such rejected connections is reached too.
     pub(crate) fn connect(self: &Arc<Self>, peer: IpAddr) -> Option<Charge> {
         let admitted = self.account(peer).charge(Resource::Connections, 1);
         let reject = |exceeded| {
@@ -337,7 +337,7 @@ impl Account {
         self.rejected.is_some()
     }
 
-    /// The client's slots for calls to the home with a token that may be forged.
+    /// Limits the client's concurrent calls with a token that the home has not verified yet.
     pub fn unverified_calls(&self) -> &Semaphore {
         &self.client.unverified_calls
     }

@@ -184,7 +184,7 @@ impl Span {
 
     /// Runs `work` with this span as the parent of new spans. Marks the span as failed if `work` is dropped early.
     ///
-    /// The caller pins `work`, so that it is not stored twice.
+    /// The caller pins `work`, so that the returned future holds only a reference and stays small.
     pub fn scope<F: Future>(&mut self, mut work: Pin<&mut F>) -> impl Future<Output = F::Output> {
         self.fail("canceled");
         poll_fn(move |cx| {

@@ -1,4 +1,4 @@
-//! Long runs of tests that CI runs only briefly. The tests read their settings from the environment.
+//! Long test campaigns. CI runs the same tests, but only briefly. The tests read their settings from the environment.
 
 use std::{
     process::Command,

@@ -41,7 +41,7 @@ use crate::{
     task,
 };
 
-/// Maximum time to wait for a link. Single faults are repaired within 2 s.
+/// Maximum time to wait for a link. After a single failure, a node normally reconnects within 2 s.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Longer than the hub's own timeouts of 3 s and 10 s, so that the hub's error reaches the caller.

@@ -3,8 +3,8 @@
 //! Each frame starts with a tag. The client sends [`END`] after its last request and keeps sending credit. The
 //! server ends with [`FAILURE`], or finishes the stream on success. Either side cancels by resetting the stream.
 //!
-//! QUIC's windows are sized for the log, so unread calls could fill the whole link. Each side therefore always
-//! reads its stream, and limits the sender with credit of its own.
+//! QUIC's receive windows are large enough for the log, so the unread messages of a few calls could block the whole
+//! link. Each side therefore always reads its QUIC stream, and limits the sender with [`CREDIT`] frames instead.
 
 use std::sync::{
     Arc,

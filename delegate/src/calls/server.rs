@@ -182,7 +182,7 @@ fn admit(method: Method, downloads: &Quota) -> Result<Option<Reservation>, Failu
     match method {
         Method::MaintenanceSnapshot | Method::KvRangeStream => Ok(Some(downloads.reserve_one()?)),
         Method::Watch | Method::LeaseKeepAlive | Method::ElectionObserve => Ok(None),
-        // A write that is sent as a stream could stay open forever, and a switchover waits for it.
+        // Otherwise a peer could send a write as a stream and keep it open, which would block a switchover.
         _ => {
             let text = format!("{} is not a streaming method", method.path());
             Err(CallError::new(Code::Unimplemented, text, Outcome::Rejected).into())
@@ -190,8 +190,8 @@ fn admit(method: Method, downloads: &Quota) -> Result<Option<Reservation>, Failu
     }
 }
 
-/// Reads `messages` whether or not the peer does. Unread, they would fill the receive window of a shared
-/// connection to etcd and block the calls of all nodes.
+/// Moves etcd's `messages` into `queue`, even if the peer is not reading. Otherwise they would fill the receive
+/// window of a shared connection to etcd and block the calls of all nodes.
 async fn read_ahead(mut messages: Responses, queue: mpsc::Sender<QueuedMessage>, backlog: &Quota) {
     while let Some(mut message) = messages.next().await {
         let mut reservation = backlog.reservation();

@@ -320,7 +320,7 @@ impl Admission {
         route.ok_or_else(CallError::no_connection)
     }
 
-    /// Counts a call as waiting until `ready` completes, or until it needs another route.
+    /// Waits until `ready` completes, or the hub stops serving or shuts down. Fails if too many calls are waiting.
     pub(super) async fn wait_while_serving(
         &self,
         bytes: usize,

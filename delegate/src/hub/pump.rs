@@ -41,7 +41,7 @@ pub(super) struct Pump<H> {
     encoder: Encoder,
     watchdog: Watchdog,
     replica: Arc<ReplicaSlot>,
-    /// Open while the hub leads. At other times, the replica and the pump follow different clusters.
+    /// Open while the hub leads. Otherwise the pump may be reading a standby, while the replica follows the home.
     log_access: watch::Receiver<LogAccess>,
 }
 

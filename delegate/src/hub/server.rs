@@ -168,8 +168,8 @@ impl HubServer {
             return Ok(());
         }
         tracing::info!(%node, %address, "node joined");
-        // The registry reserves the delegate role until the node's previous delegate reconnects. Skip that if
-        // it was this hub, which never connects to itself.
+        // The registry reserves the delegate role for `current_delegate` until that node joins. This hub never
+        // joins its own registry, so clear the field if it names this hub.
         hello
             .current_delegate
             .take_if(|delegate| *delegate == self.local.me);
@@ -253,7 +253,7 @@ impl HubServer {
                 }
             }
         }
-        // The node sends no more calls here, and keeps the link for the open ones.
+        // After this notice, the node sends no new calls to this hub. It keeps the link until open calls finish.
         control
             .send
             .finish_with(&Control::from(self.move_notice()))

@@ -55,7 +55,8 @@ impl TokenChecker {
             .is_some_and(|index| self.admission.epoch() > Epoch::new(1) && !self.is_applied(index))
     }
 
-    /// Whether the home has never moved and etcd could block on the token. A client can forge such a token.
+    /// Whether etcd could block on the token although the home has never moved. That happens if a client forges
+    /// a token with a high index.
     pub(super) fn may_block_at_first_home(&self, metadata: &MetadataMap) -> bool {
         index_of(metadata)
             .is_some_and(|index| self.admission.epoch() == Epoch::new(1) && !self.is_applied(index))

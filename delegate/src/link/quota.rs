@@ -16,8 +16,8 @@ pub(super) const SUBSCRIPTIONS_MAX: usize = 32;
 /// Snapshots per peer: a quarter of the limit for all peers.
 pub(super) const SNAPSHOTS_MAX: usize = 4;
 
-/// Streams per peer that have their own connection to etcd: database snapshots and range streams. A
-/// gateway allows its clients 32.
+/// Streams per peer that have their own connection to etcd: database snapshots and range streams. This is
+/// above the 32 such streams that a gateway allows for all its clients together.
 const DOWNLOADS_MAX: usize = 48;
 
 /// Watches of old history per peer. Each has its own connection to etcd.

@@ -253,7 +253,8 @@ mod tests {
             adjusted.signature.as_mut().unwrap().key = key;
             assert_eq!(trust.read_key(&stored(&adjusted, key)), None);
         }
-        // The new home reuses key versions, so a record from the lost tail can match one.
+        // After a failover, the new home reuses the key versions of lost writes. A replayed record from the lost
+        // tail then has a matching signature, but must still be rejected.
         assert!(trust.read_own_key(&stored(&record, WRITE), "eu").is_some());
         trust.read_state(sign(&eu, first().successor("eu", Revision::new(10), true)));
         assert_eq!(trust.read_own_key(&stored(&record, WRITE), "eu"), None);
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_record_of_a_confirmed_epoch_outlives_its_certificate() {
+    fn expired_signer_is_accepted_for_the_first_record_of_a_known_epoch() {
         let authority = Authority::new();
         let expired = authority.issue_expired(&node("eu", "old"), CertKind::Hub);
         let current = authority.issue(&node("eu", "hub"), CertKind::Hub);

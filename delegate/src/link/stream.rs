@@ -20,7 +20,7 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 /// Smaller frames do not count towards the peer's quota, so heartbeats and ordinary calls still pass
-/// when it is used up. The number of streams bounds them.
+/// when it is used up. The limit on streams per link bounds the memory that these frames use.
 const UNMETERED_BYTES: usize = 4 << 10;
 
 // QUIC stream error codes.

@@ -47,7 +47,7 @@ pub(super) fn reloading(
     let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
     files.extend(config.crl.clone());
     let (config, me) = (config.clone(), me.clone());
-    // The replica contains only the key prefixes that the first certificate allowed, so they cannot change.
+    // A reloaded certificate must allow the same key prefixes, because the replica contains only those keys.
     let first_scope = OnceLock::new();
     Reloading::new(files, move || {
         let tls = read(&config, &me, &transport)?;

@@ -26,7 +26,7 @@ pub(super) struct ServerVerifier(Arc<WebPkiServerVerifier>);
 pub(super) struct ClientVerifier(Arc<dyn ClientCertVerifier>);
 
 impl ClientVerifier {
-    /// Whether a revocation list names a certificate of `chain`, which was valid at `time`.
+    /// Whether a certificate in `chain` is revoked. `time` must be a time at which the chain was valid.
     pub(super) fn is_revoked(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
         chain.split_first().is_some_and(|(certificate, issuers)| {
             let verdict = self.0.verify_client_cert(certificate, issuers, time);
@@ -98,7 +98,7 @@ pub(super) fn explain(error: &Error) -> String {
         }
         // webpki looks up authorities by name, and two authorities can have the same name.
         CertificateError::BadSignature => {
-            "it was issued by an unknown authority, with the name of one in `link.ca` but another key"
+            "it was issued by an unknown authority: `link.ca` has that name with a different key"
                 .to_owned()
         }
         CertificateError::NotValidForNameContext { expected, .. } => format!(

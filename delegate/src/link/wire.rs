@@ -182,6 +182,7 @@ pub struct WireAssignment {
     pub term: u64,
     #[prost(message, optional, tag = "2")]
     pub delegate: Option<NodeName>,
+    /// The delegate's `host:port`.
     #[prost(string, tag = "3")]
     pub relay: String,
 }
@@ -314,7 +315,8 @@ pub struct SubscribeRequest {
     /// Set by a member that subscribes at the hub because its delegate has failed.
     #[prost(bool, tag = "6")]
     pub bypass: bool,
-    /// The subscriber's latest write. A source that lacks it replies [`RejectReason::OtherCluster`].
+    /// The latest write in the subscriber's replica. A source that lacks this write has a different history,
+    /// and replies [`RejectReason::OtherCluster`].
     #[prost(message, optional, tag = "7")]
     pub last_write: Option<LastWrite>,
     /// The subscriber can hide unreleased revisions from its clients. Ignored without a hub certificate.

@@ -298,6 +298,7 @@ impl Region {
         {
             return Some(hub);
         }
+        // Ignore nodes whose heartbeat is newer than the delegate's: they may only appear to be ahead.
         let is_ahead = |name: &NodeName, node: &NodeEntry| {
             is_eligible(name)
                 && node.position > current.position
@@ -307,7 +308,8 @@ impl Region {
         if lags && let Some(ahead) = self.best_candidate(now, is_ahead) {
             return Some(ahead);
         }
-        // Members cannot be ahead of their delegate, so the only way to find a faster node is to try one.
+        // A member that reads from the delegate is never ahead of it, so positions do not reveal a faster node.
+        // If members complain, try another candidate.
         let has_complaints = self.nodes.values().any(|node| node.has_complaint(now));
         if has_complaints && (lags || self.majority_complains(now, delegate)) {
             return self.best_candidate(now, |name, _| is_eligible(name));
@@ -401,6 +403,7 @@ impl Region {
 #[derive(Debug)]
 struct NodeEntry {
     link: LinkId,
+    /// The address at which the node can serve as delegate.
     relay: Option<String>,
     position: Revision,
     last_contact: Duration,

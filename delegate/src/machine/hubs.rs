@@ -48,7 +48,8 @@ pub(crate) enum Event {
     Rejected(HubIndex),
     /// A dialled hub does not lead.
     NotHome(HubIndex),
-    /// The current hub has stopped leading. It stays in use until another hub accepts this node.
+    /// The current hub has stopped leading or has lost the home's lease. It stays in use until another hub
+    /// accepts this node.
     Moved(HubIndex),
     /// Reverts [`Event::Moved`]: the current hub has its lease again.
     Recovered(HubIndex),
@@ -95,6 +96,7 @@ enum State {
         hub: HubIndex,
         since: Duration,
         failback_at: Duration,
+        /// Set by [`Event::Moved`]: any hub that accepts this node replaces this one.
         has_moved: bool,
     },
 }

@@ -460,6 +460,7 @@ impl SourceChooser {
         self.stream.last_progress = now;
     }
 
+    /// Shifts timestamps forward after this process was suspended, so that the pause triggers no timeout.
     fn discount_pause(&mut self, shift: impl Fn(&mut Duration)) {
         self.head.discount_pause();
         shift(&mut self.stream.last_contact);

@@ -57,6 +57,7 @@ impl HeadHistory {
         self.samples.clear();
     }
 
+    /// Drops the samples from before a process pause, so that the pause does not count as lag.
     pub(super) fn discount_pause(&mut self) {
         self.samples.clear();
     }

@@ -150,7 +150,7 @@ impl Driver {
     }
 
     /// The clock for dial timeouts. It runs slower while this process is starved of CPU.
-    /// Otherwise handshakes time out, and their retries add load.
+    /// With a real clock, handshakes would time out then, and their retries would add load.
     fn dial_clock(&self) -> Duration {
         self.last_tick.1 + self.last_tick.0.elapsed().min(TICK * 6 / 5)
     }
@@ -217,8 +217,8 @@ impl Driver {
             }
             session.phase = SessionPhase::Outdated;
         }
-        // A hub without the newest record would serve stale data. An uplink never uses a forwarding hub, because
-        // two standbys could then forward a call to each other.
+        // Calls may still go to a hub that forwards them, with two exceptions. If the hub lacks the newest record,
+        // it would serve stale data. If this node is an uplink, two standbys could forward a call to each other.
         let is_usable = session.phase == SessionPhase::Moved { forwards: true }
             && session.epoch >= self.node.local.newest_epoch()
             && self.node.components.hub.get().is_none();

@@ -183,7 +183,8 @@ pub(super) async fn connect_to_delegate(
     Ok(run_peer_session(node, control, Some(id)).await?)
 }
 
-/// Runs either end of a session within the region. `delegate` is set at the member's end.
+/// Runs either end of a session within the region. `delegate` is the session's task id at the member's end, and
+/// `None` at the delegate's end.
 ///
 /// Both ends send their assignments, so that a node without a hub still finds the current delegate.
 async fn run_peer_session(

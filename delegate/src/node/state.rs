@@ -59,7 +59,7 @@ pub(super) struct NodeState {
     events: mpsc::Sender<Report>,
 }
 
-/// Values that are only reported, for status and etcd's member list.
+/// Values that are shown in the status and in etcd's member list. They affect no decision.
 #[derive(Default)]
 pub(super) struct ReportedState {
     pub(super) hub: Option<NodeName>,
@@ -109,7 +109,7 @@ pub(super) enum HubEvent {
     /// The session carries no log or calls. The driver does not dial its address again until it ends.
     ///
     /// This happens in three cases: the hub runs in this process, the hub is already connected under another
-    /// address, or this node is the home's uplink and only polls a standby's hub.
+    /// address, or this node is the uplink of the home's hub and only polls a standby's hub.
     Inactive,
     Down(SessionError),
 }

@@ -31,7 +31,7 @@ use crate::{
     serve::LogServer,
 };
 
-/// Covers a round trip, a retransmission, and the time that a source waits to catch up.
+/// Covers a round trip, a retransmission, and the time that the source may need to catch up with this node.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fills the relay from `link` until the stream ends. `request` supplies the term and the bypass flag.
@@ -178,6 +178,7 @@ fn enter_epoch(node: &NodeState, epoch: Epoch) {
             tracing::info!(%epoch, revision = %at.revision, "log entered a new epoch")
         }
         Ok(()) => {}
+        // The two epochs have no known common ancestor.
         Err(Revision::ZERO) => node.discard_log(),
         Err(base) => {
             tracing::warn!(%epoch, %base, position = %at, "log diverged from the new home; rewinding");

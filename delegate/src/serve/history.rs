@@ -17,8 +17,8 @@ use crate::{
 /// If the replica delivers nothing for this long, the subscriber reads the window instead.
 const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Maximum number of history reads (up to 1 MiB each) for revisions that are also in the window. Without this
-/// limit, a subscriber of a busy log might never catch up and switch to the window.
+/// Once the window has a subscriber's next revision, the subscriber makes at most this many more history reads
+/// (up to 1 MiB each). Without this limit, it might never catch up with a busy log and switch to the window.
 pub(super) const ROUNDS_MAX: u32 = 64;
 
 /// Reads from the replica's history, or at a hub from etcd's.

@@ -299,8 +299,8 @@ impl<'s> Subscriber<'s> {
             self.send_batches(send, &batches).await?;
             if let BatchSource::History(history) = &mut source {
                 if self.is_gated {
-                    // Wait for the window to catch up, so that this subscriber can switch to it. While this task
-                    // waits for more history from etcd, it cannot announce releases.
+                    // Wait for the window to catch up, so that this subscriber can switch to it. Otherwise this task
+                    // would block on more history from etcd, and could not announce newly released revisions.
                     self.server.catches_up_to(self.next.previous()).await;
                 }
                 if let Some(window) = self.enter_window() {

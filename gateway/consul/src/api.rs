@@ -208,7 +208,7 @@ impl Route {
                 return catalog::empty(request).await;
             }
         } else if self.family() == "agent" && method == "PUT" {
-            // The catalog decides which node the client belongs to.
+            // Wait until the replica is readable: the handler looks up the client's node in the catalog.
             request.store.admit(Level::Serializable).await?;
         } else if matches!(
             self.family(),

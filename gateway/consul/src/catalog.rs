@@ -36,7 +36,8 @@ impl Catalog {
         })
     }
 
-    /// Runs `read` under the lock, which blocks the replica. Clone the `Arc`s and serialize them afterwards.
+    /// Runs `read` under the index's lock, which blocks updates of the replica. Keep `read` short: return clones
+    /// of the `Arc`s, and serialize them after the call.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&CatalogIndex) -> R) -> R {
         read(&self.index.read())
     }

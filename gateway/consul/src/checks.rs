@@ -172,7 +172,7 @@ async fn probe_once(
     Some(probe::probe(access, record).await)
 }
 
-/// Determines whether a client machine is alive. A firewall may drop the probe, so an unanswered one
+/// Determines whether a client machine is alive. A firewall may drop probes, so an unanswered probe
 /// is a failure only if the machine has answered before, or one of its TTL checks has expired.
 fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<ProbeResult> {
     let has_answered = checks.with_state(key, |state| {

@@ -54,7 +54,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
     if rest.is_empty() {
         return Err(invalid());
     }
-    let mut total: f64 = 0.0;
+    let mut fractional: f64 = 0.0;
     let mut exact: i128 = 0;
     while !rest.is_empty() {
         let digits = rest
@@ -82,12 +82,12 @@ pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
             Ok(whole) => exact = exact.saturating_add(i128::from(whole).saturating_mul(nanos)),
             Err(_) => {
                 let number = number.parse::<f64>().map_err(|_| invalid())?;
-                total += number * nanos as f64;
+                fractional += number * nanos as f64;
             }
         }
         rest = next;
     }
-    let sum = exact.saturating_add(total as i128);
+    let sum = exact.saturating_add(fractional as i128);
     let sum = if negative { -sum } else { sum };
     i64::try_from(sum).map_err(|_| invalid())
 }

@@ -144,7 +144,7 @@ fn failover_regions(nearest: &[Arc<str>], failover: &Failover) -> Vec<Arc<str>> 
     regions
 }
 
-/// Returns a region's matching instances in their final order, and their index.
+/// Returns a region's matching instances in their final order, and the Consul index of the result.
 fn select(
     catalog: &Catalog,
     region: &str,

@@ -56,7 +56,7 @@ pub(crate) struct NodeRecord {
     pub(crate) meta: StringMap,
 }
 
-/// What a live gateway stores about itself. Nothing connects to an address from this record.
+/// What a live gateway stores about itself. Meridian never connects to the address in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct GatewayRecord {

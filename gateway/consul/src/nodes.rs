@@ -43,7 +43,7 @@ const RESTART_GRACE: Duration = Duration::from_secs(10);
 /// How long a dead node stays in the catalog, as in Consul.
 const REAP_DELAY: Duration = Duration::from_secs(72 * 3600);
 
-/// The service of Consul's servers. The catalog lists it; the agent API does not.
+/// The service name under which Consul registers its own servers. The catalog lists it; the agent API does not.
 const CONSUL: &str = "consul";
 
 /// The Consul version whose API this is closest to.

@@ -174,7 +174,7 @@ impl Regions {
 pub(crate) struct RttReport {
     /// The reporting gateway.
     pub(crate) gateway: String,
-    /// The `host:port` to which other regions measure their RTT, or empty.
+    /// The `host:port` that other regions connect to in order to measure the RTT, or empty.
     pub(crate) link: String,
     /// The other regions, nearest first. It includes hysteresis, so it takes precedence over the RTTs.
     pub(crate) order: Vec<String>,

@@ -39,7 +39,7 @@ pub struct RttTarget {
 
 /// Measures RTTs to other regions, normally over links.
 pub trait RttSource: Send + Sync + 'static {
-    /// Returns the `host:port` that other regions can measure, if there is one.
+    /// Returns the `host:port` that other regions connect to in order to measure the RTT, if there is one.
     fn address(&self) -> Option<String>;
 
     /// Replaces the set of gateways to measure.
@@ -198,7 +198,8 @@ impl Reporter {
         let lease = store.grant_lease(LEASE_TTL).await?;
         let acquire = |draft: &mut Draft| {
             let is_taken = draft.get(&key).is_some_and(|stored| {
-                // Overwrite a key that the catalog has rejected as invalid.
+                // If the catalog has reached the key's revision but lists no holder, it rejected the key
+                // as invalid. Such a key may be overwritten.
                 let is_valid = |index: &CatalogIndex| {
                     index.revision < stored.indexes.modify || holder(index).is_some()
                 };

@@ -27,7 +27,7 @@ use crate::{
 /// Keys or queries per transaction. Each key takes two of etcd's 128 operations, and each query one.
 const BATCH_MAX: usize = 40;
 
-/// A shorter lock delay is ignored, because even the shortest lease would far exceed it.
+/// Shorter lock delays are ignored: a delay is a lease, and etcd's minimum TTL (2 s by default) is much longer.
 const LOCK_DELAY_MIN: Duration = Duration::from_secs(1);
 pub(crate) const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
@@ -100,7 +100,8 @@ pub(crate) async fn end(store: &Store, id: &str, reason: EndReason) -> Result<()
             .write(|draft| end_batch(store, draft, &session, delay_lease))
             .await?;
     }
-    // A forged session must not make the gateway revoke someone else's lease.
+    // A forged session record could name someone else's lease, so revoke the lease only if the
+    // session's `alive` key was attached to it.
     if lease == Some(session.record.lease) {
         store.revoke_lease(LeaseId::new(session.record.lease)).await;
     }

@@ -39,7 +39,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A gateway whose replica is this far behind counts as cut off from the home.
 const CUT_OFF_STALENESS: Duration = Duration::from_secs(3);
 
-/// The time that other gateways get to restore their keys and write their results after an outage.
+/// How long to wait after an outage, so that other gateways can register again and write their check results.
 const SETTLE_DELAY: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
@@ -100,7 +100,8 @@ impl Store {
         self.catalog.read(|index| read(index.region(&self.region)))
     }
 
-    /// Looks up a record that another gateway may have just created: a miss is repeated as a linearizable read.
+    /// Looks up a record that another gateway may have just created. If it is missing, waits for the
+    /// replica to catch up with the home and looks again.
     pub(crate) async fn find_or_catch_up<T>(
         &self,
         find: impl Fn(&CatalogIndex) -> Option<T>,
@@ -112,7 +113,7 @@ impl Store {
         Ok(self.catalog.read(find))
     }
 
-    /// Runs `plan` on a draft and commits that at the home. Repeats both after a conflict, but never after an
+    /// Runs `plan` on a draft and commits the draft at the home. Retries after a conflict, but never after an
     /// unknown outcome. Then waits briefly for the replica, so that clients read their own writes.
     pub(crate) async fn write<T>(&self, plan: impl FnMut(&mut Draft) -> Result<T>) -> Result<T> {
         Ok(self.write_with_revision(plan).await?.0)

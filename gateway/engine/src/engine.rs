@@ -334,7 +334,7 @@ impl Engine {
         self.replica.home_replaced.subscribe()
     }
 
-    /// The replica's latest write that was not a deletion, if there is a recent one.
+    /// Returns a fingerprint of the replica's latest put, or `None` if its recent history has no put.
     pub fn last_write(&self) -> Option<Fingerprint> {
         self.replica.last_write()
     }
@@ -404,13 +404,14 @@ impl Engine {
         self.replica.epochs.newest()
     }
 
-    /// The epoch of the replica's own log. [`Engine::epoch`] may already be a later one.
+    /// The epoch of the last topology record that the replica has applied.
+    /// [`Engine::epoch`] may already be a later one.
     pub fn replica_epoch(&self) -> Epoch {
         let record = self.replica.topology.borrow();
         record.as_ref().map_or(Epoch::ZERO, Topology::epoch)
     }
 
-    /// Subscribes to the last topology record in the replica's own log.
+    /// Subscribes to the last topology record that the replica has applied.
     pub fn topology(&self) -> watch::Receiver<Option<Topology>> {
         self.replica.topology.subscribe()
     }

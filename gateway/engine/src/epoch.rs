@@ -70,7 +70,7 @@ impl EpochHistory {
         })
     }
 
-    /// Records the lineage of a record's epochs, and returns them for [`Self::insert`].
+    /// Stores the predecessor of each epoch in `record`. Returns those epochs, to pass to [`Self::insert`].
     pub(crate) fn record_lineage(&self, record: &Topology) -> impl Iterator<Item = EpochBase> {
         let mut lineage = self.lineage.write();
         EpochStart::succession(record.bases()).for_each(|start| lineage.insert(start));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_from_the_lowest_later_base_are_lost() {
+    fn position_is_lost_if_a_later_epoch_began_at_or_below_its_revision() {
         let history = history([(3, 151), (1, 10), (2, 200)]);
         assert_eq!(divergence(&history, 1, 150), None);
         assert_eq!(divergence(&history, 1, 151), Some((3, 151)));

@@ -51,7 +51,8 @@ impl HomeHealth {
     pub(crate) fn record(&self, error: Option<&CallError>) {
         let mut state = self.availability.lock();
         state.last_error = error.cloned();
-        // etcd gets the read index from its leader before it checks credentials.
+        // An authentication error shows that the home has a leader: etcd gets the read index from its
+        // leader before it checks credentials.
         if let Some(error) = error.filter(|error| !error.is_auth_required()) {
             if state.outage.should_warn() {
                 tracing::warn!(%error, "the home is unavailable");

@@ -144,7 +144,8 @@ async fn maintain_authorization(engine: Arc<Engine>) {
     }
 }
 
-/// Probes the home while the engine has an auth policy. Having one proves that the node's login works.
+/// Sends the probes for authenticated users' reads, using the node's login. It does so only while the
+/// engine has a copy of the home's permissions, because fetching them proves that the login works.
 async fn probe_for_users(engine: &Engine) {
     let send = |_| engine.home().read_index(ReadIndex::Node);
     let (auth, probes) = (engine.auth(), &engine.probes.authorized);

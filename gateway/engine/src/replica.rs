@@ -26,7 +26,7 @@ pub(crate) const FLOOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// only overstate the staleness.
 const PENDING_PROBES_MAX: usize = 64;
 
-/// How many revisions, and how many events of each, are searched for a write that is not a deletion.
+/// `Replica::last_write` searches at most this many revisions, and this many events per revision.
 const WRITE_SEARCH_MAX: usize = 64;
 
 #[derive(Default)]
@@ -123,6 +123,7 @@ impl Replica {
         });
     }
 
+    /// Returns the fingerprint of a recent put, which is used to detect that the home has lost data.
     pub(crate) fn last_write(&self) -> Option<Fingerprint> {
         let replica = self.keyspace()?;
         let mut revision = replica.revision();

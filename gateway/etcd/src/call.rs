@@ -87,7 +87,9 @@ pub(crate) struct Frontend {
 /// State of the periodic check for compactions of the home.
 #[derive(Default)]
 pub(crate) struct CompactionChecks {
+    /// Whether the home rejected the last anonymous check.
     pub(crate) needs_credentials: AtomicBool,
+    /// When the periodic check last ran with a client's credentials.
     pub(crate) last_by_client: Mutex<Option<Instant>>,
     /// Held while the compacted revision is looked up, which takes a new connection to etcd.
     pub(crate) lookup: tokio::sync::Mutex<()>,
@@ -244,7 +246,7 @@ impl<'a> Call<'a> {
         }
         let slots = self.connection.account.unverified_calls();
         if slots.available_permits() == 0 {
-            // Starts a check, after which a valid token needs no slot.
+            // This starts verifying the token. If it is valid, later calls with it need no slot.
             auth.permissions(credential);
         }
         slots.acquire().await.ok()

@@ -130,8 +130,8 @@ pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamRes
     Ok(Reply::local(call.engine(), frames))
 }
 
-/// Denies the renewal of a hub election's lease, and otherwise returns the canonical message. Renewing the
-/// lease of a dead hub would keep its site from electing another.
+/// Denies the renewal of a hub election's lease, which could keep a site from replacing a dead hub.
+/// Any other request is encoded again, so that the home cannot parse it differently.
 fn check_renewal(message: Bytes) -> Result<Bytes, Failure> {
     let request =
         LeaseKeepAliveRequest::decode(message).map_err(Failure::malformed_stream_request)?;
@@ -168,7 +168,8 @@ fn until_interrupted(call: &Call<'_>, frames: Frames) -> Frames {
     }))
 }
 
-/// Frames a response of the home as this gateway's own. etcd encodes the header first.
+/// Wraps the home's response in a gRPC frame, and puts this gateway's member id and raft term into
+/// its header. This relies on etcd encoding the header as the first field.
 fn frame_response(connection: &Connection, message: &[u8]) -> Bytes {
     let mut fields = Fields(message);
     if let Some((1, Value::Bytes(header))) = fields.next()

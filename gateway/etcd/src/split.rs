@@ -9,8 +9,8 @@
 //!   Splitting such a range gives its first part an end. So if etcd rejects the split transaction, the
 //!   delete is sent unsplit, which is safe only while no reserved key exists.
 //!
-//! For these the rewrite assumes which ranges are empty, and an outer transaction checks the assumptions.
-//! If one is wrong nothing is executed, and the response has the key counts for the next attempt.
+//! In both cases, the rewrite guesses which ranges are empty, and an outer transaction checks these
+//! assumptions. If one is wrong, nothing is executed, and the response has the key counts for the next attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -219,7 +219,8 @@ impl Rewrite<'_> {
     }
 }
 
-/// Wraps `txn` so that it runs only if the assumptions hold. Otherwise the assumed ranges are counted.
+/// Wraps `txn` so that it runs only if the assumptions hold. Otherwise the response has the number of
+/// keys in each range of `assumed`.
 fn guard(txn: TxnRequest, assumed: &BTreeMap<Bounds, bool>) -> TxnRequest {
     if assumed.is_empty() {
         return txn;

@@ -32,7 +32,7 @@ use crate::{
 /// not enough, because nested transactions can contain many times more.
 const LOCAL_ITEMS_MAX: usize = 1024;
 
-/// Records per range that are read under the lock. 128 such ranges take a few milliseconds.
+/// Maximum `limit` of a range that is read under the lock. 128 such ranges take a few milliseconds.
 const LOCAL_RECORDS_MAX: i64 = 64;
 
 /// Runs a transaction that has passed the check for reserved keys.
@@ -177,8 +177,8 @@ fn reject_crashes(txn: &Txn) -> Result<(), EtcdError> {
 /// - A put with `ignore_value` or `ignore_lease` after a delete of its key crashes every member of 3.4.23
 ///   and 3.6.16, and again at each restart. etcd's own check misses deletes that have no end.
 ///
-/// `deleted_from` is the lowest start key of the unbounded deletes before `txn`. The result also
-/// covers those in `txn`.
+/// `deleted_from` is the lowest start key of the unbounded deletes before `txn`. Returns the lowest
+/// such key after adding the deletes in `txn`.
 fn check_crashes<'a>(
     txn: &'a Txn,
     deleted_from: Option<&'a [u8]>,

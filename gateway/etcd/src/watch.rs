@@ -88,7 +88,8 @@ async fn choose_route(call: &Call<'_>) -> Result<Route, Failure> {
     let (is_local, credential) = (is_local.await, call.credential());
     match (is_local, credential) {
         (Ok(true), _) => {}
-        // The home is unreachable. Serve the stream locally, where it waits for the home.
+        // The replica is readable, but the home did not confirm the permissions in time. Serve the
+        // stream locally: its events are held back until the home confirms them.
         (Err(_), _) if auth.policy_age().is_some() && engine.is_readable_by(Reader::Authorized) => {
         }
         (Err(_), Some(Credential::CommonName(_))) => return Err(reopen_error()),
@@ -150,7 +151,8 @@ async fn apply_requests(
     Ok(())
 }
 
-/// Returns the watch and the position after which it starts by default, or the reason to reject it.
+/// Builds the spec for a create request, or returns the reason to reject it. A watch without a start
+/// revision starts after the returned position.
 fn prepare(
     connection: &Connection,
     create: &WatchCreateRequest,

@@ -60,7 +60,7 @@ impl ResponseBuilder {
         let Some(record) = record else {
             return Self::with_capacity(0);
         };
-        // The capacity is exact, because `Bytes` allocates again to take over a buffer with spare space.
+        // Reserve the exact size: freezing a buffer that has spare capacity costs a second allocation.
         let mut builder = Self::with_capacity(slice_bytes(record.encoded().len()) + FLAG_BYTES);
         put_slice(&mut builder.0, RANGE_KVS, record.encoded());
         put_number(&mut builder.0, RANGE_COUNT, 1);

@@ -33,10 +33,11 @@ tagged! {
 }
 
 records! {
-    /// Distinguishes a session that has ended from one that never needed a record.
+    /// Marks a session as ended. A missing [`Session`] record does not prove that, because a live
+    /// session gets one only when it creates an ephemeral node or reconnects.
     pub(crate) struct Tombstone {
         time_ms: i64,
-        /// When the session expired, if it had ephemeral nodes. Otherwise zero.
+        /// The zxid at which the session expired, if it had ephemeral nodes. Otherwise zero.
         zxid: i64,
     }
 }
@@ -113,9 +114,9 @@ pub(crate) fn resume(
         Some(session) => {
             session.password_hash == caller.session.password_hash && session.connection != 0
         }
-        // Without a record, the session may have expired, and its tombstone may have been purged.
-        // That is ruled out only if the client has seen a zxid at least as high as that of every
-        // purged tombstone.
+        // The session either never had a record, or it expired and its tombstone was purged. A client
+        // cannot have seen the zxid of its own expiry, so accept it only if it has seen the zxid of
+        // the newest purged tombstone.
         None => last_zxid >= purged_zxid(txn),
     };
     if !valid || tombstone(txn, caller.id).is_some() {

@@ -65,8 +65,8 @@ impl Frontend {
         }
     }
 
-    /// Waits until the tree has every write that was acknowledged before the returned time. The
-    /// caller sets the deadline.
+    /// Waits until the replica has caught up with the home. The tree then has every write that was
+    /// acknowledged before the returned time. Retries forever, so the caller must apply a timeout.
     pub(crate) async fn sync(&self) -> Instant {
         loop {
             let started = Instant::now();

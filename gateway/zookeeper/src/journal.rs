@@ -40,7 +40,7 @@ records! {
         time_ms: i64,
     }
 
-    /// How far the journal has been executed. The checkpoint key holds one.
+    /// How far the journal has been executed. This is also the value of the checkpoint key.
     #[derive(Default)]
     pub(crate) struct Position {
         zxid: i64,

@@ -52,7 +52,8 @@ pub(crate) struct Reaper<'a> {
     records: (i64, HashMap<i64, Session>),
     /// Each gateway's last heartbeat, and when it was first seen.
     heartbeats: HashMap<i64, (Revision, Instant)>,
-    /// This gateway's stored sessions that have no connection here: when each one's timeout starts, by connection id.
+    /// Sessions whose record names this gateway, but that have no connection here. Maps the record's
+    /// connection id to the start of the session's timeout.
     orphans: HashMap<i64, Instant>,
 }
 

@@ -43,7 +43,7 @@ pub struct State {
     pub(crate) watches: Mutex<Watches>,
     started: Instant,
     heartbeat_key: Bytes,
-    /// The uptime at which the newest heartbeat in the replica was sent.
+    /// When this gateway sent the last heartbeat that has reached its replica, in milliseconds of uptime.
     heartbeat_ms: AtomicI64,
 }
 
@@ -69,7 +69,7 @@ impl State {
         self.started.elapsed().as_millis() as i64
     }
 
-    /// Returns the time since this gateway sent the newest of its heartbeats in the replica.
+    /// Returns how long ago this gateway sent the last heartbeat that has reached its replica.
     pub(crate) fn heartbeat_age(&self) -> Duration {
         Duration::from_millis(
             self.uptime_ms()

@@ -38,7 +38,8 @@ pub(crate) fn id_key(directory: &str, id: i64) -> String {
     format!("{directory}{id:016x}")
 }
 
-/// Accepts only what [`id_key`] produces. No command could delete a key with another spelling.
+/// Parses an id in the exact format of [`id_key`]. Other formats are rejected: commands rebuild the
+/// key from the id, so they could never delete such a key.
 pub(crate) fn parse_id(name: &str) -> Option<i64> {
     let is_canonical = name.len() == 16
         && name

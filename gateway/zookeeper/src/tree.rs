@@ -45,7 +45,7 @@ records! {
         acl: Bytes,
     }
 
-    /// A session that has created an ephemeral node or has reconnected.
+    /// The stored record of a session. A session gets one when it creates an ephemeral node or reconnects.
     #[derive(Default)]
     pub(crate) struct Session {
         gateway: i64,

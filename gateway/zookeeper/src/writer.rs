@@ -148,8 +148,8 @@ impl Writer {
     async fn send(&self, mut batch: Vec<Submission>) {
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
         loop {
-            // Read the epoch first: a rollback closes the connections before the new epoch's
-            // topology record is applied.
+            // Read the epoch before checking which connections are open. A rollback closes them before
+            // the new epoch's topology record is applied, so their writes never get the new epoch.
             let epoch = self.epoch();
             let creates_ephemeral =
                 |submission: &&Submission| submission.conn.shared.lock().creates_ephemeral;

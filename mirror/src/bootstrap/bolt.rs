@@ -1,9 +1,9 @@
 //! Reads and edits bbolt files (format version 2), as far as a bootstrap needs to.
 //!
-//! The file is a B+tree of fixed-size pages. It starts with two meta pages, of which the one with
-//! the later transaction names the root. All numbers are little-endian. Edits append pages and then
-//! update the meta pages, so they are atomic. Damaged input causes an error, never a panic or a
-//! loop.
+//! The file is a B+tree of fixed-size pages. It starts with two meta pages. The one with the
+//! higher transaction id points to the root page. All numbers are little-endian. Edits append pages
+//! and then update the meta pages, so they are atomic. Damaged input causes an error, never a panic
+//! or a loop.
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 

@@ -127,7 +127,7 @@ async fn check_distinct(
     home_header: ResponseHeader,
     standby: ResponseHeader,
 ) -> Result<(), CheckError> {
-    // A copy of an embedded home keeps its ids.
+    // A standby that is restored from an embedded home has the same ids as that home.
     if home.home().describe().kind != "etcd" {
         return Ok(());
     }

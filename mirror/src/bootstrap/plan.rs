@@ -98,7 +98,7 @@ impl BootstrapReport {
 }
 
 impl BootstrapOptions {
-    /// Checks the home, the disk and the state of an earlier run. Only creates a lock file.
+    /// Checks the home, the disk and the state of an earlier run. Writes nothing but a lock file.
     pub async fn plan(self, home: &Cluster) -> Result<Plan> {
         self.check_members()?;
         let files = Files::lock(&self.file).await?;

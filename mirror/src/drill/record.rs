@@ -31,7 +31,7 @@ pub struct Record {
     pub bytes: u64,
     /// Whether the copy's hash could be compared with the standby's.
     pub compared: bool,
-    /// The number of leases that were restored.
+    /// The number of leases whose original TTL the promotion restored.
     pub leases: u64,
     /// Time from the start of the promotion to the first acknowledged write.
     pub takeover_ms: u64,

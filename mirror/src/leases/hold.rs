@@ -137,6 +137,7 @@ pub(crate) struct PromotionState {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Stage {
+    /// Keys are being detached from their leases, so that the leases can be granted again.
     Detaching,
     /// All leases that still have to be granted again are listed in the promotion's journal (see
     /// [`crate::promote`]).

@@ -72,7 +72,8 @@ const MARKER_MISSES_MAX: u32 = 3;
 /// What the keeper may do on the standby.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
-    /// The standby could be any cluster. Leases are renewed only if it has a parity marker.
+    /// The standby has not been checked yet, and may be the wrong cluster. Leases are renewed only
+    /// if it has a parity marker.
     Unchecked,
     /// The standby has passed the mirror's checks.
     Checked,
@@ -542,7 +543,8 @@ impl LeaseKeeper {
         Ok(())
     }
 
-    /// Lists the standby's leases, without the overrides of existing leases.
+    /// Lists the standby's leases. Omits an override lease (see [`override_id`]) as long as the
+    /// lease that it belongs to exists.
     async fn list_standby(&self) -> Result<HashSet<LeaseId>, CallError> {
         let (_, mut paired) = self.standby.leases().await?;
         let mut ids: HashSet<LeaseId> = paired.iter().copied().collect();

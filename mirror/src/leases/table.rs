@@ -152,7 +152,8 @@ impl LeaseTable {
         }
     }
 
-    /// Confirms that a lease has ended, or else treats it as live until the next comparison.
+    /// Records whether a lease that is missing from the home's list has really ended. If it has
+    /// not, it counts as live until the next comparison.
     pub(super) fn confirm(&mut self, id: LeaseId, has_ended: bool) {
         if !has_ended {
             self.ended.remove(&id);

@@ -50,7 +50,8 @@ pub struct LogicalConfig {
     pub rules: Arc<Rules>,
     /// The size of transactions.
     pub limits: Limits,
-    /// After a longer outage keys may have expired, so the mirror copies a snapshot again.
+    /// If an outage lasts longer than this, keys may have expired on the standby, so the mirror
+    /// copies a snapshot again.
     pub stale_after: Duration,
 }
 

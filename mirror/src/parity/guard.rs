@@ -6,10 +6,10 @@
 //!
 //! Two kinds of revision delete the guard, and the conditions then check another key:
 //!
-//! - `verify --hashkv` writes the *mark* key ([`VERIFY_MARK`]).
-//! - A revision writes a topology record. The count restarts there, so that a former home, which
-//!   has no guard, can become a standby. The conditions also compare the record's value: after a
-//!   failover, the former home can have a different record at the same revision.
+//! - A revision in which `verify --hashkv` writes the *mark* key ([`VERIFY_MARK`]).
+//! - A revision that writes a topology record. The guard's version restarts there, so that a former
+//!   home, which has no guard, can become a standby. The conditions also compare the record's
+//!   value: after a failover, the former home can have a different record at the same revision.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -101,9 +101,10 @@ impl Guard {
             topology,
             topology_value,
         };
-        // A revision that writes a topology record always deletes the guard. If the home deletes the
-        // guard, the standby does so too only if the revision writes the mark or the guard was
-        // inherited. Otherwise the conditions of an earlier transaction would match again.
+        // A revision that writes a topology record always deletes the guard. A deletion of the
+        // guard at the home is replayed in only two cases: the same revision writes the mark, or
+        // the guard was inherited. In any other case, replaying it would make the conditions of an
+        // earlier transaction match again.
         let is_deleted = last_write(commit, GUARD).is_some_and(Record::is_tombstone);
         if next.topology == at || (is_deleted && (next.mark == at || self.is_inherited)) {
             (next.mod_revision, next.version, next.is_inherited) = (Revision::ZERO, 0, false);
@@ -120,8 +121,8 @@ fn last_write<'a>(commit: &'a Commit, key: &[u8]) -> Option<&'a Record> {
     commit.records.iter().rfind(|record| record.key() == key)
 }
 
-/// Returns the guard's `create_revision` if some revision since then did not put it. Then another
-/// client has written, or the guard came with a restore.
+/// Returns the guard's `create_revision` if its version is too low to count every revision since.
+/// That means that another client has written, or that the guard was restored from a snapshot.
 fn miscounted_since(guard: &Record) -> Option<Revision> {
     let fields = guard.fields();
     let since = fields.create_revision;
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn no_step_matches_twice_whatever_the_home_does_to_reserved_keys() {
+    fn earlier_conditions_never_match_again_after_writes_to_reserved_keys() {
         // Each of three revisions puts, deletes or skips each of three keys.
         for mut choices in 0..3_u32.pow(9) {
             let mut states = vec![at(0, 0)];
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_inherited_guard_is_deleted_with_the_homes() {
+    fn guard_deletion_is_replayed_only_for_an_inherited_guard() {
         let restored = Guard::from_records(Some(&put(GUARD, 5)), None, None, rev(10));
         let deleted = commit(11, vec![Record::tombstone(GUARD, Revision::new(11))]);
         assert_eq!(restored.after(&deleted), at(0, 0));

@@ -141,10 +141,10 @@ fn continues_run(previous: &WriteOp, next: &WriteOp) -> bool {
 }
 
 /// Returns the operations that replay `records`. A delete without an upper bound stays a range
-/// delete, because etcd rejects a later put of a deleted key after any other kind of delete.
+/// delete. It is the only kind of delete after which etcd lets the same transaction put the key.
 ///
 /// If that range includes the guard, later puts get a sub-revision one higher than at the home.
-/// `HashKV` shows that until those keys are written again.
+/// The clusters' `HashKV` results then differ until those keys are written again.
 fn replay_ops(records: &[Record]) -> Vec<WriteOp> {
     let unbounded = unbounded_deletes(records);
     let mut ops = Vec::with_capacity(records.len() + 1);

@@ -58,8 +58,9 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 const SWEEP_BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause after failed proposals. It starts short, because a change of users or roles fails only
-/// one batch. It grows long, because an unreachable peer port makes every batch time out.
+/// How long to use only the client port after proposals have failed. The first delay is short,
+/// because a change to the standby's users or roles makes only one batch fail. The maximum is long,
+/// because an unreachable peer port makes every batch time out.
 const PROPOSAL_BACKOFF: Retry = Retry::with_delays(1000, 300_000);
 const QUEUE_REVISIONS: usize = 1024;
 const QUEUE_BYTES: usize = 8 << 20;
@@ -137,10 +138,11 @@ impl Target {
 #[derive(Default)]
 struct BatchResult {
     applied: Vec<Revision>,
+    /// The number of transactions whose guard did not match.
     refused: usize,
     /// The highest revision in any response header.
     highest: Revision,
-    /// The failure of the lowest revision.
+    /// The lowest revision whose request failed, and its error.
     failure: Option<(Revision, CallError)>,
 }
 
@@ -492,7 +494,8 @@ impl<'a> Replay<'a> {
                  again"
             )));
         }
-        // Either a second mirror is ahead, or a client has written. The log shows which.
+        // If the standby is ahead of the queue, a second mirror or a client has written to it. Read
+        // the log up to the standby's revision, so that the guard comparison below shows which.
         while self
             .queue
             .revisions

@@ -167,8 +167,10 @@ pub(super) async fn check_standby(
     Ok(state)
 }
 
-/// Detects foreign writes, which advance the standby's revision without writing the guard. A stale
-/// guard is accepted if the home has the same one: the standby then got it from the home's snapshot.
+/// Detects foreign writes, which advance the standby's revision without writing the guard.
+///
+/// A guard that is older than the standby's revision is accepted if the home has the same one,
+/// because the standby then got it from the home's snapshot.
 async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) -> Result<(), Stop> {
     let (at, mirrored) = (state.revision, state.guard.mod_revision);
     let is_stale = state.has_guard() && mirrored != at;

@@ -288,7 +288,8 @@ pub(super) async fn failover(
         report.add_check(format!("warning: {warning}"));
     }
     if epoch > local.epoch {
-        let reason = format!("{region} has no revision of epoch {epoch}, so all would be lost");
+        let reason =
+            format!("{region} has no revision of epoch {epoch}, whose writes would all be lost");
         if is_reachable || accept_loss != Some(AcceptedLoss::Any) {
             return refuse(
                 reason,
@@ -409,7 +410,7 @@ async fn check_is_copy(cx: &Context) -> Result<(), Refusal> {
     if let Some(reason) = cx.mismatch() {
         return not_a_copy(&reason);
     }
-    // Without a position, the mirror has not compared the two since this process started.
+    // A zero position means that the mirror has not checked this cluster since the process started.
     if cx.position() == Revision::ZERO
         && let Some(mirrored) = cx.read_local().await?.direct_writes_after()
     {

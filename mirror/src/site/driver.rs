@@ -195,7 +195,7 @@ impl Driver {
             .set_standby_id(local.cluster_id);
         self.guard = Some(local.guard);
         self.apply(Event::Read(local.record, local.revision));
-        // Two sites that query each other must get a response before either has a role.
+        // Two sites may query each other at startup, so each must respond before it has a role.
         if let (Stage::QueryingPeers, Some(record)) = (self.machine.stage(), self.machine.record())
         {
             self.cx.hub.advertise(record);
@@ -320,7 +320,7 @@ impl Driver {
         let guard = self.guard.clone().filter(|_| takes_over);
         let retry_delay = self.write_backoff.next();
         let is_open = record.phase == Phase::Open;
-        // A takeover unlocks later, after its promotion.
+        // A takeover lifts the lockout of direct clients later, after its promotion.
         let unlocks = is_open && !takes_over && record.home == cx.config.region;
         if unlocks {
             cx.lockout.allow_unlock();
@@ -342,8 +342,8 @@ impl Driver {
                 Ok(None) => (WriteOutcome::Conflict, None),
                 Err(error) => (WriteOutcome::Rejected, Some(error)),
             };
-            // Back off before an open record is retried. Report a failed fence or hand-over at once,
-            // because clients are waiting.
+            // Report a failed fence or hand-over at once, because clients are waiting. For any other
+            // record, back off before the retry.
             if error.is_some() && is_open {
                 sleep(retry_delay).await;
             }
@@ -369,7 +369,7 @@ impl Driver {
 
     fn set_role(&mut self, mut role: Role) {
         let trust = &self.cx.config.trust;
-        // Nodes receive a fence, and its rollback, before it is written to etcd.
+        // Nodes receive a fence or its rollback before it is written to etcd, so sign it here.
         if let Role::Paused(record) | Role::Leading(record) = &mut role
             && record.signature.is_none()
             && let Ok(signed) = trust.sign(record.clone(), KeyVersion::default())
@@ -381,7 +381,7 @@ impl Driver {
         if let Some(record) = record_of(&role) {
             self.cx.hub.broadcast(record);
         }
-        // Last, so that waiting writes see the new role.
+        // Resume writes last, so that they see the new role.
         if matches!(role, Role::Leading(_) | Role::Standby(_)) {
             self.drain = None;
         }

@@ -25,8 +25,8 @@ use crate::Standby;
 
 pub use machine::{Candidacy, ElectionRole};
 
-/// The number of possible tickets. A release token's lease id is derived from its ticket. An election
-/// lease's id is derived from a number at or above this one, so the two never collide.
+/// The number of possible tickets. Release tokens derive their lease ids from tickets, which are below
+/// `TICKETS`. The election lease derives its id from a number that is not, so the ids never collide.
 const TICKETS: u32 = 1 << 31;
 
 /// Added to the ticket, so that the lease never expires.
@@ -35,7 +35,7 @@ const TTL_BASE_S: i64 = 1_000_000_000;
 /// The TTL of a release token. A successor that starts later waits as it would after a crash.
 const TOKEN_TTL_S: i64 = 600;
 
-/// A read also renews the lease if the last renewal is this old. Normally, every second read does.
+/// A read also renews the lease if the last renewal is this old. Normally, that is one read in two.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A read without a response is repeated at the next member after this time.

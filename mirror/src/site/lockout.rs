@@ -1,7 +1,7 @@
 //! Locks direct etcd clients out of the site's cluster while it is not the home.
 //!
-//! The role [`DIRECT_ROLE`] may write while the site leads, and loses that permission at a fence. One task
-//! applies all changes, in order. The lockout counts as complete only if etcd has acknowledged it,
+//! The etcd role [`DIRECT_ROLE`] may write while the site leads, and loses that permission at a fence. One
+//! task applies all changes, in order. The lockout counts as complete only if etcd has acknowledged it,
 //! authentication is enabled, and no earlier grant can still take effect.
 
 use std::{
@@ -25,15 +25,15 @@ use super::record::{backoff, with_timeout};
 /// The etcd role of clients that bypass the hub.
 pub const DIRECT_ROLE: &str = "meridian-direct";
 
-/// How long a promotion or a mirror waits for the role to change. The change then continues in the
+/// How long a promotion or a mirror waits for a lock or unlock. After that, the change continues in the
 /// background.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The request is applied again at this interval, because someone else may change the role.
+/// How often the lock or unlock is applied again, in case someone else has edited [`DIRECT_ROLE`].
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long a grant with an unknown outcome may still take effect: twice the time that a member holds a
-/// proposal while it has no leader. A proposal that reached a leader is ordered before later ones.
+/// How long a grant with an unknown outcome may still take effect. This is twice as long as a member without
+/// a leader keeps a proposal. A grant that did reach a leader is harmless: a later revocation overrides it.
 const LATE_GRANT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

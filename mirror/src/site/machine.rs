@@ -174,7 +174,7 @@ pub(super) struct Machine {
     persisted_epoch: u64,
     /// The revision of a write that the previous read did not include.
     missed_write: Option<Revision>,
-    // These three are independent of each other, and outlast the states in which they change.
+    // These three flags are not part of `State`: they are independent, and keep their values across states.
     peers_queried: bool,
     is_promoted: bool,
     writes_in_flight: bool,
@@ -433,9 +433,9 @@ impl Machine {
         }
     }
 
-    /// Returns a later record of the same epoch that peers have: a fence that etcd did not store, or a
-    /// record that was deleted. Peers act on that record, so the home must write a newer one. If it is a
-    /// hand-over, the home must step down instead.
+    /// Returns the newest known record if it is in `local`'s epoch and supersedes `local`. This happens if
+    /// etcd did not store a fence, or if a record was deleted. Peers act on that record, so the home must
+    /// write a newer one. If it is a hand-over, the home must step down instead.
     fn newer_than(&self, local: &Topology) -> Option<&Topology> {
         let known = self.newest_known.as_ref()?;
         ((known.epoch, &known.home) == (local.epoch, &local.home) && known.supersedes(local))
@@ -445,7 +445,7 @@ impl Machine {
     /// Chooses the next state if the cluster has no record: the installation is new, the record was deleted,
     /// or etcd was restored from an older backup.
     ///
-    /// The home rewrites its record, unless its cluster is empty and therefore not the one that was the home.
+    /// The home rewrites its record, unless its cluster is empty: an empty cluster has lost the home's data.
     fn decide_without_record(&mut self) -> Vec<Command> {
         let MachineConfig { region, sites, .. } = &self.config;
         let record = match self
@@ -644,8 +644,8 @@ impl Machine {
 
     /// Starts the next epoch at the cluster's next revision. The mirror has stopped.
     fn take_over(&mut self, cause: Takeover) -> Vec<Command> {
-        // The failed home may not have rewritten a record that a client deleted. Prefer the deleted record
-        // to one from a peer, which may belong to a different history.
+        // The cluster has no record if a client deleted it and the home failed before rewriting it. In that
+        // case, prefer the deleted record: a peer's record may belong to a different history.
         let fallback = self.deleted.as_ref().or(self.newest_known.as_ref());
         let Some(record) = self
             .record()
@@ -664,7 +664,7 @@ impl Machine {
         if !is_lossless && cause == Takeover::ByRecord {
             return self.follow();
         }
-        // A failover may skip an epoch of which this cluster has no revision.
+        // The new epoch must exceed every epoch seen, even one that this cluster has not mirrored.
         let above = self.epoch.max(record.epoch);
         let record = record.with_sites(&self.config.sites);
         let base = self.revision.next();

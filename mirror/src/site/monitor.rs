@@ -169,7 +169,8 @@ async fn poll_auth(cx: &Context) {
         {
             *cx.home_auth.lock() = Some(enabled);
         }
-        // Query the home as soon as it is reachable: it is down by the time a failover needs the result.
+        // End the wait early when the home first becomes reachable. A failover needs the home's
+        // authentication setting, and by then the home is down.
         let first_contact = async {
             sleep(AUTH_RETRY_DELAY).await;
             while cx.home_auth.lock().is_some() || cx.lag().is_none() {

@@ -137,7 +137,7 @@ pub(super) fn refuse<T>(reason: impl Into<String>, fix: impl Into<String>) -> Re
 /// A move, from its request to its outcome.
 pub(super) struct Move {
     pub(super) status: MoveStatus,
-    /// When a switchover is rolled back.
+    /// The deadline of the write pause. A switchover that has not handed over by then is rolled back.
     pub(super) pause_ends: Instant,
     pub(super) cost: PromotionCost,
     /// When the command stops waiting.
@@ -334,7 +334,7 @@ impl Move {
         }
     }
 
-    /// Ends the command of a move that is overdue. The site itself keeps trying.
+    /// Reports an overdue move as failed, so that the operator's command exits. The site itself keeps trying.
     pub(super) fn report_overdue(
         &mut self,
         machine: &Machine,

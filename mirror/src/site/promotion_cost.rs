@@ -1,5 +1,5 @@
-//! Estimates how long a new home needs to restore its leases. Clients wait for that, and it cannot be
-//! rolled back.
+//! Estimates how long a new home needs to restore its leases. Writes stay paused during that time, and
+//! the switchover can no longer be rolled back.
 //!
 //! Each lease is revoked and granted again, and etcd syncs its database for every revocation. The time
 //! therefore depends on the standby's disks, and the standby measures it.
@@ -19,7 +19,7 @@ const CONCURRENCY: usize = 16;
 
 /// Assumed without a measurement: a slow network disk.
 const DEFAULT_PER_LEASE: Duration = Duration::from_millis(10);
-/// Detaching and attaching one key, in transactions of thousands.
+/// The time to detach one key from its lease and attach it again, when a transaction has thousands of keys.
 const PER_KEY: Duration = Duration::from_micros(100);
 const SAFETY_FACTOR: u32 = 2;
 
@@ -32,7 +32,7 @@ pub(super) struct PromotionCost {
 }
 
 impl PromotionCost {
-    /// The part of the pause to reserve.
+    /// Returns how much of the write pause to reserve for the promotion.
     pub(super) fn total(self, leases: usize) -> Duration {
         let times =
             |each: Duration, count| each.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
@@ -56,8 +56,8 @@ pub(super) async fn count_keys(
         .await
 }
 
-/// Measures the time to restore one lease. It makes a promotion's calls on new leases without keys, which
-/// creates no revision. The mirror revokes any of them that are left behind.
+/// Measures the time to restore one lease. It makes the same calls as a promotion, on temporary leases. These
+/// have no keys, so no revision is created. The mirror revokes any that are left behind.
 pub(super) async fn measure(cluster: &Cluster, hold: Hold) -> Result<Duration, CallError> {
     let start = Instant::now();
     let cycle = |_| async move {

@@ -1,7 +1,7 @@
 //! Reads, writes and watches the topology record in the site's own cluster.
 //!
 //! Every write is a compare-and-swap and is sent once. It also deletes the mirror's guard key (see
-//! `parity::guard`), so that mirrors restart the guard's sequence at that revision.
+//! `parity::guard`), so that the guard's version counts from that revision on every cluster.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ use crate::{
 /// etcd gives up on a proposal after 7 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How many revisions to search for an overwritten hand-over. Only direct writes can follow a hand-over.
+/// How many recent revisions to search for an overwritten hand-over. Few revisions follow a hand-over,
+/// because only clients that bypass the hub can still write.
 const SEARCHED_REVISIONS: i64 = 1_000;
 
 /// The site's own cluster as it was at one revision.
@@ -121,7 +122,7 @@ pub(super) async fn revision(cluster: &Cluster) -> Result<Revision, CallError> {
     Ok(with_timeout(cluster.read_index()).await?.revision)
 }
 
-/// Returns the signed record and the mod revision that its write must compare, or `None` if the key
+/// Signs `record`. Returns it with the mod revision to use in the compare-and-swap, or `None` if the key
 /// has changed since `expect`. A forged value does not count as a change: it is overwritten.
 ///
 /// `takes_over` is set for the first record of an epoch, which is written at its base revision.
@@ -375,7 +376,8 @@ mod tests {
         let local = read(&site.cluster).await.unwrap();
         let (record, at) = local.record.clone().unwrap();
         let base = local.revision.next();
-        // The lost home rolled back a move and then took a write. Only that write is still in flight.
+        // The failed home rolled back a move and then accepted a write. The mirror's transaction for the
+        // rollback was lost, and the one for the write is still in flight.
         let rollback = commit(base, (KEY, &record.with_phase(Phase::Open).to_bytes()));
         let rollback = PlannedRevision::new(&rollback, &local.guard);
         let late = PlannedRevision::new(&commit(base.next(), (b"late", b"x")), &rollback.after);

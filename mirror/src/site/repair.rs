@@ -46,7 +46,7 @@ pub enum RepairError {
 /// A planned repair of one site.
 #[derive(Debug)]
 pub struct Repair {
-    /// The record that the state file gets. `None`: the site receives it from the home.
+    /// The record to store in the state file. If `None`, the site later receives one from the home.
     pub record: Option<Topology>,
     /// What the operator must check before the repair is applied.
     pub warnings: Vec<String>,

@@ -122,8 +122,8 @@ impl StateFile {
         .await
     }
 
-    /// Drops a record that is not authentic. A plausible epoch stays as a lower bound: it cannot
-    /// make the site lead, and without it a former home could lead again.
+    /// Drops a record that is not authentic. The epoch is kept unless it exceeds [`EPOCH_MAX`]. An epoch
+    /// alone cannot make the site lead, and it prevents a former home from leading again.
     pub(super) fn verify(&self, trust: &Trust) {
         let mut contents = self.contents.lock();
         contents.record = contents

@@ -44,6 +44,7 @@ pub(super) enum Job {
     /// Mirror from the home that this record names.
     Mirror(Option<Box<Topology>>),
     StopMirror {
+        /// Whether the home has handed over to this site.
         is_successor: bool,
     },
     /// The revision is [`PromoteOptions::resume_from`].
@@ -54,7 +55,8 @@ struct Worker {
     cx: Arc<Context>,
     /// The token stops the tasks that accompany the mirror.
     mirror: Option<(Mirror, CancellationToken)>,
-    /// The newest record from which the cluster is known not to have diverged.
+    /// The record that the cluster last passed the divergence check against. `Some(None)` if no record was
+    /// known at the time.
     checked_against: Option<Option<Box<Topology>>>,
     /// The end of the lost tail file.
     saved_tail: Option<Cursor>,
@@ -177,8 +179,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Renews a former home's leases, and saves those whose TTL could be mistaken for an extended one.
-    /// Returns how often to renew them until the mirror takes over, if that is needed.
+    /// Renews a former home's leases. Saves the TTLs that exceed the hold, because a promotion would otherwise
+    /// assume that they include it. Returns how often to renew until the mirror takes over, if that is needed.
     async fn save_leases_without_hold(&self) -> Result<Option<Duration>, String> {
         let cluster = &self.cx.local.cluster;
         let hold = leases::current_hold(cluster).await.map_err(etcd_problem)?;
@@ -282,8 +284,8 @@ fn has_failed_over(since: Option<&Topology>, newest: Option<&Topology>) -> bool 
     epochs.any(|entry| entry.epoch > since && entry.lossy)
 }
 
-/// Renews a former home's leases until its mirror can, which requires a response from the new home. An
-/// expired lease would delete its keys only here, and the cluster would diverge.
+/// Renews a former home's leases until the mirror takes over, which it can do only after the new home has
+/// responded. An expired lease would delete its keys only here, and the cluster would diverge.
 async fn renew_until_mirrored(cluster: &Cluster, interval: Option<Duration>) {
     let Some(interval) = interval else { return };
     let mut left = OVERLAPPING_RENEWALS;

@@ -26,7 +26,8 @@ use crate::{
 /// An attempt fails after a write with an unknown outcome, or a concurrent compaction.
 const RETRY: Retry = Retry::POLL.attempts(4);
 
-/// Concurrent guard writes per round. Four suffice on an idle home, and 64 with 60 other writers.
+/// The number of concurrent writes in each round of [`recreate_guard`]. An idle home needs 4, and a home with
+/// 60 other writers needs 64.
 const GUARD_WRITES: [usize; 6] = [4, 8, 16, 32, 64, 64];
 
 /// One connection to each member whose hash is compared.

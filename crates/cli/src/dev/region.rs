@@ -95,7 +95,8 @@ impl PortOptions {
         ])
     }
 
-    /// A region whose etcd address is not the default uses free ports, so that two instances can run.
+    /// Opens a region's ports. If its etcd address is not the default, its other ports default to any free
+    /// port, so that two instances of `meridian dev` can run at once.
     fn bind(
         &self,
         region: &str,

@@ -120,6 +120,7 @@ async fn switchover(demo: &Demo, writer: &Writer) -> Result<()> {
     Ok(())
 }
 
+/// Returns the number of revisions that the failover lost.
 async fn failover(demo: &mut Demo, writer: &Writer) -> Result<u64> {
     show("\n3. Failover: eu's hub fails, and its cluster accepts two writes that no standby gets");
     demo.sites[EU].stop_hub().await;

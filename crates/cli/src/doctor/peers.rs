@@ -48,8 +48,10 @@ impl Peers {
         }
     }
 
-    /// Returns the findings for all nodes. `local` has the local node's name and the results of this command's own
-    /// host checks. Of the host findings that the local node reports itself, only the errors are kept.
+    /// Returns the findings for all nodes.
+    ///
+    /// `local` is the local node's name and the host report that this command made for it. If that node also
+    /// sent its own host report, only the errors in it are added.
     pub(super) fn evaluate(&self, local: Option<(String, HostReport)>) -> Vec<Finding> {
         let (mut findings, mut hosts) = (Vec::new(), Vec::new());
         let mut versions = NodesByValue::from([(
@@ -181,7 +183,8 @@ fn check_mtu(status: &Value) -> impl Iterator<Item = Finding> {
     })
 }
 
-/// The node read its clock at some point of the request, so only a time outside `during` proves a skew.
+/// Checks a node's clock for skew. The node sampled `time_ms` at an unknown moment during the request, so only
+/// a value outside `during` proves a skew.
 fn check_clock(time_ms: i64, during: &RangeInclusive<i64>) -> Finding {
     let (ahead, behind) = (
         time_ms.saturating_sub(*during.end()),

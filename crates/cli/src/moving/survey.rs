@@ -202,7 +202,7 @@ impl fmt::Display for Report<'_> {
                 let more = if *more { "further keys and " } else { "" };
                 writeln!(f, "  ({more}deleted keys are not shown)")?;
             }
-            Some(Err(error)) => writeln!(f, "  cannot list their keys: {error}")?,
+            Some(Err(error)) => writeln!(f, "  cannot list the keys that would be lost: {error}")?,
             None => {}
         }
         for recovery::Procedure { what, commands } in self.rebuild.iter().flatten() {

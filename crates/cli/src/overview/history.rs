@@ -10,7 +10,7 @@ pub(crate) const SAMPLE_SECONDS: u64 = 2;
 const PERIOD_SECONDS: u64 = 3600;
 const POINTS_MAX: u64 = 120;
 
-/// The lengths of a chart's intervals. Each divides the next.
+/// The possible resolutions of a chart, in seconds per point. Each is a multiple of the previous one.
 const STEPS: [u64; 3] = [SAMPLE_SECONDS, 10, PERIOD_SECONDS / POINTS_MAX];
 
 /// The columns of a [`Row`]. Nodes exchange rows, so the order must not change.

@@ -183,9 +183,10 @@ impl<'a> InstallationState<'a> {
                 .as_ref()
                 .is_some_and(|etcd| etcd.auth == Some(true))
         };
+        // A standby without authentication does not take over automatically from a home that has it enabled.
         let keeps_auth = has_auth(hub) || !self.home_hub.is_some_and(has_auth);
-        // With `on_standby_loss = "continue"`, the home may have acknowledged writes that no standby has. Writes then
-        // count as synchronous only if the home is up and currently uses a standby, and this standby has caught up.
+        // With `on_standby_loss = "continue"`, the home may have acknowledged writes that no standby has. Rule that
+        // out only if the home is up, it currently waits for a standby on each write, and this standby is not behind.
         let is_synchronous = self.needs_standby
             || (self.home_state == HomeState::Up
                 && !self.failover.without_standby

@@ -199,6 +199,8 @@ fn node(installation: &InstallationState<'_>, node: &ObservedNode) -> Node {
     }
 }
 
+/// Returns the URL of a hub's status page.
+///
 /// The host comes from the signed topology record, so a report cannot send operators to another machine.
 fn page_url(node: &ObservedNode) -> Option<String> {
     let (host, _) = node

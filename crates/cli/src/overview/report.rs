@@ -102,7 +102,7 @@ pub(super) struct ElectionReport {
     pub(super) role: String,
 }
 
-/// What a node adds to its status for the overview of other nodes.
+/// Extra fields in a node's status, which other nodes need to build their overview.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct OverviewData {

@@ -176,7 +176,7 @@ impl ConsulPlan {
             kv_prefix,
             discovery_max_stale: Duration::from_secs(10),
             tokens: Vec::new(),
-            // The user has explicitly chosen a public address.
+            // Require no token even on a public address, because the user chose that address explicitly.
             allow_open: !http.ip().is_loopback(),
             agent: None,
             address: None,

@@ -67,7 +67,8 @@ pub(super) fn action(conf: &Conf, tasks: &TaskGroup) -> Action {
         tasks.clone(),
         tokio::runtime::Handle::current(),
     );
-    // A drill continues if its client disconnects, so the admin port's own limit is not enough.
+    // Allows one drill at a time. The admin port releases its own permit when the client disconnects,
+    // but the drill continues.
     let permits = Arc::new(Semaphore::new(1));
     Box::new(move |_| {
         let permit = permits

@@ -90,7 +90,7 @@ impl MirrorView {
         self.mirror.status()
     }
 
-    /// The home's revision that the standby has.
+    /// The last revision of the home that the standby has applied.
     pub(crate) fn position(&self) -> Revision {
         Revision::new(self.status().mirrored_revision)
     }

@@ -228,7 +228,7 @@ async fn record_history(
             });
             let _ = storing.await;
         }
-        // Sampling at the start of an interval gives each interval one sample, even with delays.
+        // Sleep until the next interval starts, so that delays do not add up and skip an interval.
         let (now, interval) = (unix_time().as_millis() as u64, SAMPLE_SECONDS * 1000);
         tokio::time::sleep(Duration::from_millis(interval - now % interval)).await;
     }

@@ -116,7 +116,8 @@ impl Site {
             .await
             .context("cannot start [move]")?;
         let state_dir = lock_state_dir(moving)?;
-        // Report the saved epoch even while the local etcd is down, so that a former home does not resume.
+        // Send the saved record to other sites even while the local etcd is down. A former home that restarts
+        // then sees the newer epoch, and does not serve as the home again.
         saved.iter().for_each(|record| hub.observe_topology(record));
         let recorded = record
             .or(saved)
@@ -369,8 +370,8 @@ impl SiteHub for Site {
             Role::Standby(_) => HomeLocation::Elsewhere,
             Role::Unknown => HomeLocation::Unknown,
         };
-        // The node rejects calls while this flag is set. Clear it first, because the hub may forward
-        // calls through the node as soon as its role changes.
+        // After `set_hub_leading(true)`, the node fails calls instead of waiting for a link. Clear that flag
+        // first, because the hub may forward calls through the node as soon as its role changes.
         self.node.set_hub_leading(false);
         self.hub.set_role(role);
         self.node.set_hub_leading(matches!(role, Role::Leading(_)));

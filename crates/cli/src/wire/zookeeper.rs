@@ -21,7 +21,8 @@ pub(crate) struct ZooKeeperPlan {
 }
 
 impl ZooKeeperPlan {
-    /// `listen_key` names the setting or flag of the client port in errors.
+    /// Binds the ports and loads the TLS files. `listen_key` is the setting or flag that an error names if the
+    /// client port cannot be bound.
     pub(crate) fn open(conf: &ZooKeeper, listen_key: &str) -> Result<Self, String> {
         let bind = |key, address| accept::bind(address).map_err(|error| format!("{key}: {error}"));
         let tls = |protocol| {

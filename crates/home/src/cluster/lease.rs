@@ -24,8 +24,8 @@ use crate::{
 };
 
 /// Keys per nested transaction of a [`LeaseMove`]. etcd adds up the operations of all nesting levels: 64 at
-/// the top (the marker and 63 groups), 63 keys in a group, and 1 put for a key. That makes 128, the default
-/// `--max-txn-ops`.
+/// the top (the [`MoveMarker`] and 63 nested transactions), 63 keys in each of those, and 1 put for a key.
+/// That makes 128, the default `--max-txn-ops`.
 const MOVE_GROUP_KEYS: usize = 63;
 
 /// Maximum number of keys in a [`LeaseMove`].
@@ -77,7 +77,7 @@ impl Cluster {
             Err(error) if is_lease_missing(&error) => return Ok(None),
             response => response?,
         };
-        // An expired lease that is not revoked yet still reports its granted TTL.
+        // Between expiry and revocation, a lease can have a negative TTL but still reports its granted TTL.
         if response.ttl < 0 && response.granted_ttl == 0 {
             return Ok(None);
         }
@@ -212,9 +212,9 @@ pub struct LeaseMoveResult {
 }
 
 impl Cluster {
-    /// Moves keys in one revision. Returns `None` if the marker's condition fails. A retry is safe, because
-    /// that condition fails once the move is committed. Fails without changing anything if a new lease does
-    /// not exist.
+    /// Attaches keys to their new leases in one revision. Returns `None` if the marker's condition fails.
+    /// A retry is safe, because that condition fails once the move is committed. Fails without changing
+    /// anything if a new lease does not exist.
     pub async fn move_leases(
         &self,
         lease_move: &LeaseMove,

@@ -31,7 +31,8 @@ impl fmt::Debug for Credentials {
 
 pub(crate) struct Login {
     pub(super) credentials: Credentials,
-    /// The token and its generation. Locked during a login, so that concurrent calls share it.
+    /// The token and the home's [`generation`](crate::Home::generation) when it was issued. Locked during a
+    /// login, so that concurrent calls share one login.
     token: Mutex<Option<(AsciiMetadataValue, u64)>>,
     is_stale: AtomicBool,
 }

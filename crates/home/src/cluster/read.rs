@@ -24,7 +24,8 @@ const UNUSED_KEY: &[u8] = b"meridian/v1/never-written";
 
 const FIRST_REVISION: Revision = Revision::new(1);
 
-/// Far longer than needed: etcd serves watches of old revisions every 100 ms.
+/// The timeout of [`Cluster::compacted_revision`]. It is generous: etcd serves watches of old revisions every
+/// 100 ms.
 const COMPACTED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A range request.

@@ -20,8 +20,8 @@ use meridian_keyspace::{LeaseId, Record, Revision, txn::TXN_OPS_MAX};
 use super::{Cluster, read::record};
 use crate::{CallError, ResponseHeader};
 
-// A transaction's width is the length of its longest list of compares or operations. The widths of a
-// transaction and of all that enclose it count towards `TXN_OPS_MAX`.
+// A transaction's width is the length of its longest list of compares or operations. A nested transaction's
+// width plus the widths of all enclosing transactions must not exceed `TXN_OPS_MAX`.
 
 /// Maximum number of operations without nesting. One slot is reserved for the put that updates the
 /// checkpoint of a [`CheckpointedWrite`].
@@ -342,7 +342,7 @@ pub struct ExpectedKey {
     pub value: Option<Bytes>,
 }
 
-/// Writes with their preconditions.
+/// A list of writes and the preconditions for committing them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// The preconditions, which must all hold.

@@ -2,8 +2,8 @@
 //!
 //! Compaction at revision C moves the commits before C into the base. C stays in the log for watches.
 //!
-//! A log row has each record's length (4 bytes, little-endian) and `KeyValue`. A base row has the record's
-//! index within its revision (4 bytes, little-endian) and its `KeyValue`.
+//! A log row stores one commit: for each record, its length (4 bytes, little-endian) and then its `KeyValue`.
+//! A base row stores one record: its index within its revision (4 bytes, little-endian) and its `KeyValue`.
 
 use std::{
     fs,

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{CallError, Replies};
 
-/// etcd's TTL for a caller without a lease.
+/// The TTL of the lease that etcd grants if the caller passes none.
 const SESSION_TTL_SECS: i64 = 60;
 
 pub(super) async fn campaign(node: &Arc<Node>, message: Bytes) -> Result<Bytes, CallError> {
@@ -426,7 +426,7 @@ impl Observer {
     }
 
     async fn find_leader(&mut self) -> Result<ObserverState, CallError> {
-        // Read first, so that no change is missed.
+        // Read the revision before the candidates, so that no change is missed.
         let revision = self.node.committed.keyspace.revision();
         let Some(holder) = oldest_candidate(&self.node, &self.candidates).await? else {
             return Ok(ObserverState::NoLeader(revision.next()));

@@ -36,7 +36,7 @@ const NO_WATCHER: i64 = -1;
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
-/// A soft limit: one change can add a message for every watcher.
+/// Maximum number of queued responses. The limit is soft: one change can add a response for every watcher.
 const OUTBOX_MESSAGES: usize = 1024;
 
 pub(super) fn open(node: &Arc<Node>, call: StreamCall) -> Replies {

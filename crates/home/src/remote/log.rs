@@ -21,14 +21,15 @@ use super::{
 };
 use crate::{CallError, Outcome, WatchError};
 
-/// How many revisions a single watch reads after a segment has exceeded the memory budget.
+/// If a segment exceeds the memory budget, one watch reads this many revisions before parallel catch-up resumes.
 const SINGLE_WATCH_REVISIONS: i64 = 16 * SEGMENT_REVISIONS;
 
 /// Limits of a watch's buffer. A single larger batch is accepted if the buffer is empty.
 const BUFFER_BATCHES: usize = 4096;
 const BUFFER_BYTES: u32 = 8 << 20;
 
-/// etcd's `watchBatchMaxRevs`, so a segment is one response. Fragmenting it would cost etcd quadratic time.
+/// etcd's `watchBatchMaxRevs`, so a segment is one response. The watches do not set `fragment`, because etcd
+/// takes quadratic time to split a response.
 const SEGMENT_REVISIONS: i64 = 1000;
 
 const CATCH_UP_REVISIONS_MIN: i64 = 4 * SEGMENT_REVISIONS;
@@ -42,8 +43,8 @@ const SEGMENT_BYTES_MIN: usize = BUDGET_BYTES / 32;
 const SEGMENT_BYTES_INITIAL: usize = BUDGET_BYTES / 8;
 const SEGMENT_BYTES_MAX: usize = BUDGET_BYTES / 2;
 
-/// A segment reserves `MARGIN` times the size of the last completed segment. If that exceeds
-/// [`SEGMENT_BYTES_INITIAL`], it reserves that constant or `MARGIN / 2` times the size, whichever is larger.
+/// A segment reserves `MARGIN` times the size of the last completed segment, up to [`SEGMENT_BYTES_INITIAL`].
+/// That cap is raised if necessary to keep a margin of `MARGIN / 2`.
 const MARGIN: usize = 4;
 
 /// After an overflow, the minimum reservation shrinks by 1/`FLOOR_DECAY` with each segment.
@@ -92,7 +93,8 @@ impl LogReader {
             let commits = match source {
                 Source::Parallel(catch_up) => match catch_up.next().await {
                     Some(Ok(commits)) => commits,
-                    // The catch-up ended or failed. Switch to a single watch, which reports a persistent error.
+                    // The catch-up ended or failed. Switch to a single watch. If the error persists, that watch
+                    // returns it.
                     end => {
                         if matches!(&end, Some(Err(error)) if is_too_large(error)) {
                             self.single_watch_until =

@@ -41,7 +41,7 @@ impl<T: Keyed> Block<T> {
         &mut self.items[at]
     }
 
-    /// Lets `lower` decrease the first item's key, and updates the heads.
+    /// Calls `lower` on the first item, then updates the heads. `lower` may make the item's key smaller.
     pub(super) fn lower_first(&mut self, lower: impl FnOnce(&mut T)) {
         if let Some(first) = self.items.first_mut() {
             lower(first);
@@ -65,7 +65,7 @@ impl<T: Keyed> Block<T> {
         }
     }
 
-    /// Cheaper than [`Self::find`], because it does not check the shared prefix first.
+    /// Returns the item with `key`. Cheaper than [`Self::find`], because it skips the check of the shared prefix.
     pub(super) fn get(&self, key: &[u8]) -> Option<&T> {
         let item = self.items.get(self.search_heads(key))?;
         (item.key() == key).then_some(item)

@@ -14,11 +14,12 @@ const VERSION_BYTES: usize = 32;
 /// Memory overhead of a key: an entry (24 bytes) and a head (8) in nodes that are 80 % full.
 const ENTRY_BYTES: usize = 40;
 
-/// A search of 64 heads touches about three cache lines, and an insertion moves at most 2 KiB
-/// (decision 0001). Tests use small nodes to exercise splits and merges.
+/// The number of items at which a node splits. With 64, a search touches about three cache lines, and an
+/// insertion moves at most 2 KiB (decision 0001). Tests use small nodes to exercise splits and merges.
 pub(super) const NODE_ITEMS_MAX: usize = if cfg!(test) { 8 } else { 64 };
 
-/// A node with fewer items is merged with a neighbour, up to [`NODE_ITEMS_MERGED_MAX`] in total.
+/// A node with fewer items than this is merged with a neighbour, if the two together have at most
+/// [`NODE_ITEMS_MERGED_MAX`] items.
 const NODE_ITEMS_MIN: usize = NODE_ITEMS_MAX / 4;
 const NODE_ITEMS_MERGED_MAX: usize = NODE_ITEMS_MAX * 3 / 4;
 

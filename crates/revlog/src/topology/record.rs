@@ -149,8 +149,8 @@ pub struct Signature {
 pub enum Role {
     /// The hub's region is the home.
     Leading(Topology),
-    /// A switchover is in progress. The hub queues writes until the hand-over, and all calls after it. It
-    /// still serves the log.
+    /// A switchover is in progress. Before the hand-over, the hub queues only writes. After it, the hub
+    /// queues all calls except lease lookups. It still serves the log.
     Paused(Topology),
     /// Another region is home.
     Standby(Topology),
@@ -244,9 +244,9 @@ impl Topology {
         next
     }
 
-    /// Returns the number of the move after `epoch`. A switchover takes the next number. A failover takes its
-    /// region's slot in the next block of 10,000. That number is above any switchover that the region has
-    /// missed, and differs from that of a concurrent failover to another region.
+    /// Returns the epoch for a move that follows `epoch`. A switchover uses `epoch + 1` until the slot is full.
+    /// A failover uses the first number of its region's slot in the next block of 10,000. That number exceeds the
+    /// epochs of switchovers that the region has missed. Concurrent failovers get different epochs.
     fn epoch_above(&self, epoch: u64, home: &str, lossy: bool) -> u64 {
         const EPOCHS_PER_FAILOVER: u64 = EPOCHS_PER_SLOT * SLOTS_MAX;
         let next = epoch.saturating_add(1);

@@ -1,6 +1,6 @@
-//! Decides which topology records a process accepts, and reports the others.
+//! Decides which topology records a process accepts. Rejected records are *reported*: counted and logged.
 //!
-//! A record is authentic if a hub of the home region that it names has signed it. The signature
+//! A record is authentic if it is signed by a hub of the region in its `home` field. The signature
 //! also covers the etcd key's create revision and version, so a copy that someone writes back later
 //! is rejected. The cryptography is behind [`Keyring`].
 
@@ -28,7 +28,7 @@ const SIGNATURE_CONTEXT: &[u8] = b"meridian topology record 1\0";
 /// After this many rejections, only those whose number is a power of two are logged.
 const ALWAYS_LOGGED_MAX: u64 = 16;
 
-/// Reasons quote hostile input, so they are cut to this length.
+/// Maximum length of a reported rejection reason, which may contain untrusted input.
 const REASON_CHARS_MAX: usize = 300;
 
 /// The binary declares this metric, because this crate cannot depend on `runtime`.

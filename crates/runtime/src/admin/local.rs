@@ -118,8 +118,8 @@ pub async fn find(address: SocketAddr) -> Option<(UnixStream, PathBuf)> {
 
 /// Reads the token of the socket at `path`, to which `stream` is connected.
 ///
-/// The file must belong to the user who listens. Otherwise that user could obtain someone else's
-/// token through a symbolic link.
+/// The token file's owner must be the user who runs the server. Otherwise a malicious server could replace
+/// the file with a symbolic link to another node's token, and the caller would send it that token.
 pub fn token(stream: &UnixStream, path: &Path) -> Option<String> {
     let file = File::open(token_path(path)).ok()?;
     if file.metadata().ok()?.uid() != stream.peer_cred().ok()?.uid() {
@@ -138,7 +138,8 @@ fn socket_name(address: SocketAddr) -> String {
     format!("{}-{}-{namespace}.sock", address.ip(), address.port())
 }
 
-/// Ignores `TMPDIR`: a node and the command line must agree whatever their environments are.
+/// Returns this user's private socket directory, creating it if needed. Ignores `TMPDIR`, so that a node and
+/// the CLI use the same path even if their environments differ.
 fn user_directory() -> io::Result<PathBuf> {
     let user = rustix::process::geteuid().as_raw();
     let path = PathBuf::from(format!("/tmp/meridian-{user}"));

@@ -21,7 +21,7 @@ use tokio::time::Sleep;
 
 use super::{Account, Charge, LimitExceeded, Resource};
 
-/// A request or response up to this size is charged as a stream only, not by its bytes. Small calls
+/// A request or response up to this size counts only towards [`Resource::Streams`]. Small calls
 /// therefore still work when the byte limits are reached.
 const INCLUDED_BYTES: usize = 4 << 10;
 
@@ -222,7 +222,7 @@ pub async fn read_message<E: From<LimitExceeded>>(
 }
 
 /// Runs a read of watch history from the home, accounted for as a request. It waits while the
-/// client has too many of them.
+/// client already has the maximum number of history reads in progress.
 pub async fn run_history_read(account: Option<Arc<Account>>, read: impl Future<Output = ()>) {
     let Some(account) = account else {
         return read.await;
@@ -255,7 +255,7 @@ pub fn charge_current(resource: Resource) -> Result<Option<Charge>, LimitExceede
 /// Declares that the current request's response takes at least `bytes`.
 ///
 /// # Errors
-/// The limit that this would exceed. The reservation is released: drop what was built.
+/// The limit that this would exceed. The reservation is then released, so drop the partial response.
 pub fn reserve_response(bytes: usize, kind: ResponseKind) -> Result<(), LimitExceeded> {
     if bytes <= INCLUDED_BYTES {
         return Ok(());
@@ -327,7 +327,7 @@ impl ResponseBody for Full<Bytes> {
 #[derive(Debug)]
 pub struct MeteredBody<B> {
     body: B,
-    /// Moves into the only chunk of a buffered body, or the last frame of a stream.
+    /// The request's charges. They are moved into the body's last frame.
     usage: Option<Usage>,
     streaming: bool,
     pause: Option<(Pin<Box<Sleep>>, Duration)>,

@@ -103,7 +103,7 @@ impl<T> Shared<T> {
         if stamps == state.loaded_stamps {
             return;
         }
-        // Stamps are taken before reading: a file changed while we read looks changed again.
+        // The stamps were taken before loading, so the next check detects a change made during the load.
         state.loaded_stamps = stamps;
         match (self.load)() {
             Ok(value) => {

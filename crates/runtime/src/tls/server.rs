@@ -96,7 +96,8 @@ impl ReloadableServer {
         Arc::clone(&self.0.current_at(now).config)
     }
 
-    /// Completes when a reloaded configuration rejects `chain`. `checked` is the one that accepted it.
+    /// Completes when a reloaded configuration rejects `chain`. `checked` is the configuration that
+    /// accepted `chain` in the handshake.
     async fn wait_for_rejection(
         &self,
         chain: &[CertificateDer<'static>],

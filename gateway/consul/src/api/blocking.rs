@@ -39,7 +39,7 @@ impl<'a> ReadOptions<'a> {
         Self::with_default(request, is_bounded.then_some(Level::Bounded(max_stale)))
     }
 
-    /// Uses `stale_default` if the request names no mode. Without it, such a request is linearizable.
+    /// A request that names no consistency mode uses `stale_default`, or is linearizable if that is `None`.
     pub(super) fn with_default(request: &'a Request, stale_default: Option<Level>) -> Result<Self> {
         let [index, wait, max_stale] =
             ["index", "wait", "max_stale"].map(|name| request.non_empty(name).unwrap_or("0"));
@@ -233,7 +233,10 @@ mod tests {
     fn missing_record_blocks_until_it_is_created() {
         let mut query = detector(7);
         assert!(!query.has_changed(7, false));
-        assert!(!query.has_changed(9, false), "others moved the index");
+        assert!(
+            !query.has_changed(9, false),
+            "writes to other records advanced the index"
+        );
         assert!(query.has_changed(10, true));
     }
 

@@ -137,7 +137,7 @@ fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> 
     Ok(())
 }
 
-/// Frees the name of a query, which must exist.
+/// Frees the name of a query. If the query does not exist, fails with `Cannot <verb> ...`.
 fn release_name(draft: &mut Draft, id: &str, verb: &str) -> Result<()> {
     let missing = || api_error!("Cannot {verb} non-existent prepared query: '{id}'");
     let key = keys::query_name(

@@ -90,6 +90,7 @@ impl CheckRegistration {
             kind: definition.kind().to_owned(),
             definition,
             origin: Origin::Agent,
+            // If the client's machine has its own gateway, that gateway takes the check over.
             runner: if agent.is_other_gateway() {
                 String::new()
             } else {

@@ -109,6 +109,7 @@ impl Request {
             .map_or(Ok(Filter::default()), |text| Filter::new(text, schema))
     }
 
+    /// Whether this is a service discovery request: one to the catalog or health API.
     pub(super) fn is_discovery(&self) -> bool {
         self.path.starts_with("/v1/catalog/") || self.path.starts_with("/v1/health/")
     }

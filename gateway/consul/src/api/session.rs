@@ -94,7 +94,7 @@ pub(super) async fn create(request: &Request) -> Result<Response> {
     let mut record = body.into_record(&agent.name)?;
     let lease = match go::parse_duration(or_default(&record.ttl, "0")) {
         Ok(0) => LeaseId::NONE,
-        // Consul also waits for twice the TTL.
+        // As in Consul, a session expires only after twice its TTL.
         Ok(ttl) if TTL_RANGE.contains(&ttl) => store.grant_lease(2 * go::to_duration(ttl)).await?,
         Ok(ttl) => {
             return Err(api_error!(

@@ -175,7 +175,7 @@ impl Transaction<'_> {
             body["Results"] = self.results.into();
             return Ok((StatusCode::OK, body));
         }
-        // The guards still go to the home, to confirm that the failure is not due to a stale replica.
+        // The draft's compares still go to the home, to confirm that the failure is not due to a stale replica.
         self.draft.discard_writes();
         body["Errors"] = errors.into();
         Ok((StatusCode::CONFLICT, body))
@@ -251,7 +251,7 @@ impl Transaction<'_> {
     fn node(&mut self, op: &NodeOp) -> Result<()> {
         let (record, index): (NodeRecord, _) = parse(&op.node)?;
         let node = NodeRef::new(self.region, &record.node);
-        match self.check_verb(
+        match self.parse_verb(
             "Node",
             &op.verb,
             &node.key(),
@@ -278,7 +278,7 @@ impl Transaction<'_> {
             or_default(&record.id, &record.service),
         );
         let key = node.service_key(id);
-        match self.check_verb(
+        match self.parse_verb(
             "Service",
             &op.verb,
             &key,
@@ -303,7 +303,7 @@ impl Transaction<'_> {
             or_default(&record.check_id, &record.name),
         );
         let key = node.check_key(id);
-        match self.check_verb(
+        match self.parse_verb(
             "Check",
             &op.verb,
             &key,
@@ -323,7 +323,7 @@ impl Transaction<'_> {
     }
 
     /// Parses a verb and checks its precondition. `kind` and `name` describe the record in errors.
-    fn check_verb(
+    fn parse_verb(
         &mut self,
         kind: &str,
         verb: &str,
@@ -371,7 +371,8 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Charges the client for a result's JSON tree and text. One `get-tree` can return every KV entry.
+    /// Counts a result's memory (its JSON tree and text) against the client's limit, because one `get-tree` can
+    /// return every KV entry.
     fn reserve(&mut self, key: &[u8], stored: &StoredValue) -> Result<()> {
         self.bytes += 2048 + 4 * (key.len() + stored.value.len());
         Ok(limits::reserve_response(self.bytes, ResponseKind::Other)?)

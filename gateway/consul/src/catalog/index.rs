@@ -61,7 +61,7 @@ pub(crate) struct CatalogIndex {
     gateways: BTreeMap<(Lowercase, Lowercase), GatewayRecord>,
     /// Each region's RTT report, as JSON.
     pub(crate) rtt_reports: BTreeMap<Lowercase, Vec<u8>>,
-    /// The name of the gateway that currently reports for each region.
+    /// For each region, the name of the gateway that currently reports its RTTs.
     pub(crate) reporters: BTreeMap<Lowercase, Vec<u8>>,
     pub(crate) invalid_records: u64,
     changed_topics: Vec<Topic>,
@@ -96,7 +96,8 @@ impl CatalogIndex {
         self.sessions.get(&Lowercase::new(id))
     }
 
-    /// Returns the lease of a session whose TTL has not expired. It is briefly zero while a standby is promoted.
+    /// Returns the lease id of a session whose TTL has not expired. The id is briefly zero while a standby is
+    /// promoted, because the promotion detaches keys from their leases.
     pub(crate) fn session_lease(&self, id: &str) -> Option<i64> {
         self.session_leases.get(&Lowercase::new(id)).copied()
     }

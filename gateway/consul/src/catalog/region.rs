@@ -134,7 +134,7 @@ pub(crate) struct RegionIndex {
     pub(crate) checks_index: ChangeIndex,
     pub(crate) sessions_index: ChangeIndex,
     pub(crate) coordinates_index: ChangeIndex,
-    /// When a service was last removed. It serves as the index of every service without instances.
+    /// The index at which a service last lost its final instance. Queries for a service without instances return it.
     last_removal: ChangeIndex,
 }
 

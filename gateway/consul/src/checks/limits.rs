@@ -15,7 +15,7 @@ const SLOTS: usize = 256;
 const BURST: Duration = Duration::from_secs(40);
 
 /// A pool of probe slots. A catalog node gets another slot only if the pool has more free slots than that
-/// node already holds. One node can therefore take at most half of what the others leave.
+/// node already holds. One node can therefore take at most half of the slots that other nodes do not hold.
 #[derive(Default)]
 pub(super) struct SlotPool(Arc<Mutex<SlotCounts>>);
 
@@ -56,8 +56,8 @@ impl Drop for Slot {
     }
 }
 
-/// A token bucket that limits the rate of writes. Each write costs a duration, and the bucket refills in real time.
-/// Once it is empty, a write must wait for the cost of the previous one.
+/// A token bucket that limits the rate of writes. Its tokens are units of time: each write subtracts a cost, and
+/// the bucket refills by one second per second. Once it is empty, the cost is the minimum time between two writes.
 #[derive(Debug, Default)]
 pub(super) struct WriteBudget {
     full_at: Option<Instant>,

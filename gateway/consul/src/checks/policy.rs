@@ -65,7 +65,8 @@ impl Policy {
         }
     }
 
-    /// `machine` replaces `localhost` in targets. `is_local` permits this machine's loopback addresses.
+    /// Returns the policy for one machine's checks. `machine` replaces `localhost` in targets. `is_local` permits
+    /// the loopback addresses of the gateway's own machine.
     pub(crate) fn access(&self, machine: Option<IpAddr>, is_local: bool) -> Access<'_> {
         Access {
             policy: self,
@@ -115,8 +116,8 @@ impl Policy {
 }
 
 impl<'a> Access<'a> {
-    /// Makes DNS look-ups keep the probe's slot. A look-up cannot be cancelled, so checks with short
-    /// timeouts could otherwise occupy all blocking threads of the process.
+    /// Makes each DNS lookup hold the probe's slot until the lookup ends. A lookup cannot be cancelled, so checks
+    /// with short timeouts could otherwise occupy all blocking threads of the process.
     pub(super) fn with_slot(self, slot: &'a Arc<Slot>) -> Self {
         Self {
             slot: Some(slot),

@@ -178,8 +178,8 @@ fn http_method(definition: &CheckDefinition) -> Result<Method> {
     Ok(name.to_uppercase().parse()?)
 }
 
-/// Points `definition` at `location`. As in Consul, 301 to 303 turn any method but HEAD into GET, and another
-/// host does not receive the credentials.
+/// Points `definition` at `location`. As in Consul, the statuses 301 to 303 change any method but HEAD to GET,
+/// and a redirect to another host drops the credentials.
 fn redirect(definition: &mut CheckDefinition, status: StatusCode, location: &str) -> Result<()> {
     let from = url::Url::parse(&definition.http)?;
     let to = from.join(location)?;

@@ -222,8 +222,9 @@ impl Checks {
         }
         let is_runner = record.runner == own_name;
         // The first output of a failing check explains the failure.
-        let is_first = status != Status::Passing && record.output.is_empty() && !output.is_empty();
-        let urgent = record.status != status || is_first || (heartbeat && !is_runner);
+        let is_first_output =
+            status != Status::Passing && record.output.is_empty() && !output.is_empty();
+        let urgent = record.status != status || is_first_output || (heartbeat && !is_runner);
         let queued = schedule.pending.get(key);
         if !urgent && queued.is_none() && record.output == output {
             return;
@@ -272,7 +273,8 @@ impl Checks {
         }
     }
 
-    /// Removes updates from the queue and drops their local results, unless newer updates have replaced them.
+    /// Removes updates from the queue and drops their local results. If a newer update has replaced one of them,
+    /// keeps the newer update, and does not count it as overdue.
     pub(super) fn discard(&self, updates: &[(CheckKey, CheckUpdate)]) {
         let mut schedule = self.schedule.lock();
         for (key, update) in updates {

@@ -33,7 +33,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// In a region that is cut off, about this many gateways probe a target per interval.
 const PROBERS_PER_INTERVAL: usize = 4;
 
-/// While cut off, intervals and TTL grace periods grow with the number of gateways, up to this factor.
+/// While a gateway is cut off, intervals and TTL grace periods grow with the number of gateways, up to this factor.
 const FACTOR_MAX: usize = 16;
 
 /// A probe that takes longer probably has an unresponsive target.
@@ -77,8 +77,8 @@ pub(super) struct CheckState {
     grace: Duration,
     /// For `serfHealth`: whether the machine has ever answered this gateway.
     pub(super) has_answered: bool,
-    /// Whether the check's node lacks a `serfHealth` check that a gateway created. Any gateway may then take the
-    /// check over. This is the case for nodes from earlier releases, which used one node per region.
+    /// Whether no gateway has created a `serfHealth` check for this check's node. That is true of nodes from earlier
+    /// releases, which used one node per region. Any gateway may take over the checks of such a node.
     pub(super) node_has_no_agent: bool,
     write_budget: WriteBudget,
     critical_since: Option<Instant>,
@@ -349,7 +349,7 @@ impl CheckState {
         (definition.interval > 0).then(|| Action::Probe(Arc::clone(&self.record)))
     }
 
-    /// Ends a run without a result. The next one is due after the interval.
+    /// Ends a run without changing the status. The next run is due after the interval.
     pub(super) fn schedule_next_run(&mut self, now: Instant) {
         self.slow = self
             .running_since
@@ -359,7 +359,7 @@ impl CheckState {
             + to_duration(self.record.definition.interval).max(INTERVAL_MIN) * self.interval_factor;
     }
 
-    /// Ends a run and returns the new status, if any. Without a result, the due time stays unchanged.
+    /// Ends a run and returns the new status, if any. Schedules the next run only if `result` is `Some`.
     pub(super) fn finish_run(&mut self, result: Option<Status>, now: Instant) -> Option<Status> {
         let Some(result) = result else {
             self.running_since = None;

@@ -106,7 +106,7 @@ fn next_batch(
     due.sort_unstable_by_key(|(_, update)| update.due);
     let mut batch = Vec::new();
     for (key, update) in due {
-        // Delaying a heartbeat or a takeover would let healthy checks expire or go unchecked.
+        // Heartbeats and takeovers bypass the budget: a delay would let healthy checks expire or not run.
         if update.expected_runner.is_some() && update.result.is_some() {
             let budget = budgets.entry(key.0.clone()).or_default();
             if !budget.delay(now).is_zero() {

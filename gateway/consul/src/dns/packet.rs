@@ -124,7 +124,8 @@ impl Request {
             return Err(ParseError::Rejected(id, op_code, ResponseCode::NotImp));
         }
         let malformed = ParseError::Rejected(id, op_code, ResponseCode::FormErr);
-        // Allow only one question, EDNS and a signature. The decoder allocates for every announced record.
+        // Allow only one question, EDNS and a signature. The decoder allocates memory for
+        // every record that the header announces.
         if word(4) != 1 || word(6) != 0 || word(8) != 0 || word(10) > 2 {
             return Err(malformed);
         }
@@ -241,7 +242,8 @@ impl Reply {
         metadata.authoritative = self.authoritative;
         metadata.recursion_available = config.recursion;
         metadata.response_code = self.code;
-        // If our UDP limit is below the client's, set the TC bit so that it gets the rest over TCP.
+        // If our UDP size limit is below the client's, set the TC bit so that the client retries over TCP.
+        // A retry would not help if `a_record_limit` caused the truncation.
         let offered = request.edns.as_ref().map_or(0, Edns::max_payload);
         let capped = request.transport == Transport::Udp
             && usize::from(offered) > UDP_EDNS_BYTES_MAX

@@ -183,7 +183,7 @@ fn merge(mut granted: Vec<ReadRange>) -> Vec<ReadRange> {
             range.range_end = [range.key.as_slice(), &[0]].concat();
         }
         let is_unbounded = range.range_end == UNBOUNDED;
-        // Older etcd releases store such grants, and they permit nothing.
+        // Older etcd releases accept a grant with an empty key or an empty range. It permits nothing.
         if range.key.is_empty() || (!is_unbounded && range.range_end <= range.key) {
             continue;
         }
@@ -225,7 +225,7 @@ impl UserProbes {
         &self.probes
     }
 
-    /// Sends probes for waiting reads only. Never returns.
+    /// Sends probes when reads are waiting, not periodically. Never returns.
     pub(crate) async fn run(&self, home: &dyn Home, observe: impl Fn(&ProbeResult)) {
         const NEVER: Duration = Duration::from_secs(365 * 86_400);
         let send = |_| async move {

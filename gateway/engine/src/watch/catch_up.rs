@@ -23,7 +23,7 @@ use super::{
 };
 use crate::replica::Replica;
 
-/// Revisions examined in one step. Cloning their handles holds the replica's lock for about 20 µs.
+/// Revisions examined in one step. Cloning their `Arc`s holds the replica's lock for about 20 µs.
 const STEP_REVISIONS: usize = 1000;
 
 /// Bytes of changes delivered in one step. A larger revision is still delivered completely.
@@ -140,7 +140,8 @@ impl Watches {
         };
         let (watches, stop) = (Arc::clone(self), self.tasks.token());
         self.tasks.spawn("remote-watch", async move {
-            // Boxed on first use: most of these tasks only wait for their turn.
+            // Allocate the large future only when it is first polled. Most of these tasks are still
+            // waiting for the client's limit on concurrent history reads.
             let serving = async { Box::pin(watches.run_remote(&queue, cursor)).await };
             tokio::select! {
                 () = stop.cancelled() => {}

@@ -17,7 +17,8 @@ use super::{
 };
 use crate::epoch::EpochBase;
 
-/// Maximum number of stored rollbacks. A catch-up read takes seconds, and failovers are much rarer.
+/// Maximum number of stored rollbacks. Only those during a catch-up read are needed, and such a read
+/// takes seconds.
 const ROLLBACKS_MAX: usize = 64;
 
 #[derive(Default)]
@@ -332,8 +333,8 @@ impl Watcher {
         self.queue.schedule_cancel(self.id, self.handle, reason);
     }
 
-    /// Whether the client has seen a revision in `base..old_next`. `unsent` is the lowest of them that
-    /// was still queued.
+    /// Whether the client has seen one of the lost revisions, `base..old_next`. `unsent` is the lowest
+    /// lost revision that was still in the queue for this watcher.
     fn has_seen(
         &self,
         base: Revision,
@@ -371,7 +372,8 @@ mod tests {
     use super::*;
     use crate::tests::{epoch_start, prefix, rev};
 
-    /// Returns a dispatcher at revision 7, and a cursor that has read revisions 3 to 7 before `advance`.
+    /// Returns a dispatcher at revision 7, and a cursor that has read revisions 3 to 7.
+    /// The cursor has not been passed to `advance` yet.
     fn lagging() -> (Dispatcher, CatchUpCursor) {
         let mut dispatcher = Dispatcher::default();
         dispatcher.skip_to(rev(7));

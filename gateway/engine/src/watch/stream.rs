@@ -72,7 +72,7 @@ impl WatchStream {
         self.queue.wait_for_control_capacity().await;
         let replica = &self.watches.replica;
         let revision = replica.epochs.surviving_revision(floor);
-        // After a timeout, the watcher starts at a future revision.
+        // A timeout is harmless: the watcher still starts after the floor, and waits for the replica.
         replica
             .wait_for(revision, Instant::now() + FLOOR_TIMEOUT)
             .await;

@@ -41,7 +41,7 @@ use crate::{
 pub(super) const DENIED: &str =
     "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// Checks in flight per stream. A client creates 1,000 watches in 16 round trips.
+/// Maximum number of concurrent permission checks per stream. Checking 1,000 watches takes 16 round trips.
 const IN_FLIGHT_MAX: usize = 64;
 
 /// A check is retried after this time, which is longer than a switchover pauses calls.

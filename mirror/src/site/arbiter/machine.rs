@@ -86,8 +86,8 @@ pub(super) struct Heartbeat {
 pub(crate) enum Claim {
     /// The home's lease has expired. The standby's cluster is at this revision.
     Automatic(Revision),
-    /// An operator has requested a failover while this was the highest epoch. The request does not
-    /// apply to a later epoch.
+    /// An operator has requested a failover. The value is the highest epoch at that time. The claim is
+    /// not written if a later epoch has appeared since.
     Operator(u64),
 }
 
@@ -95,8 +95,9 @@ pub(crate) enum Claim {
 #[derive(Default)]
 struct StandbyProgress {
     position: Revision,
-    /// The home's revision when `lag` was last zero.
+    /// The revision that the standby must reach next: the home's revision when `lag` was last zero.
     target: Option<Revision>,
+    /// How long the standby has been behind `target`.
     lag: Duration,
     /// Whether it reached the previous target within half of `standby_timeout`.
     is_current: bool,
@@ -467,7 +468,8 @@ impl Machine {
 
     fn renewal(&self, now: Instant, leadership: &Leadership) -> Option<Record> {
         let old = self.record();
-        // Checked again here, because the hub that claimed the record may have been replaced.
+        // A claimed record must not be renewed before the previous home's lease has expired. The hub that
+        // wrote the claim waits for that too, but this hub may have replaced it.
         let is_early = old.is_some_and(|old| old.claimed) && !self.have_leases_expired(now);
         if is_early || !leadership.is_healthy(now) || self.superseded_by().is_some() {
             return None;
@@ -541,7 +543,7 @@ impl Machine {
                     .filter(|leadership| leadership.epoch == record.epoch && !record.claimed)
                 {
                     leadership.renewed = Some(sent);
-                    // No earlier write can be applied any more.
+                    // The mod revision has changed, so no delayed write can record another standby.
                     leadership.required = leadership.required_after(&record);
                     leadership
                         .candidate

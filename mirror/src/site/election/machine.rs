@@ -1,8 +1,8 @@
 //! The state machine of a hub election. It has no I/O; times are durations on this hub's monotonic clock.
 //!
-//! etcd stores one ticket, and no ticket is stored twice. A hub that reads its own ticket is elected for
-//! [`VALIDITY`], counted from when it sent the read. A hub that stores a new ticket first waits for the
-//! validity of all earlier ones to end. Everything else here affects only how soon a hub is elected.
+//! etcd stores one ticket at a time, and tickets are never reused. A hub that reads its own ticket is elected
+//! for [`VALIDITY`], counted from when it sent the read. After storing a new ticket, a hub waits until no
+//! earlier ticket can be valid. Safety depends only on these rules. The rest affects how soon a hub is elected.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ const TAKEOVER_DELAY: Duration = Duration::from_millis(550);
 
 const READ_INTERVAL: Duration = Duration::from_millis(150);
 
-/// A longer gap between responses means that etcd or the machines are slow, so the holder's renewals may be
-/// late too. The holder then gets a grace period of four times the excess, which shrinks with each read.
+/// A longer gap between responses means that etcd or the machines are slow, so the elected hub's renewals may
+/// be late too. That hub then gets a grace period of `4 * (gap - GAP_MAX)`, which shrinks with each read.
 const GAP_MAX: Duration = Duration::from_millis(300);
 const GRACE_MAX: Duration = Duration::from_secs(3);
 
@@ -38,7 +38,7 @@ pub(super) struct Lease {
 /// The conditions under which a hub takes part in the election.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Candidacy {
-    /// How long other hubs have precedence after the site has lost its elected hub.
+    /// How long this hub waits before it claims a vacant lease, so that other hubs can claim it first.
     pub delay: Duration,
     /// Whether this hub serves if etcd is too full to grant the lease.
     pub is_fallback: bool,
@@ -74,7 +74,7 @@ pub(super) struct Machine {
     role: ElectionRole,
     /// The ticket of this hub's latest claim.
     ticket: Option<Ticket>,
-    /// The earliest send time of a read that can make this hub elected. Set when it first reads its ticket.
+    /// Only a read sent at or after this time can elect this hub. Set when the hub first reads its own ticket.
     ready_at: Option<Duration>,
     /// No other hub is elected before this time.
     exclusive_until: Duration,
@@ -182,8 +182,8 @@ impl Machine {
         fresh_ticket
     }
 
-    /// Call after revoking the release token. This hub takes over its predecessor's validity, counted from the
-    /// last read.
+    /// Call after revoking the release token. No other hub can be elected for [`VALIDITY`] after the last read
+    /// was sent, so this hub skips [`TAKEOVER_DELAY`] if it reads its new ticket within that time.
     pub(super) fn inherit(&mut self, fresh_ticket: Ticket) -> Command {
         self.exclusive_until = self.last_sent() + VALIDITY;
         Command::Replace(self.claim(fresh_ticket))

@@ -16,6 +16,7 @@ const TIMEOUT: u64 = 1_500;
 /// A mistake in the code around the machine.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Bug {
+    /// Counts a read's validity from its response, not from when it was sent.
     CountsFromResponse,
     ReadsStaleLease,
     InheritsWithoutToken,
@@ -35,14 +36,14 @@ enum Response {
         then_grant: Ticket,
     },
     TokenTaken,
-    /// Also a timeout, or the time for the next read.
+    /// Any other response, or a wake-up without one: after a timeout, or for the next read.
     Other,
 }
 
 #[derive(Default)]
 struct Hub {
     machine: Machine,
-    /// Microseconds of its clock per true millisecond.
+    /// The speed of this hub's clock, in microseconds per true millisecond. 1,000 means no drift.
     rate: u64,
     /// Identifies the request that it waits for.
     request: u32,

@@ -37,25 +37,35 @@ enum Entry {
 
 #[derive(Clone)]
 enum Message {
+    /// The node's index, its `run`, and the event.
     Event(usize, u64, Event),
+    /// The node's index and its `run`.
     Read(usize, u64),
+    /// The node's index, its `run`, the record, and the expected mod revisions of the record and the guard.
     Write(usize, u64, Topology, usize, Option<usize>),
+    /// The node's index, the revision, its entry, and the expected mod revisions of the guard and the record.
     Mirror(usize, usize, Entry, (usize, usize)),
 }
 
 struct Node {
     site: Machine,
     up: bool,
+    /// Counts the process's starts. Responses to an earlier run, or to run 0, are dropped.
     run: u64,
     log: Vec<Entry>,
+    /// The guard's mod revision.
     guard: usize,
+    /// `guard` as of the last read.
     guard_read: usize,
+    /// The record in the state file.
     state: Option<Topology>,
+    /// The highest epoch received from a peer.
     reported_epoch: u64,
     role: Role,
     mirrors: bool,
     drains: bool,
     in_flight: Vec<Entry>,
+    /// The first revision of the lost tail, once the cluster has diverged.
     lost: Option<usize>,
 }
 

@@ -1,7 +1,8 @@
 //! Queries the members of a cluster that may have lost its quorum, and finds the most up-to-date one.
 //!
 //! Committed raft entries are the same on every member, so the member with the highest commit index
-//! has all that the others have. Later entries may have been acknowledged, but no member reports them.
+//! has every entry that the others report as committed. The failed leader may have acknowledged later
+//! entries, but the survey cannot see them.
 
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 

@@ -363,8 +363,8 @@ impl Siblings {
 struct Reporter {
     siblings: Arc<Siblings>,
     last: Option<(Instant, HubState)>,
-    /// The directory's modification time at the last two checks. The state is sent twice, because two
-    /// changes in a row can get the same time.
+    /// The state directory's modification time at the last two checks. After a change, the state is sent at
+    /// two consecutive checks, because a second change may leave the modification time the same.
     modified: [Option<SystemTime>; 2],
 }
 

@@ -16,7 +16,7 @@ use tokio::{sync::OwnedMutexGuard, time::sleep_until};
 
 use super::{Site, log::HomeLocation, siblings::Siblings};
 
-/// A hub that `[move.sites]` omits delays its candidacy this long, so that a listed hub can restart.
+/// How long a hub that is not listed in `[move.sites]` delays its candidacy, so that a listed hub can restart.
 const UNLISTED_DELAY: Duration = Duration::from_secs(30);
 
 /// How long a hub that steps down waits for its writes, and for its driver. Clients wait meanwhile.
@@ -141,7 +141,8 @@ impl Supervisor {
     async fn lead(&mut self, valid_until: Instant) -> Result<(), StateError> {
         let (site, siblings) = (&self.site, &self.site.siblings);
         site.tenure.extend(valid_until);
-        // This hub's node has been contacting the other sites since the process started.
+        // The driver waits `peer_wait` for the other sites before it leads. This process has been contacting
+        // them since it started, so that time counts towards the wait.
         let peer_wait = self.config.peer_wait.saturating_sub(self.started.elapsed());
         let is_leading = || {
             site.driver()

@@ -59,6 +59,7 @@ type Point = (usize, u64);
 #[derive(Default)]
 struct Site {
     log: Vec<Entry>,
+    /// The revision of the last topology record, or zero.
     record_at: usize,
     down_until: Millis,
     state_file: Option<Topology>,
@@ -112,7 +113,7 @@ struct Hub {
     clock_jump: Duration,
     frozen_until: Millis,
     exits_at: Millis,
-    mirrors: bool,
+    is_mirroring: bool,
     /// The cluster's last revision at the last read. It models the mirror's guard.
     guard: Point,
     positions: [Revision; 3],
@@ -128,8 +129,10 @@ enum Message {
     Response(Instant, Response),
     Probed(Revision),
     Heartbeat(usize, Instant, Heartbeat),
+    /// The promising site, the heartbeat's epoch and send time, and the promise's length.
     Promise(usize, u64, Instant, Duration),
     Log(Batch),
+    /// The standby site, the epoch, and the revision that it has stored.
     Position(usize, u64, usize),
     Executed(Call),
 }
@@ -449,7 +452,7 @@ impl<'a> Simulator<'a> {
             clock_jump: Duration::ZERO,
             frozen_until: 0,
             exits_at: Millis::MAX,
-            mirrors: false,
+            is_mirroring: false,
             guard: (0, 0),
             positions: Default::default(),
             writes_in_flight: 0,
@@ -627,9 +630,9 @@ impl<'a> Simulator<'a> {
                 }
                 Command::SetRole(role) => hub.role = role,
                 Command::Drain => {}
-                Command::StartMirror => hub.mirrors = true,
+                Command::StartMirror => hub.is_mirroring = true,
                 Command::StopMirror | Command::Promote => {
-                    hub.mirrors = false;
+                    hub.is_mirroring = false;
                     self.notify(
                         1,
                         id,
@@ -667,7 +670,7 @@ impl<'a> Simulator<'a> {
                     (Some(Bug::PromisesIgnored), _) => hub.arbiter.promises_expire = now,
                     (Some(Bug::RenewalsIgnored), _) => hub.arbiter.renewals_expire = expiry,
                     (Some(Bug::AnyStandbyTakesOver), Some(record))
-                        if hub.mirrors && now > expiry =>
+                        if hub.is_mirroring && now > expiry =>
                     {
                         record.in_sync = Some(NAMES[site].to_owned());
                         hub.arbiter.renewals_expire = expiry;
@@ -724,7 +727,7 @@ impl<'a> Simulator<'a> {
                 hub.arbiter.handle_promise(NAMES[from], epoch, sent, length);
                 hub.policy = hub.arbiter.policy();
             }
-            Message::Log(batch) if hub.mirrors && batch.epoch >= hub.machine.epoch() => {
+            Message::Log(batch) if hub.is_mirroring && batch.epoch >= hub.machine.epoch() => {
                 if bug == Some(Bug::PositionReportedBeforeStored)
                     && self.sites[site].last() == batch.after
                 {
@@ -884,6 +887,7 @@ impl<'a> Simulator<'a> {
         }
     }
 
+    /// Returns the highest revision that the hub may release, because its standbys have stored it.
     fn stored(&self, id: usize) -> usize {
         let hub = &self.hubs[id];
         let stored = hub
@@ -920,7 +924,7 @@ impl<'a> Simulator<'a> {
                 }),
             );
         } else if self.serving_epoch(id) == Some(self.hubs[peer].machine.epoch())
-            && self.hubs[peer].mirrors
+            && self.hubs[peer].is_mirroring
             && self.random.u8(..4) == 0
         {
             // An operator rebuilds the diverged standby.
