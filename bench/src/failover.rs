@@ -137,7 +137,8 @@ impl Benchmark<'_> {
     }
 
     async fn measure_sites(&self, system: &str, sites: &Sites) -> Result<Vec<Sample>> {
-        // Clients in the home region connect to the hub: the WAN emulator would delay even a local gateway's link.
+        // Clients in the home region use the hub's own gateway. A separate gateway would reach the hub through
+        // the WAN emulator, even in the same region.
         let (hub, gateway) = (sites.site("us"), &sites.nodes[1]);
         let servers = [
             (address(&hub.endpoint())?, hub.process.id()?),

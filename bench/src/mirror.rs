@@ -188,7 +188,7 @@ struct Benchmark<'a> {
     revisions: u64,
     home: Cluster,
     standby_layout: Vec<MemberLayout>,
-    /// Number of puts so far. Each value starts with the number of its put.
+    /// Number of puts so far. Each put writes its sequence number at the start of its value.
     puts: Cell<u64>,
 }
 

@@ -427,7 +427,8 @@ impl Benchmark<'_> {
             .await
     }
 
-    /// Starts `count` consumers, of which the first `processes` are gateways. The first is the delegate.
+    /// Starts `count` consumers: `processes` gateway processes, then in-process nodes for the rest.
+    /// Consumer 0 is the delegate.
     async fn region(
         &self,
         name: &str,

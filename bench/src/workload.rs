@@ -94,8 +94,8 @@ impl Dataset {
         Schedule::Count(self.keys.div_ceil(batch))
             .run(16, write)
             .await?;
-        // After large transactions, etcd 3.4 serves reads ten times slower until its backend makes a commit without keys.
-        // Granting and revoking a lease causes such commits.
+        // After large transactions, etcd 3.4 serves reads ten times slower until its backend commits a batch
+        // that writes no keys. Granting and revoking a lease forces such commits.
         let next_commit = || tokio::time::sleep(Duration::from_millis(300));
         next_commit().await;
         let id = grant_lease(client).await?;

@@ -228,7 +228,7 @@ impl Benchmark<'_> {
         Ok(results)
     }
 
-    /// `home` lists the ids of all processes in the home region, where `near` runs.
+    /// `near` is the server in the home region and `far` the remote one. `home` has the home region's process ids.
     async fn measure_wan(
         &self,
         near: SocketAddr,

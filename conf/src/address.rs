@@ -2,7 +2,7 @@
 
 use std::{fmt, net::Ipv6Addr, str::FromStr};
 
-/// An invalid address. Print the address before the message: `"etcd:2379" has no scheme`.
+/// An invalid address. The message omits the address, so callers prepend it: `"etcd:2379" has no scheme`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct AddressError(&'static str);

@@ -63,7 +63,7 @@ meridian_runtime::declare_metrics! {
 /// Starts this node's span in the trace of a log batch. `source` is `None` at the hub that encoded it.
 pub(crate) fn batch_span(batch: &Batch, source: Option<&dyn Display>) -> Span {
     let name = source.map_or("publish log batch", |_| "receive log batch");
-    // The size distinguishes the same revisions of different installations, in most cases.
+    // Two installations can use the same revision numbers. Including the size usually keeps their traces apart.
     let key = || {
         format!(
             "{} {} {} {}",

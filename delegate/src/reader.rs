@@ -73,7 +73,8 @@ impl RelayLog {
 impl Log for RelayLog {
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         let (snapshot, mut changes) = (self.origin.snapshot().await?, self.relay.changes());
-        // A hub's snapshot comes from etcd. Other nodes get theirs from a replica, which has only released revisions.
+        // A hub's snapshot comes from etcd, so wait until its revision is released. Other nodes need not wait:
+        // their snapshot comes from a replica, which has only released revisions.
         while self.relay.hub_identity().is_some() && self.relay.withholds(snapshot.revision) {
             changes.changed().await.map_err(unavailable)?;
         }

@@ -375,8 +375,8 @@ impl<'a> Promotion<'a> {
         let Some(hold) = with_retries(|| current_hold(self.standby)).await? else {
             return Ok(());
         };
-        // If the home was once promoted, its promotion key was mirrored here. That alone is no
-        // reason for a warning.
+        // If the home was once promoted, its promotion key was mirrored here. That is normal, and
+        // `read_state` skips it because it has another cluster id. Warn about anything else.
         if self.read_state().await?.0.is_some() || page.count > 1 {
             reserved::report_ignored(PROMOTION, "no promotion has started on this standby");
         }

@@ -147,11 +147,11 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     let home = open_home(dir.clone(), vec![us.client_url()?], &home_tasks).await?;
     // Only the mirror uses the standby. The gateway in ap serves the home's data, like the other gateways.
     let standby_home = open_home(dir.join("standby"), Vec::new(), &home_tasks).await?;
-    let links = root.child("links");
-    let builder = Links::new(&dir, links.clone())?;
-    let us_upstream = builder.start_hub("us", home)?;
-    let eu_upstream = builder.start_region("eu", &us_upstream, rtt).await?;
-    let ap_upstream = builder.start_region("ap", &us_upstream, rtt).await?;
+    let link_tasks = root.child("links");
+    let links = Links::new(&dir, link_tasks.clone())?;
+    let us_upstream = links.start_hub("us", home)?;
+    let eu_upstream = links.start_region("eu", &us_upstream, rtt).await?;
+    let ap_upstream = links.start_region("ap", &us_upstream, rtt).await?;
     let mirror_tasks = root.child("mirror");
     let mirror = standby::mirror(&ap_upstream, standby_home, &mirror_tasks);
     let plan = |name, ports, upstream, mirror| RegionPlan {
@@ -188,7 +188,7 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
         let (ended, admins): (Vec<bool>, Vec<_>) = [us, eu, ap].into_iter().unzip();
         let groups = [
             ("mirror", mirror_tasks, COMPONENT_STOP_TIMEOUT),
-            ("links", links, COMPONENT_STOP_TIMEOUT),
+            ("links", link_tasks, COMPONENT_STOP_TIMEOUT),
             ("home", home_tasks, HOME_STOP_TIMEOUT),
             ("dev", root, COMPONENT_STOP_TIMEOUT),
         ];

@@ -217,7 +217,7 @@ fn render(findings: &[Finding], verbose: bool) -> String {
             lines.extend(fix.as_ref().map(|fix| format!("           Fix: {fix}")));
         }
     }
-    // Text from other nodes must not add lines.
+    // Replace control characters, so that text from another node cannot inject lines into the report.
     lines
         .iter()
         .map(|line| printable_line(line) + "\n")

@@ -168,7 +168,7 @@ pub(crate) async fn request(
     match last {
         Some(line) if line.is_failure() => bail!("{line}"),
         Some(line) if line.is_last() => Ok(Exit::Success),
-        _ => bail!("the hub's response ended early. A move may continue: check {admin}/move.json"),
+        _ => bail!("the hub's response ended early. A move may be active: check {admin}/move.json"),
     }
 }
 
@@ -249,9 +249,9 @@ async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Ex
         Ok(_) if revisions == 0 => format!("nothing {outcome}: the home has every write"),
         Ok(_) => format!("{revisions} revisions {outcome}{advice}"),
         Err(error) if revisions == 0 => format!("cannot count the revisions to discard: {error:#}"),
-        Err(error) => format!(
-            "at least {revisions} revisions {outcome}, and the rest is not known: {error:#}"
-        ),
+        Err(error) => {
+            format!("at least {revisions} revisions {outcome}; the count is incomplete: {error:#}")
+        }
     };
     report(
         &text,

@@ -219,7 +219,7 @@ fn render(overview: &Overview, width: usize) -> Vec<String> {
     lines
 }
 
-/// Shows the sum of all regions for requests, and the highest value otherwise.
+/// Formats a chart as one table row. Request rates are summed over the regions; other charts use the maximum.
 fn chart_row(chart: &Chart) -> [String; 4] {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let combine = |a: f64, b: f64| {

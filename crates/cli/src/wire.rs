@@ -64,7 +64,7 @@ pub(crate) use zookeeper::ZooKeeperPlan;
 /// Maximum time for a component to stop after the frontends have drained.
 pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The readiness threshold of a node without `[gateway]`, and in `meridian dev`.
+/// The maximum staleness at which a node is ready. Used by nodes without `[gateway]` and by `meridian dev`.
 pub(crate) const READY_STALENESS: Duration = Duration::from_secs(10);
 
 /// A node's bound listeners.

@@ -22,9 +22,9 @@ pub enum CallClass {
     Writes,
     /// It waits for a lock or an election, possibly forever, so a switchover cancels and repeats it.
     ///
-    /// etcd deletes the key of a cancelled call, unless the call has just acquired the lock. In that case, a
-    /// call without a lease blocks its own retry for up to 60 seconds: etcd grants each attempt a new lease,
-    /// and the first lease holds the lock until it expires.
+    /// etcd deletes the key of a cancelled call, unless the call has just acquired the lock. If such a
+    /// call named no lease, etcd granted it one, and grants the retry a different one. The retry then waits
+    /// up to 60 seconds, until the first lease expires and releases the lock.
     Waits,
     /// It changes the cluster's members or their storage, but no key.
     Maintenance,

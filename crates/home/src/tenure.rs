@@ -33,7 +33,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The period in which this hub is the elected one of its site. Clones share it.
 ///
-/// Calls that start before or after a tenure pass unchecked. This is safe because a hub that is not elected
+/// Calls that start outside a tenure are not checked. This is safe because a hub that is not elected
 /// sends no client calls to its own cluster.
 #[derive(Clone, Default)]
 pub struct Tenure(Arc<Mutex<Option<watch::Sender<Instant>>>>);
@@ -121,8 +121,8 @@ pub struct GuardedHome<H: ?Sized> {
     serves_clients: bool,
 }
 
-/// Whether `call` grants or revokes a lease of the election, or attaches a key to one. Renewals are allowed:
-/// only the elected hub forwards them, and it renews that lease anyway.
+/// Whether `call` grants or revokes a lease that is reserved for hub elections, or attaches a key to one.
+/// Renewals are allowed: only the elected hub forwards them, and it renews its own lease anyway.
 fn changes_election(call: &Call) -> Result<bool, DecodeError> {
     let message = call.message.clone();
     let lease = match call.method {

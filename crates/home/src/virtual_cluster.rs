@@ -186,7 +186,8 @@ impl Home for VirtualCluster {
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         let audited = (kind == ReadIndex::Node).then(|| self.audit.position());
         let header = self.home.read_index(kind).await?;
-        // True if the audit has not started yet, or if the cluster was restored to an earlier revision.
+        // The audit is ahead of the cluster if the cluster was restored to an earlier revision, or if the
+        // audit has not started yet (its position is then the maximum revision).
         if audited.is_some_and(|audited| header.revision < audited) {
             self.audit.restart(header.revision);
         }

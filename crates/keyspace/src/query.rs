@@ -3,7 +3,7 @@
 //! Records are read in key order, then filtered, sorted and limited. Two details follow etcd:
 //!
 //! - If the sort target is not the key and there is no sort order, only the first `limit + 1` keys are
-//!   sorted, in ascending order. etcd reads no more from its store unless an order or a filter is given.
+//!   sorted, in ascending order. With a sort order or a filter, the whole range is sorted.
 //! - Equal records stay in key order. etcd's sort does the same for up to twelve records.
 
 use crate::{KeySpan, Record, Revision};

@@ -1,5 +1,7 @@
 //! Batches: consecutive revisions in one frame. The hub encodes a batch once, and relays forward its bytes.
 //!
+//! A *group* is a run of consecutive batches that share a compression context.
+//!
 //! The frame's flags hold the codec (two bits) and whether the batch starts a group (one bit). The body has:
 //!
 //! - varints: epoch, first revision, last minus first revision, number of events

@@ -16,8 +16,8 @@ use crate::{
 /// The smallest encoded change: a revision delta, an event count, and one event with its flag.
 const CHANGE_BYTES_MIN: usize = 3 + EVENT_BYTES_MIN;
 
-/// Encodes all changes of a range up to `complete_to`. Panics unless their revisions increase and do
-/// not exceed it.
+/// Encodes the next changes of a watched key range. The list is complete up to revision `complete_to`.
+/// Panics unless the revisions increase and are at most `complete_to`.
 pub fn encode_changes(changes: &[Change], complete_to: Revision) -> Bytes {
     let mut body = Vec::with_capacity(changes.iter().map(|c| 16 + c.bytes()).sum::<usize>() + 20);
     varint::put(&mut body, complete_to.get().max(0) as u64);

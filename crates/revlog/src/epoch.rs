@@ -144,11 +144,11 @@ impl Epochs {
         lowest
     }
 
-    /// Like [`Self::divergence`], but the caller's log may contain epochs that are missing from this tree.
-    /// `bases` lists that log's epochs and their first revisions in ascending order, ending with the current
-    /// epoch. Returns the epoch and the revision at which the log diverges from `position`.
+    /// Like [`Self::divergence`], but also returns the epoch in which the logs diverge, and works if epochs are
+    /// missing from this tree. `bases` lists the current log's epochs and their first revisions in ascending order.
     ///
-    /// Without a known common ancestor, each epoch after `position` is assumed to continue the previous one.
+    /// If the tree has no common ancestor, this assumes that the later epochs in `bases` form a chain that starts
+    /// at `position.epoch`.
     pub fn divergence_among(
         &self,
         position: Position,

@@ -146,8 +146,8 @@ impl Window {
         self.epochs.divergence(position, epoch)
     }
 
-    /// Continues the log in a later epoch. If the two diverge, returns the first differing revision and
-    /// changes nothing.
+    /// Moves the window to a later epoch. If that epoch's log diverges from the window's, returns the first
+    /// differing revision and changes nothing.
     pub fn begin_epoch(&mut self, epoch: Epoch) -> Result<(), Revision> {
         let Some(at) = self.position else {
             return Ok(());
@@ -204,7 +204,8 @@ impl Window {
         }
     }
 
-    /// Returns the position with the epoch that applies once the batch is accepted.
+    /// Checks that the batch's epoch does not diverge from the window's. Returns `at` with the later of the
+    /// two epochs.
     fn admit_epoch(&self, at: Position, batch: &Batch) -> Result<Position, PushError> {
         let (found, now) = (batch.epoch(), at.epoch);
         let of_batch = Position {

@@ -16,7 +16,7 @@ const STEP_BYTES: usize = 64 << 10;
 /// How a payload ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The next payload continues the context.
+    /// The zstd frame stays open, so the next payload can refer to this one.
     Flush,
     /// The zstd frame ends.
     Frame,

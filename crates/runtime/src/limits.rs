@@ -29,19 +29,20 @@ pub use request::{
     run_history_read, serve, wait_for_oversize_slot,
 };
 
-/// The last eighth of each total is kept for clients that use at most 1/64 of their own limit.
+/// One eighth of each total limit is reserved for light clients.
 const RESERVED_FRACTION: usize = 8;
+/// A light client uses at most 1/64 of its per-client limit.
 const LIGHT_FRACTION: usize = 64;
 
 /// File descriptors kept for the admin port, the home, health checks, DNS forwarding and files.
 const RESERVED_DESCRIPTORS: usize = 4096;
 
-/// Maximum number of one client's watches that read history from the home concurrently: half of the
-/// gateway's limit.
+/// How many of one client's watches may read history from the home at the same time. This is half of what
+/// the gateway allows for all clients together.
 const HISTORY_READS_MAX: usize = 32;
 
-/// Maximum number of one client's concurrent calls with a token that the home has not verified yet: 1/16 of a
-/// link's streams.
+/// How many concurrent calls one client may make with tokens that the home has not verified yet. This is
+/// 1/16 of the QUIC streams of a link.
 const UNVERIFIED_CALLS_MAX: usize = 512;
 
 /// Minimum time between two warnings in the log.
@@ -389,8 +390,8 @@ impl Charge {
 
     fn resize_within(&mut self, amount: usize, quarters: usize) -> Result<(), LimitExceeded> {
         if amount > self.amount {
-            // Checked before it is added, so that a huge request that fails never makes another one
-            // fail. Concurrent calls can exceed a limit by one charge per thread.
+            // Check first and add afterwards. Otherwise a huge charge would briefly inflate the counters and
+            // make other requests fail. As a result, concurrent calls can exceed a limit by one charge per thread.
             self.check(amount - self.amount, quarters)?;
         }
         self.set(amount);

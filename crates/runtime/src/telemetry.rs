@@ -64,8 +64,8 @@ impl Metrics {
         });
     }
 
-    /// Returns a function that calls `collect` and renders all metrics. While that function exists,
-    /// [`Self::render`] calls `collect` too.
+    /// Returns a closure that calls `collect` and then renders all metrics. Until the closure is dropped,
+    /// [`Self::render`] on any clone also calls `collect` first.
     pub fn with_collector(
         self,
         collect: impl Fn() + Send + Sync + 'static,

@@ -62,7 +62,7 @@ pub(crate) enum Campaign {
         #[arg(long, default_value_t = 4)]
         jobs: usize,
     },
-    /// Cause the fault behind each alert rule, and run the dashboard's queries. Needs prometheus and promtool in PATH.
+    /// Trigger each alert rule with a real fault, and run the dashboard's queries. Needs prometheus and promtool in PATH.
     Alerts,
     /// Freeze the home while Consul service instances fail and recover.
     ConsulCut {

@@ -116,7 +116,7 @@ pub(crate) struct LinkHome {
     /// Shared by the whole region while this node is the delegate.
     pub(crate) region_index: Arc<ReadIndexBatcher>,
     status: Mutex<HomeStatus>,
-    /// The generation that the hub last reported.
+    /// The [`Home::generation`] that the hub last reported.
     generation: AtomicU64,
     tasks: TaskGroup,
 }

@@ -44,7 +44,7 @@ const UPLINK_TIMEOUT: Duration = Duration::from_secs(5);
 /// When a lock request is cancelled, etcd deletes its key. This is the time allowed for that commit.
 const LOCK_CLEANUP_DELAY: Duration = Duration::from_millis(100);
 
-/// A stopping hub delays each rejection, so that the node first receives the notice to leave and then
+/// A stopping hub delays each rejection, so that the node first receives the `MoveNotice` and then
 /// sends the call to the next hub.
 const REJECTION_DELAY: Duration = Duration::from_millis(250);
 

@@ -41,7 +41,8 @@ pub(super) struct Pump<H> {
     encoder: Encoder,
     watchdog: Watchdog,
     replica: Arc<ReplicaSlot>,
-    /// Open while the hub leads. Otherwise the pump may be reading a standby, while the replica follows the home.
+    /// Open while the hub leads. Only then is the replica compared with the hub's own cluster, which may
+    /// otherwise be a standby.
     log_access: watch::Receiver<LogAccess>,
 }
 

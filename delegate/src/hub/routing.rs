@@ -215,7 +215,8 @@ impl Home for RoutedHome {
         let policy = self
             .query(|home| async move { home.auth_policy(request).await })
             .await?;
-        // `move.lockout` revokes permissions during the pause. A gateway that saw this would cancel watches.
+        // With `move.lockout`, a switchover revokes permissions on this cluster. Do not return that policy:
+        // gateways would cancel their clients' watches.
         match self.admission.pauses_reads() {
             true => Err(home_moving()),
             false => Ok(policy),

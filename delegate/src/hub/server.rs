@@ -67,7 +67,7 @@ pub(super) struct HubServer {
     pub(super) directory: GatewayDirectory,
     pub(super) siblings: SiblingServer,
     pub(super) open_calls: OpenCalls,
-    /// The last collection of status documents, and when it started.
+    /// When the hub last started to fetch the status of all nodes, and the result.
     pub(super) last_status: tokio::sync::Mutex<(Option<Instant>, Vec<NodeDocument>)>,
 }
 
@@ -308,7 +308,7 @@ impl HubServer {
         })
     }
 
-    /// Collects the status of all nodes. Concurrent callers share a collection, if it started after their call.
+    /// Fetches the status of all nodes. A caller reuses the result of any fetch that started after its call.
     pub(super) async fn status_all(&self) -> Vec<NodeDocument> {
         let called = Some(Instant::now());
         let mut last = self.last_status.lock().await;

@@ -131,7 +131,7 @@ impl Spool {
         Ok(current.insert(self.create(credentials).await?).clone())
     }
 
-    /// Listing users requires the `root` role, like a snapshot.
+    /// Checks the credentials by listing etcd's users, which requires the `root` role just as a snapshot does.
     async fn authorize(&self, credentials: &MetadataMap) -> Result<(), SpoolRejection> {
         let call = Call {
             metadata: credentials.clone(),

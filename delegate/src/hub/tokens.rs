@@ -123,7 +123,7 @@ impl TokenChecker {
     }
 }
 
-/// With authentication disabled, etcd 3.4 still validates tokens and 3.6 does not.
+/// Whether etcd promptly rejects an invalid token. With authentication disabled, etcd 3.4 does and 3.6 does not.
 async fn validates_tokens(home: &dyn Home) -> bool {
     probe(home, Some(AsciiMetadataValue::from_static(INVALID_TOKEN))).await == ProbeResult::Rejected
 }

@@ -23,7 +23,7 @@ const DOWNLOADS_MAX: usize = 48;
 /// Watches of old history per peer. Each has its own connection to etcd.
 const HISTORY_WATCHES_MAX: usize = 128;
 
-/// Bytes per peer that etcd has sent on relayed streams and that the peer has not read.
+/// Bytes per peer that etcd has sent on streaming calls and that the peer has not read.
 const BACKLOG_BYTES_MAX: usize = 256 << 20;
 
 /// Bytes of incomplete requests and unread responses per peer.

@@ -16,7 +16,8 @@ use crate::name::NodeName;
 /// Four heartbeats.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// A healthy delegate reports a revision within a round trip and a heartbeat (420 ms). The rest allows for bursts.
+/// A delegate lags if it has not reported a revision that the hub had this long ago. A healthy delegate needs a
+/// round trip and a heartbeat (420 ms), and the remaining time allows for bursts.
 const LAG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time to wait for a region's previous delegate. After a hub fails, its nodes arrive within 470 ms of each other.

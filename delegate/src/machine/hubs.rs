@@ -17,8 +17,8 @@ pub(crate) const REDIAL_DELAY: Duration = Duration::from_millis(200);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
-/// Interval at which preferred hubs are retried. Each hub assigns its own delegate, so a region receives the log
-/// twice while its nodes use two hubs.
+/// Interval at which a node tries to return to a preferred hub. Returning saves WAN traffic: each hub assigns its
+/// own delegate, so a region whose nodes are split between two hubs receives the log twice.
 pub(crate) const FAILBACK_DELAY: Duration = Duration::from_secs(10);
 
 /// The failback delay doubles when a hub fails sooner than this.
@@ -75,7 +75,7 @@ pub(crate) struct HubChooser {
     dials: Vec<Dial>,
     /// All hubs, in order of preference.
     order: Vec<HubIndex>,
-    /// The number of leaders at the start of `order`, or zero if unknown.
+    /// How many entries at the start of `order` are the home's hubs, or zero if unknown.
     leaders: usize,
     state: State,
     failback_delay: Duration,
@@ -221,7 +221,8 @@ impl HubChooser {
                 } else {
                     (self.failback_delay * 2).min(FAILBACK_DELAY_MAX)
                 };
-                // A hub that leads again ends its old sessions. That is not a failure.
+                // A hub closes its old sessions when it starts to lead again. Do not treat that as a failure, which
+                // would make it the last hub to be dialled.
                 let leads = has_moved && self.rank(hub) < self.leaders;
                 self.search(now, (!leads).then_some(hub));
             }
@@ -299,7 +300,7 @@ impl HubChooser {
         let mut delay = Duration::ZERO;
         let others = self.order.iter().copied().filter(|hub| Some(*hub) != last);
         for hub in others.chain(last) {
-            // Only one of a site's hubs accepts nodes, so they are dialled together.
+            // Dial all of the home's hubs at once, because only the elected one accepts nodes.
             if Some(hub) != last && self.rank(hub) < self.leaders {
                 delay = Duration::ZERO;
             }

@@ -149,8 +149,8 @@ impl Driver {
         }
     }
 
-    /// The clock for dial timeouts. It runs slower while this process is starved of CPU.
-    /// With a real clock, handshakes would time out then, and their retries would add load.
+    /// The clock for dial timeouts. It runs slower while this process is starved of CPU, so that slow handshakes
+    /// do not time out and add more load with their retries.
     fn dial_clock(&self) -> Duration {
         self.last_tick.1 + self.last_tick.0.elapsed().min(TICK * 6 / 5)
     }

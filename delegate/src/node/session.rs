@@ -66,7 +66,8 @@ pub(super) async fn connect_to_hub(
     let _connected = ConnectedHub(connected, hub);
     let mut control = open_control(node, &link).await?;
     let Some(welcome) = exchange_hello(node, &mut control, WELCOME_TIMEOUT).await? else {
-        // The home keeps polling the standbys' hubs. That is how it detects a failover after a partition.
+        // The uplink of the home's hub keeps polling the standbys' hubs. After a partition, that is how it detects
+        // that another site has taken over.
         if is_home(node) {
             report(HubEvent::Inactive).await;
         }
@@ -249,7 +250,7 @@ async fn exchange_hello(
     };
     StreamError::within(limit, control.send(ControlBody::Hello(hello))).await?;
     let (topology, is_confirmed, welcome) = match control.recv(limit).await? {
-        // A hub in epoch zero has no record of its own.
+        // In epoch zero, the hub's own cluster has no topology record, so its reply confirms nothing.
         ControlBody::Welcome(welcome) => {
             (welcome.topology.clone(), welcome.epoch > 0, Some(welcome))
         }

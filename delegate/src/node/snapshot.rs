@@ -126,7 +126,7 @@ impl Transfer {
 /// A whole snapshot, which may take several transfers.
 struct Download {
     node: Arc<NodeState>,
-    /// The head of the first transfer.
+    /// The header that the source sent for the first transfer.
     head: SnapshotHead,
     transfer: Transfer,
     last_key: Bytes,

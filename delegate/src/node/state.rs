@@ -211,7 +211,8 @@ impl NodeState {
         self.links.hub.send_replace(link);
     }
 
-    /// The link to the hub, unless `link` is that link. A hub has older history than a delegate.
+    /// Returns the hub link on which to retry a request that failed on `link`, or `None` if it failed at the hub.
+    /// A hub's history reaches further back than a delegate's.
     pub(super) fn fallback_hub(&self, link: &Link) -> Option<Link> {
         self.hub_link().filter(|hub| !hub.is_same(link))
     }

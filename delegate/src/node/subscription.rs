@@ -59,7 +59,8 @@ pub(super) async fn run(
         Err(error) => error.to_string(),
         Ok((Ok(accepted), recv)) => {
             enter_epoch(&node, Epoch::new(accepted.epoch));
-            // Only a hub can end synchronous mode. A delegate may be ungated because it has not subscribed yet.
+            // Only a hub's reply can turn gating off. A delegate may reply "not gated" even in synchronous mode,
+            // if it has not subscribed at the hub yet.
             if accepted.is_gated || is_from_hub {
                 relay.set_gated(accepted.is_gated);
             }

@@ -115,7 +115,7 @@ async fn start_scan<'k>(
     })?;
     let revision = scan.revision();
     let keys_total = count_keys(&replica, revision, scope).await?;
-    // The node subscribes to the following revisions while it loads the snapshot.
+    // The window must reach the snapshot's revision, because the receiver subscribes from there while it loads.
     let caught_up = server.catches_up_to(revision).await;
     let head = SnapshotHead {
         cluster_id: relay.cluster_id().0,

@@ -238,7 +238,7 @@ pub(crate) fn listen(
     store: Arc<Store>,
     checks: Arc<Checks>,
 ) {
-    // Accepted sockets inherit this option, which saves a timer for each write.
+    // Accepted sockets inherit TCP_USER_TIMEOUT, so writes need no timer of their own.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(&listener).set_tcp_user_timeout(Some(SEND_TIMEOUT));
     let mut http = http1::Builder::new();
@@ -361,7 +361,7 @@ async fn handle(mut request: Request) -> Response {
     response
 }
 
-/// Charges a request to its client and runs its handler.
+/// Counts a request against its client's limits and runs its handler.
 async fn execute(request: &Request, route: Option<&Route>, blocks: bool) -> Result<Response> {
     let _watch = if blocks {
         limits::charge_current(Resource::Watches)?

@@ -183,7 +183,7 @@ fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<Pr
     checks.store.read_local_region(|region| {
         for check in region.node(&key.0).checks() {
             let record = &check.record;
-            // A UDP check also passes without an answer.
+            // Only some checks prove that the machine is alive. A UDP check, for example, passes without an answer.
             let is_evidence =
                 record.machine.is_some() && !matches!(record.kind.as_str(), "" | "udp" | "alias");
             alive |= is_evidence && record.status != Status::Critical;

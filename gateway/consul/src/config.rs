@@ -50,7 +50,7 @@ pub struct CheckRules {
     pub allow_methods: Vec<String>,
     /// HTTP header names; `*` allows all.
     pub allow_headers: Vec<String>,
-    /// URLs or `host:port` of etcd and Meridian. The process's TCP listeners and the home's members
-    /// are protected without being listed.
+    /// Endpoints of etcd and Meridian that checks must not connect to, as URLs or `host:port`. The process's
+    /// TCP listeners and the home's members are protected without being listed.
     pub protected: Vec<String>,
 }

@@ -29,7 +29,8 @@ pub(crate) struct Draft {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoredValue {
     pub(crate) value: Bytes,
-    /// An index is zero if the draft's own write sets it, because that revision is not known until the commit.
+    /// `modify` is zero if this draft wrote the key, and `create` is zero if this draft created it. The revision
+    /// of those writes is not known until the commit.
     pub(crate) indexes: Indexes,
 }
 

@@ -54,10 +54,10 @@ impl Borrow<str> for Lowercase {
 pub(crate) fn names(key: &[u8]) -> Option<Vec<Lowercase>> {
     let parse = |segment: &str| {
         let name = Lowercase::new(&segment.replace("%2f", "/").replace("%25", "%"));
-        // Accept only the canonical spelling: the API could not update or delete a record under another.
+        // Accept only the canonical spelling. The API could not update or delete a key that is spelled differently.
         (escape(name.as_str()) == segment).then_some(name)
     };
-    // No record has more than three names, so a fourth one is enough to reject the key.
+    // A valid key has at most three names. Parse up to four, so that the caller can reject a longer key.
     let segments = str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.split('/');
     segments.skip(1).take(4).map(parse).collect()
 }

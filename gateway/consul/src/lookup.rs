@@ -14,7 +14,8 @@ use crate::{
     regions::{Regions, StalePolicy},
 };
 
-/// As in Consul, the `near` node moves to the front only if it is among this many nearest results.
+/// After sorting by distance, an instance on the `near` node itself is moved to the front. As in Consul, only
+/// this many results are searched for it.
 const ORIGIN_SEARCH_MAX: usize = 10;
 
 /// The parameters of one execution.

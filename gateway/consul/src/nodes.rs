@@ -254,7 +254,7 @@ pub(crate) async fn announce(store: Arc<Store>) {
 
 struct GatewayRegistration {
     lease: LeaseId,
-    /// Whether the configured address and metadata are written. That happens once per start, so that
+    /// Whether the configured address and metadata have been written. That happens once per start, so that
     /// two gateways that share a node and disagree do not keep overwriting each other.
     config_written: bool,
 }
@@ -340,7 +340,7 @@ fn failed_node_checks(store: &Store) -> Vec<Arc<Check>> {
 /// Earlier releases used a single node per region. Returns the `serfHealth` of such a node, once all its
 /// agent checks are critical.
 fn abandoned_node_check(entry: &NodeEntry) -> Option<&Arc<Check>> {
-    // A real Consul server that was copied into the catalog has more metadata.
+    // Skip real Consul servers that were copied into the catalog: their service has more than one metadata key.
     entry
         .service(CONSUL)
         .filter(|service| is_consul(service) && service.record.meta.len() == 1)?;

@@ -176,7 +176,8 @@ pub(crate) struct RttReport {
     pub(crate) gateway: String,
     /// The `host:port` that other regions connect to in order to measure the RTT, or empty.
     pub(crate) link: String,
-    /// The other regions, nearest first. It includes hysteresis, so it takes precedence over the RTTs.
+    /// The other regions, nearest first. Readers use this order instead of sorting by `rtt_ms`, because the
+    /// reporter applies hysteresis to it.
     pub(crate) order: Vec<String>,
     #[serde(rename = "RTTms")]
     pub(crate) rtt_ms: BTreeMap<String, f64>,

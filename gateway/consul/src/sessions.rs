@@ -27,7 +27,8 @@ use crate::{
 /// Keys or queries per transaction. Each key takes two of etcd's 128 operations, and each query one.
 const BATCH_MAX: usize = 40;
 
-/// Shorter lock delays are ignored: a delay is a lease, and etcd's minimum TTL (2 s by default) is much longer.
+/// Lock delays below this are ignored. A delay is implemented as a lease, and etcd would extend it to its
+/// minimum TTL (2 s by default).
 const LOCK_DELAY_MIN: Duration = Duration::from_secs(1);
 pub(crate) const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
@@ -114,7 +115,8 @@ fn lock_delay(session: &Session) -> Option<Duration> {
     (delay >= LOCK_DELAY_MIN).then_some(delay)
 }
 
-/// Releases as much of a session as fits into one transaction. Returns whether the session is now deleted.
+/// Removes as many of a session's locks and queries as fit into one transaction, and deletes the session once
+/// none remain. Returns whether the session is now deleted.
 fn end_batch(
     store: &Store,
     draft: &mut Draft,

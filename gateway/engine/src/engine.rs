@@ -43,7 +43,7 @@ use crate::{
 /// How long a write's response waits for the replica. The log normally arrives with the response.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The home counts as reachable for this long after a probe was due.
+/// The home counts as reachable until its last response is older than the probe interval plus this.
 const PROBE_GRACE: Duration = Duration::from_secs(1);
 
 /// Settings of an engine.
@@ -361,8 +361,8 @@ impl Engine {
     /// missing write with [`Engine::misses_acknowledged_write`].
     pub async fn acknowledge(&self, revision: Revision, deadline: Option<Instant>) {
         // A missing or lagging replica must not delay every write. After a timeout, writes skip the wait
-        // until the replica has applied the write that timed out. Requiring the newest write instead
-        // could disable the wait forever, because under load the replica might never reach it.
+        // until the replica has applied the write that timed out. The target is that write and not the
+        // newest one, because under constant load the replica might never reach the newest.
         let timed_out = Revision::new(self.writes.timed_out.load(Relaxed));
         if self.replica.is_loaded() && timed_out.min(self.acknowledged()) <= self.revision() {
             let now = Instant::now();

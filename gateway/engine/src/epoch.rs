@@ -37,9 +37,9 @@ pub struct LostPosition {
 
 #[derive(Default)]
 pub(crate) struct EpochHistory {
-    /// Includes epochs that a log source reported without a topology record.
+    /// The first revision of each epoch, including those that a log source reported without a topology record.
     bases: RwLock<BTreeMap<Epoch, Revision>>,
-    /// Each epoch's predecessor, according to topology records. Two epochs can share one.
+    /// Each epoch's predecessor, according to topology records. Concurrent failovers have the same one.
     lineage: RwLock<Epochs>,
     newest: AtomicU64,
     changes: watch::Sender<()>,

@@ -112,7 +112,7 @@ async fn track_mode(engine: Arc<Engine>, replica_installed: Arc<Notify>) {
     }
 }
 
-/// Returns `None` if the home is unavailable.
+/// Returns whether authentication is enabled on the home, or `None` if the home is unavailable.
 async fn is_auth_enabled(engine: &Engine) -> Option<bool> {
     // A rejected probe already shows that it is enabled. Skipping the call saves a raft proposal.
     let is_rejected = engine.requires_auth() && engine.health.rejects_anonymous_probes();
@@ -144,8 +144,8 @@ async fn maintain_authorization(engine: Arc<Engine>) {
     }
 }
 
-/// Sends the probes for authenticated users' reads, using the node's login. It does so only while the
-/// engine has a copy of the home's permissions, because fetching them proves that the login works.
+/// Sends the probes for `Reader::Authorized`, with the login that reads the log: this node's, or its hub's.
+/// Runs them only while the engine has a copy of the home's permissions, which proves that the login works.
 async fn probe_for_users(engine: &Engine) {
     let send = |_| engine.home().read_index(ReadIndex::Node);
     let (auth, probes) = (engine.auth(), &engine.probes.authorized);

@@ -110,7 +110,8 @@ impl Replicator {
         }
     }
 
-    /// Retries snapshots and the log with separate backoffs, so that an outage of one does not delay the other.
+    /// Loads a snapshot and follows the log, and starts over when the replica needs a new snapshot.
+    /// Snapshots and the log have separate backoffs, so that an outage of one does not delay the other.
     pub(crate) async fn run(mut self) {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut outage = Outage::default();

@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use crate::{admission::Reader, engine::Engine, mode::Mode, replica::BootstrapProgress};
 
-/// How late a probe's response may be before the status reports the home as unavailable. This is
-/// longer than switching away from an unresponsive etcd member takes (1 s).
+/// How late a probe's response may be before the status reports the home as unavailable. This
+/// leaves time to switch away from an unresponsive etcd member, which takes 1 s.
 const PROBE_OVERDUE: Duration = Duration::from_millis(1500);
 
 /// A gateway's state, for `/status.json`.

@@ -237,8 +237,8 @@ impl<'a> Call<'a> {
 
     /// Limits a client's concurrent calls with an unverified token. Hold the permit while calling the home.
     ///
-    /// If a token contains a future raft index, etcd blocks the call until its deadline. Without this
-    /// limit, an anonymous client could occupy every stream of the link to the home.
+    /// A simple token ends with a raft index, and etcd waits until it has applied that index. Without this
+    /// limit, a client could forge tokens with a future index and block every stream of the link to the home.
     pub(crate) async fn throttle(&self) -> Option<SemaphorePermit<'a>> {
         let (auth, credential) = (self.engine().auth(), self.credential()?);
         if !matches!(credential, Credential::Token(token) if !auth.is_issued_token(token)) {

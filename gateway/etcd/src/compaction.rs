@@ -101,8 +101,8 @@ pub(crate) async fn poll(frontend: Arc<Frontend>) {
     draining.run_until_cancelled(polling).await;
 }
 
-/// Runs a read of an explicit revision concurrently with [`refresh`]. Repeats the read if the replica
-/// served it and was then compacted.
+/// Runs a read of an explicit revision, and concurrently checks for a compaction with [`refresh`].
+/// Repeats a local read if the check found a new compaction.
 pub(crate) async fn read_and_refresh<F: Future<Output = UnaryResult>>(
     call: &Call<'_>,
     key: &Bytes,

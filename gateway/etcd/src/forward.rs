@@ -130,7 +130,7 @@ pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamRes
     Ok(Reply::local(call.engine(), frames))
 }
 
-/// Denies the renewal of a hub election's lease, which could keep a site from replacing a dead hub.
+/// Denies the renewal of a hub election's lease. Otherwise a client could keep a dead hub elected.
 /// Any other request is encoded again, so that the home cannot parse it differently.
 fn check_renewal(message: Bytes) -> Result<Bytes, Failure> {
     let request =

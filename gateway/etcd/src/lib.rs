@@ -2,7 +2,8 @@
 //!
 //! A request passes through `server`, then `grpc` or `json`, then `route`, which picks its handler.
 //! Unlike etcd, the frontend understands `meridian-` metadata and restricts the reserved keys to
-//! operators. Reads on one connection never return to an older revision, unless the home lost the newer one.
+//! operators. A read never returns an older revision than an earlier read on the same connection,
+//! unless the home has lost the newer revision.
 
 mod admission;
 mod auth;

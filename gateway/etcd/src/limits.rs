@@ -14,7 +14,7 @@ use crate::{
     failure::{Failure, check_size},
 };
 
-/// Memory of one decoded operation or comparison, which can be two bytes on the wire.
+/// Memory of one decoded operation or comparison. Its encoding can be as small as two bytes.
 const TXN_ITEM_BYTES: usize = 512;
 
 /// prost rejects messages that are nested deeper than this.

@@ -76,7 +76,8 @@ impl CallOptions {
         Ok(options)
     }
 
-    /// Returns the level of a read and the lowest revision that it may see.
+    /// Returns the level of a read and the lowest revision that it may see. `floor` is the highest
+    /// revision that the connection has seen.
     ///
     /// Metadata overrides the request's `serializable` flag. If a client sets both a minimum revision and a maximum
     /// staleness, both apply.
@@ -179,7 +180,8 @@ impl ServedBy {
 fn staleness_ms(age: Duration) -> HeaderValue {
     fn value(ms: usize) -> HeaderValue {
         let mut value = HeaderValue::from(ms);
-        // Larger values rarely repeat, and would evict useful entries from the HPACK table.
+        // "Sensitive" keeps a value out of the HPACK table. Values of 8 and above rarely repeat, and
+        // would evict useful entries.
         value.set_sensitive(ms >= 8);
         value
     }

@@ -36,7 +36,7 @@ use crate::{
 
 const INITIAL_CAPACITY: usize = 16 << 10;
 
-/// Memory that one step of a sorted scan can add: handles of 512 records.
+/// Memory that one step of a sorted scan can add: references to 512 records.
 const SORT_STEP_BYTES: usize = 8 << 10;
 
 /// Chunks of a `RangeStream` that are read ahead of the client. Each has up to 1 MiB.
@@ -257,7 +257,8 @@ async fn forward_streaming(
     hidden: HiddenKeys,
 ) -> StreamResult {
     if hidden.is_none() && call.options.min_revision.is_none() {
-        // Only the last chunk has a revision, which is too late to detect a lagging member.
+        // Only the last chunk has a revision, so a lagging member would be detected too late. If the
+        // read needs a minimum revision, make it linearizable instead.
         let mut request = request.clone();
         request.serializable &= min_member_revision(call) == Revision::ZERO;
         return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;

@@ -26,8 +26,8 @@ use crate::{
 pub(crate) const PREFIX: &[u8] = b"meridian/";
 pub(crate) const PREFIX_END: &[u8] = b"meridian0";
 
-/// Whether `lease` belongs to a hub election. Clients must not attach keys to it, because revoking it would
-/// delete them at one site only.
+/// Whether `lease` belongs to a hub election. Such a lease is not mirrored, so clients must not attach
+/// keys to it: revoking it would delete them at one site only.
 fn is_hub_election(lease: i64) -> bool {
     LeaseId::new(lease).is_hub_election()
 }

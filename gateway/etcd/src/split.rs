@@ -142,6 +142,7 @@ fn parts(key: &Bytes, range_end: &Bytes) -> Vec<Bounds> {
     before.into_iter().chain(after).collect()
 }
 
+/// Whether `delete` is sent unsplit: it has no end, and the reserved range is assumed to be empty.
 fn stays_unbounded(delete: &DeleteRangeRequest, empty: &BTreeSet<Bounds>) -> bool {
     delete.range_end[..] == [0] && empty.contains(&reserved())
 }
@@ -164,12 +165,12 @@ impl Rewrite<'_> {
 
     fn compare(&mut self, compare: &Compare) -> Vec<Compare> {
         let mut parts = parts(&compare.key, &compare.range_end);
-        // If the key is empty, keep both parts, so that the home rejects the request as it would the original.
+        // If `key` is "", keep both parts, so that the home rejects the request as it would the original.
         if parts.len() == 2 && !compare.key.is_empty() {
             for part in &parts {
                 self.assumed.insert(part.clone(), self.empty.contains(part));
             }
-            // If both are empty, one remains and represents the whole range.
+            // Leave out a part that has no keys. If neither has any, keep one to represent the whole range.
             if let Some(at) = parts.iter().position(|part| self.empty.contains(part)) {
                 parts.remove(at);
             }

@@ -233,7 +233,7 @@ impl ReservedKeyFilter {
         if !response.events.is_empty() {
             let events = &mut response.events;
             events.retain(|e| e.kv.as_ref().is_some_and(|kv| !reserved::contains(&kv.key)));
-            // Without events it would look like a progress notification.
+            // Drop a response that has no events left: it would look like a progress notification.
             if response.events.is_empty() && !self.in_fragments {
                 return Ok(None);
             }

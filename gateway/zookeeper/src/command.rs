@@ -114,9 +114,9 @@ pub(crate) fn resume(
         Some(session) => {
             session.password_hash == caller.session.password_hash && session.connection != 0
         }
-        // The session either never had a record, or it expired and its tombstone was purged. A client
-        // cannot have seen the zxid of its own expiry, so accept it only if it has seen the zxid of
-        // the newest purged tombstone.
+        // The session either never had a record, or it expired and its tombstone was purged. The client
+        // of an expired session has seen only zxids from before the expiry. So if this client has seen
+        // the zxid of the newest purged tombstone, none of the purged tombstones was its own.
         None => last_zxid >= purged_zxid(txn),
     };
     if !valid || tombstone(txn, caller.id).is_some() {
@@ -125,7 +125,8 @@ pub(crate) fn resume(
     if last_zxid >= txn.zxid {
         return Err(Error::ConnectionLoss);
     }
-    // The client has seen writes that a failover lost. It may rely on a lock that it never got.
+    // If `last_zxid` is in a gap, the client has seen writes that a failover lost. End its session,
+    // because it may rely on a lock that no longer exists.
     let gaps = txn.store.load_all::<i64>(ZXID_GAPS);
     if gaps
         .iter()
@@ -145,8 +146,8 @@ pub(crate) fn resume(
     Ok(())
 }
 
-/// Ends a session. If its ephemeral nodes do not fit into one checkpoint, a record without a
-/// connection remains, and the reaper continues with the rest.
+/// Ends a session. If its ephemeral nodes do not fit into one checkpoint, the session's record
+/// remains with `connection` set to zero, and the reaper deletes the remaining nodes later.
 fn close(txn: &mut Transaction<'_>, id: i64) {
     let index = id_key(EPHEMERALS, id);
     let paths = txn.store.names(&index);

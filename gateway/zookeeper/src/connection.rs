@@ -210,7 +210,8 @@ async fn serve_session(
                     pipeline.answer_delayed_pings();
                 }
                 let is_silent = conn.shared.lock().last_contact.elapsed() > conn.timeout;
-                // A read-only client has to reconnect before it can write.
+                // Also close a read-only connection once the home is reachable again, so that the client
+                // reconnects and can write.
                 if pipeline.is_stuck() || is_silent || (mode == Mode::ReadOnly && !frontend.writer.is_cut_off()) {
                     return None;
                 }
@@ -231,7 +232,8 @@ async fn serve_session(
                 result.ok()?;
                 (output, sent) = (Output::new(&conn.account), 0);
                 if !input.ended && !may_read {
-                    // The client's pings are waiting in the socket.
+                    // Reading is paused, so the client's pings stay in the socket. Count the completed
+                    // send as contact instead.
                     conn.shared.lock().last_contact = Instant::now();
                 }
             }
@@ -244,8 +246,9 @@ async fn serve_session(
 
 /// Takes the queued output, or returns by how much the gateway's heartbeat is overdue.
 ///
-/// After each message it receives, a client assumes for two thirds of its session timeout that its
-/// ephemeral nodes exist. So output is withheld if other gateways could expire the session sooner.
+/// After each message that it receives, a client assumes that its ephemeral nodes will exist for
+/// another two thirds of its session timeout. Other gateways expire the session if this gateway's
+/// heartbeats stop, so output is withheld if that could happen within this period.
 fn take_output(frontend: &Frontend, conn: &ConnectionHandle) -> Result<Output, Duration> {
     let journal = frontend.state.journal.read();
     match frontend

@@ -73,7 +73,8 @@ pub async fn run(
                     pending.extend(snapshot.children.iter().cloned());
                     batch.push(snapshot);
                 }
-                // Deleted since its parent was listed. The comparison reports the parent.
+                // The node was deleted after its parent was listed. `Pass::Compare` will report that
+                // the parent differs.
                 Err(code) if code == Error::NoNode as i32 => {}
                 Err(code) => problems.push(format!(
                     "{path}: cannot read the source: {}",

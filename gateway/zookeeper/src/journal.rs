@@ -23,7 +23,7 @@ use crate::{
 /// The memory of a [`Step`] without its writes.
 const STEP_BYTES: usize = 128;
 
-/// Limits how many zxids one entry can skip.
+/// The largest epoch increase that `enter_epoch` counts. This limits how many zxids one entry can skip.
 const EPOCH_STEP_MAX: i64 = 1 << 20;
 
 /// A small request can rewrite nodes with large ACLs, and every gateway keeps the results in
@@ -235,7 +235,8 @@ impl Journal {
         });
     }
 
-    /// Returns the epoch of the last failover, until a gateway records the end of its grace period.
+    /// Returns the epoch of the last failover, or `None` once a gateway has recorded the end of that
+    /// failover's grace period.
     ///
     /// In that period a client of the former home may still rely on an ephemeral node that was
     /// lost. So no client may create an ephemeral node, or resume a session that owns one.

@@ -188,7 +188,7 @@ impl<T: Encode> Encode for Vec<T> {
 
 impl<T: Decode> Decode for Vec<T> {
     fn decode(input: &mut Bytes) -> Result<Self, Malformed> {
-        // Collecting results reserves nothing in advance, so a false count costs no memory.
+        // Collecting results reserves nothing in advance, so a forged element count costs no memory.
         (0..i32::decode(input)?).map(|_| decode(input)).collect()
     }
 }

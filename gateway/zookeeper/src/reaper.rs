@@ -38,8 +38,9 @@ const RETENTION: Duration = Duration::from_secs(3600);
 
 /// How many tombstones are kept beyond `RETENTION` for sessions that expired with ephemeral nodes.
 ///
-/// After such a tombstone is purged, its session is indistinguishable from one that never needed a record.
-/// A session without a record can then resume only if its client has seen the purged tombstone's zxid.
+/// Without its tombstone, an expired session looks like a live one that has no record. A purge therefore
+/// affects all sessions without a record: they can resume only if their client's last zxid is at least
+/// that of the purged tombstone.
 const EXPIRED_OWNERS_MAX: usize = 50_000;
 
 pub(crate) struct Reaper<'a> {

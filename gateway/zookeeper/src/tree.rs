@@ -24,7 +24,7 @@ const TTL_MAX_MS: i64 = (1 << 40) - 1;
 /// The value of [`Node::ttl_ms`] that marks a container.
 const CONTAINER: i64 = -1;
 
-/// The nodes of an empty tree, with their numbers of children and everyone's permissions.
+/// The nodes of an empty tree: path, number of children, and the permissions of `world:anyone`.
 const BUILT_IN: [(&str, i32, i32); 4] = [
     ("/", 1, Acl::ALL),
     ("/zookeeper", 2, Acl::ALL),

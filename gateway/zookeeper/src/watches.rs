@@ -44,8 +44,10 @@ struct Watcher {
     paths: HashMap<Arc<str>, Charge>,
 }
 
-/// Counts the paths of recursive watches by their hash. One pass over a path hashes all of its
-/// ancestors, whereas looking each of them up takes quadratic time.
+/// Finds the ancestors of a path that may have a recursive watch, by counting watches per path hash.
+///
+/// One pass over a path yields the hashes of all its ancestors. Looking up each ancestor in a map
+/// would take time quadratic in the path's length.
 #[derive(Default)]
 struct AncestorFilter {
     keys: RandomState,

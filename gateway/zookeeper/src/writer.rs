@@ -40,7 +40,7 @@ pub(crate) const BATCH_BYTES: usize = 256 << 10;
 const BATCH_DELAY: Duration = Duration::from_millis(4);
 const BATCHES_IN_FLIGHT_MAX: usize = 64;
 
-/// Clients' writes wait while this much is not covered by a checkpoint.
+/// Client writes wait when the backlog (changes that no checkpoint has stored yet) reaches this size.
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
 
 /// The gateway that wrote the oldest entry writes a checkpoint after this delay or at this backlog.
@@ -50,7 +50,7 @@ const CHECKPOINT_BYTES: usize = 4 << 20;
 /// If it does not, another gateway takes over after one to two times this delay.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 
-/// Longer than a hub queues writes during a switchover.
+/// Exceeds the time for which a hub queues writes during a switchover.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// The gateway counts as cut off when the home has not confirmed its replica for this long.
@@ -267,7 +267,8 @@ impl Writer {
         // The revision of the stored checkpoint, the start of the wait for the next one, and whether this
         // gateway has already sent that one.
         let (mut revision, mut since, mut sent) = (Revision::ZERO, Instant::now(), false);
-        // A takeover covers the whole backlog up to this zxid, which can take many checkpoints.
+        // After a takeover, this gateway writes checkpoints for all entries below this zxid, whichever
+        // gateway appended them. That can take many checkpoints.
         let mut takeover_zxid = 0;
         loop {
             sleep(if sent { BATCH_DELAY } else { POLL_INTERVAL }).await;

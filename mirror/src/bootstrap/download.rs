@@ -128,7 +128,7 @@ pub(super) async fn download_snapshot(
     let mut backoff = Retry::with_delays(200, 5000).backoff();
     let (mut failures, mut restarts) = (0, 0);
     loop {
-        // Always request the checksum again, so that the request is never empty.
+        // Resume no later than the trailing checksum, so that there is always something to download.
         let offset = files
             .downloaded_bytes()
             .min(state.size.saturating_sub(CHECKSUM_BYTES));

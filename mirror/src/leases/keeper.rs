@@ -151,7 +151,8 @@ impl LeaseKeeper {
         self.mark_checked();
     }
 
-    /// Makes the next list of the standby's leases determine the owner of each unknown lease again.
+    /// Clears the set of leases that do not belong to this mirror. Their owners are checked again the
+    /// next time the standby's leases are listed.
     pub(crate) fn recheck_foreign_leases(&self) {
         self.table.lock().clear_foreign();
     }

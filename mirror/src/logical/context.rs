@@ -170,7 +170,7 @@ impl From<LogError> for Stop {
 /// Whether the home's history still contains the checkpoint's revision.
 pub(super) enum History {
     Intact,
-    /// It cannot be checked any more, or an operator has accepted the loss in a failover.
+    /// The home's log no longer has that revision to compare, or a failover has lost it.
     NeedsCopy(&'static str),
     /// Revisions were lost, and no operator has agreed to remove them from the standby too.
     Lost(String),
@@ -379,7 +379,8 @@ impl Context {
             // etcd keeps only part of the revision at which it was compacted.
             let compacted = self.source.home.compacted_revision();
             if actual.is_none() || compacted.await.map_err(Stop::home)? >= copied {
-                return Ok(History::NeedsCopy("the home has compacted the checkpoint"));
+                let reason = "the home has compacted the checkpoint's revision";
+                return Ok(History::NeedsCopy(reason));
             }
             format!("has a different revision {copied} than the one that was copied")
         };

@@ -65,7 +65,8 @@ impl<'a> Writer<'a> {
             match write(context, leases, next, after, Vec::new()).await {
                 Ok((checkpoint, revision)) => {
                     leases.mark_checked_with_targets(&checkpoint.targets);
-                    // The previous writer may have attached keys to leases that had none.
+                    // A lease without keys may have been classified as foreign. The previous writer
+                    // may have attached mirrored keys to it since.
                     leases.recheck_foreign_leases();
                     return Ok(Self {
                         context,

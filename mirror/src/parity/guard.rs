@@ -121,8 +121,9 @@ fn last_write<'a>(commit: &'a Commit, key: &[u8]) -> Option<&'a Record> {
     commit.records.iter().rfind(|record| record.key() == key)
 }
 
-/// Returns the guard's `create_revision` if its version is too low to count every revision since.
-/// That means that another client has written, or that the guard was restored from a snapshot.
+/// Returns the guard's `create_revision` if its version shows that a revision between its creation
+/// and its last write did not put it. Either another client has written to the standby, or the guard
+/// was restored from a snapshot.
 fn miscounted_since(guard: &Record) -> Option<Revision> {
     let fields = guard.fields();
     let since = fields.create_revision;

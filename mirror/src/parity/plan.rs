@@ -24,7 +24,8 @@ use crate::{
     reserved::GUARD,
 };
 
-/// Transactions per batch. etcd commits many with one disk write, but a failed batch wastes them.
+/// Transactions per batch. etcd commits a wide batch with few disk writes, but more work is wasted
+/// if the batch fails.
 pub(super) const BATCH_WIDTH_MAX: usize = 64;
 
 /// In a batch this small, at least half of the transactions succeed, however they are reordered.
@@ -37,6 +38,8 @@ const ALTERNATIVES_MAX: usize = 2;
 
 /// Shorter runs of deletes are not worth a count request.
 const COALESCE_RUN_MIN: usize = 16;
+
+/// Maximum number of count requests for one revision.
 const COALESCE_COUNTS_MAX: usize = 512;
 
 /// A revision that is ready to send. Its operations are in the home's order, followed by the guard.

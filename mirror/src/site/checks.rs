@@ -179,7 +179,7 @@ async fn check_promotion_time(
 }
 
 /// Looks for clients that bypass the hub, which a switchover can neither pause nor redirect. Revisions
-/// before the epoch's `base` may have come from another home.
+/// before the epoch's `base` are ignored, because they may have been mirrored from another home.
 pub(super) async fn check_direct_writes(
     cx: &Context,
     base: i64,
@@ -405,7 +405,7 @@ async fn standby_record(cx: &Context, driver_state: &DriverState) -> Result<Topo
     }
 }
 
-/// The loss can be determined only if this cluster's history is a prefix of the home's.
+/// Checks that this cluster's history is a prefix of the home's. Otherwise the loss cannot be determined.
 async fn check_is_copy(cx: &Context) -> Result<(), Refusal> {
     if let Some(reason) = cx.mismatch() {
         return not_a_copy(&reason);

@@ -273,7 +273,8 @@ impl Context {
             return Ok((local, None));
         };
         let mut own = local.record.clone().map(|(record, _)| record);
-        // Deleting or forging a former home's record must not hide its lost writes.
+        // If a former home's record was deleted or forged, reconstruct it from the last epoch in which this
+        // site was promoted. Otherwise its lost writes would go undetected.
         let promoted_epoch = self.state.get().promoted_epoch;
         if own.is_none()
             && newest

@@ -43,7 +43,8 @@ impl Drain {
         self.send(DrainEvent::Failed(reason)).await;
     }
 
-    /// Waits for the writes in flight at a demoted home. Each has its own timeout.
+    /// Waits for the writes in flight at a demoted home. There is no deadline, because each write has its
+    /// own timeout.
     pub(super) async fn run_demotion(self) {
         let interval = self.cx.config.max_pause;
         while !self.pause.drained(Instant::now() + interval).await {}

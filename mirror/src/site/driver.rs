@@ -289,7 +289,8 @@ impl Driver {
         }
     }
 
-    /// Returns the earliest revision at which this site can have started an unfinished promotion.
+    /// Returns the earliest revision at which an interrupted promotion may have started. Returns `i64::MAX`
+    /// if there is none to resume, because this epoch's promotion has finished.
     fn promotion_start(&self) -> Revision {
         let promoted = self.cx.state.get().promoted_epoch;
         let record = self.machine.record().filter(|own| own.epoch != promoted);

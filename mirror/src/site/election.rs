@@ -25,8 +25,8 @@ use crate::Standby;
 
 pub use machine::{Candidacy, ElectionRole};
 
-/// The number of possible tickets. Release tokens derive their lease ids from tickets, which are below
-/// `TICKETS`. The election lease derives its id from a number that is not, so the ids never collide.
+/// The number of possible tickets. The lease ids of release tokens use numbers below `TICKETS`, and the
+/// election lease's id uses a number at or above it, so the ids never collide.
 const TICKETS: u32 = 1 << 31;
 
 /// Added to the ticket, so that the lease never expires.

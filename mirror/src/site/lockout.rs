@@ -110,7 +110,8 @@ impl Lockout {
             }
             Role::Paused(_) | Role::Unknown => return,
         };
-        // A site that is demoted during its promotion is still locked, but must not unlock later.
+        // If the site is demoted during its promotion, the target is already `Locked`. Send a new request
+        // anyway: it clears `may_unlock`, so that the end of the promotion does not unlock direct clients.
         self.request_if(target, |request| {
             request.target != target || request.may_unlock
         });

@@ -434,8 +434,8 @@ impl Machine {
     }
 
     /// Returns the newest known record if it is in `local`'s epoch and supersedes `local`. This happens if
-    /// etcd did not store a fence, or if a record was deleted. Peers act on that record, so the home must
-    /// write a newer one. If it is a hand-over, the home must step down instead.
+    /// peers received a fence that etcd did not store, or if a record was deleted. Peers act on the returned
+    /// record, so the home must write a newer one, or step down if the returned record is a hand-over.
     fn newer_than(&self, local: &Topology) -> Option<&Topology> {
         let known = self.newest_known.as_ref()?;
         ((known.epoch, &known.home) == (local.epoch, &local.home) && known.supersedes(local))
@@ -558,7 +558,7 @@ impl Machine {
             Some(record) => Role::Standby(record.clone()),
             None => Role::Unknown,
         })];
-        // A client can delete the record in etcd, so it is saved on a standby too.
+        // A standby also saves the record in its state file, because a client can delete it from etcd.
         let unsaved = newest.filter(|newest| newest.epoch > self.persisted_epoch);
         commands.extend(unsaved.cloned().map(Command::Persist));
         // Drain first. A write that completed after the mirror had started would cause an undetected
@@ -669,7 +669,7 @@ impl Machine {
         let record = record.with_sites(&self.config.sites);
         let base = self.revision.next();
         let next = match cause {
-            // Another site has claimed a later epoch since, or this one is already used.
+            // Another site has since claimed a later epoch, or the claimed epoch is already in use.
             Takeover::Claimed(epoch) if epoch < above || epoch == record.epoch => {
                 return self.follow();
             }

@@ -1,7 +1,7 @@
 //! Reads, writes and watches the topology record in the site's own cluster.
 //!
 //! Every write is a compare-and-swap and is sent once. It also deletes the mirror's guard key (see
-//! `parity::guard`), so that the guard's version counts from that revision on every cluster.
+//! `parity::guard`), so that the guard's version restarts at the same revision on the home and its standbys.
 
 use std::time::Duration;
 

@@ -122,8 +122,8 @@ impl StateFile {
         .await
     }
 
-    /// Drops a record that is not authentic. The epoch is kept unless it exceeds [`EPOCH_MAX`]. An epoch
-    /// alone cannot make the site lead, and it prevents a former home from leading again.
+    /// Drops a record that is not authentic. The epoch is kept unless it exceeds [`EPOCH_MAX`]. Keeping it
+    /// is safe, because an epoch alone cannot make the site lead. It also stops a former home from leading again.
     pub(super) fn verify(&self, trust: &Trust) {
         let mut contents = self.contents.lock();
         contents.record = contents

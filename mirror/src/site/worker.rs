@@ -32,7 +32,8 @@ use crate::{
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const RENEW_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Extra renewals after the mirror has taken over the leases, because it checks them only every two seconds.
+/// How many more times the worker renews the leases after the mirror has taken them over. The overlap is
+/// needed because the mirror checks leases only every two seconds.
 const OVERLAPPING_RENEWALS: u32 = 3;
 const DIVERGED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MISMATCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +48,7 @@ pub(super) enum Job {
         /// Whether the home has handed over to this site.
         is_successor: bool,
     },
-    /// The revision is [`PromoteOptions::resume_from`].
+    /// Promote the cluster. The revision is passed as [`PromoteOptions::resume_from`].
     Promote(Revision),
 }
 
@@ -55,8 +56,8 @@ struct Worker {
     cx: Arc<Context>,
     /// The token stops the tasks that accompany the mirror.
     mirror: Option<(Mirror, CancellationToken)>,
-    /// The record that the cluster last passed the divergence check against. `Some(None)` if no record was
-    /// known at the time.
+    /// The topology record used in the last check that found no divergence. `Some(None)` if that check
+    /// ran before any record was known.
     checked_against: Option<Option<Box<Topology>>>,
     /// The end of the lost tail file.
     saved_tail: Option<Cursor>,
@@ -179,8 +180,10 @@ impl Worker {
         Ok(())
     }
 
-    /// Renews a former home's leases. Saves the TTLs that exceed the hold, because a promotion would otherwise
-    /// assume that they include it. Returns how often to renew until the mirror takes over, if that is needed.
+    /// Renews a former home's leases, which were granted without the hold. Records those whose TTL is longer
+    /// than the hold, so that a later promotion does not subtract the hold from them.
+    ///
+    /// Returns how often to renew the leases until the mirror takes over, or `None` if that is not needed.
     async fn save_leases_without_hold(&self) -> Result<Option<Duration>, String> {
         let cluster = &self.cx.local.cluster;
         let hold = leases::current_hold(cluster).await.map_err(etcd_problem)?;
@@ -261,7 +264,8 @@ impl Worker {
     }
 }
 
-/// Describes a failed promotion. The error's own message would tell the operator to rerun `mirror promote`.
+/// Describes a failed promotion. Replaces the error's own message, whose advice to rerun `mirror promote`
+/// does not apply at a site.
 fn promotion_problem(error: &PromoteError) -> String {
     let reason = match error {
         PromoteError::Call(error) => error.to_string(),

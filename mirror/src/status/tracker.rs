@@ -19,7 +19,7 @@ pub(crate) const OPERATOR_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// After this time without a response from the home, the state is reported as `waiting`.
 const HOME_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A mirror whose oldest pending revision is younger than this keeps up with the home.
+/// A mirror counts as keeping up with the home if its lag is below this.
 const NORMAL_DELAY: Duration = Duration::from_secs(2);
 
 const RATE_WINDOW: Duration = Duration::from_secs(5);
@@ -182,12 +182,12 @@ struct Inner {
     position: watch::Sender<Revision>,
     /// The epoch of the last topology record up to `position`.
     epoch: Epoch,
-    /// The result and send time of each probe that the standby has not caught up with.
+    /// The revision that each probe returned, and when it was sent. Removed once the standby has that revision.
     probes: VecDeque<(i64, Instant)>,
     last_probe: Option<Instant>,
     /// The standby has all writes that the home had committed at this time.
     complete_at: Option<Instant>,
-    /// The time of the home's last response, or of the first failure if there was none.
+    /// When the home last responded. If it has never responded, when the first probe failed.
     silent_since: Option<Instant>,
     /// Revisions not yet applied, and when each became known.
     pending: VecDeque<(i64, Instant)>,
@@ -222,7 +222,7 @@ impl StatusTracker {
         }
     }
 
-    /// Returns the time since the standby last had all of the home's writes, if it ever had.
+    /// Returns how long ago the standby was last known to be up to date, or `None` if it never was.
     pub fn incomplete_for(&self) -> Option<Duration> {
         self.0.lock().complete_at.map(|at| at.elapsed())
     }

@@ -1,9 +1,11 @@
 //! Compares the clusters by etcd's `HashKV`, on every member. **This compacts both clusters.**
 //!
-//! The hash covers the history, and the mirror writes the guard key only to the standby. So this module
-//! creates that key at the home too, deletes it at revision C and puts it again at C + 1. The mirror
-//! replays these writes. After a compaction at C, the histories are identical, and their hashes at C + 1
-//! are compared. Two revisions are needed because etcd before 3.5.6 cannot hash the compacted revision itself.
+//! The hashes normally differ, because they cover the history of every key, and the mirror writes the guard
+//! key only to the standby. To make them equal, this module creates that key at the home too, deletes it at
+//! revision C and puts it again at C + 1. The mirror replays these writes.
+//!
+//! After a compaction at C, the histories are identical, and their hashes at C + 1 are compared.
+//! Two revisions are needed because etcd before 3.5.6 cannot hash the compacted revision itself.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,11 +25,11 @@ use crate::{
     retry::Retry,
 };
 
-/// An attempt fails after a write with an unknown outcome, or a concurrent compaction.
+/// The comparison is retried after a call with an unknown outcome, or after a concurrent compaction.
 const RETRY: Retry = Retry::POLL.attempts(4);
 
-/// The number of concurrent writes in each round of [`recreate_guard`]. An idle home needs 4, and a home with
-/// 60 other writers needs 64.
+/// The number of concurrent writes in each round of [`recreate_guard`]. A busy home needs more before two of
+/// them get consecutive revisions: 4 are enough on an idle home, and 64 with 60 other writers.
 const GUARD_WRITES: [usize; 6] = [4, 8, 16, 32, 64, 64];
 
 /// One connection to each member whose hash is compared.
@@ -152,7 +154,8 @@ impl HashReport {
         self.members.iter().filter(|m| m.side == side).count() as u64
     }
 
-    /// The home's members are not counted, because a link cannot address them individually.
+    /// Returns whether all queried members responded, including every member of the standby. Not every member
+    /// of the home is required, because a link cannot address them individually.
     fn is_complete(&self) -> bool {
         self.unreachable.is_empty() && self.count(Side::Standby) >= self.standby_members
     }

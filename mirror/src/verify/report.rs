@@ -32,7 +32,7 @@ pub struct Report {
     pub standby_digest: String,
     /// The number of keys that differ.
     pub counts: Counts,
-    /// The first of them, in key order.
+    /// The first `listed_max` keys that differ, in key order.
     pub differences: Vec<Difference>,
     /// Users, roles and permissions.
     pub auth: AuthComparison,

@@ -14,8 +14,8 @@ use crate::{
     wire::Upstream,
 };
 
-/// Bytes of compressed log that a node keeps. `link::WINDOW_BYTES` is unrelated: it is QUIC's flow control window.
-const WINDOW_BYTES: usize = 64 << 20;
+/// Bytes of compressed log that a node keeps.
+const LOG_WINDOW_BYTES: usize = 64 << 20;
 
 pub(super) struct Links {
     pub(super) authority: CaDirectory,
@@ -35,7 +35,7 @@ impl Links {
             me,
             listen: ANY_PORT,
             link,
-            window_bytes: WINDOW_BYTES,
+            window_bytes: LOG_WINDOW_BYTES,
         };
         let hub =
             Hub::start(config, home.clone(), home, &self.tasks).context("cannot start the hub")?;
@@ -70,7 +70,7 @@ impl Links {
             listen: ANY_PORT,
             advertise: None,
             link,
-            window_bytes: WINDOW_BYTES,
+            window_bytes: LOG_WINDOW_BYTES,
         };
         let node = Node::start(config, &self.tasks).context("cannot start the link")?;
         // Other regions measure their round trip to this node through a proxy with the same delay.

@@ -234,7 +234,8 @@ impl Region {
         self.gateway.view()
     }
 
-    /// Returns whether the gateway stopped cleanly, and the admin port, which must stop last.
+    /// Stops the gateway and returns whether it stopped cleanly. Also returns the admin server, which the
+    /// caller must stop last.
     pub(super) async fn stop(self, drain: Duration) -> (bool, AdminServer) {
         (self.gateway.stop(drain).await, self.admin)
     }

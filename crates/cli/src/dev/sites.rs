@@ -63,7 +63,7 @@ pub(super) struct Site {
     pub(super) region: &'static str,
     dir: PathBuf,
     files: NodeFiles,
-    /// The TOML text that all sites share: the last keys of `[move]`, and its subtables.
+    /// TOML that every site appends to its `[move]` table: more keys, then subtables.
     shared_toml: String,
     /// The address of the proxy in front of the hub.
     public_address: SocketAddr,
@@ -220,12 +220,12 @@ impl Site {
             admin_address,
             ..
         } = self;
-        let (node, state) = (free_udp()?, dir.join("site"));
+        let (relay, state) = (free_udp()?, dir.join("site"));
         let text = format!(
             "[node]\nname = \"hub\"\nregion = \"{region}\"\ndrain_timeout = \"1s\"\n\n\
              [home]\nendpoints = [\"http://{cluster_address}\"]\n\n[hub]\nlisten = \"{hub}\"\n\n\
              [link]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n\
-             [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{node}\"\npeer_wait = \"1s\"\n\n\
+             [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{relay}\"\npeer_wait = \"1s\"\n\n\
              {shared_toml}\n[gateway.etcd]\nlisten = \"{gateway_address}\"\n\n\
              [admin]\nlisten = \"{admin_address}\"\n",
             REGIONS[0],

@@ -138,7 +138,7 @@ async fn failover(demo: &mut Demo, writer: &Writer) -> Result<u64> {
         "   ap   writes resumed {} ms after the command",
         elapsed_ms(start)
     ));
-    // The lost revisions may include a last write from the client in ap.
+    // Count from the new epoch's base: besides the two puts above, a write from ap may have been lost.
     let status = demo.sites[AP].status().await;
     let base = status["record"]["base"].as_i64();
     Ok((newest.get() + 1 - base.context("ap has no topology record")?).unsigned_abs())

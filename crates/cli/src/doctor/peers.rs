@@ -88,7 +88,8 @@ impl Peers {
             };
             add(check_clock(host.time_ms, during));
             if local.as_ref().is_some_and(|(name, _)| name == node) {
-                // The node's user may lack permissions that this command has.
+                // `local` repeats these checks, but possibly as a more privileged user. Keep the node's
+                // own errors, which this command may not be able to reproduce.
                 host.findings
                     .retain(|finding| finding.level == Level::Error);
             }

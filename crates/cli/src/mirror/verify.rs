@@ -127,7 +127,8 @@ fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Resul
 struct Printer {
     bar: ProgressBar,
     continuous: bool,
-    /// Whether every report so far found the clusters equal, or why the last run has no report.
+    /// `Ok(false)` once any report has failed to prove the clusters equal. Otherwise the result of
+    /// the last run: `Ok(true)`, or `Err` with the reason why it did not finish.
     all_equal: Result<bool, String>,
 }
 

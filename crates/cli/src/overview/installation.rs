@@ -185,8 +185,8 @@ impl<'a> InstallationState<'a> {
         };
         // A standby without authentication does not take over automatically from a home that has it enabled.
         let keeps_auth = has_auth(hub) || !self.home_hub.is_some_and(has_auth);
-        // With `on_standby_loss = "continue"`, the home may have acknowledged writes that no standby has. Rule that
-        // out only if the home is up, it currently waits for a standby on each write, and this standby is not behind.
+        // With `on_standby_loss = "continue"`, the home may have acknowledged writes that no standby has. Such a
+        // home counts as synchronous only if it is up, each write now waits for a standby, and this one is not behind.
         let is_synchronous = self.needs_standby
             || (self.home_state == HomeState::Up
                 && !self.failover.without_standby
@@ -248,7 +248,8 @@ fn assess_standby(
         _ if mirror.state == State::Copying || mirror.mirrored_revision <= 0 => {
             Some("its copy is not confirmed yet")
         }
-        // While the home is down, such a standby can still take over at the revision that it has.
+        // A stalled mirror is an obstacle only while the home is up. Once the home is down, the standby can take
+        // over at the revision that it has.
         _ if is_stalled && node.report.home_has_leader => Some("its mirror cannot write to it"),
         _ => None,
     };
@@ -257,7 +258,7 @@ fn assess_standby(
         .fitness
         .as_ref()
         .and_then(|etcd| etcd.takeover_problem(&node.region));
-    // Reports are taken at different times, so use the mirror's own view of the home while it follows.
+    // Reports are taken at different times, so compare a following mirror with the home revision in its own report.
     let newest_revision = if is_following {
         mirror.home_revision
     } else {

@@ -44,7 +44,7 @@ pub(crate) struct ObservedNode {
     /// Whether it responded to the last query. If not, `report` is empty or outdated.
     pub(super) responds: bool,
     pub(super) report: Report,
-    /// When a query last listed it.
+    /// When it last appeared in the result of a query, even as a node that did not respond.
     listed_unix: u64,
 }
 

@@ -46,7 +46,7 @@ pub(crate) async fn prepare(conf: &Conf, tasks: &TaskGroup) -> Result<(Standby, 
     Ok((local, promote))
 }
 
-/// Returns the file for the result, or why there is none.
+/// Returns the path where a drill's result is stored, or the reason why it cannot be stored.
 pub(crate) fn result_file(conf: &Conf) -> Result<PathBuf, &'static str> {
     match (conf.roles.mirror(), conf.roles.moving()) {
         (Some(mirror), _) => mirror

@@ -100,11 +100,11 @@ struct HubSnapshots(Arc<PeerClient>, Cluster);
 
 #[async_trait]
 impl SnapshotSource for HubSnapshots {
-    async fn open(&self, rest: Option<ResumePoint>) -> Result<Download, DownloadError> {
-        let rest = rest.map(|ResumePoint { id, offset }| SpoolOffset { id, offset });
+    async fn open(&self, resume: Option<ResumePoint>) -> Result<Download, DownloadError> {
+        let resume = resume.map(|ResumePoint { id, offset }| SpoolOffset { id, offset });
         let login = self.1.login_metadata().await;
         let login = login.map_err(|error| DownloadError::Interrupted(error.to_string()))?;
-        let spooled = self.0.download(rest, &login).await;
+        let spooled = self.0.download(resume, &login).await;
         let spooled = spooled.map_err(download_error)?;
         Ok(Download {
             id: Some(spooled.id),

@@ -1,6 +1,6 @@
-//! The list of all metrics, and those that are derived from a node's status at each scrape.
+//! Registers all metrics. The submodules set the metrics that are derived from a node's status at each scrape.
 //!
-//! Each function sets all of its gauges in every state, so none keeps an old value. An unknown age is
+//! Each `publish` function sets all of its gauges in every state, so none keeps an old value. An unknown age is
 //! +Inf, which exceeds every threshold. A value that does not apply is NaN, which triggers no alert.
 
 mod node;

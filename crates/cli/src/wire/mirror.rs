@@ -95,7 +95,7 @@ impl MirrorView {
         Revision::new(self.status().mirrored_revision)
     }
 
-    /// Returns why the standby cannot take over now.
+    /// Returns why the mirror is not following the home, or `None` if it is.
     pub(crate) fn not_ready(&self) -> Option<String> {
         let MirrorStatus {
             name,

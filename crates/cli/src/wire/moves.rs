@@ -62,7 +62,8 @@ impl SiteView {
         self.site.driver()
     }
 
-    /// Whether this hub's election is valid now. While etcd is down, this is false although the driver runs.
+    /// Whether this hub is elected and its tenure has not expired. While etcd is down, the tenure expires but the
+    /// driver keeps running.
     pub(super) fn is_elected(&self) -> bool {
         meridian_mirror::site::SiteHub::is_elected(&*self.site)
     }

@@ -74,7 +74,7 @@ pub(crate) struct Site {
     tenure: Tenure,
     elected_until: Mutex<Option<Instant>>,
     election_problem: Mutex<Option<String>>,
-    /// The election and the driver. The hub resigns when they stop.
+    /// The tasks of the election and the driver. Stopping them makes the hub resign.
     election_tasks: TaskGroup,
 }
 
@@ -116,8 +116,8 @@ impl Site {
             .await
             .context("cannot start [move]")?;
         let state_dir = lock_state_dir(moving)?;
-        // Send the saved record to other sites even while the local etcd is down. A former home that restarts
-        // then sees the newer epoch, and does not serve as the home again.
+        // Send the saved record to other sites even while the local etcd is down. If a former home restarts,
+        // it learns of the newer epoch from this record, and does not serve as the home again.
         saved.iter().for_each(|record| hub.observe_topology(record));
         let recorded = record
             .or(saved)
@@ -173,7 +173,7 @@ impl Site {
         self.driver.lock().clone()
     }
 
-    /// Why the election fails.
+    /// Why the site cannot elect a hub, if it cannot.
     pub(super) fn election_problem(&self) -> Option<String> {
         self.election_problem.lock().clone()
     }

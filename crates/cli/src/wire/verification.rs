@@ -1,6 +1,7 @@
 //! Runs a verification for an admin request and streams its progress as lines.
 //!
-//! It stops when the client disconnects. A slow client may miss progress lines, but not the result.
+//! It stops when the client disconnects. A slow client may miss progress lines. The result of a single run
+//! waits for the client, up to [`READER_TIMEOUT`].
 
 use std::{
     ops::ControlFlow,
@@ -52,7 +53,7 @@ pub(crate) struct Verification {
     subject: Subject,
     home: Cluster,
     standby: Standby,
-    /// Present if this node connects directly to the home, so that it can hash each member.
+    /// The home's endpoints, for hashing each member. `None` unless this node connects directly to the home.
     endpoints: Option<ClusterConf>,
     home_login: Option<Credentials>,
 }
@@ -182,7 +183,7 @@ impl Verification {
             record_result(status, result);
             match sender.try_send(Line::from_result(result).to_json()) {
                 Ok(()) => ControlFlow::Continue(()),
-                // The client has read nothing since the previous run.
+                // The client has disconnected, or reads so slowly that its queue is full.
                 Err(_) => ControlFlow::Break(()),
             }
         };

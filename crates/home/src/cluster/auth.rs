@@ -224,9 +224,9 @@ pub struct TokenCheck<'a> {
 impl TokenCheck<'_> {
     /// Succeeds if etcd accepts the token. This also resets the idle timer of a simple token.
     pub async fn validate(self) -> Result<(), CallError> {
-        // An empty transaction needs no permission, but a lagging member may answer it. So also send
-        // a linearizable read. If etcd denies that read, the token is still valid, because etcd checks
-        // the token before the permission.
+        // An empty transaction needs no permission, but a lagging member may answer it and accept a
+        // token that is no longer valid. So also send a linearizable read. "Permission denied" for that
+        // read counts as success, because etcd checks the token before the permission.
         let lowest_key = [ReadRange {
             key: vec![0],
             range_end: Vec::new(),

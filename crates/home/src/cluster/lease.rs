@@ -303,7 +303,7 @@ mod tests {
         }
     }
 
-    /// The largest sum of widths on a path through nested transactions.
+    /// What etcd compares with `--max-txn-ops`: the operations or compares of each nesting level, added up.
     fn total_width(request: &TxnRequest) -> usize {
         let below = request.success.iter().map(|op| match &op.request {
             Some(Request::RequestTxn(nested)) => total_width(nested),

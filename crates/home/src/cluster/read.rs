@@ -24,8 +24,8 @@ const UNUSED_KEY: &[u8] = b"meridian/v1/never-written";
 
 const FIRST_REVISION: Revision = Revision::new(1);
 
-/// The timeout of [`Cluster::compacted_revision`]. It is generous: etcd serves watches of old revisions every
-/// 100 ms.
+/// The timeout of [`Cluster::compacted_revision`]. The call normally takes about 100 ms, the interval at
+/// which etcd processes watches that start at an old revision.
 const COMPACTED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A range request.

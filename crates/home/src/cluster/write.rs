@@ -169,8 +169,10 @@ pub(super) fn operations(ops: &[WriteOp]) -> Vec<RequestOp> {
         .collect()
 }
 
-/// Returns how many of `ops` fit into a flat transaction. etcd rejects one that puts and deletes the same
-/// key, but allows a nested transaction to delete what an earlier one has put.
+/// Returns the length of the first *run*: the leading `ops`, at most `max`, that fit into one flat transaction.
+///
+/// A run ends before the delete of a key that it has put. etcd rejects that within one transaction, but allows
+/// it across two nested ones.
 fn run_length(ops: &[WriteOp], max: usize) -> usize {
     let max = max.min(ops.len());
     let mut put = HashSet::new();

@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn commits_of_layout_1_stay_readable() {
+    fn commits_of_format_1_stay_readable() {
         let events = records()
             .into_iter()
             .map(|record| Event {
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn base_rows_of_layout_1_stay_readable() {
+    fn base_rows_of_format_1_stay_readable() {
         let record = records().swap_remove(0);
         let row = [&[5, 0, 0, 0], &COMMIT[4..18]].concat();
         assert_eq!(encode_base(5, &record), row);

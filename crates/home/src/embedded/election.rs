@@ -176,7 +176,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Creates or finds the lease's key. Runs in a task, so that the key is deleted if the caller cancels.
+    /// Creates or finds the lease's key. A separate task does this, so that a `Candidate` is built even
+    /// if the caller cancels. Dropping it then deletes the key.
     async fn enter(
         node: &Arc<Node>,
         name: &[u8],

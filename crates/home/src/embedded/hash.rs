@@ -18,7 +18,7 @@ const TABLE: &[u8] = b"key";
 /// A revision and an index within it.
 type RowKey = (i64, u32);
 
-/// Hashes the keyspace up to `revision`, or up to the header's if it is zero.
+/// Hashes the keyspace up to `revision`. Zero means the current revision, `header.revision`.
 pub(super) fn hash_kv(
     disk: &Disk,
     revision: i64,

@@ -96,7 +96,7 @@ pub(super) fn downgrade(message: Bytes) -> Result<Bytes, CallError> {
     match DowngradeAction::try_from(request.action) {
         Ok(DowngradeAction::Cancel) => Err(EtcdError::NO_INFLIGHT_DOWNGRADE.into()),
         Ok(DowngradeAction::Validate | DowngradeAction::Enable) | Err(_) => {
-            Err(node::unsupported("it cannot be downgraded"))
+            Err(node::unsupported("downgrades are not supported"))
         }
     }
 }

@@ -20,7 +20,7 @@ pub(super) async fn unary(
     method: Method,
     message: Bytes,
 ) -> Result<Bytes, CallError> {
-    let fixed_membership = || unsupported("its membership cannot change");
+    let fixed_membership = || unsupported("membership changes are not supported");
     match method {
         Method::KvRange => kv::range(node, message).await,
         Method::KvPut => kv::put(node, message).await,
@@ -101,7 +101,7 @@ pub(super) async fn stream(node: &Arc<Node>, mut call: StreamCall) -> Result<Rep
         Method::LeaseKeepAlive => Ok(lease::keep_alive(node, call)),
         Method::KvRangeStream => kv::range_stream(node, single_request(&mut call).await?),
         Method::MaintenanceSnapshot => Err(unsupported(
-            "it has no etcd snapshot; copy its directory while it is stopped",
+            "snapshots are not supported (stop the home and copy its directory instead)",
         )),
         Method::ElectionObserve => election::observe(node, single_request(&mut call).await?),
         _ => Err(wrong_call_type(method)),

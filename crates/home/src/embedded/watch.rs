@@ -205,7 +205,8 @@ impl WatchStream {
         true
     }
 
-    /// Like etcd, ignores the request if there is no watcher or one starts at a future revision.
+    /// Responds to a pending progress request. Like etcd, ignores it if the stream has no watchers, or if any
+    /// watcher starts at a future revision.
     fn send_requested_progress(&mut self) {
         let Some(requested) = self.progress_requested else {
             return;

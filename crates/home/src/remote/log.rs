@@ -44,10 +44,11 @@ const SEGMENT_BYTES_INITIAL: usize = BUDGET_BYTES / 8;
 const SEGMENT_BYTES_MAX: usize = BUDGET_BYTES / 2;
 
 /// A segment reserves `MARGIN` times the size of the last completed segment, up to [`SEGMENT_BYTES_INITIAL`].
-/// That cap is raised if necessary to keep a margin of `MARGIN / 2`.
+/// It exceeds that cap only to reserve at least `MARGIN / 2` times that size.
 const MARGIN: usize = 4;
 
-/// After an overflow, the minimum reservation shrinks by 1/`FLOOR_DECAY` with each segment.
+/// A segment that exceeds its reservation raises the minimum reservation. Each completed segment then lowers
+/// that minimum by 1/`FLOOR_DECAY`.
 const FLOOR_DECAY: usize = 16;
 
 pub(super) async fn follow(

@@ -47,7 +47,8 @@ pub(super) struct Target {
 
 impl Pool {
     pub(super) fn new(endpoints: Vec<Arc<Endpoint>>) -> Self {
-        // Generations start at the Unix time, so a node also sees a change when its hub restarts or is replaced.
+        // The generation starts at the current time, so it differs between processes. Nodes behind a hub
+        // therefore see a new generation when the hub restarts or is replaced.
         let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         Self {
             endpoints,

@@ -161,7 +161,8 @@ impl Dialer {
         &self,
         io: impl Read + Write + Unpin + Send + 'static,
     ) -> Result<(Connection, Driver), DialError> {
-        // etcd limits pings, which rules out the adaptive window and keepalives while idle.
+        // etcd closes connections that ping too often. That rules out hyper's adaptive window, which uses
+        // pings, and keepalive pings on idle connections.
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(self.stream_window)

@@ -72,7 +72,8 @@ struct State {
     puts: VecDeque<DirectWrite>,
     /// Separate from `puts`, so that expiring leases cannot displace sampled puts.
     deletes: VecDeque<DirectWrite>,
-    /// When calls ended with an unknown outcome. Each can explain one unmatched put and one unmatched delete.
+    /// The end times of calls with an unknown outcome. Such a call may have written, so each one excludes at
+    /// most one put and one delete from the report.
     unknown: VecDeque<Instant>,
 }
 
@@ -80,7 +81,7 @@ struct State {
 pub(super) struct InFlightWrite<'a> {
     audit: &'a WriteAudit,
     method: Method,
-    is_settled: bool,
+    is_outcome_known: bool,
 }
 
 impl WriteAudit {
@@ -124,7 +125,7 @@ impl WriteAudit {
             | Method::ElectionResign => Some(InFlightWrite {
                 audit: self,
                 method,
-                is_settled: false,
+                is_outcome_known: false,
             }),
             Method::LockLock | Method::ElectionCampaign => {
                 self.forwards_locks.store(true, Relaxed);
@@ -233,7 +234,7 @@ impl WriteAudit {
         }
     }
 
-    /// If a later revision has reused the slot, the answer is unknown, and this returns true.
+    /// Whether a write response carried `revision`. Also returns true if a later revision has reused the slot.
     fn is_acknowledged(&self, revision: Revision) -> bool {
         self.slot(revision).load(Relaxed) >= revision.get()
     }
@@ -245,7 +246,7 @@ impl WriteAudit {
 
 impl InFlightWrite<'_> {
     pub(super) fn finish(mut self, outcome: &Result<Reply, CallError>) {
-        self.is_settled = outcome.as_ref().err().is_none_or(CallError::is_final);
+        self.is_outcome_known = outcome.as_ref().err().is_none_or(CallError::is_final);
         if let Ok(reply) = outcome
             && let Some(revision) = created_revision(self.method, &reply.message)
         {
@@ -256,7 +257,7 @@ impl InFlightWrite<'_> {
 
 impl Drop for InFlightWrite<'_> {
     fn drop(&mut self) {
-        if !self.is_settled {
+        if !self.is_outcome_known {
             push_bounded(
                 &mut self.audit.state.lock().unknown,
                 Instant::now(),
@@ -273,8 +274,8 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
     queue.push_back(item);
 }
 
-/// Whether this is a key that a site writes to its own cluster, bypassing the hub by design. A logical
-/// mirror's checkpoint does not count, so the audit reports a logical mirror that writes to the home.
+/// Whether this is a key that a site writes to its own cluster, bypassing the hub by design. Returns false
+/// for a logical mirror's checkpoint, so that the audit reports a logical mirror that writes to the home.
 fn is_site_record(record: &Record) -> bool {
     record
         .key()

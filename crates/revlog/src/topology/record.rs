@@ -64,7 +64,7 @@ pub enum Phase {
 /// The topology record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Topology {
-    /// The record's version.
+    /// The version of the record's format.
     #[serde(default = "version")]
     pub v: u32,
     /// Starts at 1 and increases with each move. No two moves get the same number.
@@ -132,7 +132,7 @@ impl KeyVersion {
 /// A hub's signature of a topology record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Signature {
-    /// The only write of the etcd key for which the record is valid.
+    /// The write of the etcd key that the record was signed for. A copy stored by another write is rejected.
     pub key: KeyVersion,
     /// The signing time in seconds since 1970. Only used for `Validity::WhenSigned`.
     pub time: u64,
@@ -209,7 +209,7 @@ impl Topology {
         self.successor_above(self.epoch, home, base, lossy)
     }
 
-    /// Like [`Topology::successor`], with a number above `epoch`.
+    /// Like [`Topology::successor`], but the new epoch is higher than `epoch`.
     pub fn successor_above(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
         self.successor_at(self.epoch_above(epoch, home, lossy), home, base, lossy)
     }
@@ -228,7 +228,7 @@ impl Topology {
         }
     }
 
-    /// Like [`Topology::successor`], with the number `epoch`.
+    /// Like [`Topology::successor`], but the new epoch is exactly `epoch`.
     pub fn successor_at(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
         let mut next = Self {
             epoch,
@@ -373,8 +373,8 @@ impl Topology {
         (self.epoch, self.turn, self.phase.rank())
     }
 
-    /// Returns the first revision at which a cluster may differ from this record's home. `own` is that
-    /// cluster's newest record. Returns `None` if the history in `own` includes this record's epoch.
+    /// Returns the first revision at which another cluster's log may differ from the log of this record's home.
+    /// `own` is the other cluster's newest record. Returns `None` if `own` already lists this record's epoch.
     pub fn divergence(&self, own: &Self) -> Option<Revision> {
         // Clusters that were set up separately use the same numbers for different epochs.
         let pairs = self

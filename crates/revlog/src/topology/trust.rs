@@ -231,7 +231,7 @@ impl Trust {
         self.read_stored(stored, None)
     }
 
-    /// Like [`Trust::read_key`], for the cluster of this process's own site in `region`.
+    /// Like [`Trust::read_key`], for a key that a site reads from its own cluster. `region` is that site's region.
     pub fn read_own_key(&self, stored: &Record, region: &str) -> Option<Topology> {
         self.read_stored(stored, Some(region))
     }
@@ -276,7 +276,8 @@ impl Trust {
             return Err(Rejection::Replayed);
         }
         let state = self.state.lock();
-        // A lagging reader needs the first record of each epoch. Accept it if the newest record lists it.
+        // A lagging reader needs the first record of each epoch, even if its certificate is no longer valid.
+        // Accept such a record if the newest record lists the same epoch with the same base.
         let start = (record.epoch(), stored.mod_revision());
         if state
             .newest

@@ -31,8 +31,8 @@ const ITEM_BYTES: usize = 128;
 /// Memory of a parsed JSON object: one B-tree node, and the structure it is converted to.
 const JSON_OBJECT_BYTES: usize = 1024;
 
-/// Responses from the home up to this size may use the client's whole limit. Larger reads may use only
-/// half of it, so they cannot make writes fail.
+/// A response from the home up to this size is accepted until the client's limit is reached. A larger read is
+/// accepted only up to half of that limit, which leaves room for the responses to writes.
 const ORDINARY_RESPONSE_BYTES: usize = 4 << 20;
 
 /// How long a large read waits for its client to read earlier responses.
@@ -237,7 +237,8 @@ pub fn add_request_bytes(bytes: usize) -> Result<(), LimitExceeded> {
     with_current_usage(|usage| usage.add_request_bytes(bytes)).unwrap_or(Ok(()))
 }
 
-/// Adds the memory that parsing `text` as JSON can take: up to 100 times its length.
+/// Charges the current request for the estimated memory of `text` parsed as JSON, which can be 100 times
+/// the length of `text`.
 pub fn add_json_tree(text: &[u8]) -> Result<(), LimitExceeded> {
     let cost = |byte: &u8| match byte {
         b'{' => JSON_OBJECT_BYTES,

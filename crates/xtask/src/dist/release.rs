@@ -116,7 +116,7 @@ impl<'a> Release<'a> {
         command
     }
 
-    /// Returns a `tar` command. The caller adds the operation and the names in `dir`.
+    /// Returns a `tar` command. The caller adds the operation, such as `-c`, and the paths relative to `dir`.
     pub(super) fn tar(&self, archive: &Path, dir: &Path, owner: u32) -> Command {
         let mut tar = self.tool("tar");
         tar.args(["--format=gnu", "--sort=name", "--numeric-owner"])

@@ -244,7 +244,7 @@ fn service_health(service: &Service, checks: &[Arc<Check>]) -> (Health, Value) {
     )
 }
 
-/// Reports the health in the status code too. `None` means that the service does not exist.
+/// Builds a response whose HTTP status reflects `health`. `None` means that the service does not exist.
 fn health_response(
     request: &Request,
     health: Option<Health>,

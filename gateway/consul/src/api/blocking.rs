@@ -39,7 +39,8 @@ impl<'a> ReadOptions<'a> {
         Self::with_default(request, is_bounded.then_some(Level::Bounded(max_stale)))
     }
 
-    /// A request that names no consistency mode uses `stale_default`, or is linearizable if that is `None`.
+    /// Parses the read parameters. If the request specifies no consistency mode, the level is `stale_default`,
+    /// or linearizable if that is `None`.
     pub(super) fn with_default(request: &'a Request, stale_default: Option<Level>) -> Result<Self> {
         let [index, wait, max_stale] =
             ["index", "wait", "max_stale"].map(|name| request.non_empty(name).unwrap_or("0"));
@@ -135,8 +136,8 @@ pub(super) async fn read<T>(
     query: impl Fn(&CatalogIndex) -> (T, u64),
     render: impl FnOnce(T) -> Response,
 ) -> Result<Response> {
-    let query = |index: &CatalogIndex, _: &View| {
-        let (data, index) = query(index);
+    let query = |catalog: &CatalogIndex, _: &View| {
+        let (data, index) = query(catalog);
         (Some(data), index)
     };
     read_optional(request, topic, query, |data| {

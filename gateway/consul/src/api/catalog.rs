@@ -360,8 +360,8 @@ async fn read_instances(
         Endpoints::Connect => Topic::Services(Lowercase::new(&region)),
     };
     let follows_checks = matches!(topic, Topic::Checks(_));
-    let query = |index: &CatalogIndex| {
-        let region = index.region(&region);
+    let query = |catalog: &CatalogIndex| {
+        let region = catalog.region(&region);
         let (instances, index) = match endpoints {
             Endpoints::All => region.instances(name),
             Endpoints::Connect => region.connect_instances(name),

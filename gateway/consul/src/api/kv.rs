@@ -106,13 +106,13 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
     }
     let name = request.required_name("key name")?.as_bytes();
     let key = request.store.kv_key(name);
-    let query = |index: &CatalogIndex, view: &View| {
+    let query = |catalog: &CatalogIndex, view: &View| {
         let mut stored = None;
         view.keyspace
             .get_into(&key, |record| stored = record.map(StoredValue::of));
         let index = stored
             .as_ref()
-            .map_or(index.kv.index, |stored| stored.indexes.modify);
+            .map_or(catalog.kv.index, |stored| stored.indexes.modify);
         (stored, index)
     };
     read_optional(

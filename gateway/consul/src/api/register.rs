@@ -27,7 +27,7 @@ use crate::{
 pub(super) const NODE_MAINTENANCE: &str = "_node_maintenance";
 pub(super) const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 
-/// One second, as in Consul.
+/// The minimum check interval in nanoseconds: one second, as in Consul.
 const INTERVAL_MIN: i64 = 1_000_000_000;
 
 #[derive(Default, Deserialize)]

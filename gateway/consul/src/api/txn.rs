@@ -139,7 +139,7 @@ struct Transaction<'a> {
     store: &'a Store,
     draft: &'a mut Draft,
     region: &'a str,
-    /// Records that this transaction writes have zero indexes here. [`execute`] fills them in after the commit.
+    /// The indexes of newly written records are zero here. [`execute`] fills them in after the commit.
     results: Vec<Value>,
     /// The estimated memory of the results.
     bytes: usize,

@@ -40,7 +40,7 @@ type CheckPath = [Lowercase; 3];
 /// All Consul records of the replica.
 #[derive(Debug, Default)]
 pub(crate) struct CatalogIndex {
-    /// The last revision that changed a Consul record, or that of the snapshot.
+    /// The last revision that changed a Consul record, or the snapshot's revision if none has changed since.
     pub(crate) revision: u64,
     /// The revision of the snapshot that the index was built from.
     pub(crate) snapshot_revision: u64,
@@ -111,7 +111,7 @@ impl CatalogIndex {
         gateways.map(|((_, name), record)| (name.as_str(), record))
     }
 
-    /// Whether `client_index` is a revision that a failover discarded, and is therefore above the `current` index.
+    /// Whether `client_index` is ahead of the `current` index because a failover discarded that revision.
     pub(crate) fn is_discarded(&self, client_index: u64, current: u64) -> bool {
         current < client_index && client_index <= self.discarded_up_to
     }
@@ -252,6 +252,7 @@ impl CatalogIndex {
                 insert_or_remove(&mut self.rtt_reports, region, report.map(Vec::from));
                 Topic::Regions
             }
+            // The value is the name of the gateway that reports the region's RTTs.
             (b"heard", [region]) => {
                 insert_or_remove(&mut self.reporters, region, value.map(Vec::from));
                 Topic::Regions

@@ -134,7 +134,7 @@ pub(crate) struct RegionIndex {
     pub(crate) checks_index: ChangeIndex,
     pub(crate) sessions_index: ChangeIndex,
     pub(crate) coordinates_index: ChangeIndex,
-    /// The index at which a service last lost its final instance. Queries for a service without instances return it.
+    /// The index of the most recent removal of a whole service. Queries for a service without instances return it.
     last_removal: ChangeIndex,
 }
 
@@ -208,10 +208,10 @@ impl RegionIndex {
 
     /// Returns the instance with the lowest id among those with this service address.
     pub(crate) fn service_at(&self, address: &str) -> Option<&Arc<Service>> {
-        let mut complete = self
+        let mut on_registered_nodes = self
             .at_address(address)
             .filter(|(_, entry)| entry.node.is_some());
-        complete.find_map(|(id, entry)| entry.services.get(id?))
+        on_registered_nodes.find_map(|(id, entry)| entry.services.get(id?))
     }
 
     fn at_address(&self, address: &str) -> impl Iterator<Item = (Option<&Lowercase>, &NodeEntry)> {

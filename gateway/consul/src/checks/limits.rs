@@ -56,8 +56,8 @@ impl Drop for Slot {
     }
 }
 
-/// A token bucket that limits the rate of writes. Its tokens are units of time: each write subtracts a cost, and
-/// the bucket refills by one second per second. Once it is empty, the cost is the minimum time between two writes.
+/// A token bucket that limits the rate of writes. It holds up to [`BURST`] of time, and refills in real time.
+/// Each write subtracts its cost. Once the bucket is empty, a cost of 10 s allows one write every 10 s.
 #[derive(Debug, Default)]
 pub(super) struct WriteBudget {
     full_at: Option<Instant>,

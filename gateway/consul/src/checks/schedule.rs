@@ -47,7 +47,7 @@ pub(super) enum ResultSource {
 pub(super) struct CheckUpdate {
     /// The check's create revision. The update does not apply to a later check with the same id.
     pub(super) create_revision: u64,
-    /// The gateway that must still be the runner; none for a heartbeat, which always applies.
+    /// The update applies only if this is still the check's runner. `None` for a heartbeat that is due at once.
     pub(super) expected_runner: Option<String>,
     /// The new status and output; none if the check is only taken over.
     pub(super) result: Option<(Status, String)>,
@@ -274,7 +274,7 @@ impl Checks {
     }
 
     /// Removes updates from the queue and drops their local results. If a newer update has replaced one of them,
-    /// keeps the newer update, and does not count it as overdue.
+    /// the newer one stays queued. Its due time is raised to now, so that it does not count as overdue.
     pub(super) fn discard(&self, updates: &[(CheckKey, CheckUpdate)]) {
         let mut schedule = self.schedule.lock();
         for (key, update) in updates {

@@ -33,7 +33,8 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// In a region that is cut off, about this many gateways probe a target per interval.
 const PROBERS_PER_INTERVAL: usize = 4;
 
-/// While a gateway is cut off, intervals and TTL grace periods grow with the number of gateways, up to this factor.
+/// The largest multiplier of a probe interval or a TTL grace period. While a gateway is cut off from the home,
+/// both grow with the number of gateways in its region.
 const FACTOR_MAX: usize = 16;
 
 /// A probe that takes longer probably has an unresponsive target.
@@ -48,7 +49,7 @@ const TTL_WRITE_COST: Duration = Duration::from_secs(1);
 pub(super) enum Action {
     Probe(Arc<CheckRecord>),
     Alias(Arc<CheckRecord>),
-    /// Become its runner, in place of the named gateway.
+    /// Make this gateway the check's runner, in place of the named gateway.
     TakeOver(String),
     /// Set a TTL check to critical.
     Expire,
@@ -69,7 +70,7 @@ pub(super) struct CheckState {
     has_recent_heartbeat: bool,
     /// When its runner was first found missing.
     orphaned_since: Option<Instant>,
-    /// How many gateways may receive its heartbeats, as of the last time the home was reachable.
+    /// How many gateways may receive the check's heartbeats. Updated only while the home is reachable.
     gateway_count: usize,
     /// Multiplies the interval while many gateways run the check.
     interval_factor: u32,
@@ -77,8 +78,8 @@ pub(super) struct CheckState {
     grace: Duration,
     /// For `serfHealth`: whether the machine has ever answered this gateway.
     pub(super) has_answered: bool,
-    /// Whether no gateway has created a `serfHealth` check for this check's node. That is true of nodes from earlier
-    /// releases, which used one node per region. Any gateway may take over the checks of such a node.
+    /// Whether the check's node lacks a `serfHealth` check created by a gateway. Earlier releases created such nodes,
+    /// one per region. Any gateway may take over their checks.
     pub(super) node_has_no_agent: bool,
     write_budget: WriteBudget,
     critical_since: Option<Instant>,
@@ -195,7 +196,7 @@ impl CheckState {
         self.restart_ttl(from);
     }
 
-    /// Charges a write of its record to the write budget.
+    /// Counts one write of the check's record against the write budget.
     pub(super) fn record_write(&mut self, now: Instant) {
         let cost = if self.record.definition.ttl > 0 {
             TTL_WRITE_COST
@@ -292,7 +293,7 @@ impl CheckState {
     fn poll_takeover(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
         let record = &self.record;
         let is_local = record.node.eq_ignore_ascii_case(&gateways.own_node);
-        // Probes of this machine must run on it, because other machines cannot reach its `localhost`.
+        // Only a gateway on this machine can probe its services: others cannot reach its `localhost`.
         let runners = match is_local && record.machine.is_none() && record.definition.ttl == 0 {
             true => &gateways.local,
             false => &gateways.live,

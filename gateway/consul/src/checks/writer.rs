@@ -28,7 +28,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long an update waits after the home refused it as too large.
 const TOO_LARGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Limits each node to 25 written results per second, with a burst of 1,000.
+/// Limits each catalog node to 25 written results per second, with a burst of 1,000.
 const NODE_WRITE_COST: Duration = Duration::from_millis(40);
 
 pub(crate) async fn write_results(checks: Arc<Checks>) {
@@ -106,7 +106,8 @@ fn next_batch(
     due.sort_unstable_by_key(|(_, update)| update.due);
     let mut batch = Vec::new();
     for (key, update) in due {
-        // Heartbeats and takeovers bypass the budget: a delay would let healthy checks expire or not run.
+        // Heartbeats and takeovers bypass the budget. A delayed heartbeat could let a healthy check expire,
+        // and a delayed takeover would leave a check with no gateway to run it.
         if update.expected_runner.is_some() && update.result.is_some() {
             let budget = budgets.entry(key.0.clone()).or_default();
             if !budget.delay(now).is_zero() {

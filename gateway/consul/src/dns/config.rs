@@ -11,7 +11,7 @@ pub struct ZoneConfig {
     pub region: String,
     /// The node that `_agent` resolves to.
     pub agent: String,
-    /// Also omits instances with a warning.
+    /// Omits instances with a warning from answers, in addition to critical ones.
     pub only_passing: bool,
     /// Maximum number of answers over UDP without EDNS.
     pub udp_answer_limit: usize,

@@ -35,7 +35,8 @@ impl Resolvers {
         })
     }
 
-    /// Returns the first useful response, or else the first failure, or else SERVFAIL.
+    /// Returns the first response that is neither SERVFAIL nor REFUSED. If there is none, returns the first
+    /// response received, or SERVFAIL if no recursor responded.
     pub(super) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let request = Request::parse(query, transport).ok()?;
         let packet = [&secure_random::<2>(), &query[2..]].concat();

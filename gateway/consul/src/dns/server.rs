@@ -219,7 +219,7 @@ async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
 async fn send(shared: &Shared, socket: &UdpSocket, query: &[u8], reply: &[u8], to: SocketAddr) {
     let ip = to.ip().to_canonical();
     let allowed = reply.len() <= AMPLIFICATION_MAX * query.len()
-        // A local caching resolver; these addresses cannot be forged from outside.
+        // Exempt localhost, typically a caching resolver: a remote attacker cannot forge that address.
         || is_localhost(ip)
         || shared.rate.allow(ip);
     if allowed {

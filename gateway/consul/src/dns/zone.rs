@@ -339,8 +339,8 @@ impl Lookup<'_> {
                 && tag.as_ref().is_none_or(|tag| instance.service.has_tag(tag))
         };
         let mut selected: Vec<_> = instances.iter().filter(matches).collect();
-        // Shuffle more instances than the reply can hold, because `instances` skips duplicates and addresses of
-        // the other IP family.
+        // Shuffle more instances than the reply can hold, because `Self::instances` skips duplicates and
+        // addresses of the other IP family.
         lookup::shuffle(&mut selected, 3 * self.request.answers_max(&zone.config));
         let mut reply = self.instances(&selected, zone.config.ttls.service(name))?;
         reply.stale = zone

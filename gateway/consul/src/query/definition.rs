@@ -46,7 +46,7 @@ pub(crate) struct TemplateOptions {
     /// Empty, or `name_prefix_match`.
     #[serde(rename = "Type")]
     pub(crate) kind: String,
-    /// Matched against the whole name, for `${match(N)}`.
+    /// Applied to the requested name, including its prefix. `${match(N)}` expands to capture group N.
     pub(crate) regexp: String,
     pub(crate) remove_empty_tags: bool,
 }

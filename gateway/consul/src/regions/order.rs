@@ -47,7 +47,7 @@ impl RegionOrder {
             }
             let first = self.rtts.insert(Arc::clone(region), *rtt).is_none();
             if first {
-                // Its position was based only on its name.
+                // Until now the region was sorted by name. Remove it, so that it is inserted by RTT below.
                 self.regions.retain(|other| other != region);
             }
         }

@@ -65,7 +65,7 @@ enum History {
 
 /// Why a read from the home ended without an error.
 enum RemoteEnd {
-    /// Local history has the next revision, or the client does not read.
+    /// Local history has the next revision, or the client's queue stayed full for `QUEUE_FULL_TIMEOUT`.
     ResumeLocally,
     /// The watcher was removed, or the replica was rolled back.
     Obsolete,

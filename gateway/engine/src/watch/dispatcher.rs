@@ -17,8 +17,8 @@ use super::{
 };
 use crate::epoch::EpochBase;
 
-/// Maximum number of stored rollbacks. Only those during a catch-up read are needed, and such a read
-/// takes seconds.
+/// Maximum number of stored rollbacks. A catch-up read needs only the rollbacks that happened while it
+/// ran, and it runs for seconds.
 const ROLLBACKS_MAX: usize = 64;
 
 #[derive(Default)]
@@ -243,7 +243,7 @@ impl Dispatcher {
                 watcher.queue.wake.notify_one();
             }
             None => watcher.catch_up_from(cursor.next),
-            // Another read has replaced this one since the rollback.
+            // This cursor is obsolete: a new read from the home has started since the rollback.
             Some(_) if watcher.phase == Phase::Remote => {}
             Some(start) if last_event >= start.base => watcher.cancel(Cancellation::Lost(start)),
             Some(start) => {

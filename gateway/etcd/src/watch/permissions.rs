@@ -44,7 +44,7 @@ pub(super) const DENIED: &str =
 /// Maximum number of concurrent permission checks per stream. Checking 1,000 watches takes 16 round trips.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// A check is retried after this time, which is longer than a switchover pauses calls.
+/// A check is retried after this time. It is longer than the pause of a switchover.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
@@ -123,7 +123,8 @@ impl WatchAuthorizer {
         let verdict = self.check_at_home(create).await?;
         let is_allowed = matches!(verdict, Verdict::AllowedAt(_));
         if is_allowed && !auth.access_now(&self.identity).is_some_and(permits) {
-            // The grant is newer than the local policy, which would cancel the watch.
+            // The local policy does not have this permission yet. Refresh it, or `PermissionGuard`
+            // would cancel the watch.
             auth.refresh_policy().await;
         }
         Ok(verdict)

@@ -469,7 +469,7 @@ impl Machine {
     fn renewal(&self, now: Instant, leadership: &Leadership) -> Option<Record> {
         let old = self.record();
         // A claimed record must not be renewed before the previous home's lease has expired. The hub that
-        // wrote the claim waits for that too, but this hub may have replaced it.
+        // wrote the claim waits for that too, but this hub may have been elected in its place since.
         let is_early = old.is_some_and(|old| old.claimed) && !self.have_leases_expired(now);
         if is_early || !leadership.is_healthy(now) || self.superseded_by().is_some() {
             return None;
@@ -501,7 +501,8 @@ impl Machine {
         let old = self
             .record()
             .filter(|old| old.epoch >= leadership.last_failover)?;
-        // After a switchover, the two sites have exchanged their roles.
+        // If the record names this site as in sync, it predates a switchover to this site. The former
+        // home is then the standby that is in sync.
         let region = if self.is_in_sync() {
             &old.home
         } else {
@@ -560,7 +561,8 @@ impl Leadership {
         now - self.last_probe <= HEALTH_TIMEOUT
     }
 
-    /// Makes the most advanced standby the candidate, unless `in_sync` lags by less than `lag_max`.
+    /// Makes the most advanced current standby the candidate, if no standby is in sync or the one in
+    /// `in_sync` lags by at least `lag_max`.
     fn choose_candidate(&mut self, in_sync: Option<&String>, lag_max: Duration) {
         let in_sync = in_sync.and_then(|region| self.standbys.get(region));
         if in_sync.is_some_and(|standby| standby.lag < lag_max) {

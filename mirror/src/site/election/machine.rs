@@ -198,7 +198,8 @@ impl Machine {
         }
     }
 
-    /// Gives up the ticket. Returns it if the hub was elected with it, and so may grant one release token.
+    /// Gives up the ticket. Returns it if this hub was elected with it. The caller may then grant one release
+    /// token for that ticket.
     pub(super) fn resign(&mut self) -> Option<Ticket> {
         let was_elected = std::mem::take(&mut self.role) == ElectionRole::Elected;
         let was_confirmed = self.ready_at.take().is_some();

@@ -62,7 +62,9 @@ struct Node {
     /// The highest epoch received from a peer.
     reported_epoch: u64,
     role: Role,
+    /// Whether the mirror is running.
     mirrors: bool,
+    /// Whether a drain has started.
     drains: bool,
     in_flight: Vec<Entry>,
     /// The first revision of the lost tail, once the cluster has diverged.
@@ -101,8 +103,8 @@ struct Simulator {
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-fn number(at: usize) -> Revision {
-    Revision::new(i64::try_from(at).unwrap())
+fn to_revision(n: usize) -> Revision {
+    Revision::new(i64::try_from(n).unwrap())
 }
 
 impl Simulator {
@@ -264,15 +266,15 @@ impl Simulator {
             Message::Read(at, run) if self.is_live(at, run) => {
                 let node = &mut self.nodes[at];
                 node.guard_read = node.guard;
-                let local = node.record().map(|(record, at)| (record, number(at)));
-                let event = Event::Read(local, number(node.log.len()));
+                let local = node.record().map(|(record, n)| (record, to_revision(n)));
+                let event = Event::Read(local, to_revision(node.log.len()));
                 self.event(at, event);
             }
             Message::Event(..) | Message::Read(..) => {}
             Message::Write(at, run, record, expect, guard) => {
                 self.write(at, run, (record, expect, guard));
             }
-            Message::Mirror(at, n, entry, expect) => self.mirrored(at, n, entry, expect),
+            Message::Mirror(at, n, entry, expect) => self.apply_mirrored(at, n, entry, expect),
         }
     }
 
@@ -300,7 +302,7 @@ impl Simulator {
                 node.log.push(Entry::Record(record));
                 if takes_over {
                     node.guard = node.log.len();
-                    let is_base = base == number(node.log.len()).get();
+                    let is_base = base == to_revision(node.log.len()).get();
                     assert!(
                         is_base || self.bug == Bug::WrongBase,
                         "an epoch started at the wrong revision"
@@ -313,7 +315,7 @@ impl Simulator {
                 self.net.push(Message::Read(at, now));
             }
             if !is_unknown && self.is_live(at, run) {
-                let revision = number(self.nodes[at].log.len());
+                let revision = to_revision(self.nodes[at].log.len());
                 let outcome = if matches {
                     WriteOutcome::Applied(revision)
                 } else {
@@ -356,8 +358,8 @@ impl Simulator {
         }
         if source.log.len() >= n && source.log[..n] == node.log[..] {
             let written = node.record().map_or(0, |(_, at)| at);
-            let is_known = node.guard == n || written == n;
-            if let (Some(entry), true) = (source.log.get(n).cloned(), is_known) {
+            let guard_matches = node.guard == n || written == n;
+            if let (Some(entry), true) = (source.log.get(n).cloned(), guard_matches) {
                 let expect = (node.guard, written);
                 self.net.push(Message::Mirror(at, n + 1, entry, expect));
             }
@@ -378,7 +380,7 @@ impl Simulator {
         }
     }
 
-    fn mirrored(&mut self, at: usize, n: usize, entry: Entry, expect: (usize, usize)) {
+    fn apply_mirrored(&mut self, at: usize, n: usize, entry: Entry, expect: (usize, usize)) {
         let node = &mut self.nodes[at];
         let written = node.record().map_or(0, |(_, at)| at);
         if (node.guard, written) != expect {
@@ -425,7 +427,7 @@ impl Simulator {
             return;
         }
         let run = node.run;
-        let here = number(node.log.len());
+        let here = to_revision(node.log.len());
         if node.site.stage() == Stage::SteppingDown {
             return self.net.push(Message::Event(at, run, Event::Drained(here)));
         }
@@ -437,7 +439,7 @@ impl Simulator {
         // A mirror reports a position only while its cluster is a prefix of the home's.
         let copy = &self.nodes[to];
         let is_parity = copy.up && copy.mirrors && node.log.starts_with(&copy.log);
-        let there = number(if is_parity { copy.log.len() } else { 0 });
+        let there = to_revision(if is_parity { copy.log.len() } else { 0 });
         self.net.push(Message::Event(at, run, Event::Drained(here)));
         self.net
             .push(Message::Event(at, run, Event::Mirrored(there)));

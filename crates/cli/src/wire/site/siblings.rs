@@ -34,11 +34,11 @@ const RECORDED_ADDRESSES_MAX: usize = 8;
 
 const REPORTS_REQUEST: &str = "reports";
 
-/// The part of the admin port that the elected hub serves for the others.
+/// The status and the admin commands that the elected hub provides to its siblings.
 pub(crate) trait AdminService: Send + Sync {
-    /// `None` unless this hub is elected.
+    /// Returns this hub's status documents, or `None` unless it is elected.
     fn documents(&self) -> Option<ElectedHubStatus>;
-    /// Runs a command, without relaying it again.
+    /// Runs an admin command that a sibling has forwarded. Never forwards it to another hub.
     fn run(&self, request: &str) -> Lines;
 }
 

@@ -1,4 +1,5 @@
-//! Runs the site's driver while this hub is elected. Otherwise the hub works like a gateway that uses the other hubs.
+//! Runs the site's driver while this hub is elected. Otherwise the hub reaches the home through another hub,
+//! as a gateway does.
 
 use std::{
     sync::Arc,
@@ -19,7 +20,8 @@ use super::{Site, log::HomeLocation, siblings::Siblings};
 /// How long a hub that is not listed in `[move.sites]` delays its candidacy, so that a listed hub can restart.
 const UNLISTED_DELAY: Duration = Duration::from_secs(30);
 
-/// How long a hub that steps down waits for its writes, and for its driver. Clients wait meanwhile.
+/// How long a hub that steps down waits for writes in flight, and then again for its driver to stop.
+/// Clients wait meanwhile.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// After this long without a response from etcd, the elected hub resigns if another hub claims to be elected.
@@ -86,6 +88,7 @@ impl Supervisor {
             } else {
                 Duration::ZERO
             };
+            // If etcd is too full to hold an election, the hub with the lowest instance id serves.
             let is_fallback = listed.iter().all(|other| *other > instance);
             let cut_off = wait_until_cut_off(
                 self.site.siblings.clone(),

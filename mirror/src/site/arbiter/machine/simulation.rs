@@ -197,7 +197,7 @@ struct Simulator<'a> {
     sites: Vec<Site>,
     hubs: Vec<Hub>,
     record: (Option<Record>, Revision),
-    /// Epochs whose loss an operator has accepted.
+    /// Epochs claimed by an operator's failover, which may lose acknowledged writes.
     accepted: Vec<u64>,
     history: History,
     totals: &'a mut Totals,
