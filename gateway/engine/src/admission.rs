@@ -180,7 +180,7 @@ impl Engine {
             // Response headers need the cluster id, which the first probe provides.
             (Mode::Authorizing, Reader::Authorized) => self.health.cluster_id.load(SeqCst) != 0,
         };
-        is_allowed && !self.replica.is_rolling_back.load(SeqCst) && self.replica.is_loaded()
+        is_allowed && self.replica.is_usable()
     }
 
     #[inline]

@@ -95,7 +95,7 @@ async fn track_mode(engine: Arc<Engine>, replica_installed: Arc<Notify>) {
         if let Ok(Some(enabled)) = timeout(AUTH_CHECK_TIMEOUT, is_auth_enabled(&engine)).await {
             engine.mode.apply_auth_check(generation, || match enabled {
                 true => Mode::Authorizing,
-                false if engine.replica.is_loaded() => Mode::Local,
+                false if engine.replica.is_usable() => Mode::Local,
                 false => Mode::Starting,
             });
         }

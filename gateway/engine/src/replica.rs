@@ -69,6 +69,11 @@ impl Replica {
         self.keyspace.load().is_some()
     }
 
+    /// Whether the replica is loaded and no rollback is in progress.
+    pub(crate) fn is_usable(&self) -> bool {
+        !self.is_rolling_back.load(SeqCst) && self.is_loaded()
+    }
+
     pub(crate) fn revision(&self) -> Revision {
         Revision::new(self.applied.load().get())
     }

@@ -389,8 +389,9 @@ impl Replicator {
         start: EpochBase,
     ) -> Result<(), RebuildReason> {
         let (mode, replica) = (&self.engine.mode, &self.engine.replica);
-        let was_local = mode.transition(Mode::Local, Mode::Starting);
+        // Set first, so that `track_mode` cannot return to local mode before the rollback ends.
         replica.is_rolling_back.store(true, SeqCst);
+        let was_local = mode.transition(Mode::Local, Mode::Starting);
         let tail = lost_tail(keyspace, start);
         let rewound = rewind(keyspace, start.base.previous()).await;
         if let Err(error) = &rewound {

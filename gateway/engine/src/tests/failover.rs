@@ -372,9 +372,21 @@ async fn open_scan_forces_a_rebuild_instead_of_a_rollback() {
     let mut scan = keyspace.scan(all).unwrap();
     let base = home.fail_over(2, kept);
     announce_epoch(&engine, 2, base);
+    let is_old = || {
+        engine
+            .replica()
+            .is_some_and(|other| Arc::ptr_eq(&other, &keyspace))
+    };
+    eventually("the rollback starts", || {
+        engine.mode() != Mode::Local || !is_old()
+    })
+    .await;
     eventually("the replica is rebuilt", || {
-        let replica = engine.replica();
-        replica.is_some_and(|other| !Arc::ptr_eq(&other, &keyspace))
+        assert!(
+            engine.mode() != Mode::Local || !is_old(),
+            "the lost revision is readable"
+        );
+        engine.replica().is_some() && !is_old()
     })
     .await;
     let mut values = Vec::new();
