@@ -354,26 +354,11 @@ async fn read_instances(
     let (name, region) = (request.required_name("service name")?, request.region()?);
     let topic = match endpoints {
         Endpoints::All => Topic::Service(Lowercase::new(&region), Lowercase::new(name)),
-        Endpoints::Connect if request.path.starts_with("/v1/health/") => {
-            Topic::Checks(Lowercase::new(&region))
-        }
-        Endpoints::Connect => Topic::Services(Lowercase::new(&region)),
+        Endpoints::Connect => Topic::Instances(Lowercase::new(&region)),
     };
-    let follows_checks = matches!(topic, Topic::Checks(_));
-    let query = |catalog: &CatalogIndex| {
-        let region = catalog.region(&region);
-        let (instances, index) = match endpoints {
-            Endpoints::All => region.instances(name),
-            Endpoints::Connect => region.connect_instances(name),
-        };
-        (
-            instances,
-            if follows_checks {
-                index.max(region.checks_index.get())
-            } else {
-                index
-            },
-        )
+    let query = |catalog: &CatalogIndex| match endpoints {
+        Endpoints::All => catalog.region(&region).instances(name),
+        Endpoints::Connect => catalog.region(&region).connect_instances(name),
     };
     read(request, topic, query, |instances| {
         let (tags, has_meta) = (

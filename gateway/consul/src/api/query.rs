@@ -190,7 +190,7 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
     loop {
         let is_watchable = query.prepared.definition.meridian.watch;
         let blocks = is_watchable && options.index > 0;
-        let waiter = blocks.then(|| store.catalog.waiter(topics(store, &query, region)));
+        let waiter = blocks.then(|| store.catalog.waiter(topics(store, &query, region, connect)));
         let needs_agent =
             or_default(near, &query.service().near) == "_agent" && *region == store.region;
         let agent = needs_agent.then(|| request.agent().name);
@@ -262,12 +262,11 @@ fn resolve(request: &Request) -> Result<ResolvedQuery> {
         })
 }
 
-fn topics(store: &Store, query: &ResolvedQuery, first: &str) -> Vec<Topic> {
-    let topic = |region: Arc<str>| {
-        Topic::Service(
-            Lowercase::new(&region),
-            Lowercase::new(&query.service().service),
-        )
+fn topics(store: &Store, query: &ResolvedQuery, first: &str, connect: bool) -> Vec<Topic> {
+    let service = query.service();
+    let topic = |region: Arc<str>| match connect || service.connect {
+        true => Topic::Instances(Lowercase::new(&region)),
+        false => Topic::Service(Lowercase::new(&region), Lowercase::new(&service.service)),
     };
     lookup::candidate_regions(&store.regions, query, first)
         .map(topic)

@@ -68,6 +68,8 @@ pub(crate) enum Topic {
     Services(Lowercase),
     /// One service's instances and their health.
     Service(Lowercase, Lowercase),
+    /// The instances of all services and their health. Any service may be another's Connect proxy.
+    Instances(Lowercase),
     Checks(Lowercase),
     Sessions(Lowercase),
     Queries,

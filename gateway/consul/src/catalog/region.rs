@@ -191,10 +191,10 @@ impl RegionIndex {
             .values()
             .flat_map(|entry| entry.instances.iter());
         let endpoints = all.filter(|instance| instance.service.is_connect_endpoint(service));
-        (
-            Arc::new(endpoints.cloned().collect()),
-            self.services_index.get(),
-        )
+        let index = (self.nodes_index.get())
+            .max(self.services_index.get())
+            .max(self.checks_index.get());
+        (Arc::new(endpoints.cloned().collect()), index)
     }
 
     pub(crate) fn node_at(&self, address: &str) -> Option<&Arc<Node>> {
@@ -339,6 +339,9 @@ impl RegionIndex {
         revision: u64,
         changed_topics: &mut Vec<Topic>,
     ) {
+        if !self.dirty.is_empty() {
+            changed_topics.push(Topic::Instances(region.clone()));
+        }
         for (node, mut dirty) in std::mem::take(&mut self.dirty) {
             let advance = |index: &mut ChangeIndex| match dirty.is_local {
                 true => index.record_local_change(revision),

@@ -47,6 +47,20 @@ fn instance_needs_both_node_and_service() {
 }
 
 #[test]
+fn connect_queries_see_changes_of_nodes_services_and_checks() {
+    let fixture = Fixture::new();
+    let index = |index: &CatalogIndex| index.region("us").connect_instances("web").1;
+    for change in web() {
+        let waiter = fixture
+            .catalog
+            .waiter([Topic::Instances(keys::Lowercase::new("us"))]);
+        let revision = fixture.write(&[change]);
+        assert_eq!(fixture.catalog.read(index), revision);
+        assert!(futures_util::FutureExt::now_or_never(waiter.changed()).is_some());
+    }
+}
+
+#[test]
 fn changing_a_service_leaves_other_indexes_unchanged() {
     let fixture = Fixture::new();
     let first = fixture.write(&web());
