@@ -72,6 +72,8 @@ pub enum StateError {
 pub(crate) struct StateFile {
     dir: PathBuf,
     contents: Arc<Mutex<Contents>>,
+    /// Held during a write, so that changes reach the disk in order. Readers never wait for it.
+    write_lock: Arc<Mutex<()>>,
 }
 
 impl StateFile {
@@ -91,6 +93,7 @@ impl StateFile {
         Ok(Self {
             dir: dir.to_owned(),
             contents: Arc::new(Mutex::new(contents)),
+            write_lock: Arc::default(),
         })
     }
 
@@ -100,6 +103,7 @@ impl StateFile {
             Err(StateError::Unreadable(..)) => Ok(Self {
                 dir: dir.to_owned(),
                 contents: Arc::default(),
+                write_lock: Arc::default(),
             }),
             opened => opened,
         }
@@ -169,15 +173,14 @@ impl StateFile {
     ) -> Result<(), StateError> {
         let file = self.clone();
         let changing = tokio::task::spawn_blocking(move || {
-            // Held during the write, so that changes reach the disk in order.
-            let mut contents = file.contents.lock();
-            let mut next = contents.clone();
+            let _writing = file.write_lock.lock();
+            let mut next = file.get();
             change(&mut next);
-            if next == *contents && file.dir.join(FILE).exists() {
+            if next == file.get() && file.dir.join(FILE).exists() {
                 return Ok(());
             }
             write(&file.dir, &next)?;
-            *contents = next;
+            *file.contents.lock() = next;
             Ok(())
         });
         let result = changing.await.unwrap_or_else(|error| Err(error.into()));
@@ -212,6 +215,15 @@ mod tests {
             epoch,
             ..Topology::first("us", Revision::new(1), 7, BTreeMap::new())
         }
+    }
+
+    #[tokio::test]
+    async fn state_is_readable_during_an_update() {
+        let dir = TempDir::new().unwrap();
+        let state = StateFile::open(dir.path()).unwrap();
+        let contents = state.contents.clone();
+        let update = state.update(move |_| assert!(!contents.is_locked()));
+        update.await.unwrap();
     }
 
     #[tokio::test]
