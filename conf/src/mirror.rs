@@ -68,7 +68,7 @@ tables! {
         on_standby_loss: Option<StandbyLoss> = optional(one_of(&[("continue", StandbyLoss::Continue), ("wait", StandbyLoss::Wait)])),
         /// The lag after which a standby is no longer in sync.
         standby_timeout: Duration = or("2s", duration("1s", "1m")),
-        /// How long the home keeps serving without renewing its lease. Either the arbiter or all other sites together renew it.
+        /// How long the home may serve without renewing its lease. To renew it, the home must reach the arbiter or all other sites.
         /// An automatic failover starts after this time plus 10 %. Only used with an arbiter.
         home_lease: Duration = or("5s", duration("2s", "1m")),
         /// Enables automatic failover: a small etcd cluster with members in three locations. Use the same
@@ -167,6 +167,13 @@ impl LogicalMirror {
 }
 
 impl Move {
+    /// Whether synchronous writes continue while no standby is in sync. Applies the default of `on_standby_loss`.
+    pub fn continues_without_standby(&self) -> bool {
+        let is_continue = |choice| choice == StandbyLoss::Continue;
+        self.on_standby_loss
+            .map_or(self.arbiter.is_some(), is_continue)
+    }
+
     fn check(&self, section: &mut Section<'_>) {
         if self.sites.len() < 2 {
             section.report(

@@ -79,7 +79,7 @@ pub(super) fn inspect(conf: &Conf) -> HostReport {
             "ca" | "client_ca" | "cert" => check_certificate(&key, path).map(Some),
             "key" | "password_file" | "token_file" => check_secret(&key, path),
             "state_dir" | "drill_record" => check_disk(&key, path).map(Some),
-            "first" | "durability" | "home_lease" | "on_standby_loss" => {
+            "first" | "durability" => {
                 report.shared_settings.insert(key, value);
                 continue;
             }
@@ -104,7 +104,14 @@ pub(super) fn inspect(conf: &Conf) -> HostReport {
         } else {
             "not set"
         };
+        let on_standby_loss = match site.continues_without_standby() {
+            true => "continue",
+            false => "wait",
+        };
+        let home_lease = humantime::format_duration(site.home_lease);
         report.shared_settings.extend([
+            ("move.on_standby_loss".into(), on_standby_loss.into()),
+            ("move.home_lease".into(), home_lease.to_string()),
             ("move.sites".into(), regions),
             ("move.arbiter".into(), arbiter.into()),
         ]);
@@ -223,7 +230,7 @@ pub(super) fn check_ports_free(conf: &Conf) -> Vec<Finding> {
         let bound = match key.as_str() {
             "hub.listen" | "link.listen" | "move.listen" => udp(),
             "gateway.consul.dns" => tcp().and(udp()),
-            key if key == "gateway.consul.http" || key.ends_with(".listen") => tcp(),
+            key if key.ends_with(".http") || key.ends_with(".listen") => tcp(),
             _ => return None,
         };
         Some(match bound {

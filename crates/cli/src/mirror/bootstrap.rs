@@ -52,8 +52,8 @@ pub(crate) struct Options {
         requires = "data_dir"
     )]
     only: Vec<String>,
-    /// Prefix of the standby's cluster token; the snapshot's checksum is appended [default: from the
-    /// region]
+    /// Prefix of the standby's cluster token; the snapshot's checksum is appended [default: derived
+    /// from the region's name]
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
     /// Path to etcdutl (etcdctl for etcd 3.4), if it is not in PATH

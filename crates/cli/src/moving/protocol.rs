@@ -35,8 +35,8 @@ pub(crate) struct Failover {
     /// Region that becomes the home
     #[arg(long, value_name = "REGION")]
     to: String,
-    /// Accept the loss of at most this many revisions (1000revs), this much time (30s), or set both
-    /// limits (1000revs,30s). "any" accepts every loss, even an unknown one
+    /// Accept the loss of at most this many revisions (1000revs) or this much time (30s). To set both
+    /// limits, write 1000revs,30s. "any" accepts every loss, even an unknown one
     #[arg(long, value_name = "LOSS", value_parser = parse_loss)]
     accept_loss: Option<AcceptedLoss>,
     /// Proceed although the home responds. Writes that it acknowledges during the failover are lost too

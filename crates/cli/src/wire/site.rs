@@ -21,7 +21,7 @@ use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use meridian_conf::{Conf, Move, StandbyLoss};
+use meridian_conf::{Conf, Move};
 use meridian_delegate::{Hub, HubConfig, LinkStatus, Node, NodeConfig, SiteService, WritePause};
 use meridian_home::release::{Durability, ReleasePolicy};
 use meridian_home::{
@@ -311,11 +311,7 @@ pub(crate) fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfi
         failover: FailoverConfig {
             home_lease: moving.arbiter.is_some().then_some(moving.home_lease),
             durability: durability(moving),
-            continue_without_standby: moving
-                .on_standby_loss
-                .map_or(moving.arbiter.is_some(), |choice| {
-                    choice == StandbyLoss::Continue
-                }),
+            continue_without_standby: moving.continues_without_standby(),
             standby_timeout: moving.standby_timeout,
         },
         trust,

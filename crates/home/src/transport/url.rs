@@ -139,7 +139,7 @@ fn suggest_url(text: &str) -> String {
     ];
     let is_valid = |url: &&String| {
         url.parse::<http::Uri>()
-            .is_ok_and(|u| u.port_u16().is_some())
+            .is_ok_and(|u| u.port_u16().is_some_and(|port| port != 0))
     };
     fixed
         .iter()
@@ -221,7 +221,7 @@ mod tests {
         assert!(refusal("unix:///run/etcd.sock").contains("a scheme that is not http or https"));
         assert!(refusal("http://a:1/v3").contains("has a path"));
         assert!(refusal("http://root:x@a:1").ends_with("write it as http://a:1"));
-        assert!(refusal("http://a:0").contains("has no port"));
+        assert!(refusal("http://a:0").ends_with("has no port; write it as http://127.0.0.1:2379"));
         assert!(refusal("http://:2379").contains("has no"));
         assert!(refusal("http://a b:1").contains("has no valid host and port"));
         assert!(refusal("").contains("has no scheme"));
