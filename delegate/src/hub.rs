@@ -265,7 +265,7 @@ impl Hub {
         self.server.admission.pause_writes()
     }
 
-    /// Lets calls wait longer than `pause`, the expected duration of a switchover, before they time out.
+    /// Lets calls wait longer than `pause`, the maximum write pause of a switchover, before they time out.
     pub fn expect_pause(&self, pause: Duration) {
         self.server.admission.expect_pause(pause);
     }

@@ -489,7 +489,7 @@ impl State {
     }
 }
 
-/// Holds one second of a log with 16,000 revisions per second, of 1 KiB each. The replica shares most of this memory.
+/// Enough for 16,000 revisions of 1 KiB, or one second of a busy log. The replica shares most of this memory.
 const CACHE_BYTES: usize = 16 << 20;
 
 /// Recent uncompressed batches, so that a hub's replica need not decode what the hub has just encoded.

@@ -31,7 +31,7 @@ const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time for a peer to send its request after opening a stream.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum concurrent snapshots. Each can buffer 31 MB (QUIC's stream window), so all need up to half a gigabyte.
+/// Maximum concurrent snapshots. Each can buffer 31 MB (QUIC's stream window): half a gigabyte in total.
 const SNAPSHOTS_MAX: usize = 16;
 
 /// Which nodes may subscribe.

@@ -320,7 +320,7 @@ pub(crate) async fn start_node(
     let gateway = Gateway::start(plan, upstream, root)?;
     gateway.view().host.start(conf, root);
     let access = listener::admin_access(&conf.admin)?;
-    // All certificates are loaded by now, so the first check for expiring certificates covers them all.
+    // Start this after all certificates are loaded, so that its first expiry check covers them all.
     metrics.start_upkeep(root);
     let page = page::start(gateway.view(), Some(conf), &mirror_tasks);
     let admin = admin::serve(admin, access, gateway.view().routes(metrics, page))

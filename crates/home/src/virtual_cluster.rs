@@ -37,8 +37,8 @@ pub use audit::{DIRECT_WRITE_WINDOW, DirectWrite};
 
 const UNSET: u64 = 0;
 
-/// Each new epoch adds this to the raft term that clients see. A cluster that holds an election every
-/// minute needs two years to reach that many terms.
+/// The raft term that clients see is offset by this much per epoch number. A cluster that holds an election
+/// every minute needs two years to reach that many terms.
 const TERMS_PER_EPOCH: u64 = 1_000_000;
 
 /// The response metadata that holds the home's epoch.

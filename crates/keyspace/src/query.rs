@@ -2,8 +2,8 @@
 //!
 //! Records are read in key order, then filtered, sorted and limited. Two details follow etcd:
 //!
-//! - If the sort target is not the key and there is no sort order, only the first `limit + 1` keys are
-//!   sorted, in ascending order. With a sort order or a filter, the whole range is sorted.
+//! - If the sort target is not the key and there is neither a sort order nor a filter, only the first
+//!   `limit + 1` keys are read and sorted, in ascending order.
 //! - Equal records stay in key order. etcd's sort does the same for up to twelve records.
 
 use crate::{KeySpan, Record, Revision};

@@ -44,7 +44,8 @@ const SLOW_SUITES: [&str; 10] = [
 /// Building the binaries together with the tests gives both the same features, so nothing is compiled twice.
 const BUILD: [&str; 5] = ["build", "--workspace", "--bins", "--tests", "--locked"];
 
-/// Tests keep their data in memory, because a slow disk doubles their run time. They never simulate a power loss.
+/// Tests keep their data here if there is room, because a slow disk doubles their run time. They kill
+/// processes, not machines, so they need no real disk.
 const RAM_DISK: &str = "/dev/shm";
 const RAM_DISK_BYTES_MIN: u64 = 8 << 30;
 

@@ -182,7 +182,7 @@ fn admit(method: Method, downloads: &Quota) -> Result<Option<Reservation>, Failu
     match method {
         Method::MaintenanceSnapshot | Method::KvRangeStream => Ok(Some(downloads.reserve_one()?)),
         Method::Watch | Method::LeaseKeepAlive | Method::ElectionObserve => Ok(None),
-        // Otherwise a peer could send a write as a stream and keep it open, which would block a switchover.
+        // A peer could send a write as a stream and keep it open, which would block a switchover.
         _ => {
             let text = format!("{} is not a streaming method", method.path());
             Err(CallError::new(Code::Unimplemented, text, Outcome::Rejected).into())

@@ -334,7 +334,7 @@ impl Engine {
         self.replica.home_replaced.subscribe()
     }
 
-    /// Returns a fingerprint of the replica's latest put, or `None` if its recent history has no put.
+    /// Returns the fingerprint of a recent put in the replica, or `None` if no recent put is suitable.
     pub fn last_write(&self) -> Option<Fingerprint> {
         self.replica.last_write()
     }

@@ -39,7 +39,7 @@ pub struct LostPosition {
 pub(crate) struct EpochHistory {
     /// The first revision of each epoch, including those that a log source reported without a topology record.
     bases: RwLock<BTreeMap<Epoch, Revision>>,
-    /// Each epoch's predecessor, according to topology records. Concurrent failovers have the same one.
+    /// Each epoch's predecessor, according to topology records. Epochs from concurrent failovers can share one.
     lineage: RwLock<Epochs>,
     newest: AtomicU64,
     changes: watch::Sender<()>,

@@ -130,8 +130,8 @@ pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamRes
     Ok(Reply::local(call.engine(), frames))
 }
 
-/// Denies the renewal of a hub election's lease. Otherwise a client could keep a dead hub elected.
-/// Any other request is encoded again, so that the home cannot parse it differently.
+/// Denies the renewal of a hub election's lease, so that a client cannot keep a dead hub elected.
+/// Re-encodes any other request, so that the home cannot parse it differently.
 fn check_renewal(message: Bytes) -> Result<Bytes, Failure> {
     let request =
         LeaseKeepAliveRequest::decode(message).map_err(Failure::malformed_stream_request)?;

@@ -68,7 +68,7 @@ async fn serve(connection: &Arc<Connection>, parts: &Parts, body: Incoming) -> R
                 .unwrap_or_else(|failure| dialect.error_response(&failure, method.shape())),
         };
     }
-    // Drop the body now. Otherwise it would keep being buffered while a health check waits.
+    // Drop the unread body, so that it is not buffered while a health check waits.
     drop(body);
     let query = parts.uri.query().unwrap_or_default();
     let checks = health::checks_at(path).filter(|_| dialect.has_livez());

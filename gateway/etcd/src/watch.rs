@@ -89,7 +89,7 @@ async fn choose_route(call: &Call<'_>) -> Result<Route, Failure> {
     match (is_local, credential) {
         (Ok(true), _) => {}
         // The replica is readable, but the home did not confirm the permissions in time. Serve the
-        // stream locally: its events are held back until the home confirms them.
+        // stream locally: `PermissionGuard` withholds its events until the permissions are confirmed.
         (Err(_), _) if auth.policy_age().is_some() && engine.is_readable_by(Reader::Authorized) => {
         }
         (Err(_), Some(Credential::CommonName(_))) => return Err(reopen_error()),

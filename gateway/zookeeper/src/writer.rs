@@ -50,7 +50,7 @@ const CHECKPOINT_BYTES: usize = 4 << 20;
 /// If it does not, another gateway takes over after one to two times this delay.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 
-/// Exceeds the time for which a hub queues writes during a switchover.
+/// The timeout of a commit. It exceeds the time for which a hub queues writes during a switchover.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// The gateway counts as cut off when the home has not confirmed its replica for this long.

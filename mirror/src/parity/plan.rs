@@ -24,7 +24,7 @@ use crate::{
     reserved::GUARD,
 };
 
-/// Transactions per batch. etcd commits a wide batch with few disk writes, but more work is wasted
+/// Transactions per batch. etcd commits a large batch with few disk writes, but more work is wasted
 /// if the batch fails.
 pub(super) const BATCH_WIDTH_MAX: usize = 64;
 

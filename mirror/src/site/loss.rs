@@ -65,7 +65,7 @@ impl PossibleLoss {
             Some(AcceptedLoss::Revisions(count)) if in_count(count) => return Ok(()),
             _ => {}
         }
-        // The staleness keeps growing, so suggest a limit that leaves the operator 30 s to repeat the command.
+        // The staleness keeps growing, so add at least 30 s for the operator to repeat the command.
         let seconds = self
             .staleness
             .map(|staleness| (staleness.as_secs() + 31).next_multiple_of(10));

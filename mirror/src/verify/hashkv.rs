@@ -25,7 +25,7 @@ use crate::{
     retry::Retry,
 };
 
-/// The comparison is retried after a call with an unknown outcome, or after a concurrent compaction.
+/// The comparison is retried after a concurrent compaction, or if a call fails without being rejected.
 const RETRY: Retry = Retry::POLL.attempts(4);
 
 /// The number of concurrent writes in each round of [`recreate_guard`]. A busy home needs more before two of

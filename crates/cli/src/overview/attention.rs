@@ -222,7 +222,7 @@ fn add_standby_findings(
 fn node_findings(installation: &InstallationState<'_>, node: &ObservedNode) -> Vec<Finding> {
     let (report, is_up) = (&node.report, installation.home_state == HomeState::Up);
     if !node.responds {
-        // Gateways are queried through the home's hub. Without that hub, a missing response says nothing about them.
+        // Gateways are queried through the home's hub. Without that hub, do not report them as missing.
         let is_missing = node.is_hub() || installation.home_hub.is_some();
         return Vec::from_iter(
             is_missing

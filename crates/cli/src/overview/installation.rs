@@ -186,7 +186,8 @@ impl<'a> InstallationState<'a> {
         // A standby without authentication does not take over automatically from a home that has it enabled.
         let keeps_auth = has_auth(hub) || !self.home_hub.is_some_and(has_auth);
         // With `on_standby_loss = "continue"`, the home may have acknowledged writes that no standby has. Such a
-        // home counts as synchronous only if it is up, each write now waits for a standby, and this one is not behind.
+        // home counts as synchronous only if it is up, its writes currently wait for a standby, and `standby` has
+        // caught up.
         let is_synchronous = self.needs_standby
             || (self.home_state == HomeState::Up
                 && !self.failover.without_standby

@@ -117,7 +117,7 @@ impl Site {
             .context("cannot start [move]")?;
         let state_dir = lock_state_dir(moving)?;
         // Send the saved record to other sites even while the local etcd is down. If a former home restarts,
-        // it learns of the newer epoch from this record, and does not serve as the home again.
+        // it receives the newer epoch in this record and does not resume as the home.
         saved.iter().for_each(|record| hub.observe_topology(record));
         let recorded = record
             .or(saved)
@@ -173,7 +173,7 @@ impl Site {
         self.driver.lock().clone()
     }
 
-    /// Why the site cannot elect a hub, if it cannot.
+    /// Why this hub cannot take part in the election, if it cannot.
     pub(super) fn election_problem(&self) -> Option<String> {
         self.election_problem.lock().clone()
     }

@@ -1,7 +1,7 @@
 //! Runs a verification for an admin request and streams its progress as lines.
 //!
-//! It stops when the client disconnects. A slow client may miss progress lines. The result of a single run
-//! waits for the client, up to [`READER_TIMEOUT`].
+//! It stops when the client disconnects. A slow client may miss progress lines. After a single run, the node
+//! waits up to [`READER_TIMEOUT`] for the client to accept the result.
 
 use std::{
     ops::ControlFlow,

@@ -44,7 +44,7 @@ const SEGMENT_BYTES_INITIAL: usize = BUDGET_BYTES / 8;
 const SEGMENT_BYTES_MAX: usize = BUDGET_BYTES / 2;
 
 /// A segment reserves `MARGIN` times the size of the last completed segment, up to [`SEGMENT_BYTES_INITIAL`].
-/// It exceeds that cap only to reserve at least `MARGIN / 2` times that size.
+/// If `MARGIN / 2` times the last segment's size is larger than that cap, it reserves this amount instead.
 const MARGIN: usize = 4;
 
 /// A segment that exceeds its reservation raises the minimum reservation. Each completed segment then lowers

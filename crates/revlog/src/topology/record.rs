@@ -149,7 +149,7 @@ pub struct Signature {
 pub enum Role {
     /// The hub's region is the home.
     Leading(Topology),
-    /// A switchover is in progress. Before the hand-over, the hub queues only writes. After it, the hub
+    /// A switchover is in progress. The hub queues new writes. Once the writes in flight have finished, it
     /// queues all calls except lease lookups. It still serves the log.
     Paused(Topology),
     /// Another region is home.
@@ -246,7 +246,7 @@ impl Topology {
 
     /// Returns the epoch for a move that follows `epoch`. A switchover uses `epoch + 1` until the slot is full.
     /// A failover uses the first number of its region's slot in the next block of 10,000. That number exceeds the
-    /// epochs of switchovers that the region has missed. Concurrent failovers get different epochs.
+    /// epochs of switchovers that the region has missed. Failovers to different regions get different epochs.
     fn epoch_above(&self, epoch: u64, home: &str, lossy: bool) -> u64 {
         const EPOCHS_PER_FAILOVER: u64 = EPOCHS_PER_SLOT * SLOTS_MAX;
         let next = epoch.saturating_add(1);

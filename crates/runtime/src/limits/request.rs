@@ -31,8 +31,8 @@ const ITEM_BYTES: usize = 128;
 /// Memory of a parsed JSON object: one B-tree node, and the structure it is converted to.
 const JSON_OBJECT_BYTES: usize = 1024;
 
-/// A response from the home up to this size is accepted until the client's limit is reached. A larger read is
-/// accepted only up to half of that limit, which leaves room for the responses to writes.
+/// Responses from the home up to this size may use the client's whole limit. Larger reads may use only
+/// half of it (see [`ResponseKind`]), which leaves room for the responses to writes.
 const ORDINARY_RESPONSE_BYTES: usize = 4 << 20;
 
 /// How long a large read waits for its client to read earlier responses.

@@ -33,8 +33,8 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// In a region that is cut off, about this many gateways probe a target per interval.
 const PROBERS_PER_INTERVAL: usize = 4;
 
-/// The largest multiplier of a probe interval or a TTL grace period. While a gateway is cut off from the home,
-/// both grow with the number of gateways in its region.
+/// The largest multiplier of a check's interval or TTL. While a gateway is cut off from the home, it extends
+/// both according to the number of gateways that share the check.
 const FACTOR_MAX: usize = 16;
 
 /// A probe that takes longer probably has an unresponsive target.

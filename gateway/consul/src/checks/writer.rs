@@ -106,8 +106,8 @@ fn next_batch(
     due.sort_unstable_by_key(|(_, update)| update.due);
     let mut batch = Vec::new();
     for (key, update) in due {
-        // Heartbeats and takeovers bypass the budget. A delayed heartbeat could let a healthy check expire,
-        // and a delayed takeover would leave a check with no gateway to run it.
+        // Takeovers and urgent heartbeats bypass the budget. Delaying them could leave a check without a
+        // runner, or let a healthy check expire.
         if update.expected_runner.is_some() && update.result.is_some() {
             let budget = budgets.entry(key.0.clone()).or_default();
             if !budget.delay(now).is_zero() {

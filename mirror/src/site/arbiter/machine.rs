@@ -561,8 +561,8 @@ impl Leadership {
         now - self.last_probe <= HEALTH_TIMEOUT
     }
 
-    /// Makes the most advanced current standby the candidate, if no standby is in sync or the one in
-    /// `in_sync` lags by at least `lag_max`.
+    /// Chooses a candidate if no standby is in sync, or if `in_sync` lags by at least `lag_max`. The
+    /// candidate is the most advanced standby that keeps up with the home.
     fn choose_candidate(&mut self, in_sync: Option<&String>, lag_max: Duration) {
         let in_sync = in_sync.and_then(|region| self.standbys.get(region));
         if in_sync.is_some_and(|standby| standby.lag < lag_max) {

@@ -15,7 +15,8 @@ const TAKEOVER_DELAY: Duration = Duration::from_millis(550);
 const READ_INTERVAL: Duration = Duration::from_millis(150);
 
 /// A longer gap between responses means that etcd or the machines are slow, so the elected hub's renewals may
-/// be late too. That hub then gets a grace period of `4 * (gap - GAP_MAX)`, which shrinks with each read.
+/// be late too. That hub then gets a grace period of `4 * (gap - GAP_MAX)`, up to [`GRACE_MAX`]. The grace
+/// period shrinks with each read.
 const GAP_MAX: Duration = Duration::from_millis(300);
 const GRACE_MAX: Duration = Duration::from_secs(3);
 
