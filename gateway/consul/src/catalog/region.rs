@@ -132,6 +132,8 @@ pub(crate) struct RegionIndex {
     pub(crate) nodes_index: ChangeIndex,
     pub(crate) services_index: ChangeIndex,
     pub(crate) checks_index: ChangeIndex,
+    /// The index of [`Topic::Instances`].
+    instances_index: ChangeIndex,
     pub(crate) sessions_index: ChangeIndex,
     pub(crate) coordinates_index: ChangeIndex,
     /// The index of the most recent removal of a whole service. Queries for a service without instances return it.
@@ -191,10 +193,10 @@ impl RegionIndex {
             .values()
             .flat_map(|entry| entry.instances.iter());
         let endpoints = all.filter(|instance| instance.service.is_connect_endpoint(service));
-        let index = (self.nodes_index.get())
-            .max(self.services_index.get())
-            .max(self.checks_index.get());
-        (Arc::new(endpoints.cloned().collect()), index)
+        (
+            Arc::new(endpoints.cloned().collect()),
+            self.instances_index.get(),
+        )
     }
 
     pub(crate) fn node_at(&self, address: &str) -> Option<&Arc<Node>> {
@@ -321,6 +323,7 @@ impl RegionIndex {
             &mut self.nodes_index,
             &mut self.services_index,
             &mut self.checks_index,
+            &mut self.instances_index,
             &mut self.sessions_index,
             &mut self.coordinates_index,
             &mut self.last_removal,
@@ -349,6 +352,7 @@ impl RegionIndex {
             };
             let entry = self.nodes.entry(node.clone()).or_default();
             advance(&mut entry.index);
+            advance(&mut self.instances_index);
             if dirty.all {
                 dirty.ids.extend(entry.services.keys().cloned());
             }
