@@ -21,7 +21,7 @@ use tonic::Code;
 
 use crate::{
     auth,
-    call::{Call, Reply},
+    call::{Call, Reply, UnaryResult},
     failure::Failure,
     wire::PREFIX_BYTES,
 };
@@ -148,6 +148,14 @@ pub(crate) fn min_member_revision(call: &Call<'_>) -> Revision {
     let seen = call.connection.floor().unwrap_or_default();
     let required = call.options.required_revision();
     required.max(seen).max(call.engine().acknowledged())
+}
+
+/// Whether a serializable read may have reached a member that is not yet at revision `required`.
+pub(crate) fn member_lags(result: &UnaryResult, required: Revision) -> bool {
+    match result {
+        Ok(reply) => header_revision(&reply.body[PREFIX_BYTES..]) < Some(required),
+        Err(failure) => failure.is(EtcdError::FUTURE_REVISION),
+    }
 }
 
 /// Fails if the home's response to a forwarded read is older than the client's minimum revision.

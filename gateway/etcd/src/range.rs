@@ -10,10 +10,9 @@ use meridian_engine::{Admission, View};
 use meridian_etcd_api::{
     EtcdError, Method, convert,
     etcdserverpb::{RangeRequest, RangeResponse, request_op::Request},
-    fields::header_revision,
 };
 use meridian_keyspace::{
-    ReadError, Revision, RevisionFilter,
+    ReadError, RevisionFilter,
     shared::{Scan, Step},
 };
 use meridian_runtime::limits::{self, ResponseKind};
@@ -22,7 +21,9 @@ use tokio::{sync::mpsc, time::timeout};
 use tonic::Code;
 
 use crate::{
-    admission::{admit, admit_now, check_min_position, check_min_revision, min_member_revision},
+    admission::{
+        admit, admit_now, check_min_position, check_min_revision, member_lags, min_member_revision,
+    },
     body::{self, MESSAGE_BYTES_MAX},
     call::{Call, Reply, StreamResult, UnaryResult},
     compaction,
@@ -176,18 +177,15 @@ async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: HiddenKe
     // In a transaction a negative revision would not mean "the newest".
     request.revision = request.revision.max(0);
     loop {
-        let reply = match hidden {
-            None => forward::unary(call, request.encode_to_vec().into()).await?,
-            Some(_) => {
-                Box::pin(split::as_txn(call, Request::RequestRange(request.clone()))).await?
-            }
+        let result = match hidden {
+            None => forward::unary(call, request.encode_to_vec().into()).await,
+            Some(_) => Box::pin(split::as_txn(call, Request::RequestRange(request.clone()))).await,
         };
-        let revision = header_revision(&reply.body[PREFIX_BYTES..]);
-        if !request.serializable || revision >= Some(required) {
+        if !request.serializable || !member_lags(&result, required) {
+            let reply = result?;
             check_min_revision(call, &reply)?;
             return Ok(reply);
         }
-        // The member that responded lags behind the cluster.
         request.serializable = false;
     }
 }
@@ -257,10 +255,10 @@ async fn forward_streaming(
     hidden: HiddenKeys,
 ) -> StreamResult {
     if hidden.is_none() && call.options.min_revision.is_none() {
-        // Only the last chunk has a revision, so a lagging member would be detected too late. If the
-        // read needs a minimum revision, make it linearizable instead.
+        // Only the last chunk has a revision, so a lagging member would be detected too late. Make the
+        // read linearizable instead, unless that would fail.
         let mut request = request.clone();
-        request.serializable &= min_member_revision(call) == Revision::ZERO;
+        request.serializable &= !call.engine().has_leader();
         return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;
     }
     let reply = forward_range(&call.with_method(Method::KvRange), request, hidden).await?;

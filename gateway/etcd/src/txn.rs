@@ -8,7 +8,6 @@ use meridian_etcd_api::{
         compare::{CompareResult, CompareTarget},
         request_op::Request,
     },
-    fields::header_revision,
 };
 use meridian_keyspace::{
     ReadError, SpanEnd,
@@ -18,14 +17,17 @@ use meridian_runtime::limits::{self, ResponseKind};
 use prost::Message;
 
 use crate::{
-    admission::{ReadRequest, admit, check_min_position, check_min_revision, min_member_revision},
+    admission::{
+        ReadRequest, admit, check_min_position, check_min_revision, member_lags,
+        min_member_revision,
+    },
     body::MESSAGE_BYTES_MAX,
     call::{Call, Reply, UnaryResult},
     compaction,
     failure::Failure,
     forward,
     limits::{check_response_size, txn_items},
-    wire::{self, PREFIX_BYTES},
+    wire,
 };
 
 /// Maximum number of operations and comparisons evaluated under the replica's lock. etcd's own limit is
@@ -78,19 +80,20 @@ async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
 async fn forward_read(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
     check_min_position(call).await?;
     let required = min_member_revision(call);
-    let mut reply = forward::unary(call, request.encode_to_vec().into()).await?;
-    if request.is_serializable() && header_revision(&reply.body[PREFIX_BYTES..]) < Some(required) {
-        // The member that responded lags behind the cluster.
+    let mut result = forward::unary(call, request.encode_to_vec().into()).await;
+    if request.is_serializable() && member_lags(&result, required) {
         let mut request = request.clone();
         make_linearizable(&mut request);
-        reply = forward::unary(call, request.encode_to_vec().into()).await?;
+        result = forward::unary(call, request.encode_to_vec().into()).await;
     }
+    let reply = result?;
     check_min_revision(call, &reply)?;
     Ok(reply)
 }
 
 /// Clears `serializable` on the top-level ranges. That is enough, because etcd treats a transaction as
-/// serializable only if all its operations are serializable ranges.
+/// serializable only if all its operations are serializable ranges. A transaction without operations stays
+/// serializable.
 fn make_linearizable(request: &mut TxnRequest) {
     for op in request.success.iter_mut().chain(&mut request.failure) {
         if let Some(Request::RequestRange(range)) = &mut op.request {

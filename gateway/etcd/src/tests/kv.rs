@@ -501,7 +501,7 @@ async fn lagging_member_does_not_hide_a_write_that_the_connection_has_seen() {
     let gateway = TestGateway::start_with(None, |config| config.history.revisions = 1).await;
     let lagging = TestGateway::start().await;
     let old = lagging.upstream.put("k", "old".into()).await;
-    for value in ["old", "new", "newer", "newest"] {
+    for value in ["old", "1", "2", "3", "4"] {
         gateway.upstream.put("k", value.into()).await;
     }
     gateway
@@ -509,27 +509,29 @@ async fn lagging_member_does_not_hide_a_write_that_the_connection_has_seen() {
         .send_serializable_reads_to(lagging.upstream.clone());
     let mut kv = gateway.kv().await;
     let seen = kv.range(get("k")).await.unwrap().into_inner().header;
-    // The replica has evicted this revision, so the gateway forwards the read.
-    let read = RangeRequest {
-        revision: old.get(),
-        serializable: true,
-        ..get("k")
-    };
-    let txn = TxnRequest {
-        success: vec![Request::RequestRange(read.clone()).into()],
-        ..Default::default()
-    };
-    let mut chunks = kv.range_stream(read.clone()).await.unwrap().into_inner();
-    let chunk = chunks.message().await.unwrap().unwrap();
-    let headers = [
-        kv.range(read).await.unwrap().into_inner().header,
-        kv.txn(txn).await.unwrap().into_inner().header,
-        chunk.range_response.unwrap().header,
-    ];
-    assert_eq!(
-        headers.map(|header| header.unwrap().revision),
-        [seen.unwrap().revision; 3]
-    );
+    // The replica has evicted both revisions, so the gateway forwards the reads. The member lacks the second.
+    for revision in [old.get(), old.get() + 1] {
+        let read = RangeRequest {
+            revision,
+            serializable: true,
+            ..get("k")
+        };
+        let txn = TxnRequest {
+            success: vec![Request::RequestRange(read.clone()).into()],
+            ..Default::default()
+        };
+        let mut chunks = kv.range_stream(read.clone()).await.unwrap().into_inner();
+        let chunk = chunks.message().await.unwrap().unwrap();
+        let headers = [
+            kv.range(read).await.unwrap().into_inner().header,
+            kv.txn(txn).await.unwrap().into_inner().header,
+            chunk.range_response.unwrap().header,
+        ];
+        assert_eq!(
+            headers.map(|header| header.unwrap().revision),
+            [seen.unwrap().revision; 3]
+        );
+    }
     gateway.stop().await;
     lagging.stop().await;
 }
