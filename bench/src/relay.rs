@@ -1,5 +1,7 @@
 //! Measures the traffic, CPU time and latency of sending the log to another region.
 //!
+//! A consumer is a receiver of the log in that region: a gateway, a grpc-proxy or a direct watch.
+//!
 //! Fifty gateway processes do not fit on two cores. Most consumers therefore run inside the benchmark: they
 //! receive and decode the log, but have no replica. Latency counts from the home's acknowledgement of a write.
 

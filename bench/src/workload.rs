@@ -273,6 +273,7 @@ impl FanOut {
         let (clients, mut streams) = (&clients[..clients.len().min(watchers)], Vec::new());
         for (n, client) in clients.iter().enumerate() {
             let events = Arc::clone(&events);
+            // Spread the watchers evenly over the clients. The shares add up to `watchers`.
             let watch = client.watch(WATCH_PREFIX, (watchers + n) / clients.len(), move |event| {
                 let (count, latencies) = &mut *events.lock();
                 *count += 1;

@@ -1,7 +1,7 @@
 //! Reads TOML tables key by key.
 //!
 //! Unlike serde, it continues after an error, so that one run shows every problem. A method that
-//! returns `None` has reported at least one.
+//! returns `None` has reported at least one problem.
 
 use std::{collections::BTreeMap, path::PathBuf};
 

@@ -265,7 +265,8 @@ impl Hub {
         self.server.admission.pause_writes()
     }
 
-    /// Lets calls wait longer than `pause`, the maximum write pause of a switchover, before they time out.
+    /// Announces that a switchover may pause writes for up to `pause`. Calls that start to wait after this get
+    /// a timeout that is longer than the pause.
     pub fn expect_pause(&self, pause: Duration) {
         self.server.admission.expect_pause(pause);
     }

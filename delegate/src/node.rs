@@ -191,9 +191,9 @@ impl Node {
         self.state.components.mirror_advanced.send_replace(());
     }
 
-    /// The regions that have confirmed the topology since this node started. A hub confirms it by sending its
-    /// record after it has read one from its own cluster. A region is added only after its record has been
-    /// applied to [`Node::topologies`].
+    /// The regions that have confirmed the topology since this node started. A region confirms it when its hub
+    /// has read a record from its own cluster and then sends its newest record to this node. The region is added
+    /// only after that record has been applied to [`Node::topologies`].
     pub fn confirmed_regions(&self) -> watch::Receiver<BTreeSet<String>> {
         self.state.confirmed_regions.subscribe()
     }

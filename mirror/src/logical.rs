@@ -114,7 +114,8 @@ async fn session<'a>(
         if let Some(reason) = interruption.as_deref().or(copy_reason) {
             tracing::info!(mirror = %context.config.name, reason, "copy started");
             copy_snapshot(context, writer, &home).await?;
-            // The home may have been restored during a long copy, so check it again.
+            // If an interruption of the log caused this copy, check the home again. It may have been
+            // restored during the copy.
             if interruption.take().is_some() {
                 continue;
             }

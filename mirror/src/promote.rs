@@ -204,6 +204,7 @@ pub fn fuzz_journal_entry(value: &[u8]) {
 }
 
 /// Renews leases during `work`, so that those restored early do not expire before it ends.
+/// Renews the leases in `only` if it is set, and otherwise all leases.
 async fn renew_during<T, E>(
     standby: &Cluster,
     only: Option<&Mutex<BTreeSet<LeaseId>>>,
@@ -635,6 +636,9 @@ impl<'a> Promotion<'a> {
     }
 }
 
+/// Changes the leases of keys, and writes or deletes one more key, in a single transaction. `marker`
+/// describes that key, and is unrelated to the marker lease.
+///
 /// Returns the number of keys changed, or `None` if the condition in `marker` failed. That
 /// condition makes the call safe to repeat.
 async fn move_keys(

@@ -219,6 +219,7 @@ impl SiteHandle {
             if dry_run {
                 return report.succeed(None);
             }
+            // `pause` is set only for a switchover.
             if let Some(pause) = pause {
                 // An error is ignored here: if etcd does not respond, writing the fence fails too.
                 let _ = record::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
@@ -259,8 +260,8 @@ impl SiteHandle {
     /// Like [`SiteHandle::position`], with the epoch of the cluster's topology record.
     ///
     /// Also zero while the cluster cannot commit, so that the home stops counting this standby as in sync.
-    /// Lease grants create no revision, so an idle home would otherwise see no lag. Its synchronous grants
-    /// would then wait for this standby forever.
+    /// Otherwise a home that only grants leases would see no lag, because grants create no revision. In
+    /// synchronous mode, those grants would wait for this standby forever.
     pub fn stored_position(&self) -> Position {
         if self.cx.health.lock().cannot_commit() {
             return Position::default();

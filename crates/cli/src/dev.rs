@@ -200,7 +200,7 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
         is_clean
     };
     tokio::select! {
-        ended = stopping => Ok(if failed || !ended { Exit::Failure } else { Exit::Success }),
+        is_clean = stopping => Ok(if failed || !is_clean { Exit::Failure } else { Exit::Success }),
         _ = signals.next() => Ok(Exit::Interrupted),
     }
 }

@@ -96,6 +96,7 @@ Examples:
     Drill(drill::Options),
 }
 
+// A subcommand's own arguments, and the admin port of the hub that executes it.
 #[derive(Args)]
 struct Remote<T: Args> {
     #[command(flatten)]

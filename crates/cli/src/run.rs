@@ -60,8 +60,8 @@ async fn run(conf: &Conf) -> Result<Exit> {
     };
     systemd::report_stopping();
     tokio::select! {
-        ended = node.stop(root) => {
-            Ok(if failed || !ended { Exit::Failure } else { Exit::Success })
+        is_clean = node.stop(root) => {
+            Ok(if failed || !is_clean { Exit::Failure } else { Exit::Success })
         }
         signal = signals.next() => {
             tracing::warn!(signal, "stopping at once");

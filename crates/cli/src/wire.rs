@@ -179,9 +179,11 @@ fn client_tls_problem(cluster: &Cluster) -> Option<TlsError> {
     })
 }
 
+/// A running node.
 pub(crate) struct Node {
     gateway: Gateway,
     mirror: TaskGroup,
+    /// The upstream's tasks: the connections to etcd, the hub and the links.
     home: TaskGroup,
     admin: AdminServer,
     drain: Duration,

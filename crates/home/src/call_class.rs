@@ -22,9 +22,9 @@ pub enum CallClass {
     Writes,
     /// It waits for a lock or an election, possibly forever, so a switchover cancels and repeats it.
     ///
-    /// etcd deletes the key of a cancelled call, unless the call has just acquired the lock. If such a
-    /// call named no lease, etcd granted it one, and grants the retry a different one. The retry then waits
-    /// up to 60 seconds, until the first lease expires and releases the lock.
+    /// etcd deletes the key of a cancelled call, unless the call has just acquired the lock. In that case, a
+    /// retry with the same lease finds the key and succeeds. If the request has no lease, etcd grants a new one
+    /// for each attempt, so the retry waits up to 60 seconds for the first attempt's lease to expire.
     Waits,
     /// It changes the cluster's members or their storage, but no key.
     Maintenance,

@@ -48,8 +48,8 @@ impl LeaseId {
     /// The lease that marks a cluster as a parity standby.
     pub const PARITY_MARKER: Self = Self(i64::from_be_bytes(*b"meridian"));
 
-    /// The lease that marks a cluster as the target of logical mirrors. It has its own id because
-    /// that cluster can also be a home with a parity standby.
+    /// The lease that marks a cluster as the target of logical mirrors. It differs from
+    /// [`Self::PARITY_MARKER`] because that target can also be the home of a parity standby.
     pub const LOGICAL_MARKER: Self = Self(i64::from_be_bytes(*b"mirrored"));
 
     const HUB_ELECTION: i64 = i64::from_be_bytes(*b"hubs\0\0\0\0");

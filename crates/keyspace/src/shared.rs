@@ -148,7 +148,7 @@ pub enum Step {
 }
 
 impl<'q> Scan<'q> {
-    /// Reads a range as if the keys in `excluded` did not exist. Call it before the first step. It
+    /// Makes the scan neither return nor count the keys in `excluded`. Call it before the first step. It
     /// has no effect on a read of a single key.
     pub fn exclude(&mut self, excluded: Option<KeySpan<'q>>) {
         if let Stage::Scanning(scan) = &mut self.stage {

@@ -121,7 +121,8 @@ impl Epochs {
     /// Returns the first revision at which a log that ends at `position` differs from the log of epoch `current`.
     /// Returns `None` if they agree, and revision zero if the two epochs have no known common ancestor.
     pub fn divergence(&self, position: Position, current: Epoch) -> Option<Revision> {
-        // A reader whose epoch is later than `current` has already checked its position against `current`.
+        // If the reader's epoch is later than `current`, the result is `None`: that reader has already checked
+        // its position against `current`.
         let (mut ours, mut theirs) = (current, position.epoch.min(current));
         let mut lowest: Option<Revision> = None;
         while ours != theirs {

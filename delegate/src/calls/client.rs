@@ -170,7 +170,8 @@ impl LinkHome {
                 }
             }
             let is_healthy = self.status.lock().endpoints.iter().all(|e| e.healthy);
-            // After a timeout, the next query starts at once, so the error clears as soon as a hub is connected.
+            // The interval includes the query's duration. After a timeout the next query therefore starts at
+            // once, and clears the error as soon as a hub is connected.
             let interval = DESCRIBE_INTERVAL / if is_healthy { 1 } else { 3 };
             sleep(interval.saturating_sub(started.elapsed())).await;
         }

@@ -470,7 +470,7 @@ impl Drop for WritePause {
 }
 
 impl Permit {
-    /// Waits until the local cluster's response must no longer be returned.
+    /// Waits until this permit is revoked. The caller must then discard the local cluster's response.
     pub(super) async fn revoked(&mut self) {
         let _ = self
             .changes

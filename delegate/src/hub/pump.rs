@@ -32,7 +32,7 @@ const HOME_TIMEOUT: Duration = Duration::from_secs(12);
 const MIN_STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2000 });
 const MAX_STALL_INTERVAL: Duration = Duration::from_secs(32);
 
-/// About 4 MiB, or one compression group, with records of 1 KiB.
+/// With records of 1 KiB, this many commits take about 4 MiB, the size of one compression group.
 const BATCH_COMMITS_MAX: usize = 4096;
 
 pub(super) struct Pump<H> {

@@ -230,6 +230,7 @@ impl Region {
         node: NodeEntry,
         current_delegate: Option<NodeName>,
     ) {
+        // A delegate that only reconnects names itself as its current delegate.
         let restarted = current_delegate.as_ref() != Some(name);
         if self.delegate() == Some(name) && (restarted || node.relay.is_none()) {
             self.vacate(now);

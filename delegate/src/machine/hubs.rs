@@ -21,7 +21,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(16);
 /// own delegate, so a region whose nodes are split between two hubs receives the log twice.
 pub(crate) const FAILBACK_DELAY: Duration = Duration::from_secs(10);
 
-/// The failback delay doubles when a hub fails sooner than this.
+/// The failback delay doubles if the current hub fails within this time of being chosen.
 pub(crate) const STABLE_UPTIME: Duration = Duration::from_secs(60);
 
 pub(crate) const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(160);

@@ -19,7 +19,7 @@ const DELEGATE_TIMEOUT: Duration = Duration::from_millis(600);
 /// Time to wait for a first assignment. The hub may hold it back for 500 ms.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Four heartbeats. At 5 % packet loss, three in a row are lost about once in half an hour.
+/// Four heartbeats. Three would be too few: at 5 % packet loss, three in a row are lost about twice an hour.
 const HUB_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// A node lags if it lacks a revision that the hub announced this long ago. Allows for two retransmissions.
@@ -36,7 +36,7 @@ const COMPLAINT_INTERVAL: Duration = Duration::from_secs(5);
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A stream that ends sooner counts as a failed attempt.
+/// A stream that ends within this time of opening counts as a failed attempt.
 const STABLE_UPTIME: Duration = Duration::from_secs(1);
 
 /// Backoff for a bypassed delegate. The maximum is below the 20 s after which a complaint expires.

@@ -34,7 +34,8 @@ use crate::{
 /// Covers a round trip, a retransmission, and the time that the source may need to catch up with this node.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Fills the relay from `link` until the stream ends. `request` supplies the term and the bypass flag.
+/// Fills the relay from `link` until the stream ends. The caller sets only two fields of `request`: the `term` of
+/// the delegate's assignment, and `bypass`.
 pub(super) async fn run(
     node: Arc<NodeState>,
     id: TaskId,
@@ -53,6 +54,7 @@ pub(super) async fn run(
     let from = at.revision.next();
     request.last_write = replica.last_write(at.epoch).map(Into::into);
     let sent_last_write = request.last_write.is_some();
+    // A request has a term only if it goes to a delegate.
     let is_from_hub = request.term == 0;
     request.accepts_unreleased = node.local.endpoint.identity().is_hub;
     let reason = match subscribe(&link, relay, from, request).await {

@@ -156,7 +156,7 @@ async fn admit(server: &LogServer, request: &SubscribeRequest) -> Result<Generat
     let Err(SeekError::Before { first }) = relay.seek(from, have) else {
         return Ok(generation);
     };
-    // Probe history now, while a rejection can still be sent.
+    // The window starts after `from`. Try to read the history now, while a rejection can still be sent.
     match timeout(HISTORY_TIMEOUT, History::new(server, from).next()).await {
         Ok(Ok(_)) => Ok(generation),
         Ok(Err(LogError::Compacted { compacted })) => Err(Rejection {

@@ -44,7 +44,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Minimum time between two reloads of the check list.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the addresses of etcd are looked up, and how soon after a failure.
+/// Time between two lookups of etcd's addresses, which checks must not connect to. A failed lookup is retried sooner.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const REFRESH_BACKOFF: Duration = Duration::from_secs(3);
 

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_is_refused_with_gos_message() {
+    fn unknown_field_is_rejected_with_the_go_error_message() {
         assert_eq!(
             strict(r#"{"Nmae":"a"}"#),
             Err(r#"json: unknown field "Nmae""#.into())

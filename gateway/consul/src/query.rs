@@ -41,6 +41,7 @@ impl ResolvedQuery {
 pub(crate) enum ResolveError {
     #[error("Query not found")]
     NotFound,
+    // Consul's own wording, including "resolved up".
     #[error("prepared query templates can only be resolved up by name, not by ID")]
     TemplateById,
     #[error("must provide a query ID or name")]

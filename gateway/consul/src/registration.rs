@@ -105,7 +105,8 @@ impl<'a> NodeRef<'a> {
         catalog: &Catalog,
         id: &str,
     ) -> bool {
-        // Guards against the concurrent registration of a check with a default id.
+        // The result is unused. Listing these keys makes the draft conflict with a concurrent registration
+        // of a check that has a default id (`service:ID...`).
         draft.list(&self.check_key(&format!("service:{id}")));
         for check in self.service_checks(draft, catalog, id) {
             draft.delete(&self.check_key(&check.check_id));

@@ -382,7 +382,8 @@ impl Engine {
         Revision::new(self.writes.acknowledged.load(SeqCst))
     }
 
-    /// Whether the replica lacks an acknowledged write, and the home can serve the read instead.
+    /// Whether the replica lacks an acknowledged write. Returns false if the replica is not loaded.
+    /// Also returns false if the home is unreachable, so that local reads continue during an outage.
     #[inline]
     pub fn misses_acknowledged_write(&self) -> bool {
         self.acknowledged() > self.revision()

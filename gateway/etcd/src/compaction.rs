@@ -115,7 +115,8 @@ pub(crate) async fn read_and_refresh<F: Future<Output = UnaryResult>>(
     }
 }
 
-/// Checks for a compaction if the read's level requires it. Returns whether there was a new one.
+/// Checks for a compaction, and returns whether there was a new one. A linearizable read always checks.
+/// Any other read checks only if the periodic check is due and needs the client's credentials.
 pub(crate) async fn refresh(call: &Call<'_>, key: &Bytes, serializable: bool) -> bool {
     let (level, _) = call.options.read_level(serializable, Revision::ZERO);
     let serializable = level != Level::Linearizable;

@@ -408,7 +408,7 @@ fn operation_name(opcode: i32) -> &'static str {
     }
 }
 
-/// Groups pairs of a session and a path by the element that `order` puts first.
+/// Groups `(session, path)` pairs by session or by path. `order` turns each pair into `(key, item)`.
 fn group<'a, K: Ord, V>(
     pairs: impl Iterator<Item = (i64, &'a str)>,
     order: fn(i64, String) -> (K, V),

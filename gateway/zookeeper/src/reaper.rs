@@ -287,9 +287,9 @@ fn sweep(store: &Store, work: &mut TickWrites) {
     }
     let mut tombstones = store.load_all::<Tombstone>(TOMBSTONES);
     tombstones.sort_unstable_by_key(|(_, tombstone)| tombstone.zxid);
-    for (newer, (id, tombstone)) in tombstones.into_iter().rev().enumerate() {
+    for (newer_count, (id, tombstone)) in tombstones.into_iter().rev().enumerate() {
         // The zxid is zero unless the session expired with ephemeral nodes.
-        if (tombstone.zxid == 0 || newer >= EXPIRED_OWNERS_MAX)
+        if (tombstone.zxid == 0 || newer_count >= EXPIRED_OWNERS_MAX)
             && tombstone.time_ms < now_ms - RETENTION.as_millis() as i64
         {
             work.add(None, Command::Purge { id });

@@ -303,6 +303,7 @@ impl Sampler<'_> {
 
     /// Shrinks a gap to the longest prefix of `low` that all its keys share.
     async fn narrow(&mut self, gap: &mut Gap) -> Result<(), CallError> {
+        // Binary search for the prefix length: all keys share `shared` bytes, but not `beyond` bytes.
         let (mut shared, mut beyond) = (0, gap.low.len() + 1);
         while beyond - shared > 1 && self.requests_left > 0 {
             let bytes = shared + (beyond - shared) / 2;

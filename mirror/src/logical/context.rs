@@ -172,7 +172,8 @@ pub(super) enum History {
     Intact,
     /// The home's log no longer has that revision to compare, or a failover has lost it.
     NeedsCopy(&'static str),
-    /// Revisions were lost, and no operator has agreed to remove them from the standby too.
+    /// The home has lost mirrored revisions without a failover. A copy would remove their changes
+    /// from the standby too, so the mirror stops until an operator decides.
     Lost(String),
 }
 

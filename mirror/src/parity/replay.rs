@@ -50,7 +50,8 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const FAILURE_DELAY: Duration = Duration::from_millis(50);
 const BLOCKED_DELAY: Duration = Duration::from_secs(3);
 
-/// The state becomes `waiting` if the log has not delivered a known revision for this long.
+/// The state becomes `waiting` if the standby has been behind the home for this long, and the log
+/// delivers nothing.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After a longer outage, the standby must pass the initial checks again. Equal to the default hold.

@@ -1,5 +1,6 @@
 //! Drains the home during a switchover: waits for writes in flight, renews the leases, and waits for the
-//! target to catch up. It reports each step to the driver, which cancels it at the hand-over.
+//! target to catch up. It reports each step to the driver, which cancels it when the site leads again or
+//! becomes a standby.
 
 use std::{sync::Arc, time::Instant};
 

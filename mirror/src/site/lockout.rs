@@ -32,8 +32,9 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the lock or unlock is applied again, in case someone else has edited [`DIRECT_ROLE`].
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long a grant with an unknown outcome may still take effect. This is twice as long as a member without
-/// a leader keeps a proposal. A grant that did reach a leader is harmless: a later revocation overrides it.
+/// How long a grant with an unknown outcome may still take effect. A member that has no leader can keep the
+/// proposal queued for about half this time. A grant that did reach a leader is harmless: a later revocation
+/// overrides it.
 const LATE_GRANT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -281,7 +281,8 @@ fn promotion_problem(error: &PromoteError) -> String {
     format!("promotion failed and will be retried: {reason}")
 }
 
-/// Returns whether a failover since the record `since` may have lost revisions that the mirror has queued.
+/// Returns whether a failover happened after the epoch of `since`. If so, the mirror may have queued revisions
+/// that the new home does not have.
 fn has_failed_over(since: Option<&Topology>, newest: Option<&Topology>) -> bool {
     let since = since.map_or(0, |since| since.epoch);
     let mut epochs = newest.iter().flat_map(|newest| &newest.succession);

@@ -275,7 +275,7 @@ fn assess_standby(
             .saturating_sub(mirror.mirrored_revision)
             .max(0)
             .unsigned_abs(),
-        // Release 0.1 reports only how far the standby is behind the node's replica.
+        // Release 0.1 does not report `incomplete_seconds`. Use the mirror's lag plus the replica's staleness instead.
         loss_seconds: overview
             .incomplete_seconds
             .or_else(|| Some(mirror.lag_seconds? + node.report.staleness_ms? as f64 / 1e3)),

@@ -172,6 +172,7 @@ impl Authority {
                     "this CA did not issue the certificate. Set --dir to the directory of the CA that did"
                 );
             }
+            // `not_before` is backdated, so this sum is the current time.
             let new = entry(parsed.raw_serial(), validity.not_before + CLOCK_SKEW_MAX);
             if revoked_certs
                 .iter()

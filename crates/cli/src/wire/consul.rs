@@ -39,7 +39,7 @@ pub(crate) struct ConsulPorts {
 }
 
 impl ConsulPorts {
-    /// Binds the ports. `keys` are the settings to name in errors.
+    /// Binds the ports. `keys` are the configuration keys or flags of `http` and `dns`, for error messages.
     pub(crate) fn open(
         http: SocketAddr,
         dns: Option<SocketAddr>,

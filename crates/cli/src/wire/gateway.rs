@@ -215,7 +215,7 @@ impl Gateway {
             }
         };
         let (etcd, consul, zookeeper) = tokio::join!(etcd, consul, zookeeper);
-        // After the frontends, whose calls also go through the hub.
+        // Drain the links only now, because the frontends' calls also go through this process's hub.
         if let Some(links) = &view.upstream.links {
             links.drain(drain).await;
         }

@@ -252,7 +252,7 @@ impl Links for Site {
         self.newest_record.subscribe()
     }
 
-    /// Only the driver sets the hub's role.
+    /// Only passes the record on. At a site, the driver and the supervisor set the hub's role.
     fn on_log_topology(&self, record: &Topology, _: &str) {
         self.broadcast(record);
     }

@@ -43,8 +43,8 @@ const SEGMENT_BYTES_MIN: usize = BUDGET_BYTES / 32;
 const SEGMENT_BYTES_INITIAL: usize = BUDGET_BYTES / 8;
 const SEGMENT_BYTES_MAX: usize = BUDGET_BYTES / 2;
 
-/// A segment reserves `MARGIN` times the size of the last completed segment, up to [`SEGMENT_BYTES_INITIAL`].
-/// If `MARGIN / 2` times the last segment's size is larger than that cap, it reserves this amount instead.
+/// A segment reserves `MARGIN` times the size of the last completed segment. For large segments, the factor
+/// drops as far as `MARGIN / 2` to keep the reservation within [`SEGMENT_BYTES_INITIAL`] if possible.
 const MARGIN: usize = 4;
 
 /// A segment that exceeds its reservation raises the minimum reservation. Each completed segment then lowers

@@ -72,8 +72,8 @@ struct State {
     puts: VecDeque<DirectWrite>,
     /// Separate from `puts`, so that expiring leases cannot displace sampled puts.
     deletes: VecDeque<DirectWrite>,
-    /// The end times of calls with an unknown outcome. Such a call may have written, so each one excludes at
-    /// most one put and one delete from the report.
+    /// The end times of calls with an unknown outcome. Such a call may have created a revision, so the
+    /// report omits up to one put and one delete for each of them.
     unknown: VecDeque<Instant>,
 }
 

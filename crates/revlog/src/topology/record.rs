@@ -132,7 +132,8 @@ impl KeyVersion {
 /// A hub's signature of a topology record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Signature {
-    /// The write of the etcd key that the record was signed for. A copy stored by another write is rejected.
+    /// The create revision and version that the etcd key must have when it holds this record. A copy that is
+    /// written back later does not match them and is rejected.
     pub key: KeyVersion,
     /// The signing time in seconds since 1970. Only used for `Validity::WhenSigned`.
     pub time: u64,
@@ -374,31 +375,35 @@ impl Topology {
     }
 
     /// Returns the first revision at which another cluster's log may differ from the log of this record's home.
-    /// `own` is the other cluster's newest record. Returns `None` if `own` already lists this record's epoch.
-    pub fn divergence(&self, own: &Self) -> Option<Revision> {
+    /// `other` is that cluster's newest record. Returns `None` if `other` already lists this record's epoch.
+    pub fn divergence(&self, other: &Self) -> Option<Revision> {
         // Clusters that were set up separately use the same numbers for different epochs.
         let pairs = self
             .succession
             .iter()
-            .flat_map(|a| own.succession.iter().map(move |b| (a, b)));
+            .flat_map(|a| other.succession.iter().map(move |b| (a, b)));
         let conflicts =
             pairs.filter(|(a, b)| a.epoch == b.epoch && (a.base, &a.home) != (b.base, &b.home));
         let conflict = conflicts
             .map(|(a, b)| Revision::new(a.base.min(b.base)))
             .min();
-        if conflict.is_none() && own.bases().any(|(epoch, _)| epoch == self.epoch()) {
+        if conflict.is_none() && other.bases().any(|(epoch, _)| epoch == self.epoch()) {
             return None;
         }
         let mut epochs = Epochs::new();
-        EpochStart::succession(own.bases())
+        EpochStart::succession(other.bases())
             .chain(EpochStart::succession(self.bases()))
             .for_each(|start| epochs.insert(start));
         let older = Position {
-            epoch: own.epoch().min(self.epoch()),
+            epoch: other.epoch().min(self.epoch()),
             revision: Revision::new(i64::MAX),
         };
-        match epochs.divergence(older, own.epoch().max(self.epoch())) {
-            Some(Revision::ZERO) => self.bases().chain(own.bases()).map(|(_, base)| base).min(),
+        match epochs.divergence(older, other.epoch().max(self.epoch())) {
+            Some(Revision::ZERO) => self
+                .bases()
+                .chain(other.bases())
+                .map(|(_, base)| base)
+                .min(),
             base => base.into_iter().chain(conflict).min(),
         }
     }

@@ -279,7 +279,8 @@ pub async fn wait_for_oversize_slot() -> bool {
     with_current_usage(|usage| usage.response = Some(Box::new(charge))).is_some()
 }
 
-/// Records that a transport buffers `bytes` more of the home's response to the current request.
+/// Counts `bytes` that have arrived from the home for the current request. [`meter_upstream`] reserves memory
+/// for them.
 pub fn note_upstream_bytes(bytes: usize) {
     with_current_usage(|usage| usage.upstream_bytes = usage.upstream_bytes.saturating_add(bytes));
 }

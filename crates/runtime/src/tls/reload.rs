@@ -39,7 +39,7 @@ struct Shared<T> {
 
 struct State<T> {
     value: Arc<T>,
-    /// The expiries of the certificates in `value`, which may be older than the files.
+    /// The expiries of the certificates in `value`. The files may already contain newer certificates.
     expiries: Expiries,
     /// The stamps at the last attempt to load, successful or not.
     loaded_stamps: Stamps,

@@ -146,7 +146,7 @@ pub(super) async fn read<T>(
     .await
 }
 
-/// Like [`read`], for data that may not exist. The query keeps blocking for as long as it is missing.
+/// Like [`read`], for data that may not exist. A query for data that is still missing keeps blocking.
 pub(super) async fn read_optional<T>(
     request: &Request,
     mut topic: Topic,

@@ -288,7 +288,8 @@ impl Checks {
         }
     }
 
-    /// Applies locally the results that cannot be written, and drops local results once the home is back.
+    /// Makes the results that cannot be written to the home visible on this gateway. Once the outage is over
+    /// ([`Gateways::settled`]), drops the results for other gateways' checks.
     pub(super) fn update_local_results(&self, gateways: &Gateways) {
         let mut obsolete = Vec::new();
         let now = Instant::now();

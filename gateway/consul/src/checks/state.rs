@@ -313,7 +313,7 @@ impl CheckState {
         due.then(|| Action::TakeOver(record.runner.clone()))
     }
 
-    /// When the TTL ends; none if it has ended, or this gateway does not time it.
+    /// When the TTL expires. `None` if the check has no TTL, has already expired, or does not run on this gateway.
     pub(super) fn expires_at(&self) -> Option<Instant> {
         let ttl = self.record.definition.ttl;
         (self.runs_here && ttl > 0 && !self.expired)

@@ -17,7 +17,7 @@ const MARGIN_PERCENT: u32 = 10;
 pub(crate) struct RegionOrder {
     regions: Vec<Arc<str>>,
     rtts: BTreeMap<Arc<str>, Duration>,
-    /// For a pair in the current order: in how many consecutive rounds the second region was clearly nearer.
+    /// For each pair `(ahead, behind)`, the number of consecutive rounds in which `behind` was clearly nearer.
     streaks: BTreeMap<(Arc<str>, Arc<str>), u32>,
 }
 

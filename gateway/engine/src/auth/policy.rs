@@ -204,6 +204,7 @@ fn merge(mut granted: Vec<ReadRange>) -> Vec<ReadRange> {
 ///
 /// A linearizable read needs a round trip to the home anyway. Because etcd checks the permissions in
 /// the same call, such a read never succeeds after a revocation, however old the local policy is.
+/// The exception is [`Identity::OneOfRoots`]: those users share the probes of the user `root`.
 pub(crate) struct UserProbes {
     probes: Probes,
     ranges: Vec<ReadRange>,

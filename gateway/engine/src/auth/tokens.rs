@@ -92,8 +92,8 @@ impl Tokens {
             .retain(|_, token| now.duration_since(token.checked_at) < IDLE_TIMEOUT);
     }
 
-    /// Returns the cached identity, or `None` if it must be looked up again. After a policy change, that applies
-    /// to `Unknown`, and to `OneOfRoots` if one of its users has lost the role `root`.
+    /// Returns the cached identity, or `None` if it must be looked up again. A policy change invalidates
+    /// `Unknown`. It also invalidates `OneOfRoots` if one of those users has lost the role `root`.
     pub(super) fn identity(&self, token: &[u8], state: &PolicyState) -> Option<Identity> {
         let accepted = self.accepted.get(token)?;
         let policy = state.policy.as_ref()?;

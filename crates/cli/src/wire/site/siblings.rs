@@ -67,8 +67,8 @@ pub(super) struct HubState {
     /// When the hub passed its checks at startup.
     started: Option<SystemTime>,
     pub(super) is_elected: bool,
-    /// Whether this hub's `[move.sites]` omits the hub itself or a sibling. In either case, other nodes
-    /// probably do not have this hub's address.
+    /// Whether other nodes probably lack this hub's address. That is assumed if this hub's `[move.sites]`
+    /// omits the hub itself, or omits a sibling and so differs from the rest of the site's configuration.
     pub(super) is_unlisted: bool,
     /// The site has asked the other sites for a newer epoch, so the next elected hub need not wait for them.
     pub(super) has_queried_sites: bool,
