@@ -398,7 +398,14 @@ async fn transactions_can_read_and_write_where_they_have_deleted() -> Result<()>
         "missing key",
         json!([entry["Key"], entry["Value"]]),
         json!(["txn/001", null]),
-    )
+    )?;
+    let (_, text) = transact(consul, &[key("get-or-empty", 1), key("set", 1)]).await?;
+    let body: Value = serde_json::from_str(&text)?;
+    for field in ["CreateIndex", "ModifyIndex"] {
+        let [missing, written] = [0_usize, 1].map(|n| body["Results"][n]["KV"][field].as_u64());
+        ensure!(missing == Some(0) && written > Some(0), "{field}: {text}");
+    }
+    Ok(())
 }
 
 async fn get_encoded(consul: Consul, path: &str, encoding: &'static str) -> Result<HttpResponse> {

@@ -199,13 +199,18 @@ fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<Pr
 /// Returns the worst result among the checks that an alias refers to.
 fn evaluate_alias(region: &RegionIndex, alias: &CheckRecord) -> (Status, String) {
     let service = &alias.definition.alias_service;
-    let entry = region.node(or_default(&alias.definition.alias_node, &alias.node));
+    let node = or_default(&alias.definition.alias_node, &alias.node);
+    let (entry, is_other_node) = (
+        region.node(node),
+        Lowercase::new(node) != Lowercase::new(&alias.node),
+    );
     if entry.node.is_none() || (!service.is_empty() && entry.service(service).is_none()) {
         return (Status::Critical, "No such node or service.".to_owned());
     }
     let checks = entry
         .checks()
-        .filter(|check| check.record.check_id != alias.check_id && check.applies_to(service));
+        .filter(|check| is_other_node || check.record.check_id != alias.check_id)
+        .filter(|check| check.applies_to(service));
     match checks
         .map(|check| &check.record)
         .max_by_key(|record| record.status)
@@ -232,6 +237,34 @@ async fn deregister(store: Arc<Store>, node: String, service: String) {
         Ok(false) => {}
         Err(error) => {
             tracing::debug!(node, service, %error, "deregistration of a critical service failed")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{CheckRecord, Status, evaluate_alias};
+    use crate::testing::{Fixture, TestInstance, web};
+
+    #[test]
+    fn alias_ignores_a_check_with_its_id_only_on_its_own_node() {
+        let fixture = Fixture::new();
+        fixture.register(TestInstance {
+            status: "critical",
+            ..web("us", "a", "10.0.0.1")
+        });
+        for (node, expected) in [("A", Status::Passing), ("b", Status::Critical)] {
+            let mut alias = CheckRecord {
+                node: node.to_owned(),
+                check_id: "check-web-a".to_owned(),
+                ..CheckRecord::default()
+            };
+            alias.definition.alias_node = "a".to_owned();
+            alias.definition.alias_service = "web-a".to_owned();
+            let (status, _) = fixture
+                .catalog
+                .read(|index| evaluate_alias(index.region("us"), &alias));
+            assert_eq!(status, expected);
         }
     }
 }

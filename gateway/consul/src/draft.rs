@@ -5,18 +5,27 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use meridian_home::cluster::{Guard, WriteOp};
-use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, SharedKeyspace, txn::TXN_OPS_MAX};
+use meridian_keyspace::{
+    KeyRange, KeySpan, LeaseId, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
+    txn::TXN_OPS_MAX,
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    error::{Result, ensure},
+    error::{Result, api_error, ensure},
     keys,
     model::{Indexes, to_json},
 };
 
+const SNAPSHOT_ATTEMPTS_MAX: u32 = 4;
+
 pub(crate) struct Draft {
     keyspace: Arc<SharedKeyspace>,
     revision: Revision,
+    /// Whether to read at `revision` instead of the replica's current revision.
+    is_snapshot: bool,
+    /// Whether a read failed because the replica no longer has `revision`.
+    has_failed_read: bool,
     /// The mod revision of each key that was read. Zero if it did not exist.
     read_keys: BTreeMap<Vec<u8>, Revision>,
     read_ranges: Vec<Guard>,
@@ -52,6 +61,8 @@ impl Draft {
         Self {
             revision: keyspace.revision(),
             keyspace,
+            is_snapshot: false,
+            has_failed_read: false,
             read_keys: BTreeMap::new(),
             read_ranges: Vec::new(),
             writes: BTreeMap::new(),
@@ -59,10 +70,30 @@ impl Draft {
         }
     }
 
+    /// Runs a read-only `plan` at one revision, because no guards will validate its reads.
+    pub(crate) fn read_snapshot<T>(
+        keyspace: &Arc<SharedKeyspace>,
+        mut plan: impl FnMut(&mut Draft) -> Result<T>,
+    ) -> Result<T> {
+        for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
+            let mut draft = Self::new(Arc::clone(keyspace));
+            draft.is_snapshot = true;
+            let output = plan(&mut draft);
+            if !draft.has_failed_read {
+                return output;
+            }
+        }
+        Err(api_error!(
+            SERVICE_UNAVAILABLE,
+            "meridian: the transaction's revision was compacted during the read; retry"
+        ))
+    }
+
     pub(crate) fn get(&mut self, key: &[u8]) -> Option<StoredValue> {
         let mut stored = None;
-        self.keyspace
-            .get_into(key, |record| stored = record.map(StoredValue::of));
+        self.scan(KeySpan::single(key), |record| {
+            stored = Some(StoredValue::of(record))
+        });
         let revision = stored.as_ref().map_or(0, |stored| stored.indexes.modify);
         self.read_keys
             .entry(key.to_vec())
@@ -88,7 +119,7 @@ impl Draft {
     pub(crate) fn list(&mut self, prefix: &[u8]) -> Vec<(Vec<u8>, StoredValue)> {
         let written = self.writes.keys().filter(|key| key.starts_with(prefix));
         let mut found: BTreeMap<_, _> = written.map(|key| (key.clone(), None)).collect();
-        keys::scan(&self.keyspace, prefix, |record| {
+        self.scan(KeyRange::prefix(prefix).span(), |record| {
             found.insert(record.key().to_vec(), Some(StoredValue::of(record)));
         });
         let ((key, end), revision) = (prefix_range(prefix), self.revision);
@@ -200,6 +231,16 @@ impl Draft {
         guards
     }
 
+    fn scan(&mut self, span: KeySpan<'_>, mut visit: impl FnMut(&Record)) {
+        let mut query = RangeQuery::of(span);
+        query.revision = self.is_snapshot.then_some(self.revision);
+        let Ok(mut scan) = self.keyspace.scan(query) else {
+            self.has_failed_read = true;
+            return;
+        };
+        while scan.step(&mut visit) == Step::More {}
+    }
+
     fn with_own_write(&self, key: &[u8], stored: Option<StoredValue>) -> Option<StoredValue> {
         let Some(write) = self.writes.get(key) else {
             return stored;
@@ -217,4 +258,33 @@ fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
     let range = KeyRange::prefix(prefix);
     let (key, end) = range.to_wire();
     (Bytes::copy_from_slice(key), Bytes::copy_from_slice(end))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::Draft;
+    use crate::testing::Fixture;
+
+    #[test]
+    fn snapshot_reads_never_see_half_of_a_transaction() {
+        // A compaction forces a second attempt, which sees the whole transaction.
+        for (compacts, expected) in [(false, (true, true, 2)), (true, (false, false, 0))] {
+            let fixture = Fixture::new();
+            let keys = [b"kv/a", b"kv/b"];
+            fixture.write(&keys.map(|key| (key.to_vec(), Some(json!(1)))));
+            let found = Draft::read_snapshot(&fixture.keyspace, |draft| {
+                let has_first = draft.exists(b"kv/a");
+                if has_first {
+                    fixture.write(&keys.map(|key| (key.to_vec(), None)));
+                    if compacts {
+                        fixture.keyspace.compact(fixture.keyspace.revision());
+                    }
+                }
+                Ok((has_first, draft.exists(b"kv/b"), draft.list(b"kv/").len()))
+            });
+            assert_eq!(found, Ok(expected));
+        }
+    }
 }

@@ -12,7 +12,7 @@ use super::{
     response::{Response, append_array},
 };
 use crate::{
-    catalog::{CatalogIndex, Topic},
+    catalog::{Catalog, CatalogIndex, Topic, Waiter},
     decode::Mode,
     draft::Draft,
     error::{Result, api_error, ensure},
@@ -190,7 +190,16 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
     loop {
         let is_watchable = query.prepared.definition.meridian.watch;
         let blocks = is_watchable && options.index > 0;
-        let waiter = blocks.then(|| store.catalog.waiter(topics(store, &query, region, connect)));
+        let waiter = if blocks {
+            let topics = topics(store, &query, region, connect);
+            subscribe(&store.catalog, &request.name, &query, topics)
+        } else {
+            None
+        };
+        if blocks && waiter.is_none() {
+            query = resolve(request)?;
+            continue;
+        }
         let needs_agent =
             or_default(near, &query.service().near) == "_agent" && *region == store.region;
         let agent = needs_agent.then(|| request.agent().name);
@@ -262,6 +271,18 @@ fn resolve(request: &Request) -> Result<ResolvedQuery> {
         })
 }
 
+/// Subscribes to a query's topics. Returns `None` if its definition has changed since `name` was resolved.
+fn subscribe<'a>(
+    catalog: &'a Catalog,
+    name: &str,
+    query: &ResolvedQuery,
+    topics: Vec<Topic>,
+) -> Option<Waiter<'a>> {
+    let waiter = catalog.waiter(topics);
+    let current = catalog.read(|index| index.queries.resolve(name)).ok()?;
+    Arc::ptr_eq(&current.prepared, &query.prepared).then_some(waiter)
+}
+
 fn topics(store: &Store, query: &ResolvedQuery, first: &str, connect: bool) -> Vec<Topic> {
     let service = query.service();
     let topic = |region: Arc<str>| match connect || service.connect {
@@ -306,4 +327,21 @@ fn render(query: &ResolvedQuery, result: &QueryResult, meta: &QueryMeta) -> Resp
 fn append(body: &mut Vec<u8>, prefix: &str, value: impl Serialize) {
     body.extend(prefix.as_bytes());
     serde_json::to_writer(body, &value).expect("strings and numbers always serialize");
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::subscribe;
+    use crate::testing::Fixture;
+
+    #[test]
+    fn definition_change_before_the_subscription_is_detected() {
+        let fixture = Fixture::new();
+        let old = fixture.query(json!({"Service": "web"}));
+        let new = fixture.query(json!({"Service": "db"}));
+        assert!(subscribe(&fixture.catalog, "q", &old, Vec::new()).is_none());
+        assert!(subscribe(&fixture.catalog, "q", &new, Vec::new()).is_some());
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use flate2::{Compression, write::GzEncoder};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body_util::Full;
@@ -22,6 +22,9 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// Memory of a compressor.
 const ENCODER_BYTES: usize = 512 << 10;
+
+/// Maximum factor by which indentation may enlarge a body.
+const PRETTY_GROWTH_MAX: usize = 8;
 
 /// The default response has status 200 and no body.
 #[derive(Debug, Default)]
@@ -70,10 +73,11 @@ impl Response {
         self
     }
 
-    /// Indents a JSON body.
+    /// Indents a JSON body, unless the result would exceed [`PRETTY_GROWTH_MAX`].
     pub(super) fn pretty(mut self) -> Self {
-        let mut writer =
-            Serializer::with_formatter(Vec::new(), PrettyFormatter::with_indent(b"    "));
+        let bytes_max = PRETTY_GROWTH_MAX * self.0.body().len();
+        let buffer = Vec::<u8>::new().limit(bytes_max).writer();
+        let mut writer = Serializer::with_formatter(buffer, PrettyFormatter::with_indent(b"    "));
         if self
             .0
             .headers()
@@ -82,7 +86,7 @@ impl Response {
             && let Ok(value) = serde_json::from_slice::<Value>(self.0.body())
             && value.serialize(&mut writer).is_ok()
         {
-            *self.0.body_mut() = writer.into_inner().into();
+            *self.0.body_mut() = writer.into_inner().into_inner().into_inner().into();
         }
         self
     }
@@ -177,6 +181,14 @@ mod tests {
         );
         assert!(accepted(&["*"]) && !accepted(&["*, gzip;q=0"]));
         assert!(!accepted(&[]) && !accepted(&["identity"]) && !accepted(&["gzip;q=0"]));
+    }
+
+    #[test]
+    fn pretty_leaves_deeply_nested_json_compact() {
+        let pretty = |json: &str| Response::raw_json(json.into()).pretty().0.into_body();
+        assert_eq!(pretty("[1]"), "[\n    1\n]");
+        let nested = "[".repeat(100) + &"]".repeat(100);
+        assert_eq!(pretty(&nested), nested);
     }
 
     #[tokio::test]

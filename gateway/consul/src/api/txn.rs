@@ -108,6 +108,7 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
             draft,
             region,
             results: Vec::new(),
+            missing: Vec::new(),
             bytes: 0,
         }
         .run(&ops)
@@ -115,7 +116,7 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
     if ops.iter().all(Op::is_read) {
         let options = ReadOptions::new(request)?;
         let view = store.admit(options.level).await?;
-        let (status, mut body) = run(&mut Draft::new(view.keyspace.clone()))?;
+        let (status, mut body, _) = Draft::read_snapshot(&view.keyspace, run)?;
         // Consul adds these fields to read-only transactions.
         body["Index"] = json!(0);
         body["LastContact"] = json!(0);
@@ -123,9 +124,13 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
         body["ConsistencyLevel"] = json!("");
         return Ok(options.add_headers(Response::json(&body).with_status(status), &view, 1));
     }
-    let ((status, mut body), revision) = store.write_with_revision(run).await?;
+    let ((status, mut body, missing), revision) = store.write_with_revision(run).await?;
     let results = body["Results"].as_array_mut().into_iter().flatten();
-    for (_, record) in results.filter_map(Value::as_object_mut).flatten() {
+    let existing = results
+        .enumerate()
+        .filter(|(position, _)| !missing.contains(position))
+        .filter_map(|(_, result)| result.as_object_mut());
+    for (_, record) in existing.flatten() {
         for field in ["CreateIndex", "ModifyIndex"] {
             if record[field] == 0 {
                 record[field] = json!(revision);
@@ -141,6 +146,8 @@ struct Transaction<'a> {
     region: &'a str,
     /// The indexes of newly written records are zero here. [`execute`] fills them in after the commit.
     results: Vec<Value>,
+    /// The positions of the results for missing keys, whose indexes stay zero.
+    missing: Vec<usize>,
     /// The estimated memory of the results.
     bytes: usize,
 }
@@ -153,8 +160,8 @@ enum Verb {
 }
 
 impl Transaction<'_> {
-    /// Returns the status and body of the response.
-    fn run(mut self, ops: &[Op]) -> Result<(StatusCode, Value)> {
+    /// Returns the status and body of the response, and [`Self::missing`].
+    fn run(mut self, ops: &[Op]) -> Result<(StatusCode, Value, Vec<usize>)> {
         let mut errors = Vec::new();
         for (position, op) in ops.iter().enumerate() {
             let result = match (&op.kv, &op.node, &op.service, &op.check) {
@@ -173,12 +180,12 @@ impl Transaction<'_> {
         let mut body = json!({"Results": null, "Errors": null});
         if errors.is_empty() {
             body["Results"] = self.results.into();
-            return Ok((StatusCode::OK, body));
+            return Ok((StatusCode::OK, body, self.missing));
         }
         // The draft's compares still go to the home, to confirm that the failure is not due to a stale replica.
         self.draft.discard_writes();
         body["Errors"] = errors.into();
-        Ok((StatusCode::CONFLICT, body))
+        Ok((StatusCode::CONFLICT, body, Vec::new()))
     }
 
     fn kv(&mut self, op: &KvOp) -> Result<()> {
@@ -209,8 +216,11 @@ impl Transaction<'_> {
             ),
             "get" => ensure!(self.draft.exists(&key), "key {name:?} doesn't exist"),
             "get-or-empty" => {
-                let stored = self.draft.get(&key).unwrap_or_default();
-                return self.add_entry(verb, &key, &stored);
+                let stored = self.draft.get(&key);
+                if stored.is_none() {
+                    self.missing.push(self.results.len());
+                }
+                return self.add_entry(verb, &key, &stored.unwrap_or_default());
             }
             "check-not-exists" => ensure!(!self.draft.exists(&key), "key {name:?} exists"),
             "check-session" | "check-index" => {
