@@ -67,6 +67,9 @@ impl DerivedState for Catalog {
         };
         let revision = load(keys::PREFIX.as_bytes()).max(load(&self.kv_prefix));
         self.index.write().replace_with(index, revision);
+    }
+
+    fn on_installed(&self) {
         self.waiters.wake_all();
     }
 

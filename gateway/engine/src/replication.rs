@@ -56,6 +56,9 @@ pub trait DerivedState: Send + Sync + 'static {
     /// Rebuilds the state from a new or rolled-back replica. May block.
     fn rebuild(&self, keyspace: &Arc<SharedKeyspace>);
 
+    /// Runs after `rebuild`, once reads no longer get the previous replica.
+    fn on_installed(&self) {}
+
     /// Applies the next revision. Must be fast, because reads wait for it.
     fn apply(&self, change: &Arc<Change>);
 }
@@ -241,6 +244,7 @@ impl Replicator {
         }
         self.publish(keyspace);
         self.installed.notify_one();
+        self.derived.iter().for_each(|state| state.on_installed());
         Ok(())
     }
 
@@ -404,9 +408,11 @@ impl Replicator {
         if is_usable && was_local {
             mode.transition(Mode::Starting, Mode::Local);
         }
-        is_usable
-            .then_some(())
-            .ok_or(RebuildReason::Diverged(start))
+        if !is_usable {
+            return Err(RebuildReason::Diverged(start));
+        }
+        self.derived.iter().for_each(|state| state.on_installed());
+        Ok(())
     }
 
     /// Discards the old replica if the new snapshot reveals a failover that lost some of its revisions.

@@ -100,8 +100,9 @@ impl Engine {
     /// Returns why the gateway is not ready, if it is not. The replica must be complete and at most
     /// `staleness_max` old. A gateway that forwards all reads is ready if the home responds.
     pub fn not_ready(&self, staleness_max: Duration) -> Option<String> {
-        match (self.mode(), self.auth().policy_age()) {
-            (Mode::Starting, _) => {
+        let is_usable = self.replica.is_usable();
+        match (self.mode(), self.auth().policy_age(), is_usable) {
+            (Mode::Starting, ..) | (Mode::Authorizing, Some(_), false) => {
                 let detail = match (self.health.last_error(), *self.replica.bootstrap.lock()) {
                     (_, Some(load)) => format!("{} of {} keys", load.keys_done, load.keys_total),
                     (Some(error), None) => format!("waiting for the home ({})", error.message),
@@ -109,14 +110,14 @@ impl Engine {
                 };
                 Some(format!("the replica is not complete: {detail}"))
             }
-            (Mode::Authorizing, None) => {
+            (Mode::Authorizing, None, _) => {
                 let responds = self.has_leader() || self.health.rejects_anonymous_probes();
                 (!responds).then(|| "the home does not respond".to_owned())
             }
-            (Mode::Authorizing, Some(age)) if age > self.config.auth.max_age => {
+            (Mode::Authorizing, Some(age), _) if age > self.config.auth.max_age => {
                 Some("the permissions are older than gateway.auth.max_age".to_owned())
             }
-            (Mode::Local | Mode::Authorizing, _) => match self.staleness() {
+            (Mode::Local | Mode::Authorizing, ..) => match self.staleness() {
                 Some(age) if age <= staleness_max => None,
                 Some(age) => Some(format!(
                     "the replica is {} ms stale (limit {} ms)",

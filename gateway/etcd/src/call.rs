@@ -171,6 +171,16 @@ impl Connection {
         }
     }
 
+    /// Raises the floor to a revision that the replica had in `epoch`. If a failover has lost that
+    /// revision, it raises the floor only to the last revision that survived.
+    pub(crate) fn raise_floor_from_replica(&self, epoch: Epoch, revision: Revision) {
+        let engine = self.engine();
+        self.raise_floor(match epoch == engine.epoch() {
+            true => revision,
+            false => engine.surviving_revision(Position { epoch, revision }),
+        });
+    }
+
     /// Lowers a lost floor to the last revision that survived.
     pub(crate) fn reset_floor(&self, lost: &LostPosition) {
         let (from, to) = (lost.position.revision, lost.diverged_at.base.previous());

@@ -59,7 +59,7 @@ pub struct FrontendConfig {
 
 /// A running frontend.
 #[derive(Clone)]
-pub struct FrontendHandle(Arc<Frontend>);
+pub struct FrontendHandle(pub(crate) Arc<Frontend>);
 
 impl FrontendHandle {
     /// Returns the current counters.

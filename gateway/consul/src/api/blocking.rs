@@ -164,6 +164,10 @@ pub(super) async fn read_optional<T>(
         let waiter = store
             .catalog
             .waiter(Vec::from_iter((options.index > 0).then(|| topic.clone())));
+        if options.index > 0 {
+            // The replica may have been replaced before the waiter was registered.
+            view = store.admit(Level::Serializable).await?;
+        }
         let (data, index) = store.catalog.read(|catalog| query(catalog, &view));
         // An empty KV listing has the index of the whole store, so every KV write changes it.
         let empty_listing = data.is_none() && matches!(topic, Topic::Prefix(_));
@@ -182,8 +186,6 @@ pub(super) async fn read_optional<T>(
         }
         drop(data);
         options.wait(&waiter).await;
-        // The replica may have been replaced during the wait.
-        view = store.admit(Level::Serializable).await?;
     }
 }
 

@@ -190,6 +190,17 @@ fn rebuild_keeps_local_results_and_never_lowers_an_index() {
 }
 
 #[test]
+fn rebuild_wakes_queries_only_after_the_replica_is_installed() {
+    let fixture = Fixture::new();
+    let waiter = fixture.catalog.waiter([Topic::Key(b"a".to_vec())]);
+    let is_woken = || futures_util::FutureExt::now_or_never(waiter.changed()).is_some();
+    fixture.catalog.rebuild(&fixture.keyspace);
+    assert!(!is_woken());
+    fixture.catalog.on_installed();
+    assert!(is_woken());
+}
+
+#[test]
 fn deleting_a_node_does_not_lower_its_index() {
     let fixture = Fixture::new();
     let at = fixture.write(&web());

@@ -434,3 +434,20 @@ async fn watch_created_after_a_lost_revision_gets_all_new_events() {
     assert!(first < lost.revision);
     assert_eq!(events(&watch, 1).await, [format!("a@{first}")]);
 }
+
+#[tokio::test]
+async fn watch_served_by_the_home_never_gets_ahead_of_the_replica() {
+    let home = ScriptedHome::new();
+    home.logs_stalled.store(u64::MAX, Ordering::SeqCst);
+    home.commit_record(1);
+    let kept = home.commit(&[("a", "1")]);
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    home.commit(&[("a", "lost")]);
+    home.commit(&[("a", "lost too")]);
+    let watch = watch_from(&engine, kept.previous().get()).await;
+    assert_eq!(events(&watch, 1).await, [format!("a@{kept}")]);
+    home.fail_over(2, kept);
+    let first = home.commit(&[("a", "2")]);
+    home.logs_stalled.store(0, Ordering::SeqCst);
+    assert_eq!(events(&watch, 1).await, [format!("a@{first}")]);
+}

@@ -221,9 +221,12 @@ impl Watches {
             if !fits(batch.changes.iter().map(Change::bytes).sum()) {
                 break;
             }
+            // Later revisions must come from the replica: only its rollback cancels a watcher that
+            // has delivered a lost revision.
+            let last = self.dispatcher.lock().dispatched;
             batch
                 .changes
-                .retain(|change| cursor.spec.matches_any(change));
+                .retain(|change| change.revision <= last && cursor.spec.matches_any(change));
             for change in batch.changes.into_iter().map(Arc::new) {
                 match timeout(QUEUE_FULL_TIMEOUT, self.enqueue(queue, cursor, &change)).await {
                     Ok(Some(())) => cursor.next = change.revision.next(),
@@ -231,9 +234,11 @@ impl Watches {
                     Err(_) => return Ok(RemoteEnd::ResumeLocally),
                 }
             }
-            cursor.next = cursor.next.max(batch.complete_to.next());
+            cursor.next = cursor.next.max(batch.complete_to.min(last).next());
             let keyspace = self.replica.keyspace();
-            if keyspace.is_some_and(|local| local.read(Keyspace::first_change) <= cursor.next) {
+            if batch.complete_to > last
+                || keyspace.is_some_and(|local| local.read(Keyspace::first_change) <= cursor.next)
+            {
                 return Ok(RemoteEnd::ResumeLocally);
             }
         }

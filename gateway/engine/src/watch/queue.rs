@@ -166,16 +166,21 @@ impl StreamQueue {
     pub(super) fn discard_from(&self, base: Revision) -> HashMap<WatchId, Revision> {
         let state = &mut *self.state.lock();
         let (mut lowest, mut discarded, mut position) = (HashMap::new(), Vec::new(), state.taken);
-        state.items.retain(|item| {
+        state.items.retain_mut(|item| {
             position += 1;
             match item {
                 Item::Change(id, _, change, bytes) if change.revision >= base => {
                     lowest.entry(*id).or_insert(change.revision);
-                    state.bytes -= bytes;
+                    state.bytes -= *bytes;
                     discarded.push(position);
                     false
                 }
-                Item::Change(..) | Item::Control(_) => true,
+                Item::Change(..) => true,
+                Item::Control(delivery) => {
+                    // Its header must not report a lost revision.
+                    delivery.revision = delivery.revision.min(base.previous());
+                    true
+                }
             }
         });
         for (_, due) in &mut state.lagging {

@@ -126,3 +126,21 @@ async fn forged_tokens_hold_a_bounded_number_of_calls_at_the_home() {
     drop((kv, stream));
     gateway.stop().await;
 }
+
+// A single thread, so that the engine cannot load a new replica before the assertion.
+#[tokio::test]
+async fn authorizing_gateway_is_not_ready_without_a_replica() {
+    let (gateway, stream) = start_watching().await;
+    let engine = &gateway.engine;
+    with_timeout(async {
+        while engine.auth().policy_age().is_none() {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    engine.discard_replica();
+    let reason = engine.not_ready(std::time::Duration::MAX).unwrap();
+    assert!(reason.contains("not complete"), "{reason}");
+    drop(stream);
+    gateway.stop().await;
+}

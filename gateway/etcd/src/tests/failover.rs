@@ -3,12 +3,14 @@
 use meridian_engine::{Engine, Epoch, EpochBase};
 use meridian_etcd_api::etcdserverpb::{RangeResponse, WatchCreateRequest, kv_client::KvClient};
 use meridian_keyspace::{Record, Revision, record::Fields};
+use meridian_runtime::limits::Limiter;
 use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{
     harness::{TestGateway, get, put, with_timeout},
     streams::WatchStream,
 };
+use crate::call::Connection;
 
 pub(super) const RECORD: &str = "meridian/v1/topology";
 
@@ -166,5 +168,20 @@ async fn watch_that_delivered_a_lost_revision_is_canceled_as_compacted() {
     let event = stream.next().await;
     assert_eq!((event.watch_id, event.events.len()), (1, 1));
     drop(stream);
+    gateway.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_revision_sent_after_a_failover_does_not_become_the_floor() {
+    let gateway = start_in_epoch_one().await;
+    let account = Limiter::new(Default::default()).account(gateway.address.ip());
+    let connection = Connection::new(gateway.frontend.0.clone(), account, None);
+    let lost = gateway.upstream.put("foo", "lost".to_owned()).await;
+    let (epoch, base) = (Epoch::new(2), lost);
+    gateway.engine.observe_epochs([EpochBase { epoch, base }]);
+    connection.raise_floor_from_replica(Epoch::new(1), lost);
+    assert_eq!(connection.floor(), Ok(base.previous()));
+    connection.raise_floor_from_replica(epoch, base);
+    assert_eq!(connection.floor(), Ok(base));
     gateway.stop().await;
 }

@@ -11,7 +11,7 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 use meridian_engine::{
-    Mode,
+    Epoch, Mode,
     watch::{Cancellation, Delivery, DeliveryKind, WatchStream},
 };
 use meridian_etcd_api::etcdserverpb::WatchResponse;
@@ -47,6 +47,8 @@ pub(super) struct Session {
     /// Reads requests and waits for interruptions. An error ends the stream.
     background: FuturesUnordered<BoxFuture<'static, Result<(), Failure>>>,
     batch: std::vec::IntoIter<Delivery>,
+    /// The replica's epoch when `batch` was taken. A slow client may read it after a failover.
+    epoch: Epoch,
     batches: u32,
 }
 
@@ -73,6 +75,7 @@ impl Session {
             guard,
             background,
             batch: Default::default(),
+            epoch: Epoch::ZERO,
             batches: 0,
         }
     }
@@ -108,6 +111,7 @@ impl Session {
             Some(result) = self.background.next() => result?,
             Some(()) = OptionFuture::from(policy_changed) => {}
         }
+        self.epoch = self.connection.engine().replica_epoch();
         match &mut self.guard {
             Some(guard) => loop {
                 tokio::select! {
@@ -136,7 +140,8 @@ impl Session {
                 (header.revision, encoded) = (revision, None);
             }
             let encoded = encoded.get_or_insert_with(|| {
-                self.connection.raise_floor(revision);
+                self.connection
+                    .raise_floor_from_replica(self.epoch, revision);
                 EncodedHeader::new(&header)
             });
             events += encode(&mut out, encoded, delivery);
