@@ -2,7 +2,7 @@
 //!
 //! etcd cannot change a TTL. So a promotion detaches a lease's keys, revokes the lease, grants it
 //! again and reattaches the keys. Detached keys are listed in a journal on the standby, which lets
-//! an interrupted promotion resume. A key that a client writes meanwhile is left as written.
+//! an interrupted promotion resume. A key that a client writes meanwhile keeps that value and lease.
 
 mod journal;
 
@@ -458,9 +458,7 @@ impl<'a> Promotion<'a> {
         // On a parity standby, the logical marker is an ordinary lease copied from the home.
         ids.retain(|id| *id != MARKER && (*id != LOGICAL_MARKER || self.options.logical.is_none()));
         let all: HashSet<LeaseId> = ids.iter().copied().collect();
-        let journal = KeyRange::prefix(&self.journal_prefix);
-        let existing = self.list_keys(journal, 0).await?.records;
-        let mut number = next_entry_number(&self.journal_prefix, &existing);
+        let mut number = self.next_number().await?;
         let (mut builder, mut overrides) = (JournalBuilder::default(), Vec::new());
         let (mut done, mut skipped) = (0, 0);
         let mut leases = stream::iter(ids)
@@ -517,6 +515,31 @@ impl<'a> Promotion<'a> {
             !lease.keys.is_empty() && lease.keys.iter().all(is_within)
         });
         is_in_scope && self.options.without_hold.get(&id) != Some(&lease.granted_ttl)
+    }
+
+    /// Returns the number that follows the journal's last entry.
+    async fn next_number(&self) -> Result<u32> {
+        let journal = KeyRange::prefix(&self.journal_prefix);
+        let existing = self.list_keys(journal, 0).await?.records;
+        Ok(next_entry_number(&self.journal_prefix, &existing))
+    }
+
+    /// Moves keys that clients have attached to an already detached lease into new journal entries.
+    async fn detach_again(&self, lease: &DetachedLease) -> Result<()> {
+        let current = with_retries(|| self.standby.lease_time_to_live(lease.id, true)).await?;
+        let current = current.unwrap_or_default();
+        if !current.keys.is_empty() && !self.is_eligible(lease.id, &current) {
+            // Another logical mirror, for example, may need the lease's hold.
+            return Err(PromoteError::Busy(lease.id));
+        }
+        let mut builder = JournalBuilder::default();
+        let mut entries = builder.push(lease.id, lease.ttl, lease.standby_ttl, current.keys);
+        entries.extend(builder.flush());
+        let mut number = self.next_number().await?;
+        for entry in entries {
+            self.detach(&entry, &mut number).await?;
+        }
+        Ok(())
     }
 
     /// Detaches an entry's keys and stores it under the next free number, in one transaction.
@@ -630,7 +653,12 @@ impl<'a> Promotion<'a> {
                 Err(PromoteError::Busy(_) | PromoteError::Contested(_))
             )
         };
-        let is_changed = REGRANT_RETRY.run(regrant, is_race).await?;
+        let mut result = REGRANT_RETRY.run(regrant, is_race).await;
+        if matches!(result, Err(PromoteError::Busy(_))) {
+            self.detach_again(lease).await?;
+            result = REGRANT_RETRY.run(regrant, is_race).await;
+        }
+        let is_changed = result?;
         self.restored.lock().insert(id);
         Ok(is_changed)
     }

@@ -201,6 +201,29 @@ async fn concurrent_client_writes_are_preserved() {
 }
 
 #[tokio::test]
+async fn key_attached_to_a_detached_lease_does_not_block_the_promotion() {
+    let standby = TestCluster::embedded();
+    fill_standby(&standby).await;
+    // Interrupt the promotion once it has finished detaching.
+    let is_granting = |record: Record| {
+        String::from_utf8_lossy(record.fields().value).contains(r#""stage":"granting""#)
+    };
+    for calls in 1.. {
+        run(&failing_after(standby.home(), calls))
+            .await
+            .unwrap_err();
+        let (_, state) = standby.get(reserved::PROMOTION).await.unwrap();
+        if state.is_some_and(is_granting) {
+            break;
+        }
+    }
+    assert_eq!(standby.granted(2).await, Some(100 + HOLD));
+    standby.put_leased("b", "value of b", 2).await;
+    run(&standby).await.unwrap();
+    assert_promoted(&standby).await;
+}
+
+#[tokio::test]
 async fn promoted_lease_expires_unless_a_client_renews_it() {
     const TTL: i64 = 5;
     let each = standbys().await.into_iter().map(async |standby| {
