@@ -29,8 +29,9 @@ use tonic::Code;
 
 use super::{
     hold::{
-        Hold, LOGICAL_MARKER, MARKER, OVERRIDE_BASE_S, OVERRIDE_MAX_S, current_hold, is_promoted,
-        marker_ttl, original_ttl, override_id, override_ttl, read_marker, standby_ttl,
+        Hold, LOGICAL_MARKER, MARKER, OVERRIDE_BASE_S, OVERRIDE_MAX_S, current_hold,
+        hold_of_marker, is_promoted, marker_ttl, original_ttl, override_id, override_ttl,
+        read_marker, standby_ttl,
     },
     renew::{RENEW_BATCH, renew_batch},
     table::{LeaseTable, renew_interval},
@@ -90,8 +91,8 @@ pub struct LeaseKeeper {
     /// The prefixes that a logical mirror writes to, ASCII-escaped.
     targets: Mutex<Vec<String>>,
     configured_hold: Hold,
-    /// The marker's hold, which takes precedence.
-    hold: OnceCell<Hold>,
+    /// The marker's hold, which takes precedence. A new bootstrap of the standby can change it.
+    hold: OnceCell<Mutex<Hold>>,
     table: Mutex<LeaseTable>,
     access: Mutex<Access>,
     /// Makes grants wait while [`Self::sweep`] revokes ended leases. Otherwise a grant could find
@@ -236,7 +237,7 @@ impl LeaseKeeper {
 
     /// Returns the effective hold, once it has been read from the standby.
     pub fn hold(&self) -> Option<Duration> {
-        self.hold.get().map(|hold| hold.duration())
+        self.hold.get().map(|hold| hold.lock().duration())
     }
 
     /// Returns whether the standby was promoted. The keeper has then stopped, and so must the
@@ -265,10 +266,9 @@ impl LeaseKeeper {
         if self.was_promoted() {
             return Err(self.stop_for_promotion());
         }
-        self.hold
-            .get_or_try_init(|| self.load_hold())
-            .await
-            .copied()
+        let load = || async { self.load_hold().await.map(Mutex::new) };
+        let hold = self.hold.get_or_try_init(load).await?;
+        Ok(*hold.lock())
     }
 
     async fn load_hold(&self) -> Result<Hold, CallError> {
@@ -320,8 +320,11 @@ impl LeaseKeeper {
             self.check_not_promoted(Some(name)).await?;
         }
         let renewals = renew_batch(&self.standby, &[self.marker()]).await?;
-        let exists = renewals.iter().any(|renewal| renewal.ttl > 0);
-        *misses = if exists { 0 } else { *misses + 1 };
+        let marker = renewals.iter().find(|renewal| renewal.ttl > 0);
+        if let Some((marker, hold)) = marker.zip(self.hold.get()) {
+            *hold.lock() = hold_of_marker(marker.ttl);
+        }
+        *misses = if marker.is_some() { 0 } else { *misses + 1 };
         match *misses {
             0 => Ok(()),
             1..MARKER_MISSES_MAX => Err(unavailable("the standby has no marker lease")),
@@ -441,7 +444,7 @@ impl LeaseKeeper {
     }
 
     async fn renew_due(&self) -> Result<usize, CallError> {
-        let Some(&hold) = self.hold.get() else {
+        let Some(hold) = self.hold.get().map(|hold| *hold.lock()) else {
             return Ok(0);
         };
         let now = Instant::now();
@@ -674,15 +677,36 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn foreign_lease_is_not_queried_again() {
-        let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::root("test"));
+    fn embedded(dir: &tempfile::TempDir, tasks: &TaskGroup) -> Cluster {
         let config = EmbeddedConfig {
             dir: dir.path().to_owned(),
             name: "m".into(),
             client_urls: vec![],
         };
-        let cluster = Cluster::new(EmbeddedHome::open(config, &tasks).unwrap(), None);
+        Cluster::new(EmbeddedHome::open(config, tasks).unwrap(), None)
+    }
+
+    #[tokio::test]
+    async fn keeper_uses_the_hold_of_a_replaced_marker() {
+        let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::root("test"));
+        let cluster = embedded(&dir, &tasks);
+        // The standby stays unchecked, so the keeper does not sync in the background.
+        let configured = Duration::from_secs(100);
+        let keeper = LeaseKeeper::start(Some("one"), &cluster, &cluster, configured, &tasks);
+        for hold in [100, 900].map(Hold::of_seconds) {
+            cluster.lease_revoke(LOGICAL_MARKER).await.unwrap();
+            let ttl = marker_ttl(hold);
+            cluster.lease_grant(LOGICAL_MARKER, ttl).await.unwrap();
+            keeper.sync(false, &mut 0).await.unwrap();
+            assert_eq!(keeper.effective_hold().await.unwrap(), hold);
+        }
+        let _ = tasks.stop(Duration::from_secs(10)).await;
+    }
+
+    #[tokio::test]
+    async fn foreign_lease_is_not_queried_again() {
+        let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::root("test"));
+        let cluster = embedded(&dir, &tasks);
         let (foreign, hold) = (LeaseId::new(7), Duration::from_secs(100));
         for (id, ttl) in [(foreign, 600), (LOGICAL_MARKER, marker_ttl(Hold::of(hold)))] {
             cluster.lease_grant(id, ttl).await.unwrap();
