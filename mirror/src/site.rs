@@ -168,6 +168,7 @@ impl SiteHandle {
             }),
             mirror: Mutex::default(),
             health: Mutex::default(),
+            disk_check: state::DiskSlot::default(),
             home_auth: Mutex::default(),
             config,
             hub,

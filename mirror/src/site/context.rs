@@ -27,7 +27,7 @@ use super::{
     machine::{Event, Stage, WriteOutcome},
     progress::{Move, MoveStatus},
     record::{self, LocalState},
-    state::StateFile,
+    state::{DiskSlot, StateFile},
     verification::LastVerification,
 };
 use crate::{
@@ -193,6 +193,7 @@ pub(super) struct Context {
     pub(super) local: Standby,
     pub(super) tasks: TaskGroup,
     pub(super) state: StateFile,
+    pub(super) disk_check: DiskSlot,
     pub(super) lockout: Lockout,
     pub(super) arbiter: ArbiterClient,
     /// Why an automatic failover that is due cannot start.

@@ -13,7 +13,7 @@ use meridian_keyspace::Revision;
 use meridian_revlog::topology::{KeyVersion, Phase, Role, Topology};
 use meridian_runtime::Backoff;
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{Mutex, mpsc, watch},
     time::{interval, sleep, sleep_until},
 };
 use tokio_util::sync::DropGuard;
@@ -44,6 +44,8 @@ pub(super) struct Driver {
     /// Dropping this stops the drain and resumes writes.
     drain: Option<(DropGuard, Arc<dyn WritePause>)>,
     drain_number: u64,
+    /// Locked while a re-signed record is being saved, so that saves do not accumulate on a hung disk.
+    saving_signature: Arc<Mutex<()>>,
     last_move: Option<Move>,
     write_backoff: Backoff,
     write_error: Option<String>,
@@ -66,6 +68,7 @@ impl Driver {
             guard: None,
             drain: None,
             drain_number: 0,
+            saving_signature: Arc::default(),
             last_move: None,
             write_backoff: backoff(),
             write_error: None,
@@ -130,9 +133,13 @@ impl Driver {
         if self.machine.stage() == Stage::Leading && self.cx.config.trust.has_other_signer(&record)
         {
             self.apply(Event::CertificateChanged);
-        } else if record.epoch == saved.epoch && saved.is_older_than(&record) {
+        } else if record.epoch == saved.epoch
+            && saved.is_older_than(&record)
+            && let Ok(saving) = self.saving_signature.clone().try_lock_owned()
+        {
             let state = self.cx.state.clone();
             self.cx.tasks.spawn("persist", async move {
+                let _saving = saving;
                 if let Err(error) = state.save_record(record).await {
                     tracing::warn!(%error, "cannot update the state file");
                 }

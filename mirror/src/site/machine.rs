@@ -602,8 +602,9 @@ impl Machine {
         self.epoch = record.epoch;
         let demote = Command::SetRole(Role::Standby(record.clone()));
         let next = match self.stage() {
-            Stage::Reading | Stage::Writing | Stage::TakingOver | Stage::SteppingDown => Vec::new(),
-            Stage::Leading | Stage::Draining => {
+            Stage::Reading | Stage::Writing | Stage::TakingOver => Vec::new(),
+            // The new role cancels a running drain, so start another.
+            Stage::Leading | Stage::Draining | Stage::SteppingDown => {
                 self.writes_in_flight = true;
                 self.enter(State::SteppingDown, [Command::Drain])
             }

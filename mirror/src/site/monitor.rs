@@ -107,7 +107,7 @@ async fn poll_health(cx: &Context) {
 /// Checks the members, the state directory and the hub's certificate now.
 pub(super) async fn refresh(cx: &Context) -> SiteHealth {
     let dir = cx.config.state_dir.clone();
-    let disk = tokio::task::spawn_blocking(move || {
+    let disk = cx.disk_check.run(move || {
         let error = check_disk(&dir).err()?;
         Some(format!("{} (move.state_dir): {error}", dir.display()))
     });

@@ -24,6 +24,9 @@ pub struct StateCopy {
 pub struct StateDir {
     path: PathBuf,
     trust: Trust,
+    reads: state::DiskSlot,
+    /// Separate from `reads`, so that a hung read does not stop the reports to the other hubs.
+    polls: state::DiskSlot,
 }
 
 impl StateDir {
@@ -32,6 +35,8 @@ impl StateDir {
         Self {
             path: config.state_dir.clone(),
             trust: config.trust.clone(),
+            reads: state::DiskSlot::default(),
+            polls: state::DiskSlot::default(),
         }
     }
 
@@ -48,7 +53,9 @@ impl StateDir {
     /// When the files of a [`StateCopy`] last changed.
     pub async fn modified(&self) -> Option<SystemTime> {
         // They are replaced by renaming, which changes the directory.
-        fs::metadata(&self.path).await.ok()?.modified().ok()
+        let path = self.path.clone();
+        let metadata = self.polls.run(move || path.metadata()).await;
+        metadata.ok()?.ok()?.modified().ok()
     }
 
     /// Reads the directory.
@@ -83,7 +90,7 @@ impl StateDir {
 
     async fn open(&self) -> Result<StateFile, StateError> {
         let path = self.path.clone();
-        let opened = tokio::task::spawn_blocking(move || StateFile::open(&path)).await;
+        let opened = self.reads.run(move || StateFile::open(&path)).await;
         let file =
             opened.map_err(|error| StateError::Io(self.path.join(state::FILE), error.into()))??;
         file.verify(&self.trust);
@@ -103,6 +110,8 @@ mod tests {
         let root = TempDir::new().unwrap();
         let [elected, waiting] = ["a", "b"].map(|name| StateDir {
             path: root.path().join(name),
+            reads: state::DiskSlot::default(),
+            polls: state::DiskSlot::default(),
             trust: Trust::insecure(),
         });
         let first = Topology::first("us", Revision::new(1), 7, Default::default());

@@ -188,6 +188,26 @@ impl StateFile {
     }
 }
 
+/// Limits disk operations to one blocking thread. A caller that times out cannot stop its thread, so
+/// without a limit each retry on a hung disk would use another one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DiskSlot(Arc<tokio::sync::Mutex<()>>);
+
+impl DiskSlot {
+    /// Runs `work` on a blocking thread, after the previous operation has finished.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, tokio::task::JoinError> {
+        let slot = self.0.clone().lock_owned().await;
+        tokio::task::spawn_blocking(move || {
+            let _slot = slot;
+            work()
+        })
+        .await
+    }
+}
+
 fn parse(path: &Path, bytes: &[u8]) -> Result<Contents, StateError> {
     let unreadable = |reason| StateError::Unreadable(path.to_owned(), reason);
     let contents: Contents =
@@ -224,6 +244,20 @@ mod tests {
         let contents = state.contents.clone();
         let update = state.update(move |_| assert!(!contents.is_locked()));
         update.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn abandoned_disk_operation_keeps_its_slot_until_it_ends() {
+        let slot = DiskSlot::default();
+        let (release, hung) = std::sync::mpsc::channel::<()>();
+        tokio::select! {
+            biased;
+            _ = slot.run(move || hung.recv()) => panic!("the operation must hang"),
+            () = std::future::ready(()) => {}
+        }
+        assert!(slot.0.try_lock().is_err());
+        drop(release);
+        assert_eq!(slot.run(|| 7).await.unwrap(), 7);
     }
 
     #[tokio::test]

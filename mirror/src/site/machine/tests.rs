@@ -77,6 +77,18 @@ fn home_pauses_when_it_finds_a_foreign_record() {
 }
 
 #[test]
+fn second_demotion_restarts_the_drain() {
+    let (mut site, first) = leading();
+    let second = first.successor("b", at(9), true);
+    let third = second.successor("c", at(10), true);
+    for record in [second, third] {
+        let commands = site.apply(Event::PeerRecord(record));
+        assert_eq!(commands.last(), Some(&Command::Drain));
+    }
+    assert_eq!(site.apply(Event::Drained(at(9))), [Command::Read]);
+}
+
+#[test]
 fn saved_record_is_rewritten_only_after_querying_peers() {
     let (_, first) = leading();
     let mut site = Machine::new(config("a"));
