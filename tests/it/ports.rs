@@ -473,6 +473,14 @@ async fn config_check_prints_absolute_paths_and_rejects_a_foreign_certificate() 
 }
 
 #[tokio::test]
+async fn export_to_a_pipe_is_not_synced() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let args = "move lost-tail --admin 127.0.0.1:1 --export /dev/stdout";
+    // An error from the export would replace the error from the request.
+    contains(&meridian(dir.path(), args).await?, "request to ")
+}
+
+#[tokio::test]
 async fn exported_lost_writes_are_private_and_never_overwritten() -> Result<()> {
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("existing"), "")?;

@@ -203,7 +203,10 @@ async fn lost_tail(Remote { args, admin }: &Remote<LostTail>) -> Result<Exit> {
     // An incomplete list is worth keeping too.
     if let Some(mut file) = file {
         file.flush().context(EXPORT)?;
-        file.get_ref().sync_all().context(EXPORT)?;
+        // Pipes and terminals cannot be synced.
+        if file.get_ref().metadata().context(EXPORT)?.is_file() {
+            file.get_ref().sync_all().context(EXPORT)?;
+        }
     }
     result
 }

@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 const LINES_MAX: usize = 64;
+/// Higher than the limit of `move.max_pause`, because restoring many leases can take minutes.
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Args, Clone, Debug, Default, PartialEq)]
 pub(crate) struct Switchover {
@@ -19,7 +21,7 @@ pub(crate) struct Switchover {
     #[arg(long, value_name = "REGION")]
     to: String,
     /// Roll back if writes would be paused for longer than this [default: move.max_pause of the hub]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_pause)]
     max_pause: Option<Duration>,
     /// Proceed although clients wrote to the home's etcd directly in the last 5 minutes. Whatever they
     /// write there after the switchover is lost
@@ -68,7 +70,7 @@ impl FromStr for Query {
                     (switchover.to, failover.to) = (region.into(), region.into())
                 }
                 Some(("max_pause", time)) => {
-                    let time = humantime::parse_duration(time);
+                    let time = parse_pause(time);
                     switchover.max_pause = Some(time.map_err(|error| format!("{part}: {error}"))?);
                 }
                 Some(("accept_loss", loss)) => failover.accept_loss = Some(parse_loss(loss)?),
@@ -115,6 +117,12 @@ impl fmt::Display for Query {
         let mut set = flags.iter().filter(|(_, is_set)| *is_set);
         set.try_for_each(|(name, _)| write!(f, "&{name}"))
     }
+}
+
+fn parse_pause(text: &str) -> Result<Duration, String> {
+    let time = humantime::parse_duration(text).ok();
+    time.filter(|time| *time <= PAUSE_MAX)
+        .ok_or_else(|| "expected a duration of up to 1h, such as 30s".to_owned())
 }
 
 fn parse_loss(text: &str) -> Result<AcceptedLoss, String> {
@@ -309,6 +317,7 @@ mod tests {
             "",
             "failover",
             "failover&to=eu&dryrun",
+            "switchover&to=eu&max_pause=18446744073709551615s",
             "failover&to=eu&accept_loss=7",
         ] {
             assert!(text.parse::<Query>().is_err(), "{text}");

@@ -99,6 +99,10 @@ impl CaDirectory {
 
     /// Adds the certificate in the file `certificate` to the revocation list.
     pub(super) fn revoke(&self, certificate: &Path) -> Result<()> {
+        // Concurrent runs must not start from the same list. The list is replaced, so it cannot hold the lock.
+        let context = || format!("cannot lock {}", self.dir.display());
+        let lock = fs::File::open(&self.dir).with_context(context)?;
+        lock.lock().with_context(context)?;
         let path = self.crl();
         let previous = path.exists().then(|| read(&path)).transpose()?;
         let list =

@@ -137,6 +137,26 @@ fn reopened_ca_issues_valid_certificates() {
 }
 
 #[test]
+fn concurrent_revocations_are_all_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
+    let nodes = [hub(), gateway()].map(|subject| ca.issue(&subject, IfExists::Fail).unwrap());
+    let start = std::sync::Barrier::new(nodes.len());
+    std::thread::scope(|scope| {
+        for node in &nodes {
+            let (start, dir) = (&start, dir.path());
+            scope.spawn(move || {
+                start.wait();
+                CaDirectory::open(dir).unwrap().revoke(&node.cert).unwrap();
+            });
+        }
+    });
+    let der = rustls::pki_types::CertificateRevocationListDer::from_pem_file(ca.crl()).unwrap();
+    let (_, list) = x509_parser::parse_x509_crl(&der).unwrap();
+    assert_eq!(list.iter_revoked_certificates().count(), nodes.len());
+}
+
+#[test]
 fn only_the_owner_reads_keys() {
     let dir = tempfile::tempdir().unwrap();
     let ca = CaDirectory::create(dir.path(), IfExists::Fail).unwrap();
