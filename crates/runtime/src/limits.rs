@@ -526,6 +526,27 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_transaction_cannot_grow_in_the_oversize_slot() {
+        let account = limiter(Resource::ResponseBytes, 1 << 20, 1 << 30).account(ip("10.0.0.1"));
+        for (kind, more, fits) in [
+            (ResponseKind::Other, 0, true),
+            (ResponseKind::Other, 8 << 20, false),
+            (ResponseKind::Range, 8 << 20, true),
+        ] {
+            let call = async {
+                note_upstream_bytes(2 << 20);
+                tokio::task::yield_now().await;
+                note_upstream_bytes(more);
+            };
+            let request = async {
+                let result = meter_upstream(kind, call).await;
+                assert_eq!(result.is_ok(), fits, "{kind:?} {more}");
+            };
+            run_history_read(Some(Arc::clone(&account)), request).await;
+        }
+    }
+
+    #[tokio::test]
     async fn a_response_without_a_body_counts_until_its_headers_are_written() {
         let account = limiter(Resource::Streams, 1, 100).account(ip("10.0.0.1"));
         let (unwritten, _) = respond(&account, 0).await.into_parts();

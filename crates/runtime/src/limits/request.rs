@@ -303,6 +303,14 @@ pub async fn meter_upstream<T>(
         } else {
             kind
         };
+        if kind == ResponseKind::Other {
+            // Release the oversize slot if the response took it while it counted as `Complete`.
+            with_current_usage(|usage| {
+                usage
+                    .response
+                    .take_if(|charge| charge.oversize_slot.is_some())
+            });
+        }
         match reserve_response(bytes, kind) {
             Ok(()) => polled.map(Ok),
             Err(exceeded) => Poll::Ready(Err(exceeded)),

@@ -43,6 +43,8 @@ struct State<T> {
     expiries: Expiries,
     /// The stamps at the last attempt to load, successful or not.
     loaded_stamps: Stamps,
+    /// Whether that attempt failed. It is then retried, because a fix such as `chmod` changes no stamp.
+    load_failed: bool,
     checked_at: Instant,
 }
 
@@ -50,8 +52,8 @@ struct State<T> {
 type Stamps = Vec<Option<(SystemTime, u64)>>;
 
 impl<T: Send + Sync + 'static> Reloading<T> {
-    /// Calls `load` now and whenever one of `files` changes. Later errors are logged and keep the previous
-    /// value.
+    /// Calls `load` now and whenever one of `files` changes. After a later error, it logs a warning, keeps
+    /// the previous value and retries at each check.
     pub fn new(
         files: Vec<PathBuf>,
         load: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
@@ -61,6 +63,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
             value: Arc::new(load()?),
             expiries: read_expiries(&files),
             loaded_stamps,
+            load_failed: false,
             checked_at: Instant::now(),
         };
         let shared = Arc::new(Shared {
@@ -100,12 +103,15 @@ impl<T> Shared<T> {
 
     fn reload_if_changed(&self, state: &mut State<T>) {
         let stamps = stamps(&self.files);
-        if stamps == state.loaded_stamps {
+        let changed = stamps != state.loaded_stamps;
+        if !changed && !state.load_failed {
             return;
         }
         // The stamps were taken before loading, so the next check detects a change made during the load.
         state.loaded_stamps = stamps;
-        match (self.load)() {
+        let loaded = (self.load)();
+        state.load_failed = loaded.is_err();
+        match loaded {
             Ok(value) => {
                 state.value = Arc::new(value);
                 state.expiries = read_expiries(&self.files);
@@ -116,9 +122,10 @@ impl<T> Shared<T> {
                     .collect();
                 tracing::info!(files = files.join(","), "credential files reloaded");
             }
-            Err(error) => {
+            Err(error) if changed => {
                 tracing::warn!(%error, "credential files changed but cannot be loaded; the previous ones stay in use");
             }
+            Err(error) => tracing::debug!(%error, "credential files still cannot be loaded"),
         }
     }
 }

@@ -120,6 +120,27 @@ async fn rotated_files_are_loaded_unless_invalid() {
     assert_ne!(first, second);
 }
 
+#[test]
+fn failed_reload_is_retried_although_the_file_is_unchanged() {
+    let dir = TempDir::new().unwrap();
+    let (watched, other) = (dir.path().join("watched"), dir.path().join("other"));
+    // The load depends on an unwatched file, because root can read a file with any permissions.
+    fs::write(&other, "old").unwrap();
+    let path = other.clone();
+    let load = move || fs::read_to_string(&path).map_err(|e| TlsError::new(&path, e, "create it"));
+    let value = Reloading::new(vec![watched.clone()], load).unwrap();
+    let now = Instant::now();
+    let at_check = |n: u32| value.current_at(now + reload::RELOAD_INTERVAL * 10 * n);
+
+    fs::remove_file(&other).unwrap();
+    fs::write(&watched, "").unwrap();
+    assert_eq!(*at_check(1), "old");
+    fs::write(&other, "new").unwrap();
+    assert_eq!(*at_check(2), "new");
+    fs::write(&other, "not loaded").unwrap();
+    assert_eq!(*at_check(3), "new");
+}
+
 fn check<T: std::fmt::Debug>(result: Result<T, TlsError>, file: &Path, problem: &str) {
     let error = result.unwrap_err();
     let text = error.to_string();
