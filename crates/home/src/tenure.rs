@@ -113,8 +113,8 @@ impl Validity {
     }
 }
 
-/// A cluster whose unary calls, read indexes, watches and log fail unless the [`Tenure`] is confirmed.
-/// Calls to the Cluster and Maintenance services are exempt.
+/// A cluster whose calls, read indexes, watches and log fail unless the [`Tenure`] is confirmed.
+/// Lease renewals and calls to the Cluster and Maintenance services are exempt.
 pub struct GuardedHome<H: ?Sized> {
     home: Arc<H>,
     tenure: Tenure,
@@ -194,12 +194,14 @@ impl<H: Home + ?Sized> Home for GuardedHome<H> {
     }
 
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
-        let (is_watch, validity) = (
-            call.method.service() == Service::Watch,
-            self.tenure.validity(),
+        // While etcd is slow, a checked stream yields one message per confirmation. Leases would expire at that rate.
+        let is_exempt = matches!(
+            call.method,
+            Method::LeaseKeepAlive | Method::MaintenanceSnapshot
         );
+        let validity = self.tenure.validity();
         let mut replies = self.home.stream(call).await?;
-        if is_watch {
+        if !is_exempt {
             replies.messages = validity.confirm_each(replies.messages);
         }
         Ok(replies)
@@ -322,6 +324,29 @@ mod tests {
         assert!(events.try_next().await.is_ok() && history.try_next().await.is_ok());
         tenure.end();
         assert!(events.try_next().await.is_err() && history.try_next().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn only_renewal_and_snapshot_streams_outlast_the_tenure() {
+        for (method, is_exempt) in [
+            (Method::KvRangeStream, false),
+            (Method::ElectionObserve, false),
+            (Method::LeaseKeepAlive, true),
+            (Method::MaintenanceSnapshot, true),
+        ] {
+            let tenure = Tenure::default();
+            tenure.extend(Instant::now() + Duration::from_secs(600));
+            let guarded = tenure.guard(Arc::new(SlowHome(Semaphore::new(0))));
+            let call = StreamCall {
+                method,
+                metadata: Default::default(),
+                requests: futures_util::stream::empty().boxed(),
+            };
+            let mut messages = guarded.stream(call).await.unwrap().messages;
+            assert!(messages.try_next().await.is_ok(), "{method:?}");
+            tenure.end();
+            assert_eq!(messages.try_next().await.is_ok(), is_exempt, "{method:?}");
+        }
     }
 
     #[tokio::test]

@@ -86,6 +86,8 @@ impl Login {
                 &pb::AuthenticateRequest { name, password },
             );
             let response: pb::AuthenticateResponse = match unary(call).await {
+                // Not cached: once authentication is enabled, etcd may run a call without a token as the user in
+                // the client certificate, and no error would trigger a login.
                 Err(error) if error.is(EtcdError::AUTH_NOT_ENABLED) => return Ok(()),
                 reply => decode(reply?.message)?,
             };

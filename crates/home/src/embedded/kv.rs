@@ -206,7 +206,7 @@ impl Chunks {
         let mut response = pb::RangeResponse::default();
         let mut done = self.request.count_only;
         if !done {
-            (response.kvs, done) = self.chunk()?;
+            (response.kvs, done) = self.chunk().await?;
         }
         if limit > 0 && self.sent + response.kvs.len() >= limit {
             response.kvs.truncate(limit - self.sent);
@@ -231,7 +231,7 @@ impl Chunks {
     }
 
     /// Returns the next records, and whether they are the last.
-    fn chunk(&self) -> Result<(Vec<mvccpb::KeyValue>, bool), EtcdError> {
+    async fn chunk(&self) -> Result<(Vec<mvccpb::KeyValue>, bool), EtcdError> {
         let mut query = RangeQuery::of(self.rest());
         query.revision = Some(self.at);
         let mut scan = self
@@ -241,9 +241,16 @@ impl Chunks {
             .scan(query)
             .map_err(EtcdError::from)?;
         let mut kvs = Vec::new();
-        let step =
-            scan.step(&mut |record| kvs.push(convert::key_value(record, self.request.keys_only)));
-        Ok((kvs, matches!(step, Step::Done(_))))
+        let keys_only = self.request.keys_only;
+        // A step may visit only deleted keys, and the next chunk needs a returned key to start after.
+        loop {
+            let step = scan.step(&mut |record| kvs.push(convert::key_value(record, keys_only)));
+            let done = matches!(step, Step::Done(_));
+            if done || !kvs.is_empty() {
+                return Ok((kvs, done));
+            }
+            tokio::task::yield_now().await;
+        }
     }
 
     fn rest(&self) -> meridian_keyspace::KeySpan<'_> {

@@ -237,6 +237,34 @@ async fn merged_range_stream_equals_range() {
 }
 
 #[tokio::test]
+async fn range_stream_continues_past_many_deleted_keys() {
+    use futures_util::StreamExt;
+    let f = Fixture::new();
+    for chunk in 0..6 {
+        let ops = (0..128).map(|n| put_op(&format!("k{chunk}{n:03}"), "v"));
+        let txn = pb::TxnRequest {
+            success: ops.collect(),
+            ..Default::default()
+        };
+        f.call::<pb::TxnResponse>(Method::KvTxn, txn).await.unwrap();
+    }
+    let delete = pb::DeleteRangeRequest {
+        key: bytes("k"),
+        range_end: bytes("l"),
+        ..Default::default()
+    };
+    f.call::<pb::DeleteRangeResponse>(Method::KvDeleteRange, delete)
+        .await
+        .unwrap();
+    f.put("z", "v").await;
+    let (requests, mut replies) = f.stream_of(Method::KvRangeStream, all()).await;
+    drop(requests);
+    let first = replies.messages.next().await.unwrap().unwrap();
+    let first = pb::RangeStreamResponse::decode(first).unwrap();
+    assert_eq!(first.range_response, Some(f.range(all()).await));
+}
+
+#[tokio::test]
 async fn invalid_requests_get_etcds_errors() {
     let f = Fixture::new();
     f.put("a", "1").await;
