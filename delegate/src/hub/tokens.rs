@@ -75,12 +75,13 @@ impl TokenChecker {
             ..write.clone()
         };
         let invalid = EtcdError::INVALID_AUTH_TOKEN.message();
-        match home.unary(read.ungated()).await {
-            Ok(_) => {
+        match tokio::join!(validates_tokens(home), home.unary(read.ungated())) {
+            // If etcd ignores tokens, a response does not prove that it has reached the token's index.
+            (true, Ok(_)) => {
                 self.record_applied(Epoch::new(1), index_of(&write.metadata).unwrap_or_default())
             }
-            Err(error) if !error.is_final() || error.message == invalid => return Err(error),
-            Err(_) => {}
+            (_, Err(error)) if !error.is_final() || error.message == invalid => return Err(error),
+            _ => {}
         }
         Ok(())
     }

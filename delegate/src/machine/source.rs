@@ -82,7 +82,7 @@ pub(crate) enum Event {
     HubDown,
     /// An assignment from the hub.
     Assigned(Assignment),
-    /// An assignment from another node. A delegate that has lost its hub finds its successor this way.
+    /// An unverified assignment from another node. A delegate that has lost its hub finds its successor this way.
     Gossip(Assignment),
     DelegateUp(NodeName),
     DelegateDown(NodeName),
@@ -102,7 +102,7 @@ pub(crate) enum Event {
     },
     /// Bytes of the log or of a snapshot have arrived.
     Received,
-    /// The local log has advanced.
+    /// The local log has a new last revision. It can be lower after a restore or a failover.
     Advanced {
         revision: Revision,
     },
@@ -255,7 +255,7 @@ impl SourceChooser {
             Event::Received => self.note_progress(now),
             Event::Advanced { revision } => {
                 self.note_progress(now);
-                self.position = self.position.max(revision);
+                self.position = revision;
                 if let Some(hub) = &mut self.hub {
                     hub.failures = 0;
                 }

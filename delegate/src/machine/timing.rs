@@ -24,7 +24,11 @@ impl HeadHistory {
     }
 
     pub(super) fn record(&mut self, now: Duration, head: Revision) {
-        self.newest = self.newest.max(head);
+        self.newest = head;
+        // A restore or a failover can lower the head. No node can lag behind revisions that no longer exist.
+        for (_, sample) in &mut self.samples {
+            *sample = head.min(*sample);
+        }
         let is_new = |at: Duration| now.saturating_sub(at) >= TICK;
         if self.samples.back().is_none_or(|(at, _)| is_new(*at)) {
             self.samples.push_back((now, self.newest));

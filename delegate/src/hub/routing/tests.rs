@@ -412,6 +412,19 @@ async fn token_is_checked_again_after_auth_is_enabled() {
 }
 
 #[tokio::test]
+async fn first_home_checks_a_token_again_after_auth_is_enabled() {
+    let fixture = Fixture::new();
+    let (admission, validates) = (&fixture.home.admission, &fixture.local.validates_tokens);
+    admission.set_role(&Role::Leading(record(1)));
+    validates.store(false, Ordering::SeqCst);
+    assert!(put_with_old_token(&fixture).await.is_ok());
+    validates.store(true, Ordering::SeqCst);
+    let mut stuck = Box::pin(put_with_old_token(&fixture));
+    assert!((&mut stuck).now_or_never().is_none());
+    assert_eq!(admission.pause_writes().in_flight(), 0);
+}
+
+#[tokio::test]
 async fn a_switchover_does_not_wait_for_a_write_with_a_made_up_token() {
     for (epoch, token) in [(1, "x.900"), (1, ".900"), (2, ".900")] {
         let fixture = Fixture::new();

@@ -182,6 +182,19 @@ fn stalled_delegate_is_bypassed() {
 }
 
 #[test]
+fn lag_is_measured_from_the_lower_revision_after_a_restore() {
+    let mut harness = member();
+    for head in [900, 5] {
+        let revision = Revision::new(head);
+        assert_eq!(harness.on(Event::Advanced { revision }), NONE);
+        let actions = harness.advance(1000, &[hub_beat(head), beat("d", head, 0)]);
+        assert_eq!(actions, NONE);
+    }
+    let actions = harness.advance(1000, &[hub_beat(9), beat("d", 9, 0)]);
+    assert_eq!(actions, ["850: complain 1", "850: subscribe hub"]);
+}
+
+#[test]
 fn delegate_receiving_a_huge_revision_is_kept() {
     let mut harness = member();
     for received in 1..60 {
