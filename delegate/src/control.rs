@@ -32,9 +32,9 @@ pub(crate) struct ControlStream<'a> {
     pub(crate) lacks_lease: bool,
     recv: RecvStream,
     topology: watch::Receiver<Option<Topology>>,
-    /// The last record from the peer.
+    /// The last topology record from the peer.
     peer_topology: Bytes,
-    /// Whether to send the peer's records back to it. The echo confirms to a node that its hub has the record.
+    /// Whether to echo the peer's topology records. The accepting end does this to confirm that it has them.
     echoes: bool,
     ticks: Interval,
     sent: u64,

@@ -15,7 +15,8 @@ use meridian_revlog::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// The largest uncompressed batch that decoders accept. A larger revision reaches nodes only in a snapshot.
+/// The largest uncompressed batch that decoders accept. If one revision's changes exceed this size, nodes can
+/// receive them only in a snapshot.
 pub(crate) const READABLE_BYTES_MAX: u64 = if cfg!(test) {
     8 << 20
 } else {
@@ -58,7 +59,7 @@ pub(crate) struct Generation(u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CursorError {
-    /// The reader is too slow. History may still have its revision.
+    /// The reader's next batch has left the window. The replica's history may still contain those revisions.
     Evicted,
     /// The window has a new generation.
     Reset,
@@ -82,7 +83,7 @@ struct State {
     hub_identity: Option<(ClusterId, Epoch)>,
     /// The local cluster's own id, before the topology record replaced it with the initial home's cluster id.
     former_cluster_id: ClusterId,
-    /// A reader chose the position without naming an epoch, and no batch has arrived since.
+    /// The window's epoch is a guess: [`Relay::start_for_reader`] was given none, and no batch has arrived since.
     epoch_is_assumed: bool,
     newest_epoch: Epoch,
     /// How many times the log was discarded because its history differed from the home's.

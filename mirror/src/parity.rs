@@ -48,7 +48,7 @@ pub(crate) async fn run(context: Context) {
                 leases.release_all();
                 tracker.set_state(State::NeedsBootstrap, reason);
             }
-            // Only passing the checks in `session` ends a divergence. An outage does not.
+            // Stay `Diverged`, even during an outage, until the standby passes the checks in `session`.
             _ if tracker.status().state == State::Diverged => {}
             Stop::Unavailable(reason) => {
                 if started.elapsed() > OPERATOR_POLL_INTERVAL {

@@ -1,4 +1,6 @@
 //! Converts between commits and compressed batches (decision 0006).
+//!
+//! A *group* is a run of consecutive batches that share a compression context.
 
 use meridian_keyspace::{Commit, Revision};
 

@@ -176,8 +176,8 @@ impl Driver {
         };
         self.end_inactive_sessions();
         let (home, next) = (&record.home, next_home(&record));
-        // After a hand-over, nodes connect to the next home's hubs in advance. The exception is the uplink of the
-        // next home's elected hub, which still needs the old home's log.
+        // After a hand-over, nodes connect to the next home's hubs in advance. The exception is the node that runs
+        // in the process of the next home's elected hub (its uplink): it still needs the old home's log.
         let event = if next != home && !self.node.is_hub_of(next) {
             hubs::Event::NextLeaders(self.hubs_of(&record, next))
         } else if self.node.is_hub_of(home) {

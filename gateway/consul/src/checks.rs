@@ -2,7 +2,7 @@
 //!
 //! A check's record names its runner: the gateway that received its registration or its last heartbeat,
 //! or that took it over from a dead gateway. The runner writes each new status to the home, and all
-//! gateways, including the runner, read it from the log. So they all report the same index.
+//! gateways, including the runner, read it from the log. So they all return the same `X-Consul-Index`.
 //!
 //! A gateway applies a result locally only if it cannot write it ([`crate::catalog::LocalResult`]). A gateway that
 //! is cut off from the home also runs the other gateways' checks, and uses those results only in its own responses.

@@ -134,7 +134,7 @@ async fn read_range(
 ) -> Result<Option<Reply>, Failure> {
     let attempt = || try_read_range(call, view, request, hidden);
     match attempt().await {
-        // Ranges that do not fit the client's limit are served one at a time.
+        // The response exceeds the client's memory limit. Each client may read one such range at a time.
         Err(failure) if failure.is(EtcdError::TOO_MANY_REQUESTS) => {
             match limits::wait_for_oversize_slot().await {
                 true => attempt().await,
@@ -174,7 +174,7 @@ async fn try_read_range(
 async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: HiddenKeys) -> UnaryResult {
     let required = min_member_revision(call);
     let mut request = request.clone();
-    // In a transaction a negative revision would not mean "the newest".
+    // A negative revision means "the newest" in a plain range, but not in the transaction that `split` may send.
     request.revision = request.revision.max(0);
     loop {
         let result = match hidden {
@@ -256,7 +256,7 @@ async fn forward_streaming(
 ) -> StreamResult {
     if hidden.is_none() && call.options.min_revision.is_none() {
         // Only the last chunk has a revision, so a lagging member would be detected too late. Make the
-        // read linearizable instead, unless that would fail.
+        // read linearizable instead, unless the home has no leader.
         let mut request = request.clone();
         request.serializable &= !call.engine().has_leader();
         return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;

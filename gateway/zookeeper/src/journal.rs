@@ -27,8 +27,8 @@ const STEP_BYTES: usize = 128;
 const EPOCH_STEP_MAX: i64 = 1 << 20;
 
 /// A small request can rewrite nodes with large ACLs, and every gateway keeps the results in
-/// memory. A request may therefore write this many times its own size. Anything more is excess, and
-/// all requests of one entry share a budget of `EXCESS_BYTES_MAX` for it.
+/// memory. Writes are therefore limited: each request may write this many times its own size. Beyond
+/// that, all requests of one journal entry together may write another `EXCESS_BYTES_MAX` bytes.
 const AMPLIFICATION_MAX: usize = 16;
 const EXCESS_BYTES_MAX: i64 = 4 << 20;
 

@@ -38,9 +38,9 @@ const RETENTION: Duration = Duration::from_secs(3600);
 
 /// How many tombstones are kept beyond `RETENTION` for sessions that expired with ephemeral nodes.
 ///
-/// Without its tombstone, an expired session looks like a live one that has no record. A purge therefore
-/// affects all sessions without a record: they can resume only if their client's last zxid is at least
-/// that of the purged tombstone.
+/// Purging such a tombstone can also end live sessions. A live session may have no stored record, and without
+/// its tombstone an expired session looks the same. So after a purge, a session without a record can resume
+/// only if its client has seen the purged tombstone's zxid or a later one.
 const EXPIRED_OWNERS_MAX: usize = 50_000;
 
 pub(crate) struct Reaper<'a> {
@@ -53,8 +53,8 @@ pub(crate) struct Reaper<'a> {
     records: (i64, HashMap<i64, Session>),
     /// Each gateway's last heartbeat, and when it was first seen.
     heartbeats: HashMap<i64, (Revision, Instant)>,
-    /// Sessions whose record names this gateway, but that have no connection here. Maps the record's
-    /// connection id to the start of the session's timeout.
+    /// Sessions that are stored as belonging to this gateway but have no connection here. Maps each session's
+    /// stored connection id to the time at which its timeout starts.
     orphans: HashMap<i64, Instant>,
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct Watches {
     recursive: AncestorFilter,
     history: VecDeque<(i64, Instant, Event)>,
     history_bytes: usize,
-    /// The grace period of the latest failover. While it lasts, its end advances with the current time.
+    /// The part of the latest failover's grace period that has elapsed so far.
     pub(crate) grace_period: Option<Range<Instant>>,
 }
 

@@ -4,10 +4,10 @@ use meridian_keyspace::KeyRange;
 
 use crate::{clusters::Side, reserved};
 
-/// Every key is matched against every rule and exclusion.
+/// Limits the number of rules and of exclusions, because every key is matched against all of them.
 const RULES_MAX: usize = 64;
 
-/// The rules are part of every checkpoint.
+/// Limits the total size of the rules, because every checkpoint stores them.
 const RULES_BYTES_MAX: usize = 4096;
 
 /// Mirrors the keys with one prefix.
@@ -82,7 +82,7 @@ impl Rules {
         rules.chain(self.exclude.iter().map(excluded)).collect()
     }
 
-    /// Returns the target prefixes, ASCII-escaped. Escaping preserves which is a prefix of which.
+    /// Returns the target prefixes, ASCII-escaped. If one starts with another, so does its escaped form.
     pub fn targets(&self) -> Vec<String> {
         self.rules.iter().map(|rule| text(rule.target())).collect()
     }

@@ -274,7 +274,7 @@ pub(super) async fn failover(
             None => format!("{home} does not respond"),
         });
     }
-    // A real failover has no time to wait for members that are down.
+    // Only a dry run queries the members' health. A real failover has no time to wait for members that are down.
     if dry_run {
         let home = match is_reachable {
             true => monitor::member_health(&cx.hub.source().home).await.ok(),

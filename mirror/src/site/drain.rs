@@ -72,7 +72,7 @@ impl Drain {
             Ok(Err(error)) => return Err(format!("the leases could not be renewed: {error}")),
             Err(_) => return Err("the leases could not be renewed within the pause".to_owned()),
         };
-        // Lock out clients that connect directly to etcd first, so that the revision read below includes their writes.
+        // Lock out etcd's direct clients before reading the revision, so that it includes all their writes.
         let locked = self.cx.lockout.lock(deadline).await;
         locked.map_err(|reason| format!("direct clients could not be locked out: {reason}"))?;
         match timeout_at(deadline.into(), record::revision(cluster)).await {

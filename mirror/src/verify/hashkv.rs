@@ -128,6 +128,7 @@ impl HashVerdict {
 }
 
 impl HashComparison {
+    /// Returns whether the hashes are equal and complete, or no comparison was requested.
     pub(super) fn is_proven(&self) -> bool {
         match self {
             Self::NotRequested => true,

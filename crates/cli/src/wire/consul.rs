@@ -204,6 +204,7 @@ pub(crate) struct ConsulFrontend {
     pub(crate) dns: Option<SocketAddr>,
 }
 
+/// Returns the derived state that the engine must maintain: the catalog, if there is one.
 pub(crate) fn derived(catalog: Option<&Arc<Catalog>>) -> Vec<Arc<dyn DerivedState>> {
     catalog
         .map(|catalog| Arc::clone(catalog) as Arc<dyn DerivedState>)

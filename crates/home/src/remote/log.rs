@@ -43,8 +43,8 @@ const SEGMENT_BYTES_MIN: usize = BUDGET_BYTES / 32;
 const SEGMENT_BYTES_INITIAL: usize = BUDGET_BYTES / 8;
 const SEGMENT_BYTES_MAX: usize = BUDGET_BYTES / 2;
 
-/// A segment reserves `MARGIN` times the size of the last completed segment. For large segments, the factor
-/// drops as far as `MARGIN / 2` to keep the reservation within [`SEGMENT_BYTES_INITIAL`] if possible.
+/// A segment reserves `MARGIN` times the size of the last completed segment. If that exceeds
+/// [`SEGMENT_BYTES_INITIAL`], it reserves the larger of that constant and `MARGIN / 2` times the size.
 const MARGIN: usize = 4;
 
 /// A segment that exceeds its reservation raises the minimum reservation. Each completed segment then lowers

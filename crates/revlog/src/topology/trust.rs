@@ -19,7 +19,8 @@ use super::{
 /// It is low enough that incrementing them never overflows.
 pub const EPOCH_MAX: u64 = 1 << 48;
 
-/// How far an epoch may be ahead of the last accepted one: 100 failovers, each of which adds about 10,000.
+/// How far an epoch may be ahead of the last accepted one. A failover raises the epoch by about 10,000, so
+/// this allows for 100 failovers.
 const EPOCH_STEP_MAX: u64 = 1_000_000;
 
 /// Separates these signatures from the TLS handshakes that use the same key.
@@ -292,8 +293,8 @@ impl Trust {
             .as_ref()
             .filter(|newest| newest.epoch > record.epoch);
         match newer.zip(site) {
-            // A record of an older epoch was written after this site became the home. Its signature can still
-            // match, because after a failover the new home reuses the key versions of lost revisions.
+            // Someone wrote an older epoch's record back after this site became the home. The check above can
+            // miss this replay: after a failover, the key goes through the same version numbers as in the lost tail.
             Some((newer, site))
                 if newer.home == site && stored.mod_revision().get() >= newer.base =>
             {

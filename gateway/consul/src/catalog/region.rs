@@ -1,4 +1,7 @@
 //! One region's nodes, services and checks.
+//!
+//! A *local result* is a check status that this gateway serves although it is not stored at the home.
+//! The *index* of a record or query is its `X-Consul-Index` ([`ChangeIndex`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

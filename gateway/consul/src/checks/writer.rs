@@ -28,7 +28,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long an update waits after the home refused it as too large.
 const TOO_LARGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Limits each catalog node to 25 written results per second, with a burst of 1,000.
+/// What one written result costs in its catalog node's [`WriteBudget`]. This limits each node to 25 results
+/// per second, with a burst of 1,000.
 const NODE_WRITE_COST: Duration = Duration::from_millis(40);
 
 pub(crate) async fn write_results(checks: Arc<Checks>) {
@@ -106,8 +107,8 @@ fn next_batch(
     due.sort_unstable_by_key(|(_, update)| update.due);
     let mut batch = Vec::new();
     for (key, update) in due {
-        // Takeovers and urgent heartbeats bypass the budget. Delaying them could leave a check without a
-        // runner, or let a healthy check expire.
+        // Two kinds of update bypass the budget. One without a `result` takes over a check, which would otherwise
+        // have no runner. One without an `expected_runner` is an urgent heartbeat: a delay could expire the check.
         if update.expected_runner.is_some() && update.result.is_some() {
             let budget = budgets.entry(key.0.clone()).or_default();
             if !budget.delay(now).is_zero() {

@@ -22,7 +22,7 @@ pub(super) const TOKEN_BYTES_MAX: usize = 2048;
 /// Unused tokens are dropped after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How many users are tried to find the owner of a simple token: in total, and concurrently.
+/// Limits on the search for a simple token's owner: how many users to try in total, and how many at once.
 const CANDIDATES_MAX: usize = 256;
 const CANDIDATES_AT_ONCE: usize = 16;
 
@@ -92,8 +92,8 @@ impl Tokens {
             .retain(|_, token| now.duration_since(token.checked_at) < IDLE_TIMEOUT);
     }
 
-    /// Returns the cached identity, or `None` if it must be looked up again. A policy change invalidates
-    /// `Unknown`. It also invalidates `OneOfRoots` if one of those users has lost the role `root`.
+    /// Returns the cached identity, or `None` if it must be looked up again. After users or roles change, that
+    /// applies to [`Identity::Unknown`], and to [`Identity::OneOfRoots`] if one of its users is no longer root.
     pub(super) fn identity(&self, token: &[u8], state: &PolicyState) -> Option<Identity> {
         let accepted = self.accepted.get(token)?;
         let policy = state.policy.as_ref()?;

@@ -2,7 +2,7 @@
 
 use http::uri::Authority;
 
-/// The index of `:authority` in the static table, which all known clients use for the name.
+/// The index of `:authority` in the static table. All known clients send this index instead of the header's name.
 const AUTHORITY: usize = 1;
 
 /// The part of the Huffman code that URLs use: length in bits, first code, and the symbols of the
