@@ -149,7 +149,8 @@ impl Dialect {
     }
 
     pub(super) fn version_response(self, server: &str) -> Response {
-        let cluster = match server.rsplit_once('.') {
+        let release = server.split(['-', '+']).next().unwrap_or_default();
+        let cluster = match release.rsplit_once('.') {
             Some((minor, _)) => format!("{minor}.0"),
             None => "not_decided".to_owned(),
         };
@@ -177,6 +178,14 @@ mod tests {
             response.status().as_u16(),
             String::from_utf8_lossy(body)
         )
+    }
+
+    #[test]
+    fn cluster_version_omits_the_patch_and_the_pre_release() {
+        for server in ["3.7.2", "3.7.0-rc.1"] {
+            let body = text(NEW.version_response(server));
+            assert!(body.contains(r#""etcdcluster":"3.7.0""#), "{body}");
+        }
     }
 
     #[test]
