@@ -53,8 +53,8 @@ tables! {
         advertise: Option<HostPort> = optional(host_port()),
         /// Extra TTL of leases on a standby, so that they survive an outage of the mirror.
         lease_hold: Duration = or("1h", lease_hold()),
-        /// Grants the etcd role `meridian-direct` access to all keys while this cluster is the home, and revokes
-        /// that access otherwise.
+        /// Locks out clients that connect directly to etcd while this cluster is not the home. The hub grants and
+        /// revokes the permissions of their etcd role, `meridian-direct`.
         lockout: bool = or(false, boolean()),
         /// How long a switchover may pause writes before it is rolled back.
         max_pause: Duration = or("5s", duration("500ms", "1m")),

@@ -157,7 +157,7 @@ impl Hub {
             self.cluster.set_cluster_id(record.cluster_id);
             self.cluster.set_epoch(record.epoch);
             if record.home == self.local.me.region {
-                self.cluster.set_term_epoch(record.epoch);
+                self.cluster.offset_terms_for_epoch(record.epoch);
             }
             self.local
                 .relay()

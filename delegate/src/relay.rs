@@ -403,29 +403,29 @@ impl Relay {
         }
     }
 
-    /// Returns a cursor from which revision `from` can be decoded. `have` is the reader's last compression group
+    /// Returns a cursor from which revision `from` can be decoded. `last_group` is the reader's last compression group
     /// and the number of its batches that the reader has received.
     pub(crate) fn seek(
         &self,
         from: Revision,
-        have: Option<(GroupId, u32)>,
+        last_group: Option<(GroupId, u32)>,
     ) -> Result<ReadCursor, SeekError> {
         let state = self.state.lock();
         Ok(ReadCursor {
             generation: state.generation,
-            cursor: state.window.seek(from, have)?,
+            cursor: state.window.seek(from, last_group)?,
         })
     }
 
     /// Like [`Self::seek`], but returns `None` unless the reader can continue in the middle of its last compression
-    /// group, `have`.
+    /// group, `last_group`.
     pub(crate) fn resume(
         &self,
         from: Revision,
-        have: Option<(GroupId, u32)>,
+        last_group: Option<(GroupId, u32)>,
     ) -> Option<ReadCursor> {
         let state = self.state.lock();
-        let cursor = state.window.seek(from, Some(have?)).ok()?;
+        let cursor = state.window.seek(from, Some(last_group?)).ok()?;
         let group_start = state.window.seek(from, None).ok()?;
         (cursor != group_start).then_some(ReadCursor {
             generation: state.generation,

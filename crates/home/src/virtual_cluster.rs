@@ -103,7 +103,7 @@ impl VirtualCluster {
 
     /// Offsets the raft term in responses, so that it exceeds the terms of all epochs before `epoch`.
     /// Call it if this cluster is the home in `epoch`.
-    pub fn set_term_epoch(&self, epoch: u64) {
+    pub fn offset_terms_for_epoch(&self, epoch: u64) {
         let offset = epoch.saturating_sub(1).saturating_mul(TERMS_PER_EPOCH);
         self.term_offset.store(offset, Ordering::Release);
     }

@@ -128,14 +128,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changes_round_trip(log in any_commits(20), steps in 1..50_i64, with: u64) {
+        fn changes_round_trip(log in any_commits(20), steps in 1..50_i64, has_previous_bits: u64) {
             let first = log[0].revision.get();
             let change = |(index, commit): (usize, &meridian_keyspace::Commit)| {
                 // A range watch skips revisions.
                 let revision = rev(first + index as i64 * steps);
                 let event = |record: &Record| Event {
                     record: put(record.key(), b"now", revision),
-                    previous: (with >> (index % 64) & 1 == 1).then(|| record.clone()),
+                    previous: (has_previous_bits >> (index % 64) & 1 == 1).then(|| record.clone()),
                 };
                 Change { revision, events: commit.records.iter().map(event).collect() }
             };

@@ -259,7 +259,7 @@ pub(super) async fn failover(
     let newest = record_of(&driver_state.role).unwrap_or(&local);
     let (home, epoch) = (&newest.home, cx.arbiter.highest_epoch().max(newest.epoch));
     report.add_check(format!("{region} is a standby of {home} (epoch {epoch})"));
-    let health = monitor::refresh_certificate(cx);
+    let health = monitor::check_certificate_now(cx);
     health.check_writable(region)?;
     if let Some(error) = cx.arbiter.error() {
         return refuse(
@@ -328,7 +328,7 @@ pub(super) async fn automatic_failover(cx: &Context) -> Result<Revision, Refusal
     let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.config.region);
     standby_record(cx, &driver_state).await?;
     check_is_copy(cx).await?;
-    monitor::refresh_certificate(cx).check_writable(region)?;
+    monitor::check_certificate_now(cx).check_writable(region)?;
     let has_contact = possible_loss(cx)
         .no_contact_for
         .is_some_and(|age| age < cx.arbiter.lease() / 2);

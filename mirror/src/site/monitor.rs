@@ -113,7 +113,7 @@ pub(super) async fn refresh(cx: &Context) -> SiteHealth {
     });
     let members = join_all(cx.local.members.iter().map(member_health));
     let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
-    refresh_certificate(cx);
+    check_certificate_now(cx);
     let mut health = cx.health.lock();
     health.set_members(members);
     health.disk_problem = match disk {
@@ -124,7 +124,7 @@ pub(super) async fn refresh(cx: &Context) -> SiteHealth {
 }
 
 /// Checks the hub's certificate now. Unlike [`refresh`], it does not wait for the members or the disk.
-pub(super) fn refresh_certificate(cx: &Context) -> SiteHealth {
+pub(super) fn check_certificate_now(cx: &Context) -> SiteHealth {
     let mut trial = record_of(&cx.driver_state.lock().role).cloned();
     if let Some(trial) = &mut trial {
         trial.home.clone_from(&cx.config.region);

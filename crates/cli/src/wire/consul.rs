@@ -205,7 +205,7 @@ pub(crate) struct ConsulFrontend {
 }
 
 /// Returns the derived state that the engine must maintain: the catalog, if there is one.
-pub(crate) fn derived(catalog: Option<&Arc<Catalog>>) -> Vec<Arc<dyn DerivedState>> {
+pub(crate) fn derived_states(catalog: Option<&Arc<Catalog>>) -> Vec<Arc<dyn DerivedState>> {
     catalog
         .map(|catalog| Arc::clone(catalog) as Arc<dyn DerivedState>)
         .into_iter()

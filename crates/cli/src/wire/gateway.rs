@@ -33,7 +33,7 @@ use tokio::net::TcpListener;
 
 use super::{
     COMPONENT_STOP_TIMEOUT, ConsulPlan, MirrorView, SiteView, Upstream,
-    consul::{ConsulFrontend, derived},
+    consul::{ConsulFrontend, derived_states},
     metrics::{self, LinkGauges},
     status::{self, ConsulReport, NodeStatus, all_ended, with_link_advice},
     upstream::LinkRtt,
@@ -120,7 +120,7 @@ impl Gateway {
         } = plan;
         let engine_tasks = tasks.child("gateway");
         let catalog = consul.as_ref().map(ConsulPlan::catalog);
-        let mut derived = derived(catalog.as_ref());
+        let mut derived = derived_states(catalog.as_ref());
         derived.extend(zookeeper.as_ref().map(ZooKeeperPlan::derived));
         let engine = EngineConfig {
             trust: upstream.trust(),

@@ -42,7 +42,7 @@ meridian_runtime::declare_metrics! {
     Gauge IN_SYNC = "meridian_standby_in_sync";
     /// Time left on the home's lease. At 0 the home acknowledges nothing. NaN on a standby, and without an arbiter.
     Gauge LEASE = "meridian_home_lease_remaining_seconds";
-    /// On a home in synchronous mode, 1 while writes wait for a standby and 0 while it continues without one.
+    /// On a home in synchronous mode, 1 while a standby confirms each write, and 0 while the home continues without one.
     /// Otherwise NaN.
     Gauge SYNCHRONOUS = "meridian_synchronous_mode_active";
     /// 1 for the mirror's current state, 0 for the others. All are 0 on the home.
