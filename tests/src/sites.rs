@@ -223,7 +223,9 @@ impl Sites {
             .flat_map(Site::processes)
             .map(NodeProcess::log_tail);
         let nodes = self.nodes.iter().map(|node| node.process.log_tail());
-        sites.chain(nodes).collect::<Vec<_>>().join("\n")
+        let clusters = self.sites.iter().map(|site| site.cluster.log_tails());
+        let tails: Vec<_> = sites.chain(nodes).chain(clusters).collect();
+        tails.join("\n")
     }
 }
 
