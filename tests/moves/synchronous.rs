@@ -116,7 +116,7 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
         .await?
         .expect_success()?;
     sites.site("ap").cluster.resume(0)?;
-    // Asks etcd directly, so that a failure shows whether etcd or the hub did not recover.
+    // Query etcd directly, so that a failure shows whether etcd or the hub did not recover.
     sites.wait_for_revision(&["ap"], stored).await?;
     sites
         .write_marker("ap")

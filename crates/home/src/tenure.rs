@@ -194,7 +194,7 @@ impl<H: Home + ?Sized> Home for GuardedHome<H> {
     }
 
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
-        // While etcd is slow, a checked stream yields one message per confirmation. Leases would expire at that rate.
+        // While etcd is slow, confirming each message is slow too. Renewals would queue up until their leases expire.
         let is_exempt = matches!(
             call.method,
             Method::LeaseKeepAlive | Method::MaintenanceSnapshot

@@ -3,7 +3,7 @@
 //! A request passes through `server`, then `grpc` or `json`, then `route`, which picks its handler.
 //! Unlike etcd, the frontend understands `meridian-` metadata and restricts the reserved keys to
 //! operators. A read never returns an older revision than an earlier read on the same connection,
-//! unless the home has lost the newer revision.
+//! unless the home has lost the newer revision. `ARCHITECTURE.md` lists two more exceptions, for forwarded reads.
 
 mod admission;
 mod auth;

@@ -99,7 +99,7 @@ impl CaDirectory {
 
     /// Adds the certificate in the file `certificate` to the revocation list.
     pub(super) fn revoke(&self, certificate: &Path) -> Result<()> {
-        // Concurrent runs must not start from the same list. The list is replaced, so it cannot hold the lock.
+        // Concurrent runs must not overwrite each other's list. Lock the directory, because the file is replaced.
         let context = || format!("cannot lock {}", self.dir.display());
         let lock = fs::File::open(&self.dir).with_context(context)?;
         lock.lock().with_context(context)?;

@@ -43,7 +43,7 @@ struct State<T> {
     expiries: Expiries,
     /// The stamps at the last attempt to load, successful or not.
     loaded_stamps: Stamps,
-    /// Whether that attempt failed. It is then retried, because a fix such as `chmod` changes no stamp.
+    /// Whether that attempt failed. It is then retried, because `chmod` changes neither size nor modification time.
     load_failed: bool,
     checked_at: Instant,
 }
