@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn chart_and_changelog_have_the_current_version() {
-        let read = |path| fs::read_to_string(format!("../../{path}")).unwrap();
+        let read = |path| fs::read_to_string(format!("../{path}")).unwrap();
         let versions = format!("\nversion: {VERSION}\nappVersion: {VERSION}\n");
         assert!(read("deploy/helm/meridian/Chart.yaml").contains(&versions));
         let changelog = read("CHANGELOG.md");
