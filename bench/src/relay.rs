@@ -472,7 +472,7 @@ impl Benchmark<'_> {
                 link: self.link_config(&node_name(name, n))?,
                 me: node_name(name, n),
                 hubs: vec![hub.to_string()],
-                listen: ([127, 0, 0, 1], 0).into(),
+                listen: Some(([127, 0, 0, 1], 0).into()),
                 advertise: None,
                 window_bytes: 16 << 20,
             };

@@ -2,14 +2,11 @@
 //!
 //! Heartbeats are datagrams. On a stream, one lost packet would delay all later ones.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use meridian_keyspace::Revision;
-use meridian_revlog::{Epoch, Position, topology::Topology};
+
+use meridian_revlog::{Epoch, topology::Topology};
 use prost::Message;
 use tokio::{sync::watch, time::Interval};
 
@@ -20,7 +17,6 @@ use crate::{
     },
     local::LocalNode,
     machine::{HEARTBEAT_INTERVAL, Term},
-    site::SiteService,
     task,
 };
 
@@ -65,7 +61,7 @@ impl<'a> ControlStream<'a> {
             send,
             lacks_lease: false,
             recv,
-            topology: local.topology.subscribe(),
+            topology: local.host.topologies(),
             peer_topology: Bytes::new(),
             echoes: false,
             ticks: task::ticker(HEARTBEAT_INTERVAL),
@@ -113,8 +109,12 @@ impl<'a> ControlStream<'a> {
         if bytes.is_empty() {
             return None;
         }
-        let record = self.local.trust.read_message(bytes, self.link.peer())?;
-        self.local.observe_topology(&record);
+        let record = self
+            .local
+            .host
+            .trust()
+            .read_message(bytes, self.link.peer())?;
+        self.local.host.observe_topology(&record);
         self.peer_topology = bytes.clone();
         Some(record.epoch())
     }
@@ -148,40 +148,29 @@ impl<'a> ControlStream<'a> {
         }
     }
 
-    pub(crate) fn send_heartbeat(&mut self, term: Term, mirror: Option<&MirrorPosition>) {
+    /// Sends a heartbeat. One that goes `to_hub` includes the position of this process's mirror or site.
+    pub(crate) fn send_heartbeat(&mut self, term: Term, to_hub: bool) {
         self.sent += 1;
-        let mirrored = mirror.and_then(MirrorPosition::get);
+        let host = to_hub.then_some(&self.local.host);
+        let standby = host.and_then(|host| host.site()?.position());
+        let mirrored = match &standby {
+            Some(standby) => Some(if standby.is_usable {
+                standby.at.revision
+            } else {
+                0
+            }),
+            None => host.and_then(|host| Some(host.components()?.mirror.as_ref()?().get())),
+        };
         let heartbeat = Heartbeat {
             at: self.local.relay().released_at().map(Into::into),
             term: term.get(),
             sequence: self.sent,
             acknowledged: self.received,
             received: self.local.received.load(Ordering::Relaxed),
-            mirrored: mirrored.map(|at| at.revision.get()),
-            mirrored_epoch: mirrored.unwrap_or_default().epoch.get(),
-            is_site_mirror: matches!(mirror, Some(MirrorPosition::Site(_))),
+            mirrored,
+            standby,
             lacks_lease: self.lacks_lease,
-            epoch: self.local.newest_epoch().get(),
         };
         self.link.send_datagram(heartbeat.encode_to_vec().into());
-    }
-}
-
-/// The progress of this process's mirror.
-pub(crate) enum MirrorPosition {
-    Plain(Arc<dyn Fn() -> Revision + Send + Sync>),
-    /// The mirror of a site, whose standby can become the home.
-    Site(Arc<dyn SiteService>),
-}
-
-impl MirrorPosition {
-    fn get(&self) -> Option<Position> {
-        match self {
-            Self::Plain(revision) => Some(Position {
-                epoch: Epoch::ZERO,
-                revision: revision(),
-            }),
-            Self::Site(site) => site.position(),
-        }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A [`Hub`] runs next to the home cluster. It compresses the log once and sends it to one [`Node`] per region,
 //! the delegate, which relays the same bytes to the region's other nodes. Every node sends its calls directly to
-//! the hub. Both types provide a [`Log`](meridian_revlog::Log) and a [`Home`](meridian_home::Home).
+//! the hub. This crate is only the transport: the `site` crate decides whether a hub serves.
 //!
 //! Terms used in this crate, in addition to the glossary in `docs/concepts.md`:
 //!
@@ -20,6 +20,7 @@
 
 mod calls;
 mod control;
+mod host;
 mod hub;
 pub mod link;
 mod local;
@@ -42,8 +43,11 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use hub::{Hub, HubConfig, SPOOL_DIR, Sibling, SiblingHandler, WritePause};
-pub use link::{Congestion, Endpoint, Link, LinkConfig, OpenError, StreamKind};
+pub use host::{Components, Host};
+pub use hub::{Hub, HubConfig, HubSource, Reach, SPOOL_DIR, Sibling};
+pub use link::{
+    Congestion, Endpoint, Link, LinkConfig, OpenError, StreamKind, wire::StandbyPosition,
+};
 pub use metrics::METRICS;
 pub use name::NodeName;
 pub use node::{Node, NodeConfig, RttMonitor, RttTarget};

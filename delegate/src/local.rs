@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -11,14 +11,11 @@ use std::{
 use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_keyspace::Revision;
-use meridian_revlog::{
-    Epoch, EpochStart,
-    topology::{Phase, Topology, Trust},
-};
+use meridian_revlog::topology::Topology;
 use meridian_runtime::TaskGroup;
-use tokio::sync::watch;
 
 use crate::{
+    host::Host,
     link::{AcceptedStream, Endpoint, Link, StreamError, StreamKind},
     name::NodeName,
     relay::Relay,
@@ -37,11 +34,7 @@ pub(crate) struct LocalNode {
     pub(crate) instance: u64,
     pub(crate) endpoint: Endpoint,
     pub(crate) server: LogServer,
-    pub(crate) trust: Trust,
-    /// The newest authentic topology record.
-    pub(crate) topology: watch::Sender<Option<Topology>>,
-    /// Produces this process's status as JSON.
-    pub(crate) status: OnceLock<Arc<dyn Fn() -> String + Send + Sync>>,
+    pub(crate) host: Arc<Host>,
     /// Bytes of log and snapshots received.
     pub(crate) received: AtomicU64,
     tracker: Arc<LinkTracker>,
@@ -52,9 +45,10 @@ impl LocalNode {
     pub(crate) fn start(
         endpoint: Endpoint,
         server: LogServer,
-        trust: Trust,
+        host: &Arc<Host>,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
+        host.add_relay(server.relay.clone(), server.replica.clone());
         let tracker = Arc::<LinkTracker>::default();
         task::spawn_permanent(tasks, "link statistics", tracker.clone().sample());
         Arc::new(Self {
@@ -62,9 +56,7 @@ impl LocalNode {
             instance: fastrand::u64(..),
             endpoint,
             server,
-            trust,
-            topology: watch::Sender::default(),
-            status: OnceLock::new(),
+            host: host.clone(),
             received: AtomicU64::new(0),
             tracker,
             tasks: tasks.clone(),
@@ -75,30 +67,10 @@ impl LocalNode {
         &self.server.relay
     }
 
-    /// Stores a verified record, if it is newer than the current one.
-    pub(crate) fn observe_topology(&self, record: &Topology) {
-        // The relay needs the epoch boundaries before any task reacts to the record.
-        for start in EpochStart::succession(record.bases()) {
-            self.relay().add_epoch(start);
-        }
-        self.topology.send_if_modified(|newest| {
-            let is_newer = newest.as_ref().is_none_or(|old| record.supersedes(old));
-            if is_newer {
-                *newest = Some(record.clone());
-            }
-            is_newer
-        });
-    }
-
     /// The encoded topology record, or nothing.
     pub(crate) fn topology_bytes(&self) -> Bytes {
-        let bytes = self.topology.borrow().as_ref().map(Topology::to_bytes);
+        let bytes = self.host.topology().as_ref().map(Topology::to_bytes);
         bytes.unwrap_or_default().into()
-    }
-
-    pub(crate) fn newest_epoch(&self) -> Epoch {
-        let record = self.topology.borrow();
-        record.as_ref().map_or(Epoch::ZERO, Topology::epoch)
     }
 
     /// Serves the streams that the peer opens, until the link closes. Handles the log, snapshots and status, and
@@ -113,6 +85,7 @@ impl LocalNode {
         let _tracked = self.tracker.track(link, self.distance(link));
         let tasks = self.tasks.child(link.peer());
         let _cancel_on_drop = tasks.token().drop_guard();
+        let workers = tasks.child_beside("work", &self.host.workers);
         while let Some(accepted) = link.accept().await {
             let (kind, link) = (accepted.0, link.clone());
             let serving = match kind {
@@ -128,11 +101,24 @@ impl LocalNode {
                 }
                 _ => handler(accepted).boxed(),
             };
-            task::spawn(&tasks, "stream", async move {
-                if let Err(error) = serving.await {
-                    tracing::debug!(node = %link.peer(), kind = kind as u8, %error, "stream failed");
-                }
-            });
+            // Clients cause the other kinds, so they must not delay these.
+            let is_replication = matches!(
+                kind,
+                StreamKind::Control
+                    | StreamKind::Log
+                    | StreamKind::Site
+                    | StreamKind::Sibling
+                    | StreamKind::Instance
+            );
+            task::spawn(
+                if is_replication { &tasks } else { &workers },
+                "stream",
+                async move {
+                    if let Err(error) = serving.await {
+                        tracing::debug!(node = %link.peer(), kind = kind as u8, %error, "stream failed");
+                    }
+                },
+            );
         }
         tasks.stop(STOP_TIMEOUT).await;
     }
@@ -157,7 +143,7 @@ impl LocalNode {
                 }
             }
             (_, mut send, _) => {
-                let document = self.status.get().map(|status| status());
+                let document = self.host.status();
                 send.frame(document.unwrap_or_default().into()).await?;
                 send.finish();
             }
@@ -194,13 +180,5 @@ impl LocalNode {
             peers: self.tracker.peers(),
             ..LinkStatus::default()
         }
-    }
-}
-
-/// The region that the home has been handed over to, or else the current home.
-pub(crate) fn next_home(record: &Topology) -> &String {
-    match &record.phase {
-        Phase::HandedOver { to, .. } => to,
-        Phase::Open | Phase::Fenced { .. } => &record.home,
     }
 }

@@ -7,12 +7,6 @@ use meridian_runtime::trace::Span;
 use metrics::{Counter, counter};
 
 meridian_runtime::declare_metrics! {
-    /// 1 if this hub serves nodes, 0 while another region is the home.
-    Gauge HUB_SERVING = "meridian_hub_serving";
-    /// Calls waiting at this hub for the home to become available.
-    Gauge CALLS_WAITING = "meridian_hub_calls_waiting";
-    /// Calls that this hub forwarded to the home's hub.
-    Counter CALLS_FORWARDED = "meridian_hub_calls_forwarded_total";
     /// Times this node changed hubs because the home moved.
     Counter MOVES = "meridian_link_moves_total";
     /// Events that this hub encoded into log batches.

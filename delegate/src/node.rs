@@ -14,25 +14,19 @@ use std::{
     time::Duration,
 };
 
-use meridian_home::Home;
-use meridian_keyspace::Revision;
-use meridian_revlog::{
-    Log,
-    topology::{Topology, Trust},
-};
+use meridian_home::{Home, authority::HubState};
+use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
 
 use self::{driver::Driver, state::NodeState, subscription::NodeOrigin};
 use crate::{
-    control::MirrorPosition,
+    host::Host,
     link::{Endpoint, LinkConfig, OpenError, StreamError, wire::GatewayAddress},
     local::LocalNode,
     name::NodeName,
     reader::RelayLog,
-    replica::ReplicaSource,
-    serve::LogServer,
-    site::SiteService,
+    serve::{LogAccess, LogServer},
     status::{LinkRole, LinkStatus, NodeDocument, fetch_documents, fetch_status},
     task,
 };
@@ -52,14 +46,28 @@ pub struct NodeConfig {
     pub me: NodeName,
     /// The hubs (`host:port`), in order of preference.
     pub hubs: Vec<String>,
-    /// The UDP address on which the node serves its region.
-    pub listen: SocketAddr,
+    /// The UDP address on which the node serves its region. Without one, it only dials.
+    pub listen: Option<SocketAddr>,
     /// The `host:port` that other nodes connect to. Defaults to the bound address.
     pub advertise: Option<String>,
     /// Certificates and transport settings.
     pub link: LinkConfig,
     /// Bytes of compressed log to keep for subscribers that resume.
     pub window_bytes: usize,
+}
+
+impl NodeConfig {
+    /// The settings of a hub's uplink that has no hubs to dial and does not listen.
+    pub fn uplink_of(hub: &crate::HubConfig) -> Self {
+        Self {
+            me: hub.me.clone(),
+            hubs: Vec::new(),
+            listen: None,
+            advertise: None,
+            link: hub.link.clone(),
+            window_bytes: hub.window_bytes,
+        }
+    }
 }
 
 /// A running node.
@@ -72,27 +80,41 @@ pub struct Node {
 impl Node {
     /// Opens the endpoint and starts connecting to a hub.
     pub fn start(config: NodeConfig, tasks: &TaskGroup) -> Result<Self, OpenError> {
-        let trust = config.link.trust()?;
-        Self::start_with(config, trust, tasks)
+        let host = Host::new(config.link.trust()?, tasks);
+        Self::open(config, &host, None, tasks)
     }
 
-    /// Like [`Node::start`], for a node that shares `trust` with the hub in its process.
-    pub fn start_with(
+    /// Starts the uplink of the hub in this process, whose state is `hub`. The node does not connect to that hub.
+    /// While the hub leads, calls do not wait for a link to another one.
+    pub fn start_uplink(
         config: NodeConfig,
-        trust: Trust,
+        host: &Arc<Host>,
+        hub: watch::Receiver<HubState>,
+        tasks: &TaskGroup,
+    ) -> Result<Self, OpenError> {
+        Self::open(config, host, Some(hub), tasks)
+    }
+
+    fn open(
+        config: NodeConfig,
+        host: &Arc<Host>,
+        own_hub: Option<watch::Receiver<HubState>>,
         tasks: &TaskGroup,
     ) -> Result<Self, OpenError> {
         let tasks = &tasks.child("link");
-        let endpoint = Endpoint::open(Some(config.listen), &config.link, &config.me, tasks)?;
+        let endpoint = Endpoint::open(config.listen, &config.link, &config.me, tasks)?;
         let address = config
             .advertise
             .unwrap_or(endpoint.local_addr().to_string());
-        let server = LogServer::new(config.window_bytes, None);
-        let local = LocalNode::start(endpoint, server, trust, tasks);
-        let (state, events) = NodeState::new(local.clone(), address);
-        let driver = Driver::new(state.clone(), config.hubs);
+        let (delegate_term, access) = watch::channel(None);
+        let server = LogServer::new(config.window_bytes, LogAccess::Delegate(access), None);
+        let local = LocalNode::start(endpoint, server, host, tasks);
+        let (state, events) = NodeState::new(local.clone(), address, own_hub);
+        let driver = Driver::new(state.clone(), config.hubs, delegate_term);
         task::spawn_permanent(tasks, "driver", driver.run(events));
-        task::spawn_permanent(tasks, "accept", session::accept_links(state.clone()));
+        if config.listen.is_some() {
+            task::spawn_permanent(tasks, "accept", session::accept_links(state.clone()));
+        }
         Ok(Self {
             state,
             rtt_monitor: RttMonitor::new(local),
@@ -100,9 +122,9 @@ impl Node {
         })
     }
 
-    /// The verifier of topology records.
-    pub fn trust(&self) -> &Trust {
-        &self.state.local.trust
+    /// The process that this node runs in.
+    pub fn host(&self) -> &Arc<Host> {
+        &self.state.local.host
     }
 
     /// The bound UDP address.
@@ -148,82 +170,27 @@ impl Node {
         RelayLog::new(self.state.local.relay().clone(), Arc::new(origin))
     }
 
-    /// Advertises this process's etcd client URLs to the gateways of its region. Later calls are ignored.
-    pub fn advertise_gateway(&self, urls: &[String]) {
-        let _ = self.state.components.gateway.set(GatewayAddress {
-            name: self.state.local.me.name.clone(),
-            urls: urls.to_vec(),
-        });
-    }
-
     /// The gateways of this region, as the hub last listed them. The list is kept while no hub is reachable.
     pub fn region_gateways(&self) -> Vec<GatewayAddress> {
         self.state.reported.lock().gateways.clone()
     }
 
-    /// Sets the replica from which snapshots and history are served.
-    pub fn set_replica(&self, replica: Arc<dyn ReplicaSource>) {
-        self.state.local.server.replica.set(replica);
-    }
-
-    /// Sets the function that produces this process's JSON status for peers.
-    pub fn set_status(&self, status: Arc<dyn Fn() -> String + Send + Sync>) {
-        let _ = self.state.local.status.set(status);
-    }
-
-    /// Reports the last revision that this process's mirror has applied, for the hub's status.
-    pub fn set_mirror(&self, revision: Arc<dyn Fn() -> Revision + Send + Sync>) {
-        let _ = self
-            .state
-            .components
-            .mirror
-            .set(MirrorPosition::Plain(revision));
-    }
-
-    /// Like [`Node::set_mirror`], for a standby that can become the home. A switchover relies on this position.
-    pub fn set_site_mirror(&self, site: Arc<dyn SiteService>) {
-        let _ = self.state.components.mirror.set(MirrorPosition::Site(site));
-    }
-
     /// Sends the mirror's position within 10 ms, or at once in synchronous mode, instead of with the next
     /// heartbeat.
     pub fn mirror_advanced(&self) {
-        self.state.components.mirror_advanced.send_replace(());
+        self.state.mirror_advanced.send_replace(());
     }
 
     /// The regions that have confirmed the topology since this node started. A region confirms it when its hub
     /// has read a record from its own cluster and then sends its newest record to this node. The region is added
-    /// only after that record has been applied to [`Node::topologies`].
+    /// only after that record has been applied to [`Host::topologies`].
     pub fn confirmed_regions(&self) -> watch::Receiver<BTreeSet<String>> {
         self.state.confirmed_regions.subscribe()
     }
 
-    /// Makes this node the uplink of `hub`, which runs in the same process. The result tracks whether the node
-    /// is connected to another hub.
-    pub(crate) fn attach_to_hub(&self, hub: &NodeName) -> watch::Receiver<bool> {
-        let _ = self.state.components.hub.set(hub.clone());
+    /// Subscribes to whether the node has a hub to send calls to.
+    pub fn has_hub(&self) -> watch::Receiver<bool> {
         self.state.has_hub.subscribe()
-    }
-
-    /// Sets whether this process's hub is its site's elected hub. If not, the node also uses the site's other hubs.
-    pub fn set_hub_elected(&self, is_elected: bool) {
-        task::publish(&self.state.components.is_hub_unelected, !is_elected);
-    }
-
-    /// Sets whether this process's hub leads. While it does, calls do not wait for a link to another hub.
-    /// If there is none, they fail with `Outcome::NotSent`.
-    pub fn set_hub_leading(&self, leads: bool) {
-        task::publish(&self.state.links.own_hub_leads, leads);
-    }
-
-    /// Stores a record from the log or the state file. If it is newer, the node follows it and sends it to all peers.
-    pub fn observe_topology(&self, record: &Topology) {
-        self.state.local.observe_topology(record);
-    }
-
-    /// Subscribes to the newest topology record.
-    pub fn topologies(&self) -> watch::Receiver<Option<Topology>> {
-        self.state.local.topology.subscribe()
     }
 
     /// Discards the log because the home was replaced or restored from a backup.

@@ -135,8 +135,8 @@ impl LinkProvider for PeerClient {
         self.connect(&mut String::new()).await
     }
 
-    fn is_current(&self, link: &Link) -> bool {
-        !link.is_closed()
+    async fn wait_until_replaced(&self, link: &Link) {
+        link.closed().await;
     }
 }
 

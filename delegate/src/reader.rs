@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
-use meridian_home::VirtualCluster;
+
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
     Commits, DecodeError, Decoder, Epoch, Log, LogError, LogSnapshot, Position, SeekError,
@@ -29,13 +29,13 @@ pub(crate) trait LogOrigin: Send + Sync + 'static {
 }
 
 #[async_trait]
-impl LogOrigin for VirtualCluster {
+impl LogOrigin for Arc<dyn Log> {
     async fn history(&self, from: Revision) -> Result<Commits, LogError> {
         self.follow(from, None).await
     }
 
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        Log::snapshot(self).await
+        Log::snapshot(&**self).await
     }
 
     /// Does nothing: at a hub, the pump sets the window's position.

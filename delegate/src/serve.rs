@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_home::authority::HubState;
 use meridian_keyspace::Revision;
 use meridian_revlog::Log;
 use parking_lot::Mutex;
@@ -35,21 +36,35 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const SNAPSHOTS_MAX: usize = 16;
 
 /// Which nodes may subscribe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub(crate) enum LogAccess {
-    /// All nodes: this is a leading hub.
-    Open,
-    /// Members with this term or an earlier one: this is a delegate.
-    Term(Term),
-    Closed,
+    /// All nodes, while this hub serves its log.
+    Hub(watch::Receiver<HubState>),
+    /// Members with this term or an earlier one, while this node is a delegate.
+    Delegate(watch::Receiver<Option<Term>>),
 }
 
 impl LogAccess {
-    fn admits(self, term: u64) -> bool {
+    pub(crate) fn admits(&self, term: u64) -> bool {
         match self {
-            Self::Open => true,
-            Self::Term(current) => current.get() >= term,
-            Self::Closed => false,
+            Self::Hub(state) => state.borrow().authority.serves_log(),
+            Self::Delegate(current) => current
+                .borrow()
+                .is_some_and(|current| current.get() >= term),
+        }
+    }
+
+    /// Waits until [`LogAccess::admits`] returns `expected`.
+    async fn wait_until(&self, term: u64, expected: bool) {
+        let mut access = self.clone();
+        while access.admits(term) != expected {
+            let changed = match &mut access {
+                Self::Hub(state) => state.changed().await,
+                Self::Delegate(current) => current.changed().await,
+            };
+            if changed.is_err() {
+                return std::future::pending().await;
+            }
         }
     }
 }
@@ -57,7 +72,7 @@ impl LogAccess {
 pub(crate) struct LogServer {
     pub(crate) relay: Arc<Relay>,
     pub(crate) replica: Arc<ReplicaSlot>,
-    pub(crate) log_access: watch::Sender<LogAccess>,
+    pub(crate) log_access: LogAccess,
     pub(crate) subscribers: AtomicU64,
     /// Subscribers that bypassed their delegate. One of them may have become the delegate since.
     pub(crate) bypassing: Mutex<Vec<NodeName>>,
@@ -67,13 +82,15 @@ pub(crate) struct LogServer {
 }
 
 impl LogServer {
-    pub(crate) fn new(window_bytes: usize, home: Option<Arc<dyn Log>>) -> Self {
+    pub(crate) fn new(
+        window_bytes: usize,
+        log_access: LogAccess,
+        home: Option<Arc<dyn Log>>,
+    ) -> Self {
         Self {
             relay: Relay::new(window_bytes),
             replica: Arc::default(),
-            log_access: watch::Sender::new(
-                home.as_ref().map_or(LogAccess::Closed, |_| LogAccess::Open),
-            ),
+            log_access,
             subscribers: AtomicU64::new(0),
             bypassing: Mutex::default(),
             home,

@@ -1,100 +1,59 @@
-//! Requests from the home's hub to a standby site. They use the existing link to that site's hub.
+//! Carries messages between sites. Requests from the home's hub use the existing links of the standbys' hubs.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use meridian_home::durability::LeaseChange;
-use meridian_keyspace::LeaseId;
-use meridian_revlog::Position;
+use futures_util::stream::BoxStream;
+use meridian_revlog::Epoch;
 use tokio::time::timeout;
 
 use crate::link::{
     Link, RecvStream, SendStream, StreamError, StreamKind,
-    wire::{LeaseUpdate, SiteReply, SiteRequest},
+    wire::{SiteReply, StandbyPosition},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a standby site provides to the home's hub.
+/// The site in this process, as its links see it. A `region` is always from the peer's hub certificate.
 #[async_trait]
 pub trait SiteService: Send + Sync + 'static {
-    /// The last revision that the site's cluster has committed, and the epoch of its topology record.
-    /// `None` if this process does not run the site.
-    fn position(&self) -> Option<Position>;
+    /// Handles an authentic topology record of `epoch`, before any other task sees the record.
+    fn observe_epoch(&self, epoch: Epoch);
 
-    /// Answers [`Hub::heartbeat`](crate::Hub::heartbeat). `region` is from the sender's hub certificate.
-    fn answer_heartbeat(&self, region: &str, request: &[u8]) -> Option<Bytes>;
+    /// What the site's cluster has stored. `None` unless this hub is elected.
+    fn position(&self) -> Option<StandbyPosition>;
 
-    /// Applies a lease change that the home made at or before `at`. Returns whether the site's cluster has
-    /// committed it.
-    async fn store_lease(&self, change: LeaseChange, at: Position) -> bool;
+    /// Handles the position that another site has reported to this hub.
+    fn observe_position(&self, region: &str, position: StandbyPosition);
+
+    /// Responds to [`Hub::request_site`](crate::Hub::request_site). `None` declines the request.
+    async fn respond(&self, region: &str, request: Bytes) -> Option<Bytes>;
+
+    /// Responds to [`Sibling::request`](crate::Sibling::request).
+    fn respond_to_sibling(self: Arc<Self>, request: &str) -> BoxStream<'static, String>;
 }
 
-pub(crate) async fn heartbeat(link: Link, request: Bytes) -> Option<Bytes> {
-    send(
-        &link,
-        SiteRequest {
-            heartbeat: Some(request),
-            lease: None,
-        },
-    )
-    .await
-}
-
-pub(crate) async fn store_lease(link: &Link, change: LeaseChange, at: Position) -> bool {
-    let lease = LeaseUpdate {
-        id: change.id.get(),
-        ttl: change.ttl,
-        at: Some(at.into()),
-    };
-    send(
-        link,
-        SiteRequest {
-            heartbeat: None,
-            lease: Some(lease),
-        },
-    )
-    .await
-    .is_some()
-}
-
-async fn send(link: &Link, request: SiteRequest) -> Option<Bytes> {
-    let (reply, mut recv): (SiteReply, _) = link
-        .request(StreamKind::Site, &request, TIMEOUT)
-        .await
-        .ok()?;
+pub(crate) async fn request(link: Link, request: Bytes) -> Option<Bytes> {
+    let response = link.request(StreamKind::Site, &request, TIMEOUT).await;
+    let (reply, mut recv): (SiteReply, _) = response.ok()?;
     recv.consume_end();
     reply.answer
 }
 
 /// Serves one request, if the peer has a hub certificate.
 pub(crate) async fn serve(
-    site: &dyn SiteService,
+    site: Option<Arc<dyn SiteService>>,
     link: &Link,
     mut send: SendStream,
     mut recv: RecvStream,
 ) -> Result<(), StreamError> {
-    if !link.peer_is_hub() {
+    let Some(site) = site.filter(|_| link.peer_is_hub()) else {
         return Ok(());
-    }
-    let request: SiteRequest = recv.message_within(TIMEOUT).await?;
-    recv.consume_end();
-    let answer = match (request.heartbeat, request.lease) {
-        (Some(heartbeat), _) => site.answer_heartbeat(&link.peer().region, &heartbeat),
-        (None, Some(LeaseUpdate { id, ttl, at })) => {
-            let change = LeaseChange {
-                id: LeaseId::new(id),
-                ttl,
-            };
-            let stored = timeout(
-                TIMEOUT,
-                site.store_lease(change, at.unwrap_or_default().into()),
-            )
-            .await;
-            (stored == Ok(true)).then(Bytes::new)
-        }
-        (None, None) => None,
     };
+    let request = recv.message_within(TIMEOUT).await?;
+    recv.consume_end();
+    let answer = timeout(TIMEOUT, site.respond(&link.peer().region, request)).await;
+    let answer = answer.ok().flatten();
     send.finish_with(&SiteReply { answer }).await
 }

@@ -196,8 +196,7 @@ pub(crate) async fn fetch_documents(hub: &Link) -> Result<Vec<NodeDocument>, Str
     while let Some(frame) = recv.frame().await? {
         let message = WireDocument::decode(frame)?;
         all.push(NodeDocument {
-            // Release 0.1 does not set the flag.
-            is_hub: message.is_hub || message.node.as_ref() == Some(hub.peer()),
+            is_hub: message.is_hub,
             node: message.node.unwrap_or_default(),
             document: message.error.map_or(Ok(message.document), Err),
         });

@@ -8,14 +8,12 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use meridian_home::{
-    Call, Home, Method,
-    embedded::{EmbeddedConfig, EmbeddedHome},
-};
+use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+use meridian_home::{Call, Home, Method};
 use meridian_runtime::TaskGroup;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use parking_lot::Mutex;
@@ -24,7 +22,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd,
 };
 use tempfile::TempDir;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     link::{Congestion, Endpoint, Link, LinkConfig, StreamKind, WINDOW_BYTES},
@@ -304,5 +302,24 @@ pub(crate) fn mutate(seeds: &[Vec<u8>], rounds: u64, mut test: impl FnMut(&[u8])
             }
         }
         test(&bytes);
+    }
+}
+
+/// The state of a hub that serves without limits.
+pub(crate) fn serving() -> meridian_home::authority::HubState {
+    use meridian_home::authority::*;
+    HubState {
+        authority: Authority::Serve {
+            cluster: Default::default(),
+            validity: Validity {
+                election: Deadline::Never,
+                lease: Deadline::Never,
+                history: History::Unreplicated,
+            },
+            writes: Writes::Open,
+            required: RequiredStandbys::Any,
+        },
+        is_elected: true,
+        has_read_record: false,
     }
 }

@@ -3,6 +3,5 @@
 mod fixture;
 mod forwarder;
 mod links;
-mod moves;
 mod replica;
 mod sim;

@@ -11,19 +11,18 @@ use std::{
 };
 
 use bytes::Bytes;
+use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
 use meridian_gateway_consul::{
-    self as consul, Regions, RegionsConfig,
+    Regions, RegionsConfig,
     catalog::Catalog,
     dns::{Transport, Zone, ZoneConfig},
     rtt::NoRttSource,
+    {self as consul},
 };
 use meridian_gateway_etcd as etcd;
-use meridian_home::{
-    Call, Home,
-    embedded::{EmbeddedConfig, EmbeddedHome},
-};
+use meridian_home::{Call, Home};
 use meridian_runtime::{TaskGroup, limits::Limiter};
 use prost::Message;
 use tokio::{

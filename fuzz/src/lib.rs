@@ -43,7 +43,7 @@ fn etcd_response(data: &[u8]) {
     if let Some((method, message)) = data.split_first() {
         let method = Method::ALL[usize::from(*method) % Method::ALL.len()];
         let _ = response_to_json(method, message);
-        meridian_home::remote::fuzz_response(message);
+        meridian_etcd_client::fuzz_response(message);
     }
 }
 

@@ -21,7 +21,7 @@ pub use download::{
 };
 pub use error::{BootstrapError, MemberError};
 pub use plan::{BootstrapReport, Plan, SnapshotInfo};
-pub(crate) use restore::drill_restore_arguments;
+pub use restore::drill_restore_arguments;
 pub use restore::{BootstrapOptions, Commands, Fetch, LocalMembers, Member, shell_command};
 pub use snapshot::fuzz_database;
 pub use tool::Tool;

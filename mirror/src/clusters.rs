@@ -88,7 +88,7 @@ pub(crate) async fn commit_at(
 }
 
 /// Returns a commit's records without the mirror's own keys, which differ between the clusters.
-pub(crate) fn user_records(commit: &Commit) -> impl Iterator<Item = &Record> {
+pub fn user_records(commit: &Commit) -> impl Iterator<Item = &Record> {
     let records = commit.records.iter();
     records.filter(|record| !record.key().starts_with(reserved::PREFIX))
 }

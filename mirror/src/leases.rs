@@ -11,6 +11,6 @@ pub(crate) mod renew;
 mod table;
 
 pub use hold::{Hold, LOGICAL_MARKER, MARKER, hold_of_marker, marker_ttl, standby_ttl};
-pub(crate) use hold::{current_hold, revoke_forged_marker};
+pub use hold::{current_hold, revoke_forged_marker};
 pub use keeper::LeaseKeeper;
-pub(crate) use renew::renew_all;
+pub use renew::renew_all;

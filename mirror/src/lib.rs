@@ -1,4 +1,4 @@
-//! Replicates the home into another etcd cluster, and moves the home between sites.
+//! Replicates the home into another etcd cluster.
 //!
 //! In parity mode, the standby's history is always a prefix of the home's, with the same revision
 //! numbers. In logical mode, selected prefixes are copied into a cluster that has its own
@@ -7,7 +7,6 @@
 pub mod bootstrap;
 mod clusters;
 mod compaction;
-pub mod drill;
 mod hex_id;
 pub mod leases;
 pub mod logical;
@@ -18,13 +17,13 @@ pub mod promote;
 pub mod reserved;
 mod retry;
 mod run;
-pub mod site;
 pub mod status;
 #[cfg(test)]
 mod testing;
 pub mod verify;
-mod versioned;
+pub mod versioned;
 
-pub use clusters::{Side, Source, Standby};
+pub use clusters::{Side, Source, Standby, user_records};
 pub use metrics::METRICS;
-pub use run::{Mirror, MirrorConfig, MirrorMode};
+pub use parity::guard::{Guard, StandbyState};
+pub use run::{LeaseWriter, Mirror, MirrorConfig, MirrorMode};

@@ -9,9 +9,10 @@ mod prefetch;
 mod replay;
 mod start;
 
-use std::{convert::Infallible, time::Instant};
+use std::convert::Infallible;
 
-use tokio::time::sleep;
+pub(crate) use replay::Context;
+use tokio::time::{Instant, sleep};
 
 use self::{
     prefetch::Prefetcher,
@@ -23,8 +24,6 @@ use crate::{
     retry::{Retry, with_retries},
     status::tracker::{OPERATOR_POLL_INTERVAL, State},
 };
-
-pub(crate) use replay::Context;
 
 /// Replays the log, and restarts after failures, until `context.drain` is cancelled.
 pub(crate) async fn run(context: Context) {

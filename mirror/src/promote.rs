@@ -9,7 +9,7 @@ mod journal;
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     convert::Infallible,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -17,14 +17,14 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use meridian_home::{
     CallError,
     cluster::{
-        self, Cluster, KeyCondition, KeyLeaseChange, LeaseMove, LeaseState, MoveMarker, RangePage,
-        RangeRead, WriteOp, is_lease_id_taken, is_lease_missing,
+        Cluster, KeyCondition, KeyLeaseChange, LeaseMove, LeaseState, MoveMarker, RangePage,
+        RangeRead, WriteOp, is_lease_id_taken, is_lease_missing, {self},
     },
 };
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
 use meridian_revlog::topology;
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::journal::{
     DetachedLease, JournalBuilder, JournalEntry, entry_key, next_entry_number, to_json,
@@ -39,7 +39,9 @@ use crate::{
         },
         renew::{list_since, renew_all, renew_leases},
     },
-    reserved::{self, GUARD, MARKER_CHECK, PROMOTION},
+    reserved::{
+        GUARD, MARKER_CHECK, PROMOTION, {self},
+    },
     retry::{Failure, Retry, with_retries},
 };
 
@@ -175,15 +177,12 @@ pub async fn run(
 }
 
 /// Like [`run`], but without renewals. The caller retries it inside [`while_renewing`].
-pub(crate) async fn attempt(
-    standby: &Cluster,
-    options: &PromoteOptions,
-) -> Result<PromotionReport> {
+pub async fn attempt(standby: &Cluster, options: &PromoteOptions) -> Result<PromotionReport> {
     Promotion::new(standby, options, &|_| {}).run().await
 }
 
 /// Renews all leases of a parity standby until `work` completes.
-pub(crate) async fn while_renewing<T>(standby: &Cluster, work: impl Future<Output = T>) -> T {
+pub async fn while_renewing<T>(standby: &Cluster, work: impl Future<Output = T>) -> T {
     let Ok(result) = renew_during(standby, None, work.map(Ok::<T, Infallible>)).await;
     result
 }

@@ -2,20 +2,22 @@
 
 use std::{
     sync::{Arc, Once},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use meridian_home::{cluster::Cluster, durability::LeaseChange};
 use meridian_revlog::Position;
 use meridian_runtime::TaskGroup;
-use tokio::time::{MissedTickBehavior, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     clusters::{Source, Standby},
     compaction::track_compactions,
     leases::keeper::LeaseKeeper,
-    logical::{self, LogicalConfig},
+    logical::{
+        LogicalConfig, {self},
+    },
     parity,
     retry::call_within,
     status::tracker::{MirrorStatus, Mode, OPERATOR_POLL_INTERVAL, StatusTracker},
@@ -63,7 +65,7 @@ pub struct Mirror {
 
 /// Applies the home's lease grants and revocations to the standby while its mirror runs.
 #[derive(Clone)]
-pub(crate) struct LeaseWriter {
+pub struct LeaseWriter {
     tracker: StatusTracker,
     leases: Arc<LeaseKeeper>,
     drain: CancellationToken,
@@ -72,7 +74,7 @@ pub(crate) struct LeaseWriter {
 impl LeaseWriter {
     /// Applies a change that the home made at or before `at`. A revocation first waits until the
     /// standby has reached `at`. Returns whether the standby has committed the change.
-    pub(crate) async fn apply_change(&self, change: LeaseChange, at: Position) -> bool {
+    pub async fn apply_change(&self, change: LeaseChange, at: Position) -> bool {
         let apply = async {
             if change.ttl.is_none() {
                 let _ = self
@@ -184,7 +186,8 @@ impl Mirror {
         self.tracker.status()
     }
 
-    pub(crate) fn lease_writer(&self) -> LeaseWriter {
+    /// Returns a handle for lease changes that do not arrive in the log.
+    pub fn lease_writer(&self) -> LeaseWriter {
         LeaseWriter {
             tracker: self.tracker.clone(),
             leases: self.leases.clone(),

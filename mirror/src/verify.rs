@@ -8,35 +8,33 @@ pub mod hashkv;
 mod progress;
 mod report;
 
-use std::{
-    ops::ControlFlow,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
+pub use auth::AuthComparison;
 use futures_util::{StreamExt, stream};
+pub use hashkv::{HashComparison, HashMembers, HashReport, HashVerdict, MemberHash};
 use meridian_home::{
     CallError,
     cluster::{Cluster, KeyScan, is_future_revision},
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::Backoff;
+pub use progress::{OnProgress, Progress, VerifyError};
+pub use report::{Counts, Difference, Fault, Report};
+use tokio::time::Instant;
 use tonic::Code;
 
 use self::{auth::compare_auth, progress::current_revision, report::ReportBuilder};
+pub use crate::clusters::Side;
 use crate::{
     logical::{Checkpoint, Phase, Rules},
     merge::{Merge, Pages},
-    reserved::{self, GUARD, PROMOTION},
+    reserved::{
+        GUARD, PROMOTION, {self},
+    },
     retry::{Retry, call_within, is_retryable},
     status::tracker::Mode,
 };
-
-pub use crate::clusters::Side;
-pub use auth::AuthComparison;
-pub use hashkv::{HashComparison, HashMembers, HashReport, HashVerdict, MemberHash};
-pub use progress::{OnProgress, Progress, VerifyError};
-pub use report::{Counts, Difference, Fault, Report};
 
 /// A verification starts over when its revision is compacted.
 const ATTEMPTS_MAX: u32 = 8;

@@ -6,14 +6,14 @@ use serde_json::{Error, Value};
 const VERSION: u32 = 1;
 
 /// Encodes a struct, with the additional field `v`.
-pub(crate) fn encode(contents: &impl Serialize) -> Result<String, Error> {
+pub fn encode(contents: &impl Serialize) -> Result<String, Error> {
     let mut document = serde_json::to_value(contents)?;
     document["v"] = VERSION.into();
     Ok(format!("{document:#}\n"))
 }
 
 /// Rejects other versions. Release 0.1 wrote version 1 without the field.
-pub(crate) fn decode<T: DeserializeOwned>(reader: impl std::io::Read) -> Result<T, Error> {
+pub fn decode<T: DeserializeOwned>(reader: impl std::io::Read) -> Result<T, Error> {
     let document: Value = serde_json::from_reader(reader)?;
     match document.get("v") {
         Some(version) if *version != VERSION => {

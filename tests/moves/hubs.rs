@@ -183,7 +183,10 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
             let [one, other] = ["us-state", "us-state-1"]
                 .map(|dir| fs::read_to_string(sites.dir().join(dir).join("site.json")));
             let one = one?;
-            ensure!(one.contains("\"promoted\":3") && one == other?, "{one}");
+            ensure!(
+                one.contains("\"promoted_epoch\":3") && one == other?,
+                "{one}"
+            );
             anyhow::Ok(())
         },
     )

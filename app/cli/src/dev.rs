@@ -16,18 +16,20 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use links::Links;
+use live::StatusDisplay;
 use meridian_conf::LogFormat;
-use meridian_home::embedded::restore;
+use meridian_embedded::restore;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
+use region::{PortOptions, Region, RegionPlan, open_home};
 
 use crate::{
     command::{Exit, Signals, block_on},
     logging,
-    wire::{self, COMPONENT_STOP_TIMEOUT, all_ended},
+    wire::{
+        COMPONENT_STOP_TIMEOUT, all_ended, {self},
+    },
 };
-use links::Links;
-use live::StatusDisplay;
-use region::{PortOptions, Region, RegionPlan, open_home};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const HOME_STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -149,7 +151,7 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     let standby_home = open_home(dir.join("standby"), Vec::new(), &home_tasks).await?;
     let link_tasks = root.child("links");
     let links = Links::new(&dir, link_tasks.clone())?;
-    let us_upstream = links.start_hub("us", home)?;
+    let us_upstream = links.start_hub("us", home).await?;
     let eu_upstream = links.start_region("eu", &us_upstream, rtt).await?;
     let ap_upstream = links.start_region("ap", &us_upstream, rtt).await?;
     let mirror_tasks = root.child("mirror");

@@ -10,7 +10,7 @@ mod consul;
 pub(crate) mod drill;
 mod gateway;
 mod home_client;
-mod hub_role;
+
 mod listener;
 mod metrics;
 mod mirror;
@@ -24,31 +24,28 @@ mod upstream;
 mod verification;
 mod zookeeper;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use meridian_conf::{ClientTls, Cluster, Conf, Roles, Scheme};
-use meridian_delegate::{Hub, HubConfig, NodeConfig};
-use meridian_engine::EngineConfig;
-use meridian_home::remote::{RemoteConfig, RemoteHome, RemoteTls};
-use meridian_runtime::{
-    TaskGroup, accept,
-    admin::{self, AdminServer},
-    telemetry::Metrics,
-    tls::{self, Protocol, TlsError},
-};
-use tokio::net::TcpListener;
-
-use self::config::{
-    api_config, engine_config, key_scope, link_config, node_name, remote_config, remote_tls,
-    to_usize,
-};
-
 pub(crate) use config::{home_login, trust};
 pub(crate) use consul::{ConsulPlan, ConsulPorts};
 pub(crate) use gateway::{EtcdPlan, Gateway, GatewayPlan, GatewayView};
 pub(crate) use home_client::{HomeClient, peer_client};
 pub(crate) use listener::label_bind_error;
+use meridian_conf::{ClientTls, Cluster, Conf, Roles, Scheme};
+use meridian_delegate::{HubConfig, NodeConfig};
+use meridian_engine::EngineConfig;
+use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
+use meridian_runtime::{
+    TaskGroup, accept,
+    admin::{
+        AdminServer, {self},
+    },
+    telemetry::Metrics,
+    tls::{
+        Protocol, TlsError, {self},
+    },
+};
 pub(crate) use metrics::describe_metrics;
 pub(crate) use mirror::{MirrorPlan, MirrorView, mirror_config};
 pub(crate) use moves::{NO_HASHKV, SiteView};
@@ -57,9 +54,15 @@ pub(crate) use standby::{
     MirrorEnds, connect_cluster, embedded_standby, logical_scope, site_cluster, source,
 };
 pub(crate) use status::all_ended;
+use tokio::net::TcpListener;
 pub(crate) use upstream::Upstream;
 pub(crate) use verification::{Verification, VerifyRequest};
 pub(crate) use zookeeper::ZooKeeperPlan;
+
+use self::config::{
+    api_config, engine_config, key_scope, link_config, node_name, remote_config, remote_tls,
+    to_usize,
+};
 
 /// Maximum time for a component to stop after the frontends have drained.
 pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -189,50 +192,33 @@ pub(crate) struct Node {
     drain: Duration,
 }
 
-/// Connects to the home as configured. Also returns the site, if this node is a site's hub.
-async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc<site::Site>>)> {
+/// Connects to the home as configured.
+async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<Upstream> {
     let me = node_name(conf);
-    let remote = |home| {
-        let config = remote_config(home).context("cannot use [home]")?;
-        let config = RemoteConfig {
-            forwards_clients: config::forwards_clients(conf),
-            ..config
-        };
-        RemoteHome::connect(config, tasks).context("cannot use [home]")
-    };
     let upstream = match &conf.roles {
-        Roles::Direct { home, .. } => Upstream::direct(remote(home)?),
+        Roles::Direct { home, .. } => {
+            let config = RemoteConfig {
+                forwards_clients: config::forwards_clients(conf),
+                ..remote_config(home).context("cannot use [home]")?
+            };
+            Upstream::direct(RemoteHome::connect(config, tasks).context("cannot use [home]")?)
+        }
         Roles::Hub {
-            home,
-            hub,
-            link,
-            moving,
-            ..
+            home, hub, link, ..
         } => {
-            let (credentials, home) = (config::read_login(home.login.as_ref())?, remote(home)?);
             let config = HubConfig {
                 me,
                 listen: hub.listen,
                 link: link_config(link),
                 window_bytes: to_usize(link.window.bytes),
             };
-            if let Some(moving) = moving {
-                let site = site::Site::open(conf, config, home, credentials, moving, tasks).await?;
-                return Ok((site.upstream(), Some(site)));
-            }
-            let cluster = meridian_home::cluster::Cluster::new(home.clone(), credentials);
-            let record = hub_role::read_record(&cluster).await;
-            let hub = Arc::new(
-                Hub::start(config, home.clone(), home, tasks).context("cannot open [hub]")?,
-            );
-            hub_role::set_initial_role(&hub, &conf.node.region, cluster, record, tasks);
-            Upstream::from_hub(hub)
+            Upstream::from_site(site::start(conf, config, home, tasks).await?)
         }
         Roles::Region { link, uplink, .. } => {
             let config = NodeConfig {
                 me,
                 hubs: uplink.hubs.iter().map(ToString::to_string).collect(),
-                listen: uplink.listen,
+                listen: Some(uplink.listen),
                 advertise: uplink.advertise.as_ref().map(ToString::to_string),
                 link: link_config(link),
                 window_bytes: to_usize(link.window.bytes),
@@ -242,7 +228,7 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc
             )
         }
     };
-    Ok((upstream, None))
+    Ok(upstream)
 }
 
 pub(crate) async fn start_node(
@@ -260,7 +246,7 @@ pub(crate) async fn start_node(
         admin,
     } = ports;
     let upstream_tasks = root.child("upstream");
-    let (upstream, site) = connect(conf, &upstream_tasks).await?;
+    let upstream = connect(conf, &upstream_tasks).await?;
     let frontend = match (conf.roles.gateway(), etcd) {
         (Some(gateway), Some(listener)) => {
             let listen = listener
@@ -289,13 +275,10 @@ pub(crate) async fn start_node(
         )?;
         anyhow::Ok(MirrorView::start(plan, &mirror_tasks))
     });
-    let moving = site.map(|site| {
-        SiteView::new(
-            site,
-            conf.roles.moving().map(drill_record).unwrap_or_default(),
-            &mirror_tasks,
-        )
-    });
+    let moving = upstream
+        .site()
+        .zip(conf.roles.moving())
+        .map(|(site, moving)| SiteView::new(site.clone(), drill_record(moving), &mirror_tasks));
     let plan = GatewayPlan {
         engine: EngineConfig {
             credentials: config::read_login(

@@ -27,6 +27,12 @@ pub trait Home: Send + Sync + 'static {
         0
     }
 
+    /// Returns how many connections to the cluster have been opened. A connection is counted before it carries a
+    /// call, so a cluster that has restarted cannot respond before this number has changed.
+    fn connections(&self) -> u64 {
+        0
+    }
+
     /// Makes a unary call. Not cancel-safe: a dropped call has an unknown outcome.
     async fn unary(&self, call: Call) -> Result<Reply, CallError>;
 

@@ -1,7 +1,5 @@
 //! Encoded calls, their responses and their errors.
 
-use std::time::Instant;
-
 use bytes::Bytes;
 use futures_core::stream::BoxStream;
 use meridian_etcd_api::{EtcdError, Method, etcdserverpb as pb};
@@ -9,7 +7,19 @@ use meridian_keyspace::Revision;
 use meridian_revlog::LogError;
 use meridian_runtime::trace::{Span, SpanKind};
 use prost::Message;
+use tokio::time::Instant;
 use tonic::{Code, Status, metadata::MetadataMap};
+
+/// Where a revision must be stored before a client sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Durability {
+    /// In the home cluster.
+    #[default]
+    Home,
+    /// Also in the standbys that the home requires.
+    Standby,
+}
 
 /// One unary call.
 #[derive(Clone, Debug)]
@@ -22,6 +32,13 @@ pub struct Call {
     pub message: Bytes,
     /// When the client stops waiting.
     pub deadline: Option<Instant>,
+    /// The least durability that the response must wait for. The hub that waits for a standby resets it.
+    pub durability: Durability,
+    /// Asks the hub not to hold back the response to a read or login. The response may then show unreleased
+    /// revisions, so it must not reach a client. A hub accepts this only from hub certificates.
+    pub is_ungated: bool,
+    /// When the sender's authority ends. A write that has not left the process by then fails instead.
+    pub send_by: Option<Instant>,
 }
 
 impl Call {
@@ -32,6 +49,28 @@ impl Call {
             metadata: MetadataMap::new(),
             message,
             deadline: None,
+            durability: Durability::Home,
+            is_ungated: false,
+            send_by: None,
+        }
+    }
+
+    /// Checks that the call may go to etcd now.
+    ///
+    /// # Errors
+    /// It still asks for a standby, so no hub will wait for one, or [`Call::send_by`] has passed.
+    pub fn check_sendable(&self) -> Result<(), CallError> {
+        if self.durability == Durability::Standby {
+            let text = "meridian: meridian-durability is standby, but the home has no standby site. Configure [move] and connect this gateway to its hubs, or omit the option";
+            return Err(CallError::new(
+                Code::FailedPrecondition,
+                text,
+                Outcome::Rejected,
+            ));
+        }
+        match self.send_by.is_some_and(|end| end <= Instant::now()) {
+            true => Err(CallError::no_connection()),
+            false => Ok(()),
         }
     }
 
@@ -42,7 +81,8 @@ impl Call {
         span
     }
 
-    pub(crate) fn encode(method: Method, request: &impl Message) -> Self {
+    /// Like [`Call::new`], for a request that is not encoded yet.
+    pub fn encode(method: Method, request: &impl Message) -> Self {
         Self::new(method, request.encode_to_vec().into())
     }
 }
@@ -91,7 +131,8 @@ impl ResponseHeader {
         }
     }
 
-    pub(crate) fn to_etcd(self) -> Option<pb::ResponseHeader> {
+    /// Converts to etcd's message.
+    pub fn to_etcd(self) -> Option<pb::ResponseHeader> {
         let Self {
             cluster_id,
             member_id,
@@ -107,7 +148,8 @@ impl ResponseHeader {
     }
 }
 
-pub(crate) fn decode<R: Message + Default>(message: Bytes) -> Result<R, CallError> {
+/// Decodes a response. A malformed one leaves the call's outcome unknown.
+pub fn decode<R: Message + Default>(message: Bytes) -> Result<R, CallError> {
     R::decode(message).map_err(|error| {
         CallError::new(
             Code::Internal,
@@ -184,6 +226,11 @@ impl CallError {
     /// One of etcd's errors, with a specific outcome.
     pub fn etcd(error: EtcdError, outcome: Outcome) -> Self {
         Self::new(error.code(), error.message(), outcome)
+    }
+
+    /// Whether this is [`CallError::no_connection`].
+    pub fn is_no_connection(&self) -> bool {
+        self.outcome == Outcome::NotSent && self.message == NO_CONNECTION
     }
 
     /// Whether the home returned `error`.

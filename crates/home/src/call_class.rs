@@ -2,14 +2,76 @@
 
 use meridian_etcd_api::{
     Effect, Latency, Method, Service,
-    etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
+    fields::{Fields, MalformedField, Value},
 };
-use prost::Message;
+use meridian_keyspace::LeaseId;
 
 use crate::Call;
 
-/// A transaction that is nested deeper than this counts as a write.
-const DEPTH_MAX: u32 = 16;
+/// The nesting limit of the protobuf decoder, which the frontends use.
+const DEPTH_MAX: u32 = 100;
+
+// Protobuf field numbers, named after their message and field.
+const TXN_SUCCESS: u32 = 2;
+const TXN_FAILURE: u32 = 3;
+const OP_RANGE: u32 = 1;
+const OP_PUT: u32 = 2;
+const OP_DELETE: u32 = 3;
+const OP_TXN: u32 = 4;
+const PUT_LEASE: u32 = 3;
+const GRANT_ID: u32 = 2;
+const REVOKE_ID: u32 = 1;
+const LOCK_LEASE: u32 = 2;
+const PROCLAIM_LEADER: u32 = 1;
+const LEADER_LEASE: u32 = 4;
+
+/// What a hub must know about a unary call before it admits it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Inspection {
+    /// What the call can do.
+    pub class: CallClass,
+    /// Whether it grants or revokes a lease that is reserved for hub elections, or attaches a key to one.
+    /// Renewals do not count: only the elected hub forwards them, and it renews its own lease anyway.
+    pub changes_election: bool,
+}
+
+impl Inspection {
+    /// Scans the encoded request once, without decoding it. If a field is repeated, every occurrence counts, so
+    /// the result does not depend on which one etcd uses.
+    pub fn of(call: &Call) -> Result<Self, MalformedField> {
+        let (mut class, message) = (CallClass::of_method(call.method), &*call.message);
+        if call.method.latency() == Latency::Blocking {
+            class = CallClass::Waits;
+        }
+        let mut changes_election = false;
+        match call.method {
+            Method::KvTxn => {
+                if scan_txn(message, DEPTH_MAX, &mut changes_election)? {
+                    class = CallClass::Reads;
+                }
+            }
+            Method::KvPut => changes_election = is_election(message, PUT_LEASE)?,
+            Method::LeaseGrant => changes_election = is_election(message, GRANT_ID)?,
+            Method::LeaseRevoke => changes_election = is_election(message, REVOKE_ID)?,
+            Method::LockLock | Method::ElectionCampaign => {
+                changes_election = is_election(message, LOCK_LEASE)?
+            }
+            Method::ElectionProclaim => {
+                let mut fields = Fields(message);
+                while let Some(field) = fields.try_next()? {
+                    if let (PROCLAIM_LEADER, Value::Bytes(leader)) = field {
+                        changes_election |= is_election(leader, LEADER_LEASE)?;
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(Self {
+            class,
+            changes_election,
+        })
+    }
+}
 
 /// What a call can do to the home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,14 +93,14 @@ pub enum CallClass {
 }
 
 impl CallClass {
-    /// Classifies a unary call. A transaction that cannot be decoded counts as a write.
+    /// Classifies a unary call. A malformed request counts as a write.
     pub fn of(call: &Call) -> Self {
-        let txn = || TxnRequest::decode(call.message.clone());
-        match call.method {
-            Method::KvTxn if txn().is_ok_and(|txn| is_read_only(&txn, DEPTH_MAX)) => Self::Reads,
-            method if method.latency() == Latency::Blocking => Self::Waits,
-            method => Self::of_method(method),
-        }
+        Inspection::of(call).map_or(Self::Writes, |inspection| inspection.class)
+    }
+
+    /// Whether a pause of writes applies to this class.
+    pub fn is_write(self) -> bool {
+        matches!(self, Self::Writes | Self::Waits)
     }
 
     /// Classifies a method without inspecting the request.
@@ -52,22 +114,56 @@ impl CallClass {
     }
 }
 
-fn is_read_only(txn: &TxnRequest, depth: u32) -> bool {
-    let is_read = |op: &RequestOp| match &op.request {
-        Some(Request::RequestRange(_)) => true,
-        Some(Request::RequestTxn(txn)) => depth > 0 && is_read_only(txn, depth - 1),
-        Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => false,
-    };
-    txn.success.iter().chain(&txn.failure).all(is_read)
+/// Returns whether every operation of both branches is a read.
+fn scan_txn(txn: &[u8], depth: u32, changes_election: &mut bool) -> Result<bool, MalformedField> {
+    let (mut fields, mut is_read_only) = (Fields(txn), true);
+    while let Some(field) = fields.try_next()? {
+        let (TXN_SUCCESS | TXN_FAILURE, Value::Bytes(operation)) = field else {
+            continue;
+        };
+        let (mut requests, mut reads, mut writes) = (Fields(operation), false, false);
+        while let Some(request) = requests.try_next()? {
+            match request {
+                (OP_RANGE, _) => reads = true,
+                (OP_PUT, Value::Bytes(put)) => {
+                    *changes_election |= is_election(put, PUT_LEASE)?;
+                    writes = true;
+                }
+                (OP_TXN, Value::Bytes(nested)) => {
+                    let depth = depth.checked_sub(1).ok_or(MalformedField)?;
+                    writes |= !scan_txn(nested, depth, changes_election)?;
+                    reads = true;
+                }
+                (OP_PUT | OP_DELETE | OP_TXN, _) => writes = true,
+                _ => {}
+            }
+        }
+        is_read_only &= reads && !writes;
+    }
+    Ok(is_read_only)
+}
+
+/// Whether the field `number` of `message` is the id of a lease that is reserved for hub elections.
+fn is_election(message: &[u8], number: u32) -> Result<bool, MalformedField> {
+    let (mut fields, mut found) = (Fields(message), false);
+    while let Some((field, value)) = fields.try_next()? {
+        let lease = value.varint().filter(|_| field == number);
+        found |= lease.is_some_and(|id| LeaseId::new(id.cast_signed()).is_hub_election());
+    }
+    Ok(found)
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use meridian_etcd_api::{
-        etcdserverpb::{PutRequest, RangeRequest},
+        etcdserverpb::{
+            LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+            request_op::Request,
+        },
         v3electionpb, v3lockpb,
     };
+    use prost::Message;
 
     use super::*;
 
@@ -118,6 +214,67 @@ mod tests {
             CallClass::of(&Call::new(Method::KvTxn, bytes)),
             CallClass::Writes
         );
+    }
+
+    #[test]
+    fn every_call_that_changes_an_election_lease_is_detected() {
+        for (id, expected) in [(7, false), (LeaseId::for_hub_election(7).get(), true)] {
+            let put = PutRequest {
+                lease: id,
+                ..Default::default()
+            };
+            let nested = txn(vec![], vec![op(Request::RequestPut(put.clone()))]);
+            let leader = Some(v3electionpb::LeaderKey {
+                lease: id,
+                ..Default::default()
+            });
+            // etcd uses the last occurrence of a field, but a check of only that one would be fragile.
+            let repeated = [
+                put.encode_to_vec(),
+                PutRequest {
+                    lease: 7,
+                    ..Default::default()
+                }
+                .encode_to_vec(),
+            ];
+            for call in [
+                Call::encode(Method::LeaseGrant, &LeaseGrantRequest { id, ttl: 5 }),
+                Call::encode(Method::LeaseRevoke, &LeaseRevokeRequest { id }),
+                Call::encode(
+                    Method::LockLock,
+                    &v3lockpb::LockRequest {
+                        lease: id,
+                        ..Default::default()
+                    },
+                ),
+                Call::encode(
+                    Method::ElectionCampaign,
+                    &v3electionpb::CampaignRequest {
+                        lease: id,
+                        ..Default::default()
+                    },
+                ),
+                Call::encode(
+                    Method::ElectionProclaim,
+                    &v3electionpb::ProclaimRequest {
+                        leader,
+                        ..Default::default()
+                    },
+                ),
+                Call::encode(Method::KvPut, &put),
+                Call::new(Method::KvPut, repeated.concat().into()),
+                Call::encode(
+                    Method::KvTxn,
+                    &txn(vec![op(Request::RequestTxn(nested))], vec![]),
+                ),
+            ] {
+                assert_eq!(
+                    Inspection::of(&call).unwrap().changes_election,
+                    expected,
+                    "{call:?}"
+                );
+            }
+        }
     }
 
     #[test]

@@ -6,43 +6,41 @@ mod auth;
 mod lease;
 mod login;
 mod maintenance;
-mod policy;
+
 mod proposer;
 mod read;
 mod write;
 
 use std::sync::Arc;
 
-use crate::release::Durability;
 use bytes::Bytes;
 use meridian_etcd_api::Method;
 use prost::Message;
 use tonic::metadata::MetadataMap;
 
 use crate::{
-    Call, CallError, Home, ReadIndex, ResponseHeader, Tenure, call::decode,
-    transport::peer_port::PeerPort,
+    Call, CallError, Durability, Home, Outcome, ReadIndex, ResponseHeader, authority::Deadline,
+    call::decode,
 };
 
 pub use auth::*;
 pub use lease::*;
-pub use login::Credentials;
+pub use login::{Credentials, Login};
 pub use maintenance::*;
-pub use proposer::{Proposer, ProposerError};
+pub use proposer::{PeerPortError, Proposer, ProposerError, RaftPort};
 pub use read::*;
 pub use write::*;
 
 pub use crate::api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
-pub(crate) use login::Login;
-pub(crate) use policy::PolicyCache;
 
 /// Typed calls to one cluster. Cloning shares the connection and the login.
 #[derive(Clone)]
 pub struct Cluster {
     home: Arc<dyn Home>,
     login: Option<Arc<login::Login>>,
-    peer_port: Option<Arc<PeerPort>>,
+    peer_port: Option<Arc<dyn RaftPort>>,
     durability: Durability,
+    send_by: Option<Arc<dyn Fn() -> Deadline + Send + Sync>>,
 }
 
 impl Cluster {
@@ -54,10 +52,12 @@ impl Cluster {
             login,
             peer_port: None,
             durability: Durability::Home,
+            send_by: None,
         }
     }
 
-    pub(crate) fn with_login(home: Arc<dyn Home>, login: Arc<Login>) -> Self {
+    /// Creates a client that shares `login` with others.
+    pub fn with_login(home: Arc<dyn Home>, login: Arc<Login>) -> Self {
         Self {
             login: Some(login),
             ..Self::new(home, None)
@@ -70,10 +70,11 @@ impl Cluster {
         Self::new(home, login.map(|login| login.credentials.clone()))
     }
 
-    /// Creates a client whose calls go through [`Tenure::guard`]. Raft proposals bypass that guard.
-    pub fn guarded_by(&self, tenure: &Tenure) -> Self {
+    /// Returns a client whose writes fail as not sent once `deadline` has passed. Raft proposals are not limited.
+    #[must_use]
+    pub fn with_send_by(&self, deadline: Arc<dyn Fn() -> Deadline + Send + Sync>) -> Self {
         Self {
-            home: tenure.guard(self.home.clone()),
+            send_by: Some(deadline),
             ..self.clone()
         }
     }
@@ -117,11 +118,8 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn call<R>(
-        &self,
-        method: Method,
-        request: &impl Message,
-    ) -> Result<R, CallError>
+    /// Makes a unary call with this client's login.
+    pub async fn call<R>(&self, method: Method, request: &impl Message) -> Result<R, CallError>
     where
         R: Message + Default,
     {
@@ -141,15 +139,28 @@ impl Cluster {
     }
 
     async fn send(&self, method: Method, message: Bytes) -> Result<Bytes, CallError> {
-        let call = Call {
+        let mut call = Call {
             metadata: self.login_metadata().await?,
+            durability: self.durability,
             ..Call::new(method, message)
         };
-        Ok(self
-            .home
-            .unary(call.with_durability(self.durability))
-            .await?
-            .message)
+        match self
+            .send_by
+            .as_ref()
+            .filter(|_| method.is_write())
+            .map(|deadline| deadline())
+        {
+            Some(Deadline::Expired) => {
+                return Err(CallError::new(
+                    tonic::Code::Unavailable,
+                    "this hub is no longer elected",
+                    Outcome::NotSent,
+                ));
+            }
+            Some(Deadline::At(end)) => call.send_by = Some(end),
+            Some(Deadline::Never) | None => {}
+        }
+        Ok(self.home.unary(call).await?.message)
     }
 
     /// Returns metadata with the login's token, and logs in if necessary.

@@ -1,10 +1,7 @@
 //! Support for synchronous mode: its request metadata, and helpers that find out which revision or lease change
 //! a standby must store before a response is released.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -15,21 +12,15 @@ use meridian_etcd_api::{
 };
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use prost::Message;
-use tonic::{Code, metadata::MetadataValue};
+use tokio::time::Instant;
 
 use crate::{
     api::{Home, HomeStatus, RangeChanges, ReadIndex, WatchError},
-    call::{Call, CallError, Outcome, Replies, Reply, ResponseHeader, StreamCall, decode},
-    call_class::CallClass,
-    release::Durability,
+    call::{Call, CallError, Durability, Replies, Reply, ResponseHeader, StreamCall, decode},
 };
 
-/// The request metadata that selects a write's [`Durability`]. Gateways forward only the value `standby`.
-/// The hub that waits for the standby removes it.
+/// The request metadata and HTTP header with which a client selects a write's [`Durability`].
 pub const DURABILITY: &str = "meridian-durability";
-
-/// The request metadata that [`Call::ungated`] sets. A hub accepts it only from hub certificates.
-pub const UNGATED: &str = "meridian-ungated";
 
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -39,57 +30,6 @@ pub fn parse(value: &[u8]) -> Option<Durability> {
         b"home" => Some(Durability::Home),
         b"standby" => Some(Durability::Standby),
         _ => None,
-    }
-}
-
-impl Call {
-    /// Requests at least this durability.
-    #[must_use]
-    pub fn with_durability(mut self, durability: Durability) -> Self {
-        if durability == Durability::Standby {
-            self.metadata
-                .insert(DURABILITY, MetadataValue::from_static("standby"));
-        }
-        self
-    }
-
-    /// Whether the response must wait for a standby, whatever the hub's configuration.
-    pub fn needs_standby(&self) -> bool {
-        self.metadata.contains_key(DURABILITY)
-    }
-
-    /// Asks the hub not to hold back the response to a read or login. The response may then show unreleased
-    /// revisions, so it must not reach a client.
-    #[must_use]
-    pub fn ungated(mut self) -> Self {
-        self.metadata.remove(DURABILITY);
-        self.metadata
-            .insert(UNGATED, MetadataValue::from_static("true"));
-        self
-    }
-
-    /// Whether [`Call::ungated`] applies to this call.
-    pub fn is_ungated(&self) -> bool {
-        self.metadata.contains_key(UNGATED)
-            && (self.method == Method::AuthAuthenticate
-                || matches!(
-                    CallClass::of(self),
-                    CallClass::Reads | CallClass::LeaseReads
-                ))
-    }
-
-    /// Fails if the call still has the [`DURABILITY`] metadata. A hub that can wait for a standby would have
-    /// removed it.
-    pub(crate) fn check_durability(&self) -> Result<(), CallError> {
-        if self.needs_standby() {
-            let text = "meridian: meridian-durability is standby, but the home has no standby site. Configure [move] and connect this gateway to its hubs, or omit the option";
-            return Err(CallError::new(
-                Code::FailedPrecondition,
-                text,
-                Outcome::Rejected,
-            ));
-        }
-        Ok(())
     }
 }
 
@@ -138,7 +78,7 @@ impl LeaseChange {
     }
 }
 
-/// A [`Home`] that adds [`UNGATED`] to unary calls and read indexes. A site's mirror needs it. Otherwise the
+/// A [`Home`] that sets [`Call::is_ungated`] for unary calls and read indexes. A site's mirror needs it. Otherwise the
 /// hub would hold back the responses until that same mirror has stored their revisions.
 pub struct UngatedHome(pub Arc<dyn Home>);
 
@@ -153,15 +93,19 @@ impl Home for UngatedHome {
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        self.0.unary(call.ungated()).await
+        self.0
+            .unary(Call {
+                is_ungated: true,
+                ..call
+            })
+            .await
     }
 
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
         self.0.stream(call).await
     }
 
-    /// Sends an anonymous range request instead, because [`Home::read_index`] cannot carry the [`UNGATED`]
-    /// metadata.
+    /// Sends an anonymous range request instead, because [`Home::read_index`] is always gated.
     async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         let request = RangeRequest {
             key: Bytes::from_static(&[0]),

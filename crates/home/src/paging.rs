@@ -12,7 +12,8 @@ const FIRST_PAGE_KEYS: i64 = 100;
 /// A range with more pages than this is narrowed. Counting four pages costs etcd less than sending one.
 const PAGES_PER_RANGE_MAX: i64 = 4;
 
-pub(crate) struct PageCursor {
+/// The position of a scan, and the size of its next page.
+pub struct PageCursor {
     /// The start of the next range, or `None` after the last page.
     key: Option<Vec<u8>>,
     /// The exclusive ends of the next range and of the scan. `None` is the end of the keyspace.
@@ -29,7 +30,7 @@ pub(crate) struct PageCursor {
 
 impl PageCursor {
     /// `page_bytes` is only a target, because etcd limits the number of keys and not their size.
-    pub(crate) fn new(span: KeySpan<'_>, page_bytes: usize, limit_max: i64) -> Self {
+    pub fn new(span: KeySpan<'_>, page_bytes: usize, limit_max: i64) -> Self {
         let first = span.start.max(&[0]);
         let end = match span.end {
             SpanEnd::Single => Some([first, &[0]].concat()),
@@ -54,7 +55,7 @@ impl PageCursor {
     }
 
     /// Returns the range and the limit to request.
-    pub(crate) fn next_page(&self) -> Option<(KeyRange, i64)> {
+    pub fn next_page(&self) -> Option<(KeyRange, i64)> {
         Some((
             KeyRange::from_wire(self.key.as_ref()?, self.end.as_deref().unwrap_or(&[0])),
             self.limit,
@@ -62,7 +63,7 @@ impl PageCursor {
     }
 
     /// Moves past a page, given the fields of etcd's response.
-    pub(crate) fn advance(&mut self, records: &[Record], count: i64, more: bool) {
+    pub fn advance(&mut self, records: &[Record], count: i64, more: bool) {
         let keys = records.len() as i64;
         if let (Some(first), Some(last), true) = (records.first(), records.last(), more) {
             self.key = Some([last.key(), &[0]].concat());

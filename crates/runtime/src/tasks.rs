@@ -15,7 +15,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::watch, task::AbortHandle};
+use tokio::{
+    runtime::{Builder, EnterGuard, Handle, Runtime},
+    sync::watch,
+    task::AbortHandle,
+};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -74,6 +78,21 @@ struct Group {
     /// Running tasks in this group and its descendants.
     task_count: watch::Sender<usize>,
     closed: AtomicBool,
+    /// Where the tasks run. `None` if the root was created outside a runtime: tasks then run on their creator's.
+    runtime: Option<Handle>,
+    _threads: Option<Threads>,
+}
+
+/// A runtime that belongs to a group. It can be dropped from any task.
+struct Threads(Option<Runtime>);
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        self.0
+            .take()
+            .into_iter()
+            .for_each(Runtime::shutdown_background);
+    }
 }
 
 #[derive(Default)]
@@ -97,10 +116,11 @@ enum TaskKind {
 }
 
 impl TaskGroup {
-    /// Creates the root of a new tree.
+    /// Creates the root of a new tree. Its tasks run on the current runtime.
     pub fn root(name: impl Into<String>) -> Self {
         let group = Arc::new(Group {
             path: name.into(),
+            runtime: Handle::try_current().ok(),
             ..Group::default()
         });
         Self { group }
@@ -108,7 +128,43 @@ impl TaskGroup {
 
     /// Creates a group that is cancelled with this one, and can also be stopped on its own.
     pub fn child(&self, name: impl fmt::Display) -> Self {
+        self.child_beside(name, self)
+    }
+
+    /// Like [`TaskGroup::child`], but the tasks run on the same threads as those of `other`.
+    pub fn child_beside(&self, name: impl fmt::Display, other: &Self) -> Self {
+        self.new_child(name, other.group.runtime.clone(), None)
+    }
+
+    /// Like [`TaskGroup::child`], but the tasks of the new group and its descendants get their own threads, so
+    /// that no other work can delay them.
+    pub fn child_with_threads(&self, name: &str, threads: usize) -> std::io::Result<Self> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(threads)
+            .thread_name(name)
+            .enable_all()
+            .build()?;
+        Ok(self.new_child(
+            name,
+            Some(runtime.handle().clone()),
+            Some(Threads(Some(runtime))),
+        ))
+    }
+
+    /// Makes the group's threads drive the sockets and tasks that libraries create, until the guard is dropped.
+    pub fn enter(&self) -> Option<EnterGuard<'_>> {
+        self.group.runtime.as_ref().map(Handle::enter)
+    }
+
+    fn new_child(
+        &self,
+        name: impl fmt::Display,
+        runtime: Option<Handle>,
+        threads: Option<Threads>,
+    ) -> Self {
         let group = Arc::new(Group {
+            runtime,
+            _threads: threads,
             path: format!("{}/{name}", self.group.path),
             token: self.group.token.child_token(),
             parent: Some(Arc::clone(&self.group)),
@@ -212,7 +268,10 @@ impl TaskGroup {
                 guard.fail(FailureKind::Ended);
             }
         };
-        let handle = tokio::spawn(body.instrument(span));
+        let handle = match &self.group.runtime {
+            Some(runtime) => runtime.spawn(body.instrument(span)),
+            None => tokio::spawn(body.instrument(span)),
+        };
         if let Some(task) = self.group.tree.tasks.lock().get_mut(&id) {
             task.abort = Some(handle.abort_handle());
         }

@@ -5,7 +5,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -14,6 +14,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use meridian_home::{
     Call, CallError, EtcdError, Home, HomeStatus, Outcome, RangeChanges, RangeProgress, ReadIndex,
     Replies, Reply, ResponseHeader, StreamCall, WatchError,
+    authority::HubState,
     cluster::{AuthPolicy, PolicyRequest},
 };
 use meridian_keyspace::{KeyRange, Revision};
@@ -23,11 +24,13 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
     sync::watch,
-    time::{sleep, timeout, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use super::{
-    convert::{self, UnaryResult},
+    convert::{
+        UnaryResult, {self},
+    },
     duplex,
     read_index::{REGION_PROBE_INTERVAL, ReadIndexBatcher},
 };
@@ -64,8 +67,8 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
         std::future::pending().await
     }
 
-    /// Whether [`Self::hub`] would return this link now.
-    fn is_current(&self, link: &Link) -> bool;
+    /// Waits until [`Self::hub`] no longer returns this link.
+    async fn wait_until_replaced(&self, link: &Link);
 
     /// The link to the region's delegate, if that is another node.
     fn delegate(&self) -> Option<Link> {
@@ -77,8 +80,19 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
 #[derive(Default)]
 pub(crate) struct CurrentLinks {
     pub(crate) hub: watch::Sender<Option<Link>>,
-    pub(crate) own_hub_leads: watch::Sender<bool>,
+    /// The state of the hub in this process, if there is one.
+    pub(crate) own_hub: Option<watch::Receiver<HubState>>,
     pub(crate) delegate: Mutex<Option<Link>>,
+}
+
+impl CurrentLinks {
+    pub(crate) fn is_current(&self, link: &Link) -> bool {
+        is_link(&self.hub.borrow(), link)
+    }
+}
+
+fn is_link(hub: &Option<Link>, link: &Link) -> bool {
+    hub.as_ref().is_some_and(|hub| hub.is_same(link))
 }
 
 #[async_trait]
@@ -95,14 +109,23 @@ impl LinkProvider for CurrentLinks {
     }
 
     async fn wait_until_own_hub_leads(&self) {
-        let _ = self.own_hub_leads.subscribe().wait_for(|is| *is).await;
+        if let Some(mut state) = self.own_hub.clone()
+            && state
+                .wait_for(|state| state.authority.leads())
+                .await
+                .is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
     }
 
-    fn is_current(&self, link: &Link) -> bool {
-        self.hub
-            .borrow()
-            .as_ref()
-            .is_some_and(|hub| hub.is_same(link))
+    async fn wait_until_replaced(&self, link: &Link) {
+        let _ = self
+            .hub
+            .subscribe()
+            .wait_for(|hub| !is_link(hub, link))
+            .await;
     }
 
     fn delegate(&self) -> Option<Link> {
@@ -205,7 +228,7 @@ impl Home for LinkHome {
     async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {
         let _span = call.start_span("call hub");
         let frames = || {
-            let head = CallHead::new(call.method, &call.metadata, call.deadline);
+            let head = CallHead::of(&call);
             FrameBuffer::new()
                 .message(&head)
                 .frame(call.message.clone())
@@ -328,7 +351,7 @@ impl Client {
             StreamKind::UnaryCall => CallError::deadline_exceeded(Outcome::Unknown),
             _ => CallError::etcd(EtcdError::TIMEOUT, Outcome::Unknown),
         };
-        let mut attempts = 0;
+        let (mut attempts, started) = (0, Instant::now());
         loop {
             let (link, mut send, recv) = self.open(kind, deadline).await?;
             attempts += 1;
@@ -344,11 +367,22 @@ impl Client {
                     .map_err(timed_out)?,
             };
             match result {
-                // The hub did not send the call to etcd, and this node has changed hubs since.
-                Ok(Err(error))
-                    if error.outcome == Outcome::NotSent
-                        && !self.0.is_current(&link)
-                        && deadline.is_none_or(|deadline| deadline > Instant::now()) => {}
+                // The hub did not send the call to etcd, so the next hub may get it. A hub that stops has sent
+                // a notice, which can arrive after this response.
+                Ok(Err(error)) if error.outcome == Outcome::NotSent => {
+                    let limit = match error.is_no_connection() {
+                        true => LINK_TIMEOUT.saturating_sub(started.elapsed()),
+                        false => Duration::ZERO,
+                    };
+                    let replaced =
+                        wait_before_sending(limit, deadline, self.0.wait_until_replaced(&link))
+                            .await;
+                    if replaced.is_err()
+                        || deadline.is_some_and(|deadline| deadline <= Instant::now())
+                    {
+                        return Err(error);
+                    }
+                }
                 Ok(response) => return response,
                 Err(_) if is_repeatable && attempts < ATTEMPTS_MAX => {}
                 Err(_) => return Err(CallError::connection_lost()),
@@ -371,7 +405,7 @@ impl Client {
 }
 
 /// Waits for `ready`, up to `limit` or the call's `deadline`. On timeout, the call fails as not sent.
-pub(crate) async fn wait_before_sending<T>(
+async fn wait_before_sending<T>(
     limit: Duration,
     deadline: Option<Instant>,
     ready: impl Future<Output = T>,

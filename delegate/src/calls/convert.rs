@@ -1,14 +1,15 @@
 //! Conversions between the types of the `Home` trait and wire messages.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use meridian_home::{
-    Call, CallError, EndpointStatus, HomeStatus, Method, Outcome, ResponseHeader, WatchError,
-    durability::DURABILITY,
+    Call, CallError, Durability, EndpointStatus, HomeStatus, Method, Outcome, ResponseHeader,
+    WatchError,
 };
 use meridian_keyspace::Revision;
+use tokio::time::Instant;
 use tonic::{Code, metadata::MetadataMap};
 
 use crate::link::{
@@ -21,10 +22,6 @@ use crate::link::{
 const NOT_SENT: i32 = 1;
 const REJECTED: i32 = 2;
 const UNKNOWN: i32 = 3;
-
-/// Appended to the method name if the response must wait for a standby. A hub of release 0.1 would silently
-/// ignore the [`DURABILITY`] metadata. With the suffix, it rejects the call as an unknown method.
-const DURABLE_SUFFIX: &str = " with meridian-durability";
 
 /// A response, with the payload frame that follows [`ResponseBody::Success`].
 pub(super) type UnaryResult = Result<(ResponseBody, Option<Bytes>), CallError>;
@@ -55,20 +52,25 @@ impl CallHead {
             let remaining = deadline.saturating_duration_since(Instant::now());
             u64::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
         });
-        let suffix = if metadata.contains_key(DURABILITY) {
-            DURABLE_SUFFIX
-        } else {
-            ""
-        };
         Self {
-            method: [method.path(), suffix].concat(),
+            needs_standby: false,
+            is_ungated: false,
+            method: method.path().to_owned(),
             metadata: encode_metadata(metadata),
             timeout_ms,
         }
     }
 
+    pub(super) fn of(call: &Call) -> Self {
+        Self {
+            needs_standby: call.durability == Durability::Standby,
+            is_ungated: call.is_ungated,
+            ..Self::new(call.method, &call.metadata, call.deadline)
+        }
+    }
+
     pub(super) fn into_call(self, message: Bytes) -> Result<Call, CallError> {
-        let Some(method) = Method::from_path(self.method.trim_end_matches(DURABLE_SUFFIX)) else {
+        let Some(method) = Method::from_path(&self.method) else {
             let text = format!("the hub does not support {}; upgrade it", self.method);
             return Err(CallError::new(Code::Unimplemented, text, Outcome::NotSent));
         };
@@ -80,6 +82,12 @@ impl CallHead {
             metadata: decode_metadata(self.metadata).ok_or_else(invalid)?,
             message,
             deadline: remaining.and_then(|remaining| Instant::now().checked_add(remaining)),
+            durability: match self.needs_standby {
+                true => Durability::Standby,
+                false => Durability::Home,
+            },
+            is_ungated: self.is_ungated,
+            send_by: None,
         })
     }
 }

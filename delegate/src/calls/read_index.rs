@@ -45,12 +45,22 @@ struct State {
 }
 
 impl ReadIndexBatcher {
-    pub(crate) fn for_hub(home: Arc<dyn Home>, kind: ReadIndex, tasks: &TaskGroup) -> Arc<Self> {
+    pub(crate) fn for_hub(
+        home: Arc<dyn Home>,
+        kind: ReadIndex,
+        is_gated: bool,
+        tasks: &TaskGroup,
+    ) -> Arc<Self> {
         let probe = move || {
             let home = home.clone();
             async move { home.read_index(kind).await }.boxed()
         };
-        Self::new(Box::new(probe), Duration::ZERO, HUB_IN_FLIGHT_MAX, tasks)
+        let in_flight_max = if is_gated {
+            SLOW_IN_FLIGHT_MAX
+        } else {
+            HUB_IN_FLIGHT_MAX
+        };
+        Self::new(Box::new(probe), Duration::ZERO, in_flight_max, tasks)
     }
 
     pub(super) fn for_region(probe: Probe, tasks: &TaskGroup) -> Arc<Self> {
@@ -67,10 +77,6 @@ impl ReadIndexBatcher {
                 ..State::default()
             }),
         })
-    }
-
-    pub(crate) fn expect_slow_probes(&self) {
-        self.state.lock().in_flight_max = SLOW_IN_FLIGHT_MAX;
     }
 
     /// Cancel-safe: the probe continues for the other requests.

@@ -4,7 +4,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_home::{CallError, Home, Method, Outcome, StreamCall, durability::UNGATED};
+use meridian_home::{CallError, Home, Method, Outcome, StreamCall};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::encode_changes;
 use meridian_runtime::trace::Span;
@@ -47,9 +47,7 @@ pub(crate) async fn serve_call(
             let message = recv.frame().await?.ok_or(StreamError::Ended)?;
             let result = async {
                 let mut call = head.into_call(message)?;
-                if !peer_is_hub {
-                    call.metadata.remove(UNGATED);
-                }
+                call.is_ungated &= peer_is_hub;
                 let mut span = Span::continued("serve call", call.metadata.as_ref())
                     .with("rpc.method", call.method.name());
                 let reply = span.scope(pin!(home.unary(call))).await;

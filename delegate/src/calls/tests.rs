@@ -3,7 +3,7 @@
 mod fixture;
 mod streams;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -11,7 +11,7 @@ use meridian_home::{Call, CallError, Home, Method, Outcome, ReadIndex};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::TaskGroup;
 use tempfile::TempDir;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::{Code, metadata::MetadataValue};
 
 use self::fixture::{Fixture, ScriptedHome, connect, metadata};
@@ -332,6 +332,7 @@ async fn mutated_calls_do_not_affect_other_calls() {
         method: Method::Watch.path().to_owned(),
         metadata: convert::encode_metadata(&metadata()),
         timeout_ms: Some(5_000),
+        ..CallHead::default()
     };
     let frames = |tag: &[u8]| -> Vec<u8> {
         let tagged = Bytes::from([tag, b"\x12key".as_slice()].concat());

@@ -10,10 +10,7 @@ use meridian_home::{Follower, Home, ReadIndex, ResponseHeader, Watchdog};
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{Encoder, Epoch, Log, LogError, Position, PushError, next_batch_len};
 use meridian_runtime::Backoff;
-use tokio::{
-    sync::{Notify, watch},
-    time::timeout,
-};
+use tokio::{sync::Notify, time::timeout};
 
 use crate::{
     metrics,
@@ -35,15 +32,16 @@ const MAX_STALL_INTERVAL: Duration = Duration::from_secs(32);
 /// With records of 1 KiB, this many commits take about 4 MiB, the size of one compression group.
 const BATCH_COMMITS_MAX: usize = 4096;
 
-pub(super) struct Pump<H> {
-    home: Arc<H>,
+pub(super) struct Pump {
+    home: Arc<dyn Home>,
+    log: Arc<dyn Log>,
     relay: Arc<Relay>,
     encoder: Encoder,
     watchdog: Watchdog,
     replica: Arc<ReplicaSlot>,
     /// Open while the hub leads. Only then is the replica compared with the hub's own cluster, which may
     /// otherwise be a standby.
-    log_access: watch::Receiver<LogAccess>,
+    log_access: LogAccess,
 }
 
 enum Interruption {
@@ -62,15 +60,16 @@ impl From<LogError> for Interruption {
     }
 }
 
-impl<H: Home + Log> Pump<H> {
-    pub(super) fn new(home: Arc<H>, server: &LogServer) -> Self {
+impl Pump {
+    pub(super) fn new(home: Arc<dyn Home>, log: Arc<dyn Log>, server: &LogServer) -> Self {
         Self {
             home,
+            log,
             relay: server.relay.clone(),
             encoder: new_encoder(Epoch::ZERO),
             watchdog: Watchdog::new(MIN_STALL_INTERVAL, MAX_STALL_INTERVAL),
             replica: server.replica.clone(),
-            log_access: server.log_access.subscribe(),
+            log_access: server.log_access.clone(),
         }
     }
 
@@ -104,7 +103,7 @@ impl<H: Home + Log> Pump<H> {
     async fn pump(&mut self, backoff: &mut Backoff) -> Result<Infallible, Interruption> {
         let from = self.next_revision().await?;
         self.check_history().await?;
-        let mut follower = Follower::open(&*self.home, from, None, HOME_TIMEOUT).await?;
+        let mut follower = Follower::open(&*self.log, from, None, HOME_TIMEOUT).await?;
         loop {
             let home = &*self.home;
             let home_revision = || async { Some(read_index(home).await.ok()?.revision) };
@@ -124,10 +123,9 @@ impl<H: Home + Log> Pump<H> {
 
     /// Checks that the home was not restored from a backup while the watch was down.
     async fn check_history(&self) -> Result<(), Interruption> {
-        let leads = *self.log_access.borrow() == LogAccess::Open;
-        if leads
+        if self.log_access.admits(0)
             && let Some(write) = self.replica.last_write(self.relay.epoch())
-            && self.home.has_lost(&write).await.map_err(unavailable)?
+            && self.log.has_lost(&write).await.map_err(unavailable)?
         {
             self.replica.discard();
             let reason = format!("the home has lost revision {}", write.revision);
@@ -172,7 +170,9 @@ impl<H: Home + Log> Pump<H> {
             counters.encoded_events.increment(batch.events().into());
             counters.raw_bytes.increment(bytes);
             counters.encoded_bytes.increment(batch.frame().len() as u64);
-            let _span = (*self.log_access.borrow() == LogAccess::Open)
+            let _span = self
+                .log_access
+                .admits(0)
                 .then(|| metrics::batch_span(&batch, None));
             match self.relay.push(batch, Some(next.into())) {
                 Ok(_) => commits = rest,
@@ -217,12 +217,19 @@ mod tests {
     impl Fixture {
         /// Starts a pump at revision 10. Each fault affects one opening of the log.
         fn new(faults: impl IntoIterator<Item = Fault>) -> Self {
-            let (home, server) = (FakeCluster::new(7, 10), LogServer::new(64 << 20, None));
+            let (home, server) = (
+                FakeCluster::new(7, 10),
+                LogServer::new(
+                    64 << 20,
+                    LogAccess::Hub(watch::channel(Default::default()).1),
+                    None,
+                ),
+            );
             home.faults(faults);
             let (replaced, tasks) = (Arc::new(Notify::new()), TaskGroup::root("test"));
             tasks.spawn_permanent(
                 "pump",
-                Pump::new(home.clone(), &server).run(replaced.clone()),
+                Pump::new(home.clone(), home.clone(), &server).run(replaced.clone()),
             );
             let relay = server.relay;
             Self {

@@ -1,12 +1,9 @@
 //! The nodes that are connected to a hub: their assignments, mirror positions and client URLs.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use meridian_keyspace::Revision;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::{
     link::{
@@ -20,18 +17,66 @@ use crate::{
     metrics,
     name::NodeName,
     status::{MemberStatus, RegionStatus},
-    task,
 };
 
 /// How long a mirror's position stays valid without a heartbeat. The link itself times out much later.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A node without a hub repeats its hello more often than this.
+const HELLO_INTERVAL_MAX: Duration = Duration::from_millis(1500);
+
+/// Limits the nodes that are remembered as turned away.
+const TURNED_AWAY_MAX: usize = 1024;
+
+/// A number of nodes. Other sites count first, then the nodes of other regions.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct Reach {
+    sites: usize,
+    remote: usize,
+    local: usize,
+}
+
+impl Reach {
+    /// Counts nodes, each given with whether it is a hub. `region` is this hub's.
+    fn of<'a>(region: &str, nodes: impl Iterator<Item = (&'a NodeName, bool)>) -> Self {
+        let (local, remote): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            nodes.partition(|(node, _)| node.region == region);
+        let sites = remote
+            .iter()
+            .filter(|(_, is_hub)| **is_hub)
+            .map(|(node, _)| &node.region);
+        Self {
+            sites: std::collections::BTreeSet::from_iter(sites).len(),
+            remote: remote.len(),
+            local: local.len(),
+        }
+    }
+}
+
+/// A node without a hub that keeps sending hellos to this one.
+struct TurnedAway {
+    is_hub: bool,
+    first: Instant,
+    last: Instant,
+}
 
 /// Tracks sessions and drives the [`Assigner`].
 pub(super) struct Registry {
     assigner: Assigner,
     started: Instant,
     sessions: BTreeMap<NodeName, Session>,
-    site_mirrors: BTreeMap<String, watch::Sender<Option<Revision>>>,
+    turned_away: BTreeMap<NodeName, TurnedAway>,
     last_logged_term: Term,
 }
 
@@ -61,7 +106,7 @@ impl Registry {
             assigner: Assigner::new(Term::new(first_term as u64)),
             started: Instant::now(),
             sessions: BTreeMap::new(),
-            site_mirrors: BTreeMap::new(),
+            turned_away: BTreeMap::new(),
             last_logged_term: Term::default(),
         }
     }
@@ -114,7 +159,6 @@ impl Registry {
         {
             tracing::info!(%node, "node left");
             self.sessions.remove(&node);
-            self.publish_site_mirrors();
             self.handle(Event::Left { node, link });
         }
     }
@@ -128,8 +172,7 @@ impl Registry {
             return;
         };
         let position = heartbeat.revision();
-        // A switchover relies on a site's position, so only a hub may report it.
-        let is_site = heartbeat.is_site_mirror && session.link.peer_is_hub();
+        let is_site = heartbeat.standby.is_some() && session.link.peer_is_hub();
         let is_newly_elected = is_site && session.mirror.is_none() && heartbeat.mirrored.is_some();
         session.position = position;
         session.mirror = heartbeat.mirrored.map(|revision| MirrorReport {
@@ -137,9 +180,7 @@ impl Registry {
             is_site,
             received: Instant::now(),
         });
-        if is_site {
-            self.publish_site_mirrors();
-        }
+
         if is_newly_elected {
             self.handle(Event::Preferred { node: node.clone() });
         }
@@ -156,7 +197,8 @@ impl Registry {
                 .mirror
                 .take_if(|report| report.received.elapsed() > POSITION_TIMEOUT);
         }
-        self.publish_site_mirrors();
+        self.turned_away
+            .retain(|_, node| node.last.elapsed() < HELLO_INTERVAL_MAX);
         self.handle(Event::Head { revision: head });
         self.handle(Event::Tick);
     }
@@ -168,13 +210,46 @@ impl Registry {
             .collect()
     }
 
-    pub(super) fn site_mirror_position(
-        &mut self,
-        region: &str,
-    ) -> watch::Receiver<Option<Revision>> {
-        self.site_mirrors.entry(region.to_owned()).or_default();
-        self.publish_site_mirrors();
-        self.site_mirrors[region].subscribe()
+    /// Notes that this hub has declined a hello.
+    pub(super) fn turn_away(&mut self, link: &Link, hello: &Hello) {
+        let (now, is_hub) = (Instant::now(), link.peer_is_hub());
+        if hello.has_hub {
+            self.turned_away.remove(link.peer());
+        } else if let Some(node) = self.turned_away.get_mut(link.peer()) {
+            node.last = now;
+        } else if self.turned_away.len() < TURNED_AWAY_MAX {
+            self.turned_away.insert(
+                link.peer().clone(),
+                TurnedAway {
+                    is_hub,
+                    first: now,
+                    last: now,
+                },
+            );
+        }
+    }
+
+    pub(super) fn reach(&self, region: &str) -> Reach {
+        let served = self
+            .sessions
+            .iter()
+            .map(|(name, session)| (name, session.link.peer_is_hub()));
+        Reach::of(
+            region,
+            served.chain(
+                self.turned_away
+                    .iter()
+                    .map(|(name, node)| (name, node.is_hub)),
+            ),
+        )
+    }
+
+    pub(super) fn stranded(&self, region: &str, time: Duration) -> Reach {
+        let nodes = self
+            .turned_away
+            .iter()
+            .filter(|(_, node)| node.last - node.first >= time);
+        Reach::of(region, nodes.map(|(name, node)| (name, node.is_hub)))
     }
 
     pub(super) fn regions(&self) -> Vec<RegionStatus> {
@@ -195,17 +270,6 @@ impl Registry {
             });
         }
         regions.into_values().collect()
-    }
-
-    /// All site mirrors of a region write to the same cluster, so the highest position counts.
-    fn publish_site_mirrors(&self) {
-        for (region, sender) in &self.site_mirrors {
-            let positions = self.sessions.iter().filter_map(|(node, session)| {
-                let report = session.mirror?;
-                (report.is_site && node.region == *region).then_some(report.revision)
-            });
-            task::publish(sender, positions.max());
-        }
     }
 
     fn handle(&mut self, event: Event) {
@@ -275,28 +339,20 @@ impl GatewayDirectory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{CertKind, LinkPair, TestEndpoint, node};
+    use crate::testing::node;
 
-    #[tokio::test]
-    async fn region_has_the_highest_position_of_its_site_mirrors() {
-        let (pair, mut registry) = (LinkPair::new().await, Registry::new());
-        let [ap, eu] = ["ap", "eu"].map(|region| registry.site_mirror_position(region));
-        for (name, id, revision) in [("a", LinkId(1), 7), ("b", LinkId(2), 5)] {
-            let name = node("ap", name);
-            let site = TestEndpoint::open(&pair.authority.issue(&name, CertKind::Hub), &name);
-            let link = pair.node.endpoint.connect_hub(&site.address).await.unwrap();
-            registry.join(&link, id, Hello::default());
-            let heartbeat = Heartbeat {
-                mirrored: Some(revision),
-                is_site_mirror: true,
-                ..Heartbeat::default()
-            };
-            registry.record_heartbeat(name, id, &heartbeat);
-        }
-        assert_eq!((*ap.borrow(), *eu.borrow()), (Some(Revision::new(7)), None));
-        registry.leave(node("ap", "a"), LinkId(1));
-        assert_eq!(*ap.borrow(), Some(Revision::new(5)));
-        registry.leave(node("ap", "b"), LinkId(2));
-        assert_eq!(*ap.borrow(), None);
+    #[test]
+    fn sites_count_before_other_regions_and_those_before_the_own() {
+        let reach = |nodes: &[(&str, &str, bool)]| {
+            let nodes = Vec::from_iter(
+                nodes
+                    .iter()
+                    .map(|(region, name, is_hub)| (node(region, name), *is_hub)),
+            );
+            Reach::of("us", nodes.iter().map(|(name, is_hub)| (name, *is_hub)))
+        };
+        let gateways = reach(&[("ap", "a", false), ("ap", "b", false)]);
+        assert!(reach(&[("eu", "hub", true)]) > gateways);
+        assert!(gateways > reach(&[("us", "a", true), ("us", "b", false), ("us", "c", false)]));
     }
 }

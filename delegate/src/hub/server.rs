@@ -5,20 +5,23 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use meridian_home::{Home, scoped};
+use meridian_home::{
+    Home, ReadIndex,
+    authority::{Authority, HubState},
+    scoped,
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
-    admission::Admission,
     registry::{GatewayDirectory, Registry},
-    release::{Condition, ReleaseGate},
     sibling::SiblingServer,
     spool::Spool,
 };
@@ -31,7 +34,7 @@ use crate::{
             Complaint, Control, ControlBody, GatewayList, Heartbeat, Hello, MoveNotice, PROTOCOL,
         },
     },
-    local::{LocalNode, next_home},
+    local::LocalNode,
     machine::{Assignment, TICK, Term, assign::LinkId},
     name::NodeName,
     serve::REQUEST_TIMEOUT,
@@ -56,38 +59,101 @@ const QUIET_ROUND_TRIPS: u32 = 4;
 const QUIET_MIN: Duration = Duration::from_millis(200);
 
 pub(super) struct HubServer {
-    pub(super) local: Arc<LocalNode>,
-    pub(super) admission: Arc<Admission>,
-    pub(super) release: Arc<ReleaseGate>,
-    pub(super) home: Arc<dyn Home>,
-    pub(super) anonymous_index: Arc<ReadIndexBatcher>,
-    pub(super) node_index: Arc<ReadIndexBatcher>,
-    pub(super) spool: Arc<Spool>,
+    local: Arc<LocalNode>,
+    state: watch::Receiver<HubState>,
+    stopping: CancellationToken,
+    spool: Arc<Spool>,
     pub(super) registry: Mutex<Registry>,
     pub(super) directory: GatewayDirectory,
-    pub(super) siblings: SiblingServer,
-    pub(super) open_calls: OpenCalls,
+    siblings: SiblingServer,
+    open_calls: OpenCalls,
     /// When the hub last started to fetch the status of all nodes, and the result.
-    pub(super) last_status: tokio::sync::Mutex<(Option<Instant>, Vec<NodeDocument>)>,
+    last_status: tokio::sync::Mutex<(Option<Instant>, Vec<NodeDocument>)>,
+}
+
+/// Where the calls of nodes go.
+struct Backend {
+    home: Arc<dyn Home>,
+    anonymous_index: Arc<ReadIndexBatcher>,
+    node_index: Arc<ReadIndexBatcher>,
 }
 
 impl HubServer {
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(super) fn new(
+        local: Arc<LocalNode>,
+        state: watch::Receiver<HubState>,
+        spool: Arc<Spool>,
+    ) -> Self {
+        Self {
+            local,
+            state,
+            stopping: CancellationToken::new(),
+            spool,
+            registry: Mutex::new(Registry::new()),
+            directory: GatewayDirectory::default(),
+            siblings: SiblingServer::default(),
+            open_calls: OpenCalls::default(),
+            last_status: Default::default(),
+        }
+    }
+
+    pub(super) async fn run(self: Arc<Self>, home: Arc<dyn Home>) {
         let (local, slots) = (&self.local, LinkSlots::new());
-        let (mut ticks, mut id) = (task::ticker(TICK), LinkId(0));
+        let workers = local.tasks.child_beside("calls", &local.host.workers);
+        let index = |kind| {
+            ReadIndexBatcher::for_hub(
+                home.clone(),
+                kind,
+                local.relay().released().is_some(),
+                &workers,
+            )
+        };
+        let backend = Arc::new(Backend {
+            anonymous_index: index(ReadIndex::Anonymous),
+            node_index: index(ReadIndex::Node),
+            home,
+        });
+        let (mut ticks, mut id, mut is_advertised) = (task::ticker(TICK), LinkId(0), false);
         loop {
+            if !is_advertised && let Some(components) = local.host.components() {
+                is_advertised = true;
+                components
+                    .gateway_urls
+                    .iter()
+                    .for_each(|urls| self.directory.insert(&local.me, None, urls));
+            }
             tokio::select! {
                 Some(link) = local.endpoint.accept() => {
                     id.0 += 1;
-                    slots.spawn(&local.tasks, link, |link| self.clone().serve_link(link, id));
+                    slots.spawn(&local.tasks, link, |link| self.clone().serve_link(backend.clone(), link, id));
                 }
                 _ = ticks.tick() => self.registry.lock().tick(local.relay().released_at().unwrap_or_default().revision),
             }
         }
     }
 
-    async fn serve_link(self: Arc<Self>, link: Link, id: LinkId) {
-        let handler = |accepted| self.clone().serve_stream(link.clone(), id, accepted);
+    fn authority<T>(&self, read: impl FnOnce(&Authority) -> T) -> T {
+        read(&self.state.borrow().authority)
+    }
+
+    /// Waits until the authority meets `condition`.
+    async fn wait_for(&self, condition: impl Fn(&Authority) -> bool) {
+        if self
+            .state
+            .clone()
+            .wait_for(|state| condition(&state.authority))
+            .await
+            .is_err()
+        {
+            std::future::pending().await
+        }
+    }
+
+    async fn serve_link(self: Arc<Self>, backend: Arc<Backend>, link: Link, id: LinkId) {
+        let handler = |accepted| {
+            self.clone()
+                .serve_stream(backend.clone(), link.clone(), id, accepted)
+        };
         self.local.serve_link(&link, handler).await;
         self.registry.lock().leave(link.peer().clone(), id);
         self.directory.remove(link.peer(), id);
@@ -95,6 +161,7 @@ impl HubServer {
 
     async fn serve_stream(
         self: Arc<Self>,
+        backend: Arc<Backend>,
         link: Link,
         id: LinkId,
         accepted: AcceptedStream,
@@ -115,17 +182,20 @@ impl HubServer {
             StreamKind::StatusAll => send_documents(send, self.status_all().await).await,
             StreamKind::Spool => {
                 tracing::info!(node = %link.peer(), "database download requested");
-                Box::pin(self.spool.serve(send, recv, self.admission.serves()))
-                    .await
-                    .inspect_err(|error| {
-                        tracing::info!(node = %link.peer(), %error, "database download interrupted");
-                    })
+                Box::pin(
+                    self.spool
+                        .serve(send, recv, self.authority(Authority::serves_log)),
+                )
+                .await
+                .inspect_err(|error| {
+                    tracing::info!(node = %link.peer(), %error, "database download interrupted");
+                })
             }
             _ => {
-                let home = scoped::restrict(self.home.clone(), &link.peer_identity().scope);
+                let home = scoped::restrict(backend.home.clone(), &link.peer_identity().scope);
                 let index = match kind {
-                    StreamKind::NodeReadIndex => &self.node_index,
-                    _ => &self.anonymous_index,
+                    StreamKind::NodeReadIndex => &backend.node_index,
+                    _ => &backend.anonymous_index,
                 };
                 let _open = (kind == StreamKind::UnaryCall).then(|| self.open_calls.track());
                 serve_call((kind, send, recv), &*home, index, link.peer_is_hub()).await
@@ -148,20 +218,27 @@ impl HubServer {
             link.close(reason);
             return Ok(());
         }
-        if self.admission.is_stopping() {
+        if self.stopping.is_cancelled() {
             link.close("this hub is shutting down");
             return Ok(());
         }
-        self.observe_hello(&mut control, &hello);
+        control.receive_topology(&hello.topology);
         let region = &self.local.me.region;
-        if self.local.topology.borrow().as_ref().map(next_home) == Some(region) {
+        if self
+            .local
+            .host
+            .topology()
+            .as_ref()
+            .is_some_and(|record| record.next_home() == region)
+        {
             // Waiting for the promotion is faster than the node's next dial.
-            let _ = timeout(PROMOTION_TIMEOUT, self.admission.wait_until_serving()).await;
+            let _ = timeout(PROMOTION_TIMEOUT, self.wait_for(serves)).await;
         }
-        if !self.admission.serves() {
+        let Some(epoch) = self.authority(Authority::epoch) else {
+            self.registry.lock().turn_away(link, &hello);
             return self.redirect(control).await;
-        }
-        control.welcome(self.admission.epoch()).await?;
+        };
+        control.welcome(epoch).await?;
         if hello.protocol != PROTOCOL {
             // The node reads this hub's version from the welcome. A reset would discard it.
             control.send.finish();
@@ -177,20 +254,14 @@ impl HubServer {
         self.run_session(control, id, assignments).await
     }
 
-    fn observe_hello(&self, control: &mut ControlStream<'_>, hello: &Hello) {
-        if let Some(epoch) = control.receive_topology(&hello.topology) {
-            self.admission.observe_epoch(epoch);
-        }
-    }
-
     async fn redirect(&self, mut control: ControlStream<'_>) -> Result<(), StreamError> {
         control.send(self.move_notice()).await?;
         // A gateway now disconnects. A hub of the home site keeps the link and repeats its hello, to find out
         // whether this site has taken over.
         while let Ok(ControlBody::Hello(hello)) = control.recv(LINGER_TIMEOUT).await {
-            self.observe_hello(&mut control, &hello);
+            control.receive_topology(&hello.topology);
             control.send(self.move_notice()).await?;
-            if self.admission.serves() {
+            if self.authority(serves) {
                 break;
             }
         }
@@ -214,11 +285,11 @@ impl HubServer {
                 event = control.next() => match event? {
                     ControlEvent::Message(body) => self.handle_message(node, id, body),
                     ControlEvent::Heartbeat(beat) => self.handle_heartbeat(control.link, id, beat),
-                    ControlEvent::PeerEpoch(epoch) => self.admission.observe_epoch(epoch),
+                    ControlEvent::PeerEpoch(_) => {}
                     ControlEvent::Outgoing(body) => control.send(body).await?,
                     ControlEvent::Tick => {
-                        control.lacks_lease = !self.release.allows(Condition::LEASE);
-                        control.send_heartbeat(term, None);
+                        control.lacks_lease = !self.authority(|authority| authority.serves_log() && authority.validity().lease.covers(Instant::now()));
+                        control.send_heartbeat(term, false);
                         if leads && directory.borrow_and_update().has_changed() {
                             let gateways = self.directory.of_region(&node.region);
                             if gateways != sent_list {
@@ -228,17 +299,17 @@ impl HubServer {
                         }
                     }
                 },
-                () = self.admission.wait_until_stopping() => break,
-                () = self.admission.wait_until_not_serving(), if leads => {
-                    (leads, forwards) = (false, self.admission.forwards());
+                () = self.stopping.cancelled() => break,
+                () = self.wait_for(|authority| !serves(authority)), if leads => {
+                    (leads, forwards) = (false, self.authority(is_forwarding));
                     control.send(self.move_notice()).await?;
                 }
-                () = self.admission.wait_until_forwarding(), if !leads && !forwards => {
+                () = self.wait_for(is_forwarding), if !leads && !forwards => {
                     forwards = true;
                     control.send(self.move_notice()).await?;
                 }
                 // The node starts a new session in the new epoch.
-                () = self.admission.wait_until_serving(), if !leads => {
+                () = self.wait_for(serves), if !leads => {
                     // A reset could discard the move notice. Without it, the node would abort its open calls.
                     control.send.finish();
                     return Ok(());
@@ -263,27 +334,16 @@ impl HubServer {
         Ok(())
     }
 
-    fn handle_heartbeat(&self, link: &Link, id: LinkId, mut beat: Heartbeat) {
-        if let Some(position) = beat.site_position() {
-            self.release.report(link, position);
-            // After a failover, a standby may have diverged without having detected it yet. Record revision 0
-            // for it, so that it does not count as caught up.
-            if self
-                .local
-                .relay()
-                .divergence(position, self.admission.epoch())
-                .is_some()
-            {
-                beat.mirrored = Some(0);
-            }
-        } else if beat.is_site_mirror && self.release.is_synchronous() {
-            // The release gate ignores a position without an epoch. Record revision 0, so that this standby
-            // does not count as in sync.
-            beat.mirrored = beat.mirrored.map(|_| 0);
-        }
+    fn handle_heartbeat(&self, link: &Link, id: LinkId, beat: Heartbeat) {
         self.registry
             .lock()
             .record_heartbeat(link.peer().clone(), id, &beat);
+        // Writes are acknowledged because of this position, so only a hub may report it.
+        if link.peer_is_hub()
+            && let (Some(position), Some(site)) = (beat.standby, self.local.host.site())
+        {
+            site.observe_position(&link.peer().region, position);
+        }
     }
 
     fn handle_message(&self, node: &NodeName, id: LinkId, body: ControlBody) {
@@ -300,11 +360,12 @@ impl HubServer {
     }
 
     fn move_notice(&self) -> ControlBody {
+        // Read the state before the record. Otherwise an older record could be sent as confirmed.
+        let state = self.state.borrow().clone();
         ControlBody::Moved(MoveNotice {
-            // Read the flag before the record. Otherwise an older record could be sent as confirmed.
-            is_confirmed: self.admission.is_confirmed(),
+            is_confirmed: state.has_read_record,
             topology: self.local.topology_bytes(),
-            forwards: self.admission.forwards(),
+            forwards: is_forwarding(&state.authority),
         })
     }
 
@@ -315,7 +376,7 @@ impl HubServer {
         if last.0 < called {
             let (started, links) = (Instant::now(), self.registry.lock().links());
             let mut all = futures_util::future::join_all(links.into_iter().map(fetch_status)).await;
-            let own = self.local.status.get().map(|status| status());
+            let own = self.local.host.status();
             all.push(NodeDocument {
                 node: self.local.me.clone(),
                 is_hub: true,
@@ -331,7 +392,7 @@ impl HubServer {
         let links = self.registry.lock().links();
         let rtt = links.into_iter().map(|link| link.rtt()).max();
         let quiet = QUIET_MIN + rtt.unwrap_or_default() * QUIET_ROUND_TRIPS;
-        self.admission.stop();
+        self.stopping.cancel();
         let started = || self.open_calls.started.load(Ordering::Relaxed);
         let finished = || self.open_calls.finished.load(Ordering::Relaxed);
         let drained = async {
@@ -349,6 +410,14 @@ impl HubServer {
             tracing::warn!(calls, "node.drain_timeout expired; aborting open calls");
         }
     }
+}
+
+fn serves(authority: &Authority) -> bool {
+    authority.epoch().is_some()
+}
+
+fn is_forwarding(authority: &Authority) -> bool {
+    *authority == Authority::Forward
 }
 
 fn check_hello(hello: &Hello, peer: &NodeName) -> Result<(), &'static str> {

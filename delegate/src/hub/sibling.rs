@@ -1,7 +1,5 @@
 //! Requests between the hubs of one site. A request is a string, and its response a stream of strings.
 
-use std::sync::{Arc, OnceLock};
-
 use futures_util::{
     StreamExt,
     stream::{self, BoxStream},
@@ -17,9 +15,6 @@ use crate::{
 
 /// Enough for each sibling's stream of reports, and for the operator commands that it relays.
 const REQUESTS_MAX: usize = 64;
-
-/// Responds to a request from another hub of the site.
-pub type SiblingHandler = Arc<dyn Fn(String) -> BoxStream<'static, String> + Send + Sync>;
 
 /// A link to a hub of the same site.
 #[derive(Clone)]
@@ -69,14 +64,12 @@ fn is_sibling(local: &LocalNode, link: &Link) -> bool {
 }
 
 pub(super) struct SiblingServer {
-    pub(super) handler: OnceLock<SiblingHandler>,
     slots: Semaphore,
 }
 
 impl Default for SiblingServer {
     fn default() -> Self {
         Self {
-            handler: OnceLock::new(),
             slots: Semaphore::new(REQUESTS_MAX),
         }
     }
@@ -90,13 +83,15 @@ impl SiblingServer {
         mut send: SendStream,
         mut recv: RecvStream,
     ) -> Result<(), StreamError> {
-        let handler = self.handler.get().filter(|_| is_sibling(local, link));
+        let site = local.host.site().filter(|_| is_sibling(local, link));
         // Dropping the stream rejects it.
-        let (Some(handler), Ok(_slot)) = (handler, self.slots.try_acquire()) else {
+        let (Some(site), Ok(_slot)) = (site, self.slots.try_acquire()) else {
             return Ok(());
         };
-        let request = recv.message_within(REQUEST_TIMEOUT).await?;
-        let mut lines = handler(request).take_until(Box::pin(send.stopped()));
+        let request: String = recv.message_within(REQUEST_TIMEOUT).await?;
+        let mut lines = site
+            .respond_to_sibling(&request)
+            .take_until(Box::pin(send.stopped()));
         while let Some(line) = lines.next().await {
             send.frame(line.into()).await?;
         }

@@ -3,14 +3,7 @@
 //! etcd cannot resume a snapshot download, so the hub spools it to an unnamed temporary file. Readers can start
 //! at any offset, even while the file is being written. There is at most one file. etcd authorizes every request.
 
-use std::{
-    fs::File,
-    io,
-    os::unix::fs::FileExt,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{fs::File, io, os::unix::fs::FileExt, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use meridian_home::{
@@ -19,7 +12,10 @@ use meridian_home::{
 };
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 use tonic::{Code, metadata::MetadataMap};
 
 use crate::{

@@ -104,6 +104,7 @@ impl Endpoint {
         me: &NodeName,
         tasks: &TaskGroup,
     ) -> Result<Self, OpenError> {
+        let _threads = tasks.enter();
         let peers = Arc::new(Peers::new(tls::reloading(config, me)?));
         let (dialler, mut local_addr) = bind((Ipv6Addr::UNSPECIFIED, 0).into(), None)
             .or_else(|_| bind((Ipv4Addr::UNSPECIFIED, 0).into(), None))?;

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The protocol version. Increased only for incompatible changes.
-pub const PROTOCOL: u32 = 1;
+pub const PROTOCOL: u32 = 2;
 
 /// The reason in a [`SpoolRejection`] after which a client tries its next hub.
 pub(crate) const NOT_LEADING: &str = "this hub does not lead. Use the hub of the home region.";
@@ -75,6 +75,9 @@ pub struct Hello {
     /// The sender's newest topology record, or empty.
     #[prost(bytes = "bytes", tag = "9")]
     pub topology: Bytes,
+    /// Whether the sender can send calls to another hub.
+    #[prost(bool, tag = "10")]
+    pub has_hub: bool,
 }
 
 /// Accepts a [`Hello`].
@@ -100,7 +103,7 @@ pub struct Welcome {
 }
 
 /// Sent periodically by both ends, as a datagram.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Heartbeat {
     #[prost(message, optional, tag = "1")]
     pub at: Option<LogPosition>,
@@ -117,55 +120,34 @@ pub struct Heartbeat {
     /// The last revision that the sender's mirror has applied.
     #[prost(int64, optional, tag = "6")]
     pub mirrored: Option<i64>,
-    /// The sender's newest epoch. Sent only for earlier releases: this release ignores it, because it is
-    /// not signed.
-    #[prost(uint64, tag = "7")]
-    pub epoch: u64,
-    /// Whether the sender's mirror writes to a cluster that can become the home.
-    #[prost(bool, tag = "8")]
-    pub is_site_mirror: bool,
-    /// The epoch of the topology record in that cluster, or zero.
-    #[prost(uint64, tag = "14")]
-    pub mirrored_epoch: u64,
+    /// Set by the elected hub of a site.
+    #[prost(message, optional, tag = "9")]
+    pub standby: Option<StandbyPosition>,
     /// Set by a home's hub that has no lease. Another site may have taken over.
     #[prost(bool, tag = "15")]
     pub lacks_lease: bool,
 }
 
 impl Heartbeat {
-    /// The position of the sender's site, if the heartbeat includes its epoch.
-    pub(crate) fn site_position(&self) -> Option<Position> {
-        let position = LogPosition {
-            epoch: self.mirrored_epoch,
-            revision: self.mirrored?,
-        };
-        (self.is_site_mirror && position.epoch > 0).then(|| position.into())
-    }
-
     /// The last revision in the sender's log, or zero.
     pub(crate) fn revision(&self) -> Revision {
         Revision::new(self.at.unwrap_or_default().revision)
     }
 }
 
-/// A request from the home's hub to a standby site. One field is set.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct SiteRequest {
-    #[prost(bytes = "bytes", optional, tag = "1")]
-    pub heartbeat: Option<Bytes>,
-    #[prost(message, optional, tag = "2")]
-    pub lease: Option<LeaseUpdate>,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct LeaseUpdate {
-    #[prost(int64, tag = "1")]
-    pub id: i64,
-    /// `None` if the lease was revoked.
-    #[prost(int64, optional, tag = "2")]
-    pub ttl: Option<i64>,
-    #[prost(message, optional, tag = "3")]
-    pub at: Option<LogPosition>,
+/// What a site's cluster has stored of the home's log. The default says that this is not known.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct StandbyPosition {
+    /// The epoch of the cluster's topology record, and the last revision that a mirror wrote.
+    #[prost(message, required, tag = "1")]
+    pub at: LogPosition,
+    /// Checksums of the last few commits, up to that revision. They identify the history, because a home that
+    /// has lost revisions uses their numbers again.
+    #[prost(fixed32, repeated, tag = "2")]
+    pub checksums: Vec<u32>,
+    /// Whether the mirror has compared the cluster with the home, and the cluster can store more.
+    #[prost(bool, tag = "3")]
+    pub is_usable: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -553,6 +535,12 @@ pub struct CallHead {
     pub metadata: Vec<MetadataEntry>,
     #[prost(uint64, optional, tag = "3")]
     pub timeout_ms: Option<u64>,
+    /// Whether the response must wait for a standby.
+    #[prost(bool, tag = "4")]
+    pub needs_standby: bool,
+    /// See [`Call::is_ungated`](meridian_home::Call::is_ungated).
+    #[prost(bool, tag = "5")]
+    pub is_ungated: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

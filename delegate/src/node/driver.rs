@@ -3,16 +3,17 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use ::metrics::counter;
 use futures_util::FutureExt;
+use meridian_home::authority::HubState;
 use meridian_keyspace::Revision;
 use meridian_revlog::{Epoch, topology::Topology};
 use tokio::{
     sync::{mpsc, watch},
-    time::sleep,
+    time::{Instant, sleep},
 };
 use tokio_util::sync::DropGuard;
 
@@ -24,15 +25,17 @@ use super::{
 use crate::{
     calls::client::LinkProvider,
     link::{Link, wire::SubscribeRequest},
-    local::next_home,
     machine::{
         Assignment, TICK, Term,
-        hubs::{self, HubChooser, HubIndex},
-        source::{self, Source, SourceChooser},
+        hubs::{
+            HubChooser, HubIndex, {self},
+        },
+        source::{
+            Source, SourceChooser, {self},
+        },
     },
     metrics,
     name::NodeName,
-    serve::LogAccess,
     task,
 };
 
@@ -43,6 +46,9 @@ const LEADERS_MAX: usize = 8;
 /// delegate needs the new assignment if it has lost its hub. The previous hub needs the new topology record if it
 /// has lost the home's lease.
 const LINGER_DELAY: Duration = Duration::from_secs(1);
+
+/// How long a node does not dial a delegate whose certificate has too few rights. The certificate may be replaced.
+const UNTRUSTED_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) struct Driver {
     node: Arc<NodeState>,
@@ -57,6 +63,10 @@ pub(super) struct Driver {
     sessions: BTreeMap<HubIndex, HubSession>,
     current_hub: Option<HubIndex>,
     delegate: Option<(NodeName, Task)>,
+    /// The term in which this node is the delegate.
+    delegate_term: watch::Sender<Option<Term>>,
+    /// A delegate that this node may not follow, and when to dial it again.
+    untrusted: Option<(NodeName, Instant)>,
     stream: Option<Subscription>,
     /// The subscription that replaces `stream` once it is accepted.
     attempt: Option<Subscription>,
@@ -100,8 +110,14 @@ struct Subscription {
 }
 
 impl Driver {
-    pub(super) fn new(node: Arc<NodeState>, addresses: Vec<String>) -> Self {
+    pub(super) fn new(
+        node: Arc<NodeState>,
+        addresses: Vec<String>,
+        delegate_term: watch::Sender<Option<Term>>,
+    ) -> Self {
         Self {
+            delegate_term,
+            untrusted: None,
             started: Instant::now(),
             last_tick: (Instant::now(), Duration::ZERO),
             last_task: TaskId::default(),
@@ -120,9 +136,9 @@ impl Driver {
 
     pub(super) async fn run(mut self, mut reports: mpsc::Receiver<Report>) {
         let mut ticks = task::ticker(TICK);
-        let mut topology = self.node.local.topology.subscribe();
+        let mut topology = self.node.local.host.topologies();
         topology.mark_changed();
-        let mut election = self.node.components.is_hub_unelected.subscribe();
+        let (mut own_hub, mut is_elected) = (self.node.links.own_hub.clone(), false);
         loop {
             tokio::select! {
                 Some(report) = reports.recv() => match report {
@@ -132,14 +148,10 @@ impl Driver {
                     Report::Gossip(assignment) => self.step_source(source::Event::Gossip(assignment)),
                 },
                 Ok(()) = topology.changed() => self.on_topology(),
-                Ok(()) = election.changed() => self.on_topology(),
+                Some(()) = election_changed(&mut own_hub, &mut is_elected) => self.on_topology(),
                 _ = ticks.tick() => self.on_tick(),
             }
-            let log_access = self
-                .source_chooser
-                .delegate_term()
-                .map_or(LogAccess::Closed, LogAccess::Term);
-            task::publish(&self.node.local.server.log_access, log_access);
+            task::publish(&self.delegate_term, self.source_chooser.delegate_term());
             task::publish(
                 &self.node.assignment,
                 self.source_chooser.assignment().cloned(),
@@ -171,11 +183,11 @@ impl Driver {
     }
 
     fn on_topology(&mut self) {
-        let Some(record) = self.node.local.topology.borrow().clone() else {
+        let Some(record) = self.node.local.host.topology().clone() else {
             return;
         };
         self.end_inactive_sessions();
-        let (home, next) = (&record.home, next_home(&record));
+        let (home, next) = (&record.home, record.next_home());
         // After a hand-over, nodes connect to the next home's hubs in advance. The exception is the node that runs
         // in the process of the next home's elected hub (its uplink): it still needs the old home's log.
         let event = if next != home && !self.node.is_hub_of(next) {
@@ -211,7 +223,7 @@ impl Driver {
             return;
         };
         if session.phase == SessionPhase::Leading {
-            match (&*self.node.local.topology.borrow(), &session.link) {
+            match (&*self.node.local.host.topology(), &session.link) {
                 (Some(record), Some(link)) if record.home != link.peer().region => {}
                 _ => return,
             }
@@ -220,8 +232,8 @@ impl Driver {
         // Calls may still go to a hub that forwards them, with two exceptions. If the hub lacks the newest record,
         // it would serve stale data. If this node is an uplink, two standbys could forward a call to each other.
         let is_usable = session.phase == SessionPhase::Moved { forwards: true }
-            && session.epoch >= self.node.local.newest_epoch()
-            && self.node.components.hub.get().is_none();
+            && session.epoch >= self.node.local.host.newest_epoch()
+            && self.node.links.own_hub.is_none();
         self.node
             .set_hub_link(session.link.clone().filter(|_| is_usable));
         self.end_hub_streams();
@@ -316,6 +328,9 @@ impl Driver {
                     .filter(|(name, _)| *name == delegate)
                     .map(|(_, address)| address.as_str());
                 tracing::info!(%delegate, address, %error, "delegate disconnected");
+                if let SessionError::UntrustedDelegate = error {
+                    self.untrusted = Some((delegate.clone(), Instant::now() + UNTRUSTED_DELAY));
+                }
                 self.delegate = None;
                 *self.node.links.delegate.lock() = None;
                 self.end_streams(|source| *source == Source::Delegate(delegate.clone()));
@@ -477,6 +492,14 @@ impl Driver {
     }
 
     fn connect(&mut self, name: NodeName, address: String) {
+        if self
+            .untrusted
+            .as_ref()
+            .is_some_and(|(delegate, until)| *delegate == name && Instant::now() < *until)
+        {
+            self.drop_delegate();
+            return self.step_source(source::Event::DelegateDown(name));
+        }
         let delegate = name.clone();
         let task = self.spawn("delegate session", |node, id| async move {
             let Err(error) = session::connect_to_delegate(&node, id, &delegate, &address).await;
@@ -534,4 +557,17 @@ impl Driver {
             _cancel: task::spawn_guarded(&self.node.local.tasks, name, future),
         }
     }
+}
+
+/// Waits until the hub in this process, if there is one, has won or lost its election.
+async fn election_changed(
+    hub: &mut Option<watch::Receiver<HubState>>,
+    is_elected: &mut bool,
+) -> Option<()> {
+    hub.as_mut()?
+        .wait_for(|hub| hub.is_elected != *is_elected)
+        .await
+        .ok()?;
+    *is_elected = !*is_elected;
+    Some(())
 }

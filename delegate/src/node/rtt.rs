@@ -1,15 +1,11 @@
 //! Measures the RTT to other regions, on links that carry nothing else.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::DropGuard;
 
 use crate::{local::LocalNode, name::NodeName, task};

@@ -14,13 +14,12 @@ use tokio_util::sync::DropGuard;
 
 use super::state::{DelegateEvent, HubEvent, NodeState, Report, SessionError, TaskId};
 use crate::{
-    calls::{client::LinkProvider, server::serve_call},
-    control::{ControlEvent, ControlStream, MirrorPosition},
+    calls::server::serve_call,
+    control::{ControlEvent, ControlStream},
     link::{
         AcceptedStream, Link, LinkSlots, StreamError, StreamKind,
-        wire::{Complaint, ControlBody, Hello, PROTOCOL, Welcome, WireAssignment},
+        wire::{Complaint, ControlBody, GatewayAddress, Hello, PROTOCOL, Welcome, WireAssignment},
     },
-    local::next_home,
     machine::{
         Term,
         hubs::{DIAL_TIMEOUT, STANDBY_REDIAL_DELAY},
@@ -48,7 +47,7 @@ pub(super) async fn connect_to_hub(
     let report = |event| node.report(Report::Hub(id, event));
     let link = node.local.endpoint.connect_hub(address).await?;
     let hub = link.peer();
-    if node.components.hub.get() == Some(hub) {
+    if node.links.own_hub.is_some() && *hub == node.local.me {
         link.close("this node is the hub's own uplink");
         report(HubEvent::Inactive).await;
         return std::future::pending().await;
@@ -79,7 +78,7 @@ pub(super) async fn connect_to_hub(
         return Err(SessionError::NotHome);
     };
     let epoch = Epoch::new(welcome.epoch);
-    if epoch < node.local.newest_epoch() {
+    if epoch < node.local.host.newest_epoch() {
         link.close("a newer epoch exists");
         return Err(SessionError::NotHome);
     }
@@ -98,8 +97,7 @@ async fn run_hub_session(
     mut complaints: watch::Receiver<Term>,
 ) -> Result<Infallible, StreamError> {
     let report = |event| node.report(Report::Hub(id, event));
-    let components = &node.components;
-    let mut mirror_advanced = components.mirror_advanced.subscribe();
+    let mut mirror_advanced = node.mirror_advanced.subscribe();
     let mut next_mirror_report = None;
     let (mut advertised, mut gateways) = (false, None);
     loop {
@@ -122,10 +120,11 @@ async fn run_hub_session(
                 ControlEvent::PeerEpoch(epoch) => report(HubEvent::Epoch(epoch)).await,
                 ControlEvent::Outgoing(body) => control.send(body).await?,
                 ControlEvent::Tick => {
-                    control.send_heartbeat(node.term(), components.mirror.get());
-                    if !advertised && let Some(gateway) = components.gateway.get() {
+                    control.send_heartbeat(node.term(), true);
+                    if !advertised && let Some(urls) = node.local.host.components().and_then(|all| all.gateway_urls.clone()) {
                         advertised = true;
-                        control.send(ControlBody::Advertise(gateway.clone())).await?;
+                        let name = node.local.me.name.clone();
+                        control.send(ControlBody::Advertise(GatewayAddress { name, urls })).await?;
                     }
                     if let Some(list) = gateways.take_if(|_| node.links.is_current(control.link)) {
                         node.reported.lock().gateways = list;
@@ -136,7 +135,7 @@ async fn run_hub_session(
             Ok(()) = OptionFuture::from(next_mirror_report.map(sleep_until)).then(|_| mirror_advanced.changed()) => {
                 let is_synchronous = node.local.relay().released().is_some();
                 next_mirror_report = (!is_synchronous).then(|| Instant::now() + MIRROR_REPORT_INTERVAL);
-                control.send_heartbeat(node.term(), components.mirror.get());
+                control.send_heartbeat(node.term(), true);
             }
             Ok(()) = complaints.changed() => {
                 let term = complaints.borrow().get();
@@ -159,8 +158,8 @@ impl Drop for ConnectedHub<'_> {
 /// Whether this process runs the home's elected hub, and the home has not been handed over.
 fn is_home(node: &NodeState) -> bool {
     let is_own =
-        |record: &Topology| node.is_hub_of(&record.home) && node.is_hub_of(next_home(record));
-    node.local.topology.borrow().as_ref().is_some_and(is_own)
+        |record: &Topology| node.is_hub_of(&record.home) && node.is_hub_of(record.next_home());
+    node.local.host.topology().as_ref().is_some_and(is_own)
 }
 
 /// Connects to the region's delegate and runs the session until it fails.
@@ -208,7 +207,7 @@ async fn run_peer_session(
                 },
                 ControlEvent::Message(_) | ControlEvent::PeerEpoch(_) => {}
                 ControlEvent::Outgoing(body) => control.send(body).await?,
-                ControlEvent::Tick => control.send_heartbeat(node.term(), None),
+                ControlEvent::Tick => control.send_heartbeat(node.term(), false),
             },
             Ok(()) = assignment.changed() => {
                 let assigned = assignment.borrow_and_update().as_ref().map(WireAssignment::from);
@@ -247,6 +246,7 @@ async fn exchange_hello(
         term: node.term().get(),
         current_delegate: node.delegate(),
         topology: local.topology_bytes(),
+        has_hub: *node.has_hub.borrow(),
     };
     StreamError::within(limit, control.send(ControlBody::Hello(hello))).await?;
     let (topology, is_confirmed, welcome) = match control.recv(limit).await? {
@@ -321,10 +321,9 @@ async fn serve_stream(
         (StreamKind::RegionReadIndex, ..) => {
             serve_call(accepted, &*node.home, &node.home.region_index, false).await
         }
-        (StreamKind::Site, send, recv) => match node.components.mirror.get() {
-            Some(MirrorPosition::Site(site)) => site::serve(&**site, &link, send, recv).await,
-            Some(MirrorPosition::Plain(_)) | None => Ok(()),
-        },
+        (StreamKind::Site, send, recv) => {
+            site::serve(node.local.host.site(), &link, send, recv).await
+        }
         // Only hubs serve other calls. Dropping the stream rejects it.
         _ => Ok(()),
     }

@@ -227,11 +227,15 @@ mod tests {
         let endpoint = Endpoint::open(None, &config, &me, tasks).unwrap();
         let local = LocalNode::start(
             endpoint,
-            LogServer::new(1 << 20, None),
-            config.trust().unwrap(),
+            LogServer::new(
+                1 << 20,
+                crate::serve::LogAccess::Delegate(tokio::sync::watch::channel(None).1),
+                None,
+            ),
+            &crate::Host::new(config.trust().unwrap(), tasks),
             tasks,
         );
-        let (state, _) = NodeState::new(local, String::new());
+        let (state, _) = NodeState::new(local, String::new(), None);
         state.source.send_replace(Some(pair.link.clone()));
         (pair, state)
     }

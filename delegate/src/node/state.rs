@@ -3,12 +3,13 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicI64, Ordering},
     },
     time::Duration,
 };
 
+use meridian_home::authority::HubState;
 use meridian_keyspace::Revision;
 use meridian_revlog::{Epoch, LogError};
 use parking_lot::Mutex;
@@ -19,7 +20,6 @@ use tokio::{
 
 use crate::{
     calls::client::{CurrentLinks, LinkHome},
-    control::MirrorPosition,
     link::{
         CloseReason, Link, LinkError, StreamError,
         wire::{GatewayAddress, Heartbeat, PROTOCOL},
@@ -55,7 +55,7 @@ pub(super) struct NodeState {
     /// The highest revision that the log source reported as compacted. `i64::MAX` after the log was discarded.
     pub(super) compacted_revision: AtomicI64,
     pub(super) reported: Mutex<ReportedState>,
-    pub(super) components: Components,
+    pub(super) mirror_advanced: watch::Sender<()>,
     events: mpsc::Sender<Report>,
 }
 
@@ -67,17 +67,6 @@ pub(super) struct ReportedState {
     pub(super) source: Source,
     pub(super) snapshot: Option<SnapshotProgress>,
     pub(super) gateways: Vec<GatewayAddress>,
-}
-
-/// The other components of this process. They register after the node has started.
-#[derive(Default)]
-pub(super) struct Components {
-    pub(super) gateway: OnceLock<GatewayAddress>,
-    /// The hub that uses this node as its uplink.
-    pub(super) hub: OnceLock<NodeName>,
-    pub(super) is_hub_unelected: watch::Sender<bool>,
-    pub(super) mirror: OnceLock<MirrorPosition>,
-    pub(super) mirror_advanced: watch::Sender<()>,
 }
 
 /// Identifies a task of the driver. Reports from cancelled tasks are ignored.
@@ -159,11 +148,18 @@ impl NodeState {
     pub(super) fn new(
         local: Arc<LocalNode>,
         address: String,
+        own_hub: Option<watch::Receiver<HubState>>,
     ) -> (Arc<Self>, mpsc::Receiver<Report>) {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
-        let links = Arc::<CurrentLinks>::default();
+        let links = Arc::new(CurrentLinks {
+            own_hub,
+            ..CurrentLinks::default()
+        });
         let state = Self {
-            home: LinkHome::new(links.clone(), &local.tasks),
+            home: LinkHome::new(
+                links.clone(),
+                &local.tasks.child_beside("home", &local.host.workers),
+            ),
             local,
             address,
             links,
@@ -174,7 +170,7 @@ impl NodeState {
             confirmed_regions: Default::default(),
             compacted_revision: Default::default(),
             reported: Default::default(),
-            components: Default::default(),
+            mirror_advanced: Default::default(),
             events,
         };
         (Arc::new(state), receiver)
@@ -196,10 +192,12 @@ impl NodeState {
 
     /// Whether this process also runs the elected hub of `region`.
     pub(super) fn is_hub_of(&self, region: &str) -> bool {
-        self.components
-            .hub
-            .get()
-            .is_some_and(|hub| hub.region == region && !*self.components.is_hub_unelected.borrow())
+        self.local.me.region == region
+            && self
+                .links
+                .own_hub
+                .as_ref()
+                .is_some_and(|hub| hub.borrow().is_elected)
     }
 
     pub(super) fn hub_link(&self) -> Option<Link> {

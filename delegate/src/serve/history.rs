@@ -1,12 +1,12 @@
 //! Compresses history for a single subscriber until it can join the window.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::metrics::counter;
 use futures_util::StreamExt;
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{Batch, Commits, Encoder, LogError, next_batch_len};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{LogServer, REPLICA_POLL_INTERVAL};
 use crate::{

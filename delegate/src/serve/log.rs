@@ -9,7 +9,7 @@ use meridian_revlog::{Batch, DecodeError, Epoch, GroupId, LogError, Position, Se
 use tokio::time::timeout;
 
 use super::{
-    LogServer, REQUEST_TIMEOUT,
+    CATCH_UP_TIMEOUT, LogServer, REQUEST_TIMEOUT,
     history::{History, replica_history},
     redact::Redactor,
 };
@@ -91,11 +91,11 @@ pub(crate) async fn serve_log(
         is_gated: subscriber.is_gated,
     };
     send.message(&LogReply::new(Ok(accepted))).await?;
-    let (mut log_access, stopped) = (server.log_access.subscribe(), send.stopped());
+    let stopped = send.stopped();
     let error = tokio::select! {
         Err(error) = subscriber.deliver(&mut send, group_of(&request), scope) => error,
         error = stopped => error.into(),
-        _ = log_access.wait_for(|log_access| !log_access.admits(request.term)) => SubscriptionError::NotServing,
+        () = server.log_access.wait_until(request.term, false) => SubscriptionError::NotServing,
     };
     if let SubscriptionError::HistoryUnavailable(_) | SubscriptionError::Reset = error {
         // The batches sent so far are valid, and resetting the stream could discard them.
@@ -116,7 +116,15 @@ async fn admit(server: &LogServer, request: &SubscribeRequest) -> Result<Generat
         Revision::new(request.from),
         group_of(request),
     );
-    if !server.log_access.borrow().admits(request.term) {
+    // A new hub accepts nodes while it compares its history with the standbys'.
+    if server.home.is_some() {
+        let _ = timeout(
+            CATCH_UP_TIMEOUT,
+            server.log_access.wait_until(request.term, true),
+        )
+        .await;
+    }
+    if !server.log_access.admits(request.term) {
         return Err(RejectReason::NotServing.into());
     }
     if from <= Revision::ZERO {

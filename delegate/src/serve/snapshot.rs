@@ -2,10 +2,7 @@
 //!
 //! The server keeps no state between attempts. A node resumes by naming the revision and its last key.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use meridian_keyspace::{
     KeyScope, KeySpan, RangeQuery, ReadError, Revision, SharedKeyspace, SpanEnd,
@@ -14,7 +11,7 @@ use meridian_keyspace::{
 use meridian_revlog::{
     CHUNK_RAW_BYTES, ChunkEncoder, next_chunk_len, topology::KEY as TOPOLOGY_KEY,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     CATCH_UP_TIMEOUT, LogServer, REPLICA_POLL_INTERVAL, REQUEST_TIMEOUT, redact::is_visible,
@@ -24,7 +21,9 @@ use crate::{
         RecvStream, SendStream, StreamError,
         wire::{RejectReason, SnapshotHead, SnapshotReply, SnapshotRequest},
     },
-    metrics::{self, CountOnDrop},
+    metrics::{
+        CountOnDrop, {self},
+    },
     relay::ClusterId,
 };
 
@@ -93,7 +92,7 @@ async fn start_scan<'k>(
 ) -> Result<(SnapshotHead, Scan<'k>), RejectReason> {
     let relay = &server.relay;
     let generation = relay.generation();
-    if !server.log_access.borrow().admits(request.term) {
+    if !server.log_access.admits(request.term) {
         return Err(RejectReason::NotServing);
     }
     if !relay.cluster_id().matches(ClusterId(request.cluster_id)) {

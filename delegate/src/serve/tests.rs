@@ -34,7 +34,7 @@ const LARGE: usize = 64 << 20;
 struct Fixture {
     pair: LinkPair,
     relay: Arc<Relay>,
-    log_access: watch::Sender<LogAccess>,
+    term: watch::Sender<Option<Term>>,
     source: Arc<FixedReplica>,
     server: Arc<LogServer>,
 }
@@ -42,9 +42,13 @@ struct Fixture {
 impl Fixture {
     async fn new(home: Option<Arc<FakeCluster>>) -> Self {
         let pair = LinkPair::new().await;
-        let server = Arc::new(LogServer::new(LARGE, home.map(|home| home as Arc<dyn Log>)));
-        let (relay, log_access) = (server.relay.clone(), server.log_access.clone());
-        log_access.send_replace(LogAccess::Open);
+        let (term, access) = watch::channel(Some(Term::new(u64::MAX)));
+        let server = Arc::new(LogServer::new(
+            LARGE,
+            LogAccess::Delegate(access),
+            home.map(|home| home as Arc<dyn Log>),
+        ));
+        let relay = server.relay.clone();
         let source = Arc::<FixedReplica>::default();
         server.replica.set(source.clone());
         let (link, tasks) = (pair.accepted.clone(), pair.hub.tasks.clone());
@@ -73,7 +77,7 @@ impl Fixture {
         Self {
             pair,
             relay,
-            log_access,
+            term,
             source,
             server,
         }
@@ -390,13 +394,11 @@ async fn subscriber_slightly_ahead_is_accepted() {
 async fn subscriptions_need_a_known_term_and_end_with_the_delegate_role() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 11..=20);
-    fixture
-        .log_access
-        .send_replace(LogAccess::Term(Term::new(5)));
+    fixture.term.send_replace(Some(Term::new(5)));
     assert_eq!(fixture.refused(11, 1, 6).await, RejectReason::NotServing);
     let mut subscriber = fixture.subscribe(11, 1, 5).await.unwrap();
     subscriber.reads_to(20).await;
-    fixture.log_access.send_replace(LogAccess::Closed);
+    fixture.term.send_replace(None);
     subscriber.ends().await;
     assert_eq!(fixture.refused(11, 1, 5).await, RejectReason::NotServing);
 }

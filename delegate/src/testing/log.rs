@@ -192,10 +192,6 @@ impl FakeCluster {
         self.faults.lock().extend(faults);
     }
 
-    pub(crate) fn head(&self) -> i64 {
-        self.state.borrow().head
-    }
-
     /// Appends the commit that `build` returns for the next revision.
     pub(crate) fn append(&self, build: impl FnOnce(i64) -> Commit) -> i64 {
         let mut revision = 0;
@@ -219,23 +215,6 @@ impl FakeCluster {
 
     pub(crate) fn compact(&self, revision: i64) {
         self.state.send_modify(|state| state.compacted = revision);
-    }
-
-    /// Copies the newer revisions of `other`, like a mirror.
-    pub(crate) fn copy_from(&self, other: &Self) {
-        for (_, commit) in other.state.borrow().commits.range(self.head() + 1..) {
-            self.append(|_| commit.clone());
-        }
-    }
-
-    /// The key that each revision wrote.
-    pub(crate) fn keys(&self) -> BTreeMap<i64, Vec<u8>> {
-        let state = self.state.borrow();
-        state
-            .commits
-            .iter()
-            .map(|(n, commit)| (*n, commit.records[0].key().to_vec()))
-            .collect()
     }
 }
 

@@ -8,21 +8,22 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use meridian_home::{Call, Home, Method, ReadIndex, embedded::EmbeddedHome};
+use meridian_embedded::EmbeddedHome;
+use meridian_home::{Call, Home, Method, ReadIndex};
 use meridian_keyspace::{HistoryLimits, Revision};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use prost::Message;
 use tempfile::TempDir;
+use tokio::sync::watch;
 
 use super::replica::{Replica, records};
 use crate::{
-    Hub,
-    hub::HubConfig,
+    Components, Host, Hub, HubConfig, HubSource,
     node::NodeConfig,
     replica::ReplicaSource,
     status::LinkStatus,
-    testing::{Authority, CertKind, TIMEOUT, embedded_home, noise, put_key},
+    testing::{Authority, CertKind, TIMEOUT, embedded_home, noise, put_key, serving},
 };
 
 pub(crate) struct Setup {
@@ -93,10 +94,17 @@ impl Fixture {
         };
         let home = Arc::clone(&self.home);
         let document = format!("\"us/{name}\"");
-        let hub = Hub::start(config, home.clone(), home, &tasks).unwrap();
+        let host = Host::new(config.link.trust().unwrap(), &tasks);
+        let source = HubSource {
+            state: watch::channel(serving()).1,
+            cluster: home.clone(),
+            log: home.clone(),
+            is_gated: false,
+        };
+        let hub = Hub::start(config, &host, source, &tasks).unwrap();
+        hub.serve(home);
         let replica = Replica::start(hub.log(), self.setup.history, &tasks);
-        hub.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
-        hub.set_status(Arc::new(move || document.clone()));
+        attach(&host, &replica, document);
         replica.reaches(self.revision().await).await;
         RunningHub {
             address: hub.local_addr().to_string(),
@@ -112,7 +120,7 @@ impl Fixture {
         let document = format!("\"{me}\"");
         let config = NodeConfig {
             hubs: hubs.iter().map(|&hub| hub.to_owned()).collect(),
-            listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+            listen: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))),
             advertise: None,
             link: self.pki.issue(&me, CertKind::Member),
             window_bytes: self.setup.window_bytes,
@@ -120,8 +128,7 @@ impl Fixture {
         };
         let node = crate::Node::start(config, &tasks).unwrap();
         let replica = Replica::start(node.log(), self.setup.history, &tasks);
-        node.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
-        node.set_status(Arc::new(move || document.clone()));
+        attach(node.host(), &replica, document);
         Node {
             name: name.to_owned(),
             node,
@@ -188,6 +195,15 @@ impl Fixture {
         assert!(stopped.is_clean(), "{stopped:?}");
         self.home_tasks.stop(Duration::from_secs(5)).await;
     }
+}
+
+fn attach(host: &Host, replica: &Arc<Replica>, document: String) {
+    host.attach(Components {
+        replica: replica.clone(),
+        status: Box::new(move || document.clone()),
+        gateway_urls: None,
+        mirror: None,
+    });
 }
 
 impl RunningHub {

@@ -418,7 +418,7 @@ async fn node_with_a_rejected_certificate_backs_off() {
         link: fixture.pki.issue_expired(&me, CertKind::Member),
         me,
         hubs: vec![hub.address.clone()],
-        listen: (Ipv4Addr::LOCALHOST, 0).into(),
+        listen: Some((Ipv4Addr::LOCALHOST, 0).into()),
         advertise: None,
         window_bytes: 1 << 20,
     };

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use meridian_keyspace::{
     HistoryLimits, KeySpan, Keyspace, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
 };
-use meridian_revlog::{Continuity, Epoch, Log, LogError, RevisionOrder};
+use meridian_revlog::{Continuity, Log, LogError, RevisionOrder};
 use meridian_runtime::{Backoff, TaskGroup};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
@@ -26,7 +26,6 @@ pub(crate) struct Replica {
     revision: watch::Sender<Revision>,
     snapshots: AtomicUsize,
     rebuilt: AtomicUsize,
-    diverged: Mutex<Option<(Epoch, Revision)>>,
 }
 
 impl Replica {
@@ -38,7 +37,6 @@ impl Replica {
             revision: watch::Sender::new(Revision::ZERO),
             snapshots: AtomicUsize::new(0),
             rebuilt: AtomicUsize::new(0),
-            diverged: Mutex::new(None),
         });
         let (running, stop) = (Arc::clone(&replica), tasks.token());
         tasks.spawn("replica", async move {
@@ -54,25 +52,12 @@ impl Replica {
         self.rebuilt.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn diverged(&self) -> Option<(Epoch, Revision)> {
-        *self.diverged.lock()
-    }
-
     pub(crate) fn snapshots(&self) -> usize {
         self.snapshots.load(Ordering::SeqCst)
     }
 
     pub(crate) fn is_loaded(&self) -> bool {
         self.current.lock().is_some()
-    }
-
-    pub(crate) fn has_only(&self, predicate: impl Fn(&[u8]) -> bool) -> bool {
-        let keyspace = self.current.lock().clone();
-        keyspace.is_some_and(|keyspace| {
-            records(&keyspace)
-                .iter()
-                .all(|record| predicate(record.key()))
-        })
     }
 
     pub(crate) async fn reaches(&self, revision: Revision) {
@@ -113,11 +98,7 @@ impl Replica {
         let mut continuity = Continuity::at(snapshot.revision);
         loop {
             match self.follow(&keyspace, &mut continuity, backoff).await {
-                LogError::Compacted { .. } => return Ok(()),
-                LogError::Diverged { epoch, base } => {
-                    *self.diverged.lock() = Some((epoch, base));
-                    return Ok(());
-                }
+                LogError::Compacted { .. } | LogError::Diverged { .. } => return Ok(()),
                 LogError::Denied(_) | LogError::Unavailable(_) => backoff.pause().await,
             }
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View};
-use meridian_home::release::Durability;
+use meridian_home::Durability;
 use meridian_keyspace::{LeaseId, Revision, fnv1a};
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;

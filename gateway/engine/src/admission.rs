@@ -5,14 +5,14 @@
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use meridian_home::{EtcdError, ResponseHeader};
 use meridian_keyspace::{Revision, SharedKeyspace};
 use meridian_revlog::Position;
 use meridian_runtime::trace::{Span, SpanKind};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use crate::{
     auth::{Permissions, UserProbes},

@@ -7,10 +7,7 @@
 mod policy;
 mod tokens;
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use dashmap::{DashMap, Entry};
@@ -22,7 +19,7 @@ use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tonic::Code;
 

@@ -8,7 +8,7 @@ use std::{
             Ordering::{Relaxed, SeqCst},
         },
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use meridian_home::{
@@ -26,7 +26,7 @@ use meridian_runtime::{
     limits::Account,
     trace::{Span, SpanKind},
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::{
     auth::{AuthConfig, Authorizer},

@@ -1,13 +1,11 @@
 //! Tracks the home's cluster id and availability, and detects restores, from the results of probes.
 
-use std::{
-    sync::atomic::AtomicU64,
-    time::{Duration, Instant},
-};
+use std::{sync::atomic::AtomicU64, time::Duration};
 
 use meridian_home::CallError;
 use meridian_keyspace::Revision;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::probe::Probe;
 

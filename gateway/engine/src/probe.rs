@@ -3,12 +3,15 @@
 //! A read uses only a probe that was sent after the read began (Raft thesis, section 6.4).
 //! Decision 0003 explains the rate limit.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use meridian_home::{CallError, EtcdError, ResponseHeader};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use crate::error::{no_response, with_timeout};
 

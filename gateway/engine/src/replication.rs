@@ -6,7 +6,7 @@
 use std::{
     convert::Infallible,
     sync::{Arc, atomic::Ordering::SeqCst},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::StreamExt;
@@ -16,17 +16,21 @@ use meridian_keyspace::{
 };
 use meridian_revlog::{
     Epoch, Log, LogError, Position,
-    topology::{self, Topology},
+    topology::{
+        Topology, {self},
+    },
 };
 use meridian_runtime::Backoff;
 use metrics::{counter, gauge};
-use tokio::{sync::Notify, task::spawn_blocking};
+use tokio::{sync::Notify, task::spawn_blocking, time::Instant};
 
 use crate::{
     engine::Engine,
     epoch::EpochBase,
     health::Outage,
-    metrics::{self as names, HANDLES},
+    metrics::{
+        HANDLES, {self as names},
+    },
     mode::Mode,
     replica::BootstrapProgress,
     watch::LostTail,

@@ -2,11 +2,12 @@
 
 use std::{
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use meridian_keyspace::{HistoryLimits, KeyRange, LeaseId, Revision};
 use meridian_revlog::{Epoch, Position};
+use tokio::time::Instant;
 
 use self::scripted::{ScriptedHome, eventually, ready_engine, start_engine};
 use crate::{

@@ -4,7 +4,7 @@
 //! forwarded, so only etcd denies it. A client certificate cannot be forwarded, so the gateway itself
 //! allows or denies calls that have only a certificate.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use meridian_engine::{
     Admission, AdmitError, Level, Position, Reader, View,
@@ -16,7 +16,7 @@ use meridian_etcd_api::{
     fields::header_revision,
 };
 use meridian_keyspace::Revision;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 use crate::{

@@ -1,6 +1,6 @@
 //! Looks up a client's permissions, and observes calls of the Auth service.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_engine::auth::{Access, Credential, Identity, OPERATOR_ROLE};
@@ -10,7 +10,7 @@ use meridian_etcd_api::{
 };
 use meridian_home::cluster::TokenCheck;
 use prost::Message;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use crate::{

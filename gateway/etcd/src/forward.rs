@@ -54,15 +54,14 @@ async fn send(call: &Call<'_>, message: Bytes) -> Result<home::Reply, Failure> {
 }
 
 pub(crate) fn home_call(call: &Call<'_>, message: Bytes) -> home::Call {
-    let forwarded = home::Call {
-        method: call.method,
+    home::Call {
         metadata: metadata::to_home(call.headers),
-        message,
         deadline: call.options.deadline,
-    };
-    match call.method.is_write() {
-        true => forwarded.with_durability(call.options.durability),
-        false => forwarded,
+        durability: match call.method.is_write() {
+            true => call.options.durability,
+            false => home::Durability::Home,
+        },
+        ..home::Call::new(call.method, message)
     }
 }
 

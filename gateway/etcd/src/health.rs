@@ -2,10 +2,7 @@
 //!
 //! The check `serializable_read` needs only a complete replica. The other checks report on the home.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -18,6 +15,7 @@ use meridian_etcd_api::{
 use meridian_home::Call;
 use meridian_keyspace::Revision;
 use prost::Message;
+use tokio::time::Instant;
 use tonic::Code;
 
 use crate::{

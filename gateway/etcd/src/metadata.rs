@@ -1,18 +1,18 @@
 //! Parses request metadata and builds response metadata.
 
-use std::{
-    sync::LazyLock,
-    time::{Duration, Instant},
-};
+use std::{sync::LazyLock, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use meridian_engine::{Epoch, Level};
 use meridian_etcd_api::EtcdError;
 use meridian_home::{
-    durability::{self, DURABILITY},
-    release::Durability,
+    Durability,
+    durability::{
+        DURABILITY, {self},
+    },
 };
 use meridian_keyspace::Revision;
+use tokio::time::Instant;
 use tonic::{Code, metadata::MetadataMap};
 
 use crate::failure::{Failure, is_hop_by_hop};

@@ -1,14 +1,13 @@
 //! The frontend's Prometheus metrics and status counters.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Instant,
-};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use http::HeaderMap;
 use meridian_etcd_api::{Latency, Method, Shape};
 use meridian_runtime::{
-    telemetry::requests::{self, RequestOutcome, RequestTimer},
+    telemetry::requests::{
+        RequestOutcome, RequestTimer, {self},
+    },
     trace::Span,
 };
 use metrics::{Counter, counter};
@@ -63,7 +62,7 @@ impl CallTelemetry {
         let is_timed = method.shape() == Shape::Unary && method.latency() == Latency::Normal;
         Self {
             method,
-            timer: requests::ETCD.start(method.name(), is_timed.then(Instant::now)),
+            timer: requests::ETCD.start(method.name(), is_timed.then(std::time::Instant::now)),
             span: Span::of_request(method.name(), headers),
         }
     }

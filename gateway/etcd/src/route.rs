@@ -5,7 +5,7 @@ use std::pin::pin;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_etcd_api::{EtcdError, Method, Service};
-use meridian_home::{CallClass, durability, release::Durability, scoped};
+use meridian_home::{CallClass, Durability, durability, scoped};
 use meridian_runtime::limits::Resource;
 use tonic::Code;
 

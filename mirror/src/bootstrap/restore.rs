@@ -312,7 +312,7 @@ fn restore_arguments(
 }
 
 /// Returns the tool's arguments for restoring the single member of a drill.
-pub(crate) fn drill_restore_arguments(file: &Path, peer_url: &str, dir: &Path) -> Vec<String> {
+pub fn drill_restore_arguments(file: &Path, peer_url: &str, dir: &Path) -> Vec<String> {
     let member = Member {
         name: "drill".to_owned(),
         peer_url: peer_url.to_owned(),

@@ -42,10 +42,7 @@ pub struct Tool {
 
 impl Tool {
     /// Checks the tool at `path`, or searches `PATH` for one that suits the home's version.
-    pub(crate) async fn find(
-        path: Option<&Path>,
-        home_version: &str,
-    ) -> Result<Self, BootstrapError> {
+    pub async fn find(path: Option<&Path>, home_version: &str) -> Result<Self, BootstrapError> {
         let home = Release::of(home_version);
         let candidates: Vec<PathBuf> = match path {
             Some(path) => vec![path.to_owned()],
@@ -68,7 +65,7 @@ impl Tool {
 
     /// Runs the tool. It inherits `lock` as its standard input, so the file stays locked even if
     /// this process is killed.
-    pub(crate) async fn run(&self, arguments: &[String], lock: File) -> Result<(), BootstrapError> {
+    pub async fn run(&self, arguments: &[String], lock: File) -> Result<(), BootstrapError> {
         let failed = |output: String| BootstrapError::Restore {
             command: format!("{} {}", self.path.display(), arguments.join(" ")),
             output,

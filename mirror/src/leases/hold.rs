@@ -81,7 +81,7 @@ pub fn hold_of_marker(granted: i64) -> Hold {
 }
 
 /// Returns the hold of a parity standby, or `None` if it has no marker.
-pub(crate) async fn current_hold(standby: &Cluster) -> Result<Option<Hold>, CallError> {
+pub async fn current_hold(standby: &Cluster) -> Result<Option<Hold>, CallError> {
     read_marker(standby, MARKER).await
 }
 
@@ -95,7 +95,7 @@ pub(crate) async fn current_logical_hold(cluster: &Cluster) -> Result<Option<Hol
 
 /// Revokes a marker lease that a client granted at the home. If that cluster later became a standby,
 /// the lease would set a wrong hold, or expire and stop the mirror.
-pub(crate) async fn revoke_forged_marker(home: &Cluster) -> Result<(), CallError> {
+pub async fn revoke_forged_marker(home: &Cluster) -> Result<(), CallError> {
     if current_hold(home).await?.is_some() {
         crate::reserved::report_ignored(b"marker lease", "it was granted at the home");
         home.lease_revoke(MARKER).await?;

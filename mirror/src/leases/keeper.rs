@@ -8,7 +8,7 @@ use std::{
         Arc, Once,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -23,7 +23,9 @@ use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, RwLock},
-    time::{self, sleep},
+    time::{
+        Instant, sleep, {self},
+    },
 };
 use tonic::Code;
 
@@ -673,7 +675,7 @@ fn next_renewal(ttl: i64, hold: Hold) -> Instant {
 
 #[cfg(test)]
 mod tests {
-    use meridian_home::embedded::{EmbeddedConfig, EmbeddedHome};
+    use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
 
     use super::*;
 

@@ -19,7 +19,7 @@ const CONCURRENT_BATCHES: usize = 8;
 const LIST_ATTEMPTS: usize = 12;
 
 /// Renews all leases except the marker. Returns the id and TTL of each.
-pub(crate) async fn renew_all(cluster: &Cluster) -> Result<Vec<(LeaseId, i64)>, CallError> {
+pub async fn renew_all(cluster: &Cluster) -> Result<Vec<(LeaseId, i64)>, CallError> {
     let revision = cluster.read_index().await?.revision;
     let mut ids = list_since(revision, || cluster.leases()).await?;
     ids.retain(|id| *id != MARKER);

@@ -2,10 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use meridian_keyspace::{LeaseId, Revision};
+use tokio::time::Instant;
 
 use super::hold::{Hold, MARKER, original_ttl};
 
@@ -180,9 +181,10 @@ pub(super) fn renew_interval(ttl: i64, hold: Hold) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
     use crate::{leases::hold::standby_ttl, testing::rev};
-    use proptest::prelude::*;
 
     fn id(n: i64) -> LeaseId {
         LeaseId::new(n)

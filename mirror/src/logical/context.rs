@@ -1,10 +1,7 @@
 //! The configuration of a logical mirror, and the read-only checks that decide whether it may
 //! write.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use meridian_home::{
@@ -14,7 +11,7 @@ use meridian_home::{
 use meridian_keyspace::{KeyRange, Record, Revision};
 use meridian_revlog::{Epoch, LogError, topology};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{
     batch::Limits,

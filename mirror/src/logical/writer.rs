@@ -3,12 +3,13 @@
 //! Each write is conditional on the `mod_revision` of the previous checkpoint. That makes retries
 //! safe, and stops an older mirror as soon as a newer one has written.
 
-use std::{mem, time::Instant};
+use std::mem;
 
 use futures_util::future::BoxFuture;
 use meridian_home::cluster::{CheckpointResult, CheckpointedWrite, WriteOp};
 use meridian_keyspace::{Record, Revision};
 use meridian_runtime::unix_secs;
+use tokio::time::Instant;
 
 use super::{
     checkpoint::{Checkpoint, FORMAT, Phase},

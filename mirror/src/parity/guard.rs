@@ -28,8 +28,9 @@ use crate::{
 
 /// The state of the guard after a revision. Fields of a key that does not exist are zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Guard {
-    pub(crate) mod_revision: Revision,
+pub struct Guard {
+    /// The last revision that put the guard.
+    pub mod_revision: Revision,
     pub(crate) version: i64,
     /// Whether the guard was restored from the home's snapshot. Its version then does not count the
     /// standby's revisions.
@@ -37,7 +38,7 @@ pub(crate) struct Guard {
     /// The `mod_revision` of the mark.
     pub(crate) mark: Revision,
     /// The `mod_revision` of the topology record.
-    pub(crate) topology: Revision,
+    pub topology: Revision,
     pub(crate) topology_value: Bytes,
 }
 
@@ -66,7 +67,7 @@ impl Guard {
     }
 
     /// Returns the conditions for the next revision. They hold in this state and in no other.
-    pub(crate) fn conditions(&self) -> Vec<ExpectedKey> {
+    pub fn conditions(&self) -> Vec<ExpectedKey> {
         let mut guard = modified_at(GUARD, self.mod_revision);
         guard.version = Some(self.version);
         if self.mod_revision != Revision::ZERO {
@@ -78,7 +79,7 @@ impl Guard {
     }
 
     /// Predicts the state after `commit` has been replayed.
-    pub(crate) fn after(&self, commit: &Commit) -> Self {
+    pub fn after(&self, commit: &Commit) -> Self {
         let at = commit.revision;
         let (topology, topology_value) = match last_write(commit, topology::KEY) {
             Some(deleted) if deleted.is_tombstone() => (Revision::ZERO, Bytes::new()),
@@ -149,19 +150,22 @@ pub(super) fn unbounded_deletes(records: &[Record]) -> BTreeSet<usize> {
 }
 
 /// The standby's revision and its reserved keys at that revision.
-pub(crate) struct StandbyState {
-    pub(crate) revision: Revision,
-    pub(crate) cluster_id: u64,
-    pub(crate) guard: Guard,
+pub struct StandbyState {
+    /// The revision at which all keys were read.
+    pub revision: Revision,
+    /// The standby's own cluster id.
+    pub cluster_id: u64,
+    /// The guard.
+    pub guard: Guard,
     /// The topology record. Its signature has not been verified.
-    pub(crate) topology: Option<Record>,
+    pub topology: Option<Record>,
     pub(super) miscounted_since: Option<Revision>,
 }
 
 impl StandbyState {
     /// Reads the state linearizably. Each key is read separately, because clients can store any
     /// number of keys in the range between them.
-    pub(crate) async fn read(standby: &Cluster) -> Result<Self, CallError> {
+    pub async fn read(standby: &Cluster) -> Result<Self, CallError> {
         let (header, guard) = standby.get(GUARD).await?;
         let (revision, guard) = (header.revision, guard.as_ref());
         let read = |key| get_at(standby, key, revision);
@@ -186,7 +190,7 @@ impl StandbyState {
     }
 
     /// Returns whether a mirror wrote every revision since the guard was created.
-    pub(super) fn is_mirrored(&self) -> bool {
+    pub fn is_mirrored(&self) -> bool {
         let is_counted =
             self.guard.mod_revision == self.revision && self.miscounted_since.is_none();
         is_counted || self.new_topology().is_some()

@@ -1,17 +1,13 @@
 //! Collects a mirror's state, and computes its lag and rate.
 
-use std::{
-    collections::VecDeque,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use meridian_keyspace::Revision;
 use meridian_revlog::{Epoch, Position};
 use meridian_runtime::unix_secs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 /// How often a mirror checks whether an operator has fixed the problem that stopped it.
 pub(crate) const OPERATOR_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -113,7 +109,8 @@ pub struct VerifySummary {
 }
 
 impl VerifySummary {
-    pub(crate) fn is_different(&self) -> bool {
+    /// Whether the verification found differences.
+    pub fn is_different(&self) -> bool {
         self.differences > 0 || self.verdict == VerifyVerdict::Different
     }
 }
@@ -214,7 +211,7 @@ impl StatusTracker {
     }
 
     /// Returns the current value of [`Self::position`], with the epoch of the standby's topology record.
-    pub(crate) fn standby_position(&self) -> Position {
+    pub fn standby_position(&self) -> Position {
         let inner = self.0.lock();
         Position {
             epoch: inner.epoch,
@@ -238,7 +235,7 @@ impl StatusTracker {
     }
 
     /// Returns why the standby is not a copy of the home, if the mirror has found that.
-    pub(crate) fn mismatch_reason(&self) -> Option<String> {
+    pub fn mismatch_reason(&self) -> Option<String> {
         let inner = self.0.lock();
         let is_mismatch = inner.status.state.needs_bootstrap() && !inner.is_too_far_behind;
         is_mismatch.then(|| inner.status.reason.clone())
@@ -344,23 +341,25 @@ impl StatusTracker {
     }
 
     /// Records the standby's cluster id. A new id means a rebuild, and clears the last verification.
-    pub(crate) fn set_standby_id(&self, id: u64) {
+    pub fn set_standby_id(&self, id: u64) {
         let mut inner = self.0.lock();
         if inner.standby_id.replace(id).is_some_and(|old| old != id) {
             inner.status.last_verify = None;
         }
     }
 
-    pub(crate) fn standby_id(&self) -> Option<u64> {
+    /// The standby's cluster id, if it is known.
+    pub fn standby_id(&self) -> Option<u64> {
         self.0.lock().standby_id
     }
 
     /// Discards the last verification, unless it found differences.
-    pub(crate) fn discard_verification(&self) {
+    pub fn discard_verification(&self) {
         self.0.lock().discard_verification();
     }
 
-    pub(crate) fn set_last_verification(&self, summary: VerifySummary) {
+    /// Restores a result that was saved earlier.
+    pub fn set_last_verification(&self, summary: VerifySummary) {
         self.0.lock().status.last_verify = Some(summary);
     }
 

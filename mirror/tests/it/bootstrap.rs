@@ -10,7 +10,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use meridian_home::{VirtualCluster, cluster::Cluster, remote::RemoteConfig};
+use meridian_etcd_client::RemoteConfig;
+use meridian_home::{
+    Call, CallError, Home, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, VirtualCluster,
+    cluster::Cluster,
+};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_mirror::{
     Source, Standby,
@@ -297,8 +301,7 @@ async fn members_on_several_machines_use_one_snapshot() {
 async fn no_member_of_the_home_is_accepted_as_its_standby() {
     let home = TestCluster::with_members(newest(), 3).await;
     // After a move, the new home reports the former home's cluster id.
-    let moved = VirtualCluster::new(home.home().clone(), home.as_source().log);
-    moved.set_cluster_id(7);
+    let moved = Moved(home.home().clone());
     let moved = Source {
         home: Cluster::new(Arc::new(moved), None),
         ..home.as_source()
@@ -312,6 +315,29 @@ async fn no_member_of_the_home_is_accepted_as_its_standby() {
             let error = check(source, &standby).await.unwrap_err();
             assert!(matches!(error, CheckError::SameCluster { .. }), "{error}");
         }
+    }
+}
+
+/// A home that reports another cluster's id.
+struct Moved(Arc<dyn Home>);
+
+const MOVED: VirtualCluster = VirtualCluster {
+    id: 7,
+    epoch: meridian_revlog::Epoch::FIRST,
+};
+
+#[async_trait::async_trait]
+impl Home for Moved {
+    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        Ok(MOVED.rewrite_reply(call.method, self.0.unary(call).await?))
+    }
+
+    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
+        self.0.stream(call).await
+    }
+
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        Ok(MOVED.rewrite_header(self.0.read_index(kind).await?))
     }
 }
 

@@ -8,6 +8,5 @@ mod leases;
 mod logical;
 mod parity;
 mod promote;
-mod site;
 mod support;
 mod verify;

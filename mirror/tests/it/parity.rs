@@ -4,15 +4,12 @@ mod divergence;
 mod operations;
 mod replay;
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
+use meridian_etcd_client::PeerPort;
 use meridian_home::{
     Follower,
     cluster::{Cluster, RangeRead},
-    remote::PeerPort,
 };
 use meridian_keyspace::{Commit, KeyRange, Record, Revision};
 use meridian_mirror::{
@@ -23,7 +20,7 @@ use meridian_mirror::{
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use meridian_testkit::Release;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     faults::ChaosHome,

@@ -1,16 +1,10 @@
 //! Clusters for tests, and shorthands for calls that must succeed.
 
-use std::{
-    ops::Deref,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{ops::Deref, sync::Arc, time::Duration};
 
-use meridian_home::{
-    cluster::{Cluster, Credentials, LeaseState, Step, WriteOp},
-    embedded::{EmbeddedConfig, EmbeddedHome},
-    remote::{RemoteConfig, RemoteHome},
-};
+use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+use meridian_etcd_client::{RemoteConfig, RemoteHome};
+use meridian_home::cluster::{Cluster, Credentials, LeaseState, Step, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
 use meridian_mirror::{
     Source, Standby,
@@ -21,7 +15,7 @@ use meridian_revlog::topology::Trust;
 use meridian_runtime::TaskGroup;
 use meridian_testkit::{Etcd, EtcdConfig, Release};
 use tempfile::TempDir;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -13,10 +13,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_home::{
-    cluster::{CheckpointedWrite, Credentials, WriteOp},
-    remote::RemoteConfig,
-};
+use meridian_etcd_client::RemoteConfig;
+use meridian_home::cluster::{CheckpointedWrite, Credentials, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::{
     Side, reserved,

@@ -21,6 +21,12 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("etcd-api", "keyspace"),
     ("revlog", "keyspace"),
     ("home", "etcd-api keyspace revlog runtime"),
+    ("embedded", "etcd-api home keyspace revlog runtime"),
+    ("etcd-client", "etcd-api home keyspace revlog runtime"),
+    (
+        "site",
+        "delegate etcd-client home keyspace mirror revlog runtime",
+    ),
     ("delegate", "home keyspace revlog runtime"),
     ("mirror", "home keyspace revlog runtime"),
     ("engine", "home keyspace revlog runtime"),
@@ -51,7 +57,10 @@ pub(super) fn check(workspace: &Workspace) -> Result<Vec<String>> {
         for dependency in &package.dependencies {
             let name = dependency.name.as_str();
             let test_support = dependency.kind == DependencyKind::Development
-                && matches!(name, "meridian-testkit" | "anyhow");
+                && matches!(
+                    name,
+                    "meridian-testkit" | "meridian-embedded" | "meridian-etcd-client" | "anyhow"
+                );
             if !test_support && !may_depend(package.name.trim_start_matches("meridian-"), name) {
                 problems.push(format!(
                     "{path}: must not depend on {name} (see {})",

@@ -4,14 +4,17 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use meridian_delegate::{Congestion, Hub, HubConfig, LinkConfig, Node, NodeConfig, NodeName};
-use meridian_home::embedded::EmbeddedHome;
+use meridian_delegate::{Congestion, HubConfig, LinkConfig, Node, NodeConfig, NodeName};
+use meridian_embedded::EmbeddedHome;
 use meridian_runtime::TaskGroup;
+use meridian_site::{Clusters, Site, SiteConfig, Threads};
 
-use super::wan::{self, ANY_PORT};
+use super::wan::{
+    ANY_PORT, {self},
+};
 use crate::{
     pki::{CaDirectory, IfExists, NODE_DAYS, NodeFiles, Privilege, Subject},
-    wire::Upstream,
+    wire::{Upstream, embedded_standby},
 };
 
 /// Bytes of compressed log that a node keeps.
@@ -29,7 +32,11 @@ impl Links {
         Ok(Self { authority, tasks })
     }
 
-    pub(super) fn start_hub(&self, region: &str, home: Arc<EmbeddedHome>) -> Result<Upstream> {
+    pub(super) async fn start_hub(
+        &self,
+        region: &str,
+        home: Arc<EmbeddedHome>,
+    ) -> Result<Upstream> {
         let (me, link) = self.identity(region, Privilege::Hub)?;
         let config = HubConfig {
             me,
@@ -37,9 +44,25 @@ impl Links {
             link,
             window_bytes: LOG_WINDOW_BYTES,
         };
-        let hub =
-            Hub::start(config, home.clone(), home, &self.tasks).context("cannot start the hub")?;
-        Ok(Upstream::from_hub(Arc::new(hub)))
+        let site = SiteConfig::alone(region, &config.me.name, config.link.trust()?);
+        let cluster = embedded_standby(home.clone());
+        let clusters = Clusters {
+            clients: home.clone(),
+            replication: cluster.clone(),
+            log: home,
+            authority: cluster,
+            arbiter: Vec::new(),
+            home_login: None,
+        };
+        let uplink = NodeConfig::uplink_of(&config);
+        let site = Site::start(
+            site,
+            (config, uplink),
+            clusters,
+            Threads::shared(&self.tasks),
+        )
+        .await;
+        Ok(Upstream::from_site(site.context("cannot start the hub")?))
     }
 
     pub(super) async fn start_region(
@@ -48,7 +71,7 @@ impl Links {
         hub: &Upstream,
         round_trip: Duration,
     ) -> Result<Upstream> {
-        let Some(hub) = hub.links.as_ref().and_then(|links| links.hub()) else {
+        let Some(hub) = hub.site().map(|site| site.hub()) else {
             anyhow::bail!("the upstream is not a hub");
         };
         let proxy = wan::start(ANY_PORT, hub.local_addr(), round_trip / 2, &self.tasks).await?;
@@ -67,7 +90,7 @@ impl Links {
         let config = NodeConfig {
             me,
             hubs,
-            listen: ANY_PORT,
+            listen: Some(ANY_PORT),
             advertise: None,
             link,
             window_bytes: LOG_WINDOW_BYTES,

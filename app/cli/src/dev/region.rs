@@ -10,12 +10,14 @@ use std::{
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use clap::Args;
 use meridian_conf::ZooKeeper;
+use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_engine::EngineConfig;
 use meridian_gateway_etcd::ApiConfig;
-use meridian_home::embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_runtime::{
     TaskGroup, accept,
-    admin::{self, Access, AdminServer, Listener},
+    admin::{
+        Access, AdminServer, Listener, {self},
+    },
     telemetry::Metrics,
 };
 use tokio::net::TcpListener;

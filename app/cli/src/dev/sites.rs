@@ -13,11 +13,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use meridian_conf::{Conf, Environment};
 use meridian_engine::EngineConfig;
+use meridian_etcd_client::{RemoteConfig, RemoteHome};
 use meridian_gateway_etcd::ApiConfig;
-use meridian_home::{
-    cluster::Cluster,
-    remote::{RemoteConfig, RemoteHome},
-};
+use meridian_home::cluster::Cluster;
 use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
 use serde_json::Value;
 use tokio::net::TcpSocket;
@@ -26,13 +24,17 @@ use crate::{
     dev::{
         links::Links,
         region::open_home,
-        wan::{self, ANY_PORT},
+        wan::{
+            ANY_PORT, {self},
+        },
     },
     pki::{CaDirectory, IfExists, NODE_DAYS, NodeFiles, Privilege, Subject},
-    status::fetch::{self, AdminClient},
+    status::fetch::{
+        AdminClient, {self},
+    },
     wire::{
-        self, COMPONENT_STOP_TIMEOUT, EtcdPlan, Gateway, GatewayPlan, Node, Ports, READY_STALENESS,
-        Upstream,
+        COMPONENT_STOP_TIMEOUT, EtcdPlan, Gateway, GatewayPlan, Node, Ports, READY_STALENESS,
+        Upstream, {self},
     },
 };
 

@@ -6,8 +6,10 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::ProgressBar;
 use meridian_conf::Conf;
-use meridian_mirror::drill::{self, DrillConfig, Progress};
 use meridian_runtime::TaskGroup;
+use meridian_site::drill::{
+    DrillConfig, Progress, {self},
+};
 
 use crate::{
     command::{Exit, report, show_note},

@@ -4,10 +4,10 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
-use meridian_mirror::site::{
+use meridian_runtime::TaskGroup;
+use meridian_site::{
     AcceptedLoss, Blob, LostRevision, LostTailError, MoveRequest, Progress, SiteHandle,
 };
-use meridian_runtime::TaskGroup;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 

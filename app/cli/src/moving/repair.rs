@@ -5,8 +5,8 @@ use std::{net::UdpSocket, path::PathBuf};
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use meridian_conf::{Conf, Roles};
-use meridian_mirror::site::Repair;
 use meridian_runtime::TaskGroup;
+use meridian_site::Repair;
 
 use crate::{
     command::{Exit, report, show_note},

@@ -10,18 +10,17 @@ use anyhow::{Result, bail};
 use clap::Args;
 use futures_util::future::join_all;
 use indicatif::HumanBytes;
+use members::{MemberState, Probe, QuorumLoss, Verdict, with_timeout};
 use meridian_conf::Endpoint;
-use meridian_home::{
-    ReadIndex,
-    cluster::Cluster,
-    remote::{RemoteConfig, RemoteHome, RemoteTls},
-};
+use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
+use meridian_home::{ReadIndex, cluster::Cluster};
 use meridian_keyspace::Revision;
 use meridian_runtime::{TaskGroup, tls::Identity};
 use serde::Serialize;
 
-use crate::command::{self, Exit};
-use members::{MemberState, Probe, QuorumLoss, Verdict, with_timeout};
+use crate::command::{
+    Exit, {self},
+};
 
 const KEYS_SHOWN: i64 = 20;
 

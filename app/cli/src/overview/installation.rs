@@ -4,12 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use meridian_home::release::Durability;
-use meridian_mirror::{
-    site::FailoverStatus,
-    status::{Mode, State, VerifyVerdict},
-};
+use meridian_home::Durability;
+use meridian_mirror::status::{Mode, State, VerifyVerdict};
 use meridian_revlog::topology::Phase;
+use meridian_site::FailoverStatus;
 
 use super::{
     model::{Standby, ago},

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use meridian_mirror::site::{MoveKind, Progress};
+use meridian_site::{MoveKind, Progress};
 
 use super::{
     installation::{HomeState, InstallationState, is_behind},

@@ -4,12 +4,9 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use meridian_delegate::NodeDocument;
-use meridian_mirror::{
-    drill::Record,
-    site::{FailoverStatus, MoveStatus, SiteHealth},
-    status::MirrorStatus,
-};
+use meridian_mirror::status::MirrorStatus;
 use meridian_revlog::topology::Topology;
+use meridian_site::{FailoverStatus, MoveStatus, SiteHealth, drill::Record};
 use serde::{Deserialize, Serialize};
 
 use super::history::History;

@@ -1,13 +1,11 @@
 //! Tests the overview that is built from status documents.
 
 use meridian_delegate::{NodeDocument, NodeName};
-use meridian_home::release::Durability;
+use meridian_home::Durability;
 use meridian_keyspace::Revision;
-use meridian_mirror::{
-    site::FailoverStatus,
-    status::{MirrorStatus, State},
-};
+use meridian_mirror::status::{MirrorStatus, State};
 use meridian_revlog::topology::Topology;
+use meridian_site::FailoverStatus;
 use serde_json::{Value, json};
 
 use super::{

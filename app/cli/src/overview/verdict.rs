@@ -1,6 +1,6 @@
 //! Computes the headline: whether the service would survive the loss of a region, and what would be lost.
 
-use meridian_home::release::Durability;
+use meridian_home::Durability;
 
 use super::{
     installation::{HomeState, InstallationState, Takeover, is_behind},

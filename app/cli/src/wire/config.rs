@@ -9,17 +9,17 @@ use meridian_conf::{
 };
 use meridian_delegate::{Congestion, LinkConfig, NodeName};
 use meridian_engine::{EngineConfig, auth::AuthConfig};
+use meridian_etcd_client::{RemoteConfig, RemoteTls};
 use meridian_gateway_etcd::{ApiConfig, Peer};
-use meridian_home::{
-    cluster::Credentials,
-    remote::{RemoteConfig, RemoteTls},
-};
+use meridian_home::cluster::Credentials;
 use meridian_keyspace::{HistoryLimits, KeyScope};
 use meridian_revlog::topology::Trust;
 use meridian_runtime::{
     limits::{ClientLimits, Limit, Resource},
     telemetry::Metrics,
-    tls::{self, Identity},
+    tls::{
+        Identity, {self},
+    },
 };
 
 /// Maximum size of a password file.

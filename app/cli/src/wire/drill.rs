@@ -5,12 +5,11 @@ use std::{path::PathBuf, sync::Arc, time::Instant};
 use anyhow::{Context, Result, bail};
 use indicatif::HumanBytes;
 use meridian_conf::Conf;
-use meridian_mirror::{
-    Standby,
-    drill::{self, DrillConfig, Progress, Record},
-    promote::PromoteOptions,
-};
+use meridian_mirror::{Standby, promote::PromoteOptions};
 use meridian_runtime::{TaskGroup, admin::Action};
+use meridian_site::drill::{
+    DrillConfig, Progress, Record, {self},
+};
 use serde_json::json;
 use tokio::sync::{Semaphore, mpsc};
 

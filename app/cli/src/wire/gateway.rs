@@ -18,7 +18,7 @@ use meridian_gateway_consul::{
 };
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendStatus};
 use meridian_gateway_zookeeper::FrontendHandle as ZooKeeperHandle;
-use meridian_mirror::{site::SiteStatus, status::MirrorStatus};
+use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
     TaskGroup,
     admin::{PageRoutes, Readiness, Routes},
@@ -28,19 +28,24 @@ use meridian_runtime::{
     tls::ReloadableServer,
     unix_secs,
 };
+use meridian_site::SiteStatus;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use super::{
     COMPONENT_STOP_TIMEOUT, ConsulPlan, MirrorView, SiteView, Upstream,
     consul::{ConsulFrontend, derived_states},
-    metrics::{self, LinkGauges},
-    status::{self, ConsulReport, NodeStatus, all_ended, with_link_advice},
+    metrics::{
+        LinkGauges, {self},
+    },
+    status::{
+        ConsulReport, NodeStatus, all_ended, with_link_advice, {self},
+    },
     upstream::LinkRtt,
     zookeeper::ZooKeeperPlan,
 };
-use crate::doctor::host::HostMonitor;
 use crate::{
+    doctor::host::HostMonitor,
     overview::report::OverviewData,
     status::all::{AllNodes, NodeResponse},
 };
@@ -135,9 +140,9 @@ impl Gateway {
         );
         let mut rtt: Arc<dyn RttSource> = Arc::new(NoRttSource);
         if let Some(links) = &upstream.links {
-            links.clone().attach(&engine, &engine_tasks);
             rtt = Arc::new(LinkRtt(links.clone()));
         }
+        let gateway_urls = etcd.as_ref().map(|plan| plan.advertise.clone());
         let limiter = Limiter::new(limits.fit_to_process());
         let etcd = etcd
             .map(|plan| start_etcd(plan, &engine, &limiter, &upstream, tasks))
@@ -168,11 +173,18 @@ impl Gateway {
             overview_data: Arc::default(),
         };
         if let Some(links) = &view.upstream.links {
-            if let Some(mirror) = view.mirror.clone() {
-                links.set_mirror(Arc::new(move || mirror.position()));
-            }
-            let view = view.clone();
-            links.set_status(Arc::new(move || view.peer_status()));
+            let mirror = view
+                .mirror
+                .clone()
+                .map(|mirror| Box::new(move || mirror.position()) as _);
+            let status = view.clone();
+            links.attach(
+                &view.engine,
+                Box::new(move || status.peer_status()),
+                gateway_urls,
+                mirror,
+                &engine_tasks,
+            );
         }
         Ok(Self {
             view,
@@ -216,8 +228,8 @@ impl Gateway {
         };
         let (etcd, consul, zookeeper) = tokio::join!(etcd, consul, zookeeper);
         // Drain the links only now, because the frontends' calls also go through this process's hub.
-        if let Some(links) = &view.upstream.links {
-            links.drain(drain).await;
+        if let Some(site) = view.upstream.site() {
+            site.drain(drain).await;
         }
         let engine = all_ended("engine", &engine_tasks.stop(COMPONENT_STOP_TIMEOUT).await);
         etcd && consul && zookeeper && engine
@@ -331,11 +343,7 @@ impl GatewayView {
             );
             metrics::publish_drill(&moving.drill_record);
         }
-        let standby = self
-            .upstream
-            .links
-            .as_ref()
-            .and_then(|links| links.standby_members());
+        let standby = self.upstream.site().and_then(|site| site.standby_members());
         if status
             .link
             .as_ref()
@@ -395,7 +403,7 @@ impl GatewayView {
     /// The status of the `[mirror]`, or of the site's own mirror.
     pub(super) fn mirror_status(&self) -> Option<MirrorStatus> {
         let configured = self.mirror.as_ref().map(MirrorView::status);
-        configured.or_else(|| self.moving.as_ref()?.driver()?.standby_status())
+        configured.or_else(|| self.moving.as_ref()?.driver()?.report().standby)
     }
 
     fn problems(&self) -> Vec<String> {
@@ -407,15 +415,13 @@ impl GatewayView {
                 .iter()
                 .flat_map(|mirror| status::mirror_problems(&mirror.status())),
         );
-        if let Some(members) = self
-            .upstream
-            .links
-            .as_ref()
-            .and_then(|links| links.standby_members())
-        {
+        if let Some(members) = self.upstream.site().and_then(|site| site.standby_members()) {
             all.extend(status::member_problems("local etcd", &members));
         }
-        all.extend(self.moving.iter().flat_map(SiteView::problems));
+        if let Some(report) = self.upstream.site().map(|site| site.report()) {
+            all.extend(report.standby.iter().flat_map(status::mirror_problems));
+            all.extend(report.problems);
+        }
         all.extend(self.zookeeper.as_ref().and_then(ZooKeeperHandle::problem));
         all
     }
@@ -475,7 +481,6 @@ fn start_etcd(
         mut api,
     } = plan;
     if let Some(links) = upstream.links.clone() {
-        links.advertise_gateway(&advertise);
         let configured = api.peers;
         api.peers = Arc::new(move || [configured(), links.region_gateways()].concat());
     }

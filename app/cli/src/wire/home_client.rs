@@ -8,11 +8,11 @@ use async_trait::async_trait;
 use futures_util::StreamExt;
 use meridian_conf::{Conf, Link, Roles};
 use meridian_delegate::{NodeName, PeerClient, SpoolError, SpoolOffset};
+use meridian_etcd_client::RemoteHome;
 use meridian_home::{
     Home,
     cluster::{Cluster, Credentials},
     durability::UngatedHome,
-    remote::RemoteHome,
 };
 use meridian_mirror::bootstrap::{
     DirectSnapshots, Download, DownloadError, ResumePoint, SnapshotSource,
@@ -20,7 +20,9 @@ use meridian_mirror::bootstrap::{
 use meridian_runtime::TaskGroup;
 
 use super::{
-    config::{self, link_config, node_name, remote_config},
+    config::{
+        link_config, node_name, remote_config, {self},
+    },
     site::other_sites_hubs,
 };
 

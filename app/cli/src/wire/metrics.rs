@@ -13,7 +13,6 @@ use meridian_runtime::{
     telemetry::{Metric, process, requests},
     tls, trace,
 };
-
 pub(super) use node::{LinkGauges, publish_members, publish_node};
 pub(super) use site::{publish_drill, publish_site, publish_standby};
 
@@ -26,14 +25,18 @@ const SECTIONS: &[(&str, &[&[Metric]])] = &[
     ),
     (
         "Sites, failover and mirrors",
-        &[site::METRICS, meridian_mirror::METRICS],
+        &[
+            site::METRICS,
+            meridian_site::METRICS,
+            meridian_mirror::METRICS,
+        ],
     ),
     ("Replica", &[meridian_engine::METRICS]),
     ("etcd frontend", &[meridian_gateway_etcd::METRICS]),
     ("Consul frontend", &[meridian_gateway_consul::METRICS]),
     ("ZooKeeper frontend", &[meridian_gateway_zookeeper::METRICS]),
     ("Hubs, links and the log", &[meridian_delegate::METRICS]),
-    ("Calls to etcd", &[meridian_home::remote::METRICS]),
+    ("Calls to etcd", &[meridian_etcd_client::METRICS]),
     ("Traces", &[trace::METRICS, super::traces::METRICS]),
     ("Process", &[process::METRICS]),
 ];

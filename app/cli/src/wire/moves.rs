@@ -8,31 +8,19 @@ use std::{
 };
 
 use futures_util::StreamExt;
-use meridian_mirror::{
-    site::{FailoverStatus, Progress, SiteHandle, Stage},
-    status::{MirrorStatus, Mode, State, StatusTracker},
-};
+use meridian_mirror::status::{MirrorStatus, Mode, State, StatusTracker};
 use meridian_runtime::{
     TaskGroup,
     admin::{Lines, MirrorRoutes, MoveRoutes},
 };
-use serde_json::{Map, Value, json};
+use meridian_site::{ElectionStatus, FailoverStatus, Progress, Site, SiteHandle};
+use serde_json::json;
 use tokio::sync::mpsc;
 
-use super::{
-    site::{
-        Site,
-        siblings::{AdminService, ElectedHubStatus, ElectionStatus},
-    },
-    status::mirror_problems,
-    upstream::Links,
-    verification::{Verification, VerifyRequest},
-};
+use super::verification::{Verification, VerifyRequest};
 use crate::{mirror::lines, moving::protocol};
 
 pub(crate) const NO_HASHKV: &str = "--hashkv is not supported on a site, because it leaves a guard key that prevents the home from becoming a standby again. Omit it to compare all keys";
-
-const NO_ELECTED_HUB: &str = "no elected hub of this site responds";
 
 // Prefixes of relayed requests. The query follows the prefix.
 const MOVE: &str = "move?";
@@ -53,7 +41,9 @@ impl SiteView {
             drill_record: drill_record.into(),
             tasks: tasks.clone(),
         };
-        view.site.siblings.set_admin(Arc::new(view.clone()));
+        let server = view.clone();
+        view.site
+            .serve_commands(Box::new(move |request| server.run_relayed(request)));
         view
     }
 
@@ -65,24 +55,18 @@ impl SiteView {
     /// Whether this hub is elected and its tenure has not expired. While etcd is down, the tenure expires but the
     /// driver keeps running.
     pub(super) fn is_elected(&self) -> bool {
-        meridian_mirror::site::SiteHub::is_elected(&*self.site)
+        self.driver().is_some_and(|driver| driver.is_exclusive())
     }
 
     pub(super) fn election(&self) -> ElectionStatus {
-        self.site.siblings.status()
-    }
-
-    /// The problems of the site, which all its hubs report, and those of this hub.
-    pub(super) fn problems(&self) -> Vec<String> {
-        let mut problems = self.site_documents().problems;
-        problems.extend(self.site.election_problem());
-        problems.extend(self.site.siblings.problems());
-        problems
+        self.site.election()
     }
 
     /// The elected hub's failover status.
     pub(super) fn failover(&self) -> Option<FailoverStatus> {
-        serde_json::from_value(self.site_documents().site.remove("failover")?).ok()
+        self.election()
+            .elected
+            .map(|_| self.site.report().status.failover)
     }
 
     /// The same routes as on a node with `[mirror]`.
@@ -90,7 +74,7 @@ impl SiteView {
         let (view, verifier) = (self.clone(), self.clone());
         let runtime = tokio::runtime::Handle::current();
         MirrorRoutes {
-            status: Box::new(move || view.site_documents().mirror),
+            status: Box::new(move || view.mirror_document()),
             verify: Box::new(move |query| {
                 let _entered = runtime.enter();
                 verifier.dispatch(format!("{VERIFY}{query}"))
@@ -119,7 +103,7 @@ impl SiteView {
         let runtime = tokio::runtime::Handle::current();
         MoveRoutes {
             status: Box::new(move || {
-                let mut status = Value::Object(view.site_documents().site);
+                let mut status = json!(view.site.report().status);
                 status["election"] = json!(view.election());
                 // Hexadecimal as in /status.json: jq rounds a 64-bit number.
                 if let Some(id) = status.pointer_mut("/record/cluster_id")
@@ -137,31 +121,24 @@ impl SiteView {
         }
     }
 
-    /// The elected hub's status documents, or placeholders if no elected hub responds.
-    fn site_documents(&self) -> ElectedHubStatus {
-        let relayed = || Some(self.site.siblings.elected()?.1);
-        self.documents().or_else(relayed).unwrap_or_else(|| {
-            let newest = self.site.newest_topology().borrow().clone();
-            let (home, epoch) = newest.map(|record| (record.home, record.epoch)).unzip();
-            let problem = self.site.election_problem().unwrap_or(NO_ELECTED_HUB.to_owned());
-            let region = &self.site.region;
-            ElectedHubStatus {
-                site: into_object(json!({
-                    "region": region, "stage": Stage::Reading, "home": home, "epoch": epoch.unwrap_or(0),
-                    "position": 0, "problem": problem,
-                })),
-                mirror: mirror_document(&idle_mirror_status(region, &problem)),
-                problems: Vec::new(),
-            }
-        })
+    fn mirror_document(&self) -> String {
+        let report = self.site.report();
+        let reason = match self.election().elected {
+            Some(_) => "this site is the home, so nothing is mirrored into its cluster".to_owned(),
+            None => self.site.why_undetermined(),
+        };
+        let idle = || MirrorStatus {
+            state: State::Waiting,
+            reason,
+            ..StatusTracker::new(&report.status.region, Mode::Parity).status()
+        };
+        serde_json::to_string_pretty(&report.standby.clone().unwrap_or_else(idle))
+            .expect("all map keys are strings")
     }
 
     fn run_here(&self, request: &str) -> Result<Lines, String> {
         let site = self.driver().ok_or_else(|| {
-            let problem = self
-                .site
-                .election_problem()
-                .unwrap_or(NO_ELECTED_HUB.to_owned());
+            let problem = self.site.why_undetermined();
             format!("this site's role is not determined yet: {problem}")
         })?;
         match (request.strip_prefix(MOVE), request.strip_prefix(VERIFY)) {
@@ -174,20 +151,14 @@ impl SiteView {
     /// Runs a command on the elected hub. If the link fails, the output ends without its result line,
     /// which the client reports as an error.
     fn dispatch(&self, request: String) -> Result<Lines, String> {
-        let Some((elected, _)) = self
-            .site
-            .siblings
-            .elected()
-            .filter(|_| self.driver().is_none())
-        else {
+        let Some(mut relayed) = self.site.relay_command(&request) else {
             return self.run_here(&request);
         };
         let ((output, lines), stop) = (mpsc::channel(1), self.tasks.token());
         self.tasks.spawn("relay", async move {
             let relay = async {
-                let mut lines = elected.request(request).await.ok()?;
-                while let Some(line) = lines.next().await {
-                    output.send(line.ok()?).await.ok()?;
+                while let Some(line) = relayed.next().await {
+                    output.send(line).await.ok()?;
                 }
                 Some(())
             };
@@ -198,30 +169,8 @@ impl SiteView {
         });
         Ok(lines)
     }
-}
-
-impl AdminService for SiteView {
-    fn documents(&self) -> Option<ElectedHubStatus> {
-        let site = self.driver()?;
-        let at_home = || {
-            idle_mirror_status(
-                &self.site.region,
-                "this site is the home, so nothing is mirrored into its cluster",
-            )
-        };
-        let mirror = site.standby_status();
-        Some(ElectedHubStatus {
-            problems: mirror
-                .iter()
-                .flat_map(mirror_problems)
-                .chain(site.problems())
-                .collect(),
-            site: into_object(json!(site.status())),
-            mirror: mirror_document(&mirror.unwrap_or_else(at_home)),
-        })
-    }
-
-    fn run(&self, request: &str) -> Lines {
+    /// Runs a command that another hub of the site has relayed. Never relays it again.
+    fn run_relayed(&self, request: &str) -> Lines {
         self.run_here(request).unwrap_or_else(|reason| {
             let (output, lines) = mpsc::channel(1);
             let what_to_do = "Nothing was changed".to_owned();
@@ -236,22 +185,5 @@ impl AdminService for SiteView {
             });
             lines
         })
-    }
-}
-
-fn into_object(value: Value) -> Map<String, Value> {
-    serde_json::from_value(value).unwrap_or_default()
-}
-
-fn mirror_document(status: &MirrorStatus) -> String {
-    serde_json::to_string_pretty(status).expect("all map keys are strings")
-}
-
-/// The mirror status of a site that runs no mirror.
-fn idle_mirror_status(region: &str, reason: &str) -> MirrorStatus {
-    MirrorStatus {
-        state: State::Waiting,
-        reason: reason.to_owned(),
-        ..StatusTracker::new(region, Mode::Parity).status()
     }
 }

@@ -10,15 +10,16 @@ use std::{
 use futures_util::future::join_all;
 use meridian_conf::{AdminAddress, Conf};
 use meridian_delegate::{NodeDocument, NodeName};
-use meridian_mirror::{drill::Record, site::MoveStatus, status::State};
+use meridian_mirror::status::State;
 use meridian_runtime::{TaskGroup, admin::PageRoutes, replace_file, unix_secs, unix_time};
+use meridian_site::{MoveStatus, drill::Record};
 use tokio::sync::Mutex;
 
 use super::{GatewayView, drill, site::drill_record};
 use crate::overview::{
-    self,
     history::{SAMPLE_SECONDS, Sample},
     report::{Journal, MOVES_MAX, Observation},
+    {self},
 };
 
 /// All viewers share one overview for this long.
@@ -138,14 +139,14 @@ impl Collector {
     async fn observe(&mut self) {
         let (view, observation) = (&self.view, &mut self.observation);
         let links = view.upstream.links.as_ref();
-        let topology = || links.and_then(|links| links.newest_topology().borrow().clone());
+        let topology = || links.and_then(|links| links.host().topology().clone());
         let addresses = Vec::from_iter(
             topology()
                 .into_iter()
                 .flat_map(|record| record.sites.into_values().flatten()),
         );
         let direct = addresses.into_iter().map(|address| async move {
-            Some((links?.node()?.hub_status(&address).await?, address))
+            Some((links?.node().hub_status(&address).await?, address))
         });
         let (direct, relayed) =
             tokio::join!(join_all(direct), async { links?.status_all().await.ok() });
@@ -158,7 +159,7 @@ impl Collector {
                 region: engine.region,
                 name: engine.node,
             },
-            is_hub: links.is_some_and(|links| links.hub().is_some()),
+            is_hub: view.upstream.site().is_some(),
             document: Ok(view.peer_status()),
         };
         (observation.observer, observation.topology) = (own.node.to_string(), topology());
@@ -243,8 +244,8 @@ fn sample(view: &GatewayView) -> Sample {
     // A site has separate counters as a hub and as a node.
     let links = view.upstream.links.iter().flat_map(|links| {
         [
-            links.hub().map(|hub| hub.status()),
-            links.node().map(|node| node.status()),
+            view.upstream.site().map(|site| site.hub().status()),
+            Some(links.node().status()),
         ]
     });
     Sample {

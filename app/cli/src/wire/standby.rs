@@ -4,21 +4,24 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use meridian_conf::{Cluster as ClusterConf, Conf, Mirror as MirrorConf, MirrorMode, MirrorRule};
+use meridian_etcd_client::{PeerPort, RemoteConfig, RemoteHome};
 use meridian_home::{
     Home,
     cluster::{Cluster, Credentials},
-    remote::{PeerPort, RemoteConfig, RemoteHome},
 };
 use meridian_mirror::{
     Source, Standby,
     logical::{Rule, Rules},
     promote::LogicalScope,
 };
+use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 
 use super::{
     Upstream,
-    config::{self, remote_config, remote_tls},
+    config::{
+        remote_config, remote_tls, {self},
+    },
 };
 
 /// Requests to a member arrive in order only on a single connection.
@@ -57,17 +60,25 @@ pub(crate) fn site_cluster(conf: &Conf, tasks: &TaskGroup) -> Result<Option<Stan
 
 /// Connects to the cluster as a whole, and to each member separately.
 pub(crate) fn connect_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standby> {
-    let connect = |config: RemoteConfig| -> Result<Cluster> {
+    Ok(connect_with_log(cluster, tasks)?.0)
+}
+
+/// Like [`connect_cluster`], and also returns the cluster's log.
+pub(super) fn connect_with_log(
+    cluster: &ClusterConf,
+    tasks: &TaskGroup,
+) -> Result<(Standby, Arc<dyn Log>)> {
+    let connect = |config: RemoteConfig| -> Result<(Cluster, Arc<RemoteHome>)> {
         let credentials = config.credentials.clone();
         let home = RemoteHome::connect(config, tasks)?;
-        Ok(Cluster::new(home, credentials))
+        Ok((Cluster::new(home.clone(), credentials), home))
     };
     let connect_member = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
         let single_member = ClusterConf {
             endpoints: vec![endpoint.clone()],
             ..cluster.clone()
         };
-        let member = connect(RemoteConfig {
+        let (member, _) = connect(RemoteConfig {
             connections: MEMBER_CONNECTIONS,
             ..remote_config(&single_member)?
         })?;
@@ -79,10 +90,9 @@ pub(crate) fn connect_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Resul
         Ok(member.with_peer_port(port.context("cannot use the peer endpoints")?))
     };
     let members = cluster.endpoints.iter().enumerate().map(connect_member);
-    Ok(Standby {
-        cluster: connect(remote_config(cluster)?)?,
-        members: members.collect::<Result<_>>()?,
-    })
+    let members = members.collect::<Result<_>>()?;
+    let (cluster, log) = connect(remote_config(cluster)?)?;
+    Ok((Standby { cluster, members }, log))
 }
 
 /// Checks a mirror's rules and password files.

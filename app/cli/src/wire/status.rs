@@ -10,15 +10,12 @@ use meridian_engine::{Engine, EngineStatus};
 use meridian_gateway_consul::FrontendStatus as ConsulStatus;
 use meridian_gateway_etcd::FrontendStatus;
 use meridian_home::HomeStatus;
-use meridian_mirror::{
-    site::{FailoverStatus, SiteHealth},
-    status::{MirrorStatus, State, VerifyVerdict},
-};
+use meridian_mirror::status::{MirrorStatus, State, VerifyVerdict};
 use meridian_revlog::topology::{Phase, RejectedRecords};
 use meridian_runtime::StopReport;
+use meridian_site::{ElectionStatus, FailoverStatus, SiteHealth};
 use serde::Serialize;
 
-use super::site::siblings::ElectionStatus;
 use crate::mirror::status::page::describe_state;
 
 /// `/status.json`.

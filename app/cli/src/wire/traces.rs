@@ -14,11 +14,15 @@ use http_body_util::Full;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use meridian_conf::{Conf, Endpoint, Scheme, Tracing};
-use meridian_home::remote::RemoteTls;
+use meridian_etcd_client::RemoteTls;
 use meridian_runtime::{
     TaskGroup,
-    tls::{self, ReloadableClient, TlsError},
-    trace::{self, QUEUED_SPANS_MAX, SpanData},
+    tls::{
+        ReloadableClient, TlsError, {self},
+    },
+    trace::{
+        QUEUED_SPANS_MAX, SpanData, {self},
+    },
 };
 use serde_json::{Value, json};
 use tokio::{

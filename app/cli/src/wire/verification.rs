@@ -12,14 +12,14 @@ use std::{
 
 use anyhow::Result;
 use meridian_conf::{Cluster as ClusterConf, Mirror as MirrorConf, MirrorMode};
-use meridian_home::{
-    cluster::{Cluster, Credentials},
-    remote::{RemoteConfig, RemoteHome},
-};
+use meridian_etcd_client::{RemoteConfig, RemoteHome};
+use meridian_home::cluster::{Cluster, Credentials};
 use meridian_mirror::{
     Standby,
     status::StatusTracker,
-    verify::{self, HashMembers, Options, Progress, Report, Subject, VerifyError},
+    verify::{
+        HashMembers, Options, Progress, Report, Subject, VerifyError, {self},
+    },
 };
 use meridian_runtime::{TaskGroup, admin::Lines};
 use parking_lot::Mutex;

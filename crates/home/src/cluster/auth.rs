@@ -4,13 +4,16 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::try_join_all;
 use meridian_etcd_api::{
     EtcdError, Method,
-    authpb::{self, permission::Type},
+    authpb::{
+        permission::Type,
+        {self},
+    },
     etcdserverpb::{
         AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleGetRequest, AuthRoleGetResponse,
         AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest,
@@ -20,6 +23,7 @@ use meridian_etcd_api::{
     },
 };
 use prost::Message;
+use tokio::time::Instant;
 use tonic::{Code, metadata::AsciiMetadataValue};
 
 use super::{Cluster, ReadRange, decode};

@@ -29,7 +29,8 @@ impl fmt::Debug for Credentials {
     }
 }
 
-pub(crate) struct Login {
+/// A user's credentials and its current token.
+pub struct Login {
     pub(super) credentials: Credentials,
     /// The token and the home's [`generation`](crate::Home::generation) when it was issued. Locked during a
     /// login, so that concurrent calls share one login.
@@ -38,7 +39,8 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    pub(crate) fn new(credentials: Credentials) -> Self {
+    /// Creates a login without a token.
+    pub fn new(credentials: Credentials) -> Self {
         Self {
             credentials,
             token: Mutex::new(None),
@@ -48,7 +50,7 @@ impl Login {
 
     /// Returns true, and makes the next call log in again, if `error` rejects the token. That happens when it
     /// expires, when the member restarts, or when authentication is enabled after the login.
-    pub(crate) fn discard_rejected_token(&self, error: &CallError) -> bool {
+    pub fn discard_rejected_token(&self, error: &CallError) -> bool {
         let token_errors = [
             EtcdError::INVALID_AUTH_TOKEN,
             EtcdError::AUTH_OLD_REVISION,
@@ -65,7 +67,7 @@ impl Login {
     ///
     /// A token is used for one [`generation`](crate::Home::generation) only. A rebuilt cluster would not reject
     /// an old token, but block the call until the cluster reaches the raft index in that token.
-    pub(crate) async fn add_to(
+    pub async fn add_to(
         &self,
         metadata: &mut MetadataMap,
         generation: impl Fn() -> u64,

@@ -12,13 +12,39 @@ use prost::Message;
 use tonic::Code;
 
 use super::{Cluster, Step, write};
-use crate::{
-    CallError, ResponseHeader,
-    transport::{
-        peer_port::{PeerPort, PeerPortError},
-        url::EndpointUrl,
+use crate::{CallError, ResponseHeader};
+
+/// One member's peer port. Displays as its URL.
+#[async_trait::async_trait]
+pub trait RaftPort: std::fmt::Display + Send + Sync {
+    /// Proposes entries in order. Not cancel-safe: a dropped call may have delivered them.
+    ///
+    /// `member` is the header of a response from this member. It supplies the member id and the cluster id.
+    async fn propose(
+        &self,
+        member: &ResponseHeader,
+        entries: Vec<Bytes>,
+    ) -> Result<(), PeerPortError>;
+}
+
+/// An error from the peer port. Unless it is `Rejected`, the member may have received the message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PeerPortError {
+    /// The connection failed.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The member returned an error.
+    #[error("HTTP {status}: {reason}")]
+    Rejected {
+        /// The HTTP status.
+        status: u16,
+        /// The response body.
+        reason: String,
     },
-};
+    /// The member did not respond.
+    #[error("no response in time")]
+    TimedOut,
+}
 
 /// Why raft proposals cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +65,7 @@ pub enum ProposerError {
 
 /// Sends raft proposals to one member.
 pub struct Proposer {
-    port: Arc<PeerPort>,
+    port: Arc<dyn RaftPort>,
     member: ResponseHeader,
     header: RequestHeader,
 }
@@ -47,7 +73,7 @@ pub struct Proposer {
 impl Cluster {
     /// Sets the port for [`Cluster::proposer`]. It must belong to the member that serves this client's calls.
     #[must_use]
-    pub fn with_peer_port(self, port: Arc<PeerPort>) -> Self {
+    pub fn with_peer_port(self, port: Arc<dyn RaftPort>) -> Self {
         Self {
             peer_port: Some(port),
             ..self
@@ -102,7 +128,7 @@ impl Proposer {
     }
 
     /// The peer port's address.
-    pub fn url(&self) -> &EndpointUrl {
-        self.port.url()
+    pub fn url(&self) -> String {
+        self.port.to_string()
     }
 }

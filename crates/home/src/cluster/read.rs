@@ -55,7 +55,8 @@ impl RangeRead {
         }
     }
 
-    pub(crate) fn request(&self) -> RangeRequest {
+    /// Returns etcd's request.
+    pub fn request(&self) -> RangeRequest {
         let (key, range_end) = self.range.to_wire();
         // etcd rejects the empty key; a zero byte is the lowest one.
         let key = if key.is_empty() { &[0] } else { key };
@@ -192,7 +193,7 @@ impl Cluster {
 }
 
 /// Reads the log through ordinary calls. This works over any home, but catches up more slowly than the log of a
-/// [`RemoteHome`](crate::remote::RemoteHome) and does not detect a restored cluster.
+/// `RemoteHome` and does not detect a restored cluster.
 #[async_trait]
 impl Log for Cluster {
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
@@ -300,56 +301,5 @@ impl Cluster {
             Err(WatchError::Compacted { compacted }) => Ok(compacted),
             Err(WatchError::Call(error)) => Err(error),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use meridian_etcd_api::etcdserverpb as pb;
-    use meridian_runtime::TaskGroup;
-
-    use super::*;
-    use crate::embedded::{EmbeddedConfig, EmbeddedHome};
-
-    async fn put(cluster: &Cluster, times: usize) {
-        for _ in 0..times {
-            let request = pb::PutRequest {
-                key: Bytes::from_static(b"a"),
-                ..Default::default()
-            };
-            let _: pb::PutResponse = cluster.call(Method::KvPut, &request).await.unwrap();
-        }
-    }
-
-    async fn compact(cluster: &Cluster, revision: i64) {
-        let request = pb::CompactionRequest {
-            revision,
-            physical: true,
-        };
-        let _: pb::CompactionResponse = cluster.call(Method::KvCompact, &request).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn compacted_revision_reports_the_last_compaction() {
-        let dir = tempfile::tempdir().unwrap();
-        let tasks = TaskGroup::root("test");
-        let config = EmbeddedConfig {
-            dir: dir.path().to_owned(),
-            name: "test".to_owned(),
-            client_urls: Vec::new(),
-        };
-        let home = EmbeddedHome::open(config, &tasks).unwrap();
-        let cluster = Cluster::new(home, None);
-        let compacted = async || cluster.compacted_revision().await.unwrap().get();
-
-        assert_eq!(compacted().await, 0, "empty cluster");
-        put(&cluster, 9).await;
-        assert_eq!(compacted().await, 0, "never compacted");
-        compact(&cluster, 4).await;
-        assert_eq!(compacted().await, 4);
-        put(&cluster, 1).await;
-        compact(&cluster, 11).await;
-        assert_eq!(compacted().await, 11, "compacted at the current revision");
     }
 }

@@ -55,7 +55,8 @@ pub struct DirectWrite {
     pub time: Instant,
 }
 
-pub(super) struct WriteAudit {
+/// Finds the revisions that no call through the hub created.
+pub struct WriteAudit {
     /// Revisions from write responses, indexed by revision modulo the length.
     acknowledged: Box<[AtomicI64]>,
     /// Whether a Lock or Campaign call was forwarded. Their responses do not name the revision of their key.
@@ -78,23 +79,25 @@ struct State {
 }
 
 /// A write in flight. Dropping it unfinished records an unknown outcome.
-pub(super) struct InFlightWrite<'a> {
+pub struct InFlightWrite<'a> {
     audit: &'a WriteAudit,
     method: Method,
     is_outcome_known: bool,
 }
 
-impl WriteAudit {
-    pub(super) fn new() -> Self {
+impl Default for WriteAudit {
+    fn default() -> Self {
         Self {
             acknowledged: (0..ACKNOWLEDGED_SLOTS).map(|_| AtomicI64::new(0)).collect(),
             forwards_locks: AtomicBool::new(false),
             state: Mutex::default(),
         }
     }
+}
 
+impl WriteAudit {
     /// Returns the last revision examined, or the maximum revision before the audit has started.
-    pub(super) fn position(&self) -> Revision {
+    pub fn position(&self) -> Revision {
         self.state
             .lock()
             .position
@@ -102,7 +105,7 @@ impl WriteAudit {
     }
 
     /// Discards all findings and examines the revisions after `revision`.
-    pub(super) fn restart(&self, revision: Revision) {
+    pub fn restart(&self, revision: Revision) {
         let mut state = self.state.lock();
         if state.position.is_some() {
             self.acknowledged
@@ -115,7 +118,8 @@ impl WriteAudit {
         };
     }
 
-    pub(super) fn begin(&self, method: Method) -> Option<InFlightWrite<'_>> {
+    /// Registers a call that is about to be sent, if it can create a revision.
+    pub fn begin(&self, method: Method) -> Option<InFlightWrite<'_>> {
         match method {
             Method::KvPut
             | Method::KvDeleteRange
@@ -135,7 +139,8 @@ impl WriteAudit {
         }
     }
 
-    pub(super) fn observe(&self, commits: &[Commit]) {
+    /// Examines the next commits of the cluster's log.
+    pub fn observe(&self, commits: &[Commit]) {
         let (now, mut state) = (Instant::now(), self.state.lock());
         self.settle(&mut state, now);
         for commit in commits {
@@ -159,7 +164,8 @@ impl WriteAudit {
         }
     }
 
-    pub(super) async fn report(&self) -> Vec<DirectWrite> {
+    /// Returns a sample of the recent direct writes, oldest first. Waits up to a second for responses in flight.
+    pub async fn report(&self) -> Vec<DirectWrite> {
         let start = Instant::now();
         loop {
             if let Some(writes) = self.report_if_settled(start) {
@@ -245,7 +251,8 @@ impl WriteAudit {
 }
 
 impl InFlightWrite<'_> {
-    pub(super) fn finish(mut self, outcome: &Result<Reply, CallError>) {
+    /// Records the response.
+    pub fn finish(mut self, outcome: &Result<Reply, CallError>) {
         self.is_outcome_known = outcome.as_ref().err().is_none_or(CallError::is_final);
         if let Ok(reply) = outcome
             && let Some(revision) = created_revision(self.method, &reply.message)

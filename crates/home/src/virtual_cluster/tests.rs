@@ -1,21 +1,14 @@
 //! Header rewriting with real messages, unusual encodings and hostile bytes.
 
 use meridian_etcd_api::{
-    etcdserverpb::{
-        PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
-        WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
-    },
+    etcdserverpb::{RangeResponse, RangeStreamResponse, ResponseHeader},
     mvccpb::KeyValue,
 };
-use meridian_runtime::TaskGroup;
+
 use proptest::prelude::*;
 use prost::Message;
 
 use super::*;
-use crate::{
-    ReadIndex,
-    embedded::{EmbeddedConfig, EmbeddedHome},
-};
 
 const VIRTUAL: u64 = 0xfeed_5eed_0dd5_ca1e;
 
@@ -66,20 +59,21 @@ fn response_is_not_copied_if_nothing_changes() {
     };
     assert_eq!(top(&bytes_of(&headless), VIRTUAL), None);
     assert_eq!(top(&Bytes::new(), VIRTUAL), None);
-    let (id, message) = (AtomicU64::new(UNSET), bytes_of(&range(1)));
-    let passed = rewrite_response(message.clone(), &id, 0, HeaderLocation::Top);
-    assert_eq!(
-        passed.as_ptr(),
-        message.as_ptr(),
-        "the same bytes, not a copy"
-    );
-    id.store(1, Ordering::Relaxed);
-    let passed = rewrite_response(message.clone(), &id, 0, HeaderLocation::Top);
-    assert_eq!(
-        passed.as_ptr(),
-        message.as_ptr(),
-        "the same bytes, not a copy"
-    );
+    for id in [0, 1] {
+        let (cluster, message) = (
+            VirtualCluster {
+                id,
+                ..VirtualCluster::default()
+            },
+            bytes_of(&range(1)),
+        );
+        let passed = cluster.rewrite_message(Method::KvRange, message.clone());
+        assert_eq!(
+            passed.as_ptr(),
+            message.as_ptr(),
+            "the same bytes, not a copy"
+        );
+    }
 }
 
 #[test]
@@ -105,71 +99,6 @@ fn legal_but_unusual_encodings_keep_their_other_bytes() {
     let patched = top(&complete(&header, &[0x89, 0x00]), 300).unwrap();
     let expected = [0x10, 0x09, 0x08, 0xac, 0x02, 0x7d, 1, 2, 3, 4];
     assert_eq!(patched, complete(&expected, &[0x0a]));
-}
-
-/// Returns the cluster id in the next watch response.
-async fn watched(replies: &mut Replies) -> u64 {
-    let response = replies.messages.next().await.unwrap().unwrap();
-    let response = WatchResponse::decode(response).unwrap();
-    response.header.unwrap().cluster_id
-}
-
-#[tokio::test]
-async fn all_responses_use_the_id_once_it_is_set() {
-    let dir = tempfile::tempdir().unwrap();
-    let tasks = TaskGroup::root("test");
-    let config = EmbeddedConfig {
-        dir: dir.path().to_owned(),
-        name: "dev".to_owned(),
-        client_urls: Vec::new(),
-    };
-    let home = EmbeddedHome::open(config, &tasks).unwrap();
-    let home = VirtualCluster::new(home.clone(), home);
-    let own = home.read_index(ReadIndex::Anonymous).await.unwrap();
-    let watch = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
-            key: b"a".to_vec().into(),
-            ..WatchCreateRequest::default()
-        })),
-    };
-    let requests = futures_util::stream::iter([bytes_of(&watch)]);
-    let call = StreamCall {
-        method: Method::Watch,
-        metadata: tonic::metadata::MetadataMap::new(),
-        requests: requests.chain(futures_util::stream::pending()).boxed(),
-    };
-    let mut replies = home.stream(call).await.unwrap();
-    assert_eq!(watched(&mut replies).await, own.cluster_id);
-
-    home.set_cluster_id(VIRTUAL);
-    let put = PutRequest {
-        key: b"a".to_vec().into(),
-        ..PutRequest::default()
-    };
-    let put = Call::new(Method::KvPut, bytes_of(&put));
-    let reply = home.unary(put).await.unwrap();
-    assert!(!reply.metadata.contains_key(EPOCH));
-    let response = PutResponse::decode(reply.message).unwrap();
-    home.set_epoch(3);
-    assert_eq!(response.header.unwrap().cluster_id, VIRTUAL);
-    assert_eq!(watched(&mut replies).await, VIRTUAL);
-    let observed = home.read_index(ReadIndex::Anonymous).await.unwrap();
-    assert_eq!(
-        (observed.cluster_id, observed.member_id),
-        (VIRTUAL, own.member_id)
-    );
-    let read = RangeRequest {
-        key: b"a".to_vec().into(),
-        ..RangeRequest::default()
-    };
-    let read = Call::new(Method::KvRange, bytes_of(&read));
-    let reply = home.unary(read).await.unwrap();
-    assert_eq!(reply.metadata.get(EPOCH).unwrap(), "3");
-    let response = RangeResponse::decode(reply.message).unwrap();
-    assert_eq!(
-        (response.header.unwrap().cluster_id, response.count),
-        (VIRTUAL, 1)
-    );
 }
 
 proptest! {

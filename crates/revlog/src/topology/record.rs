@@ -145,20 +145,6 @@ pub struct Signature {
     pub value: String,
 }
 
-/// The role of a hub.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// The hub's region is the home.
-    Leading(Topology),
-    /// A switchover is in progress. The hub queues new writes. Once the writes in flight have finished, it
-    /// queues all calls except lease lookups. It still serves the log.
-    Paused(Topology),
-    /// Another region is home.
-    Standby(Topology),
-    /// The role is not determined yet. The hub serves no requests.
-    Unknown,
-}
-
 /// An error from parsing a record.
 #[derive(Debug, thiserror::Error)]
 pub enum TopologyError {
@@ -362,6 +348,14 @@ impl Topology {
     /// Whether `region` is the home and has not handed it over.
     pub fn leads(&self, region: &str) -> bool {
         self.home == region && !matches!(self.phase, Phase::HandedOver { .. })
+    }
+
+    /// The region that the home has been handed over to, or else the current home.
+    pub fn next_home(&self) -> &str {
+        match &self.phase {
+            Phase::HandedOver { to, .. } => to,
+            Phase::Open | Phase::Fenced { .. } => &self.home,
+        }
     }
 
     /// Whether this record is newer than `other`.

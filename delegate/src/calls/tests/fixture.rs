@@ -314,7 +314,8 @@ pub(super) async fn connect(
     Arc<ReadIndexBatcher>,
 ) {
     let pair = LinkPair::with_window(window_bytes).await;
-    let batcher = ReadIndexBatcher::for_hub(home.clone(), ReadIndex::Anonymous, &pair.hub.tasks);
+    let batcher =
+        ReadIndexBatcher::for_hub(home.clone(), ReadIndex::Anonymous, false, &pair.hub.tasks);
     serve_all(&pair.hub, pair.accepted.clone(), home, batcher.clone());
     let links = Arc::<CurrentLinks>::default();
     links.hub.send_replace(Some(pair.link.clone()));

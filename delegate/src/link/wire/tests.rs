@@ -67,12 +67,15 @@ fn controls() -> Vec<Control> {
         ..Welcome::default()
     };
     let beat_moved = Heartbeat {
-        epoch,
+        lacks_lease: true,
         ..Heartbeat::default()
     };
     let site_beat = Heartbeat {
         mirrored: Some(5),
-        is_site_mirror: true,
+        standby: Some(StandbyPosition {
+            checksums: vec![7],
+            ..StandbyPosition::default()
+        }),
         ..Heartbeat::default()
     };
     let moved = MoveNotice {
@@ -113,10 +116,10 @@ fn control_message_encoding_is_stable() {
         "2a0a0807120673696c656e74",
         "0a044a027b7d",
         "12063a027b7d4003",
-        "1a023803",
+        "1a027801",
         "32060a027b7d1001",
         "3a040a027b7d",
-        "1a0430054001",
+        "1a0c30054a080a00120407000000",
         "32021801",
     ];
     for (control, golden) in controls().iter().zip(golden) {

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use meridian_home::release::Durability;
+use meridian_home::Durability;
 use serde::Deserialize;
 
 use super::{request::Request, response::Response};

@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     sync::{Arc, OnceLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use meridian_home::{
@@ -11,6 +11,7 @@ use meridian_home::{
     cluster::{AuthPolicy, ReadRange, TokenCheck},
 };
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 
 use crate::probe::{ProbeResult, Probes};

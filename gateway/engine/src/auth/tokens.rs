@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     sync::Arc,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -12,6 +12,7 @@ use futures_util::future::try_join_all;
 use meridian_home::{CallError, cluster::TokenCheck};
 use parking_lot::Mutex;
 use serde::Deserialize;
+use tokio::time::Instant;
 
 use super::policy::{Identity, Policy, PolicyState, ROOT};
 

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use meridian_home::EtcdError;
@@ -11,6 +11,7 @@ use meridian_keyspace::Revision;
 use meridian_revlog::Position;
 use meridian_runtime::limits::{Account, Charge, Resource};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::{
     catch_up::Watches,

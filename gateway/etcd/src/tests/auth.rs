@@ -19,7 +19,7 @@ async fn start_watching() -> (TestGateway, WatchStream) {
     gateway
         .engine
         .auth()
-        .note_login("root", b"secret.1", std::time::Instant::now());
+        .note_login("root", b"secret.1", tokio::time::Instant::now());
     let mut stream = WatchStream::open(&gateway).await;
     stream.create(watch_key("foo")).await;
     assert!(stream.next().await.created);
@@ -115,7 +115,7 @@ async fn forged_tokens_hold_a_bounded_number_of_calls_at_the_home() {
         gateway
             .engine
             .auth()
-            .note_login("root", b"valid.2", std::time::Instant::now());
+            .note_login("root", b"valid.2", tokio::time::Instant::now());
         put_with("valid.2").await.unwrap();
         assert_eq!(*held.borrow(), 512);
     };

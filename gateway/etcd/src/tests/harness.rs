@@ -11,6 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
+use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, TxnRequest, kv_client::KvClient,
@@ -19,7 +20,6 @@ use meridian_home::{
     Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex,
     Replies, Reply, ResponseHeader, StreamCall, WatchError,
     cluster::{AuthPolicy, PolicyRequest, PolicyUser},
-    embedded::{EmbeddedConfig, EmbeddedHome},
 };
 use meridian_keyspace::{KeyRange, Record, Revision};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};

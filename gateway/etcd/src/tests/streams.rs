@@ -382,7 +382,7 @@ async fn enabling_auth_ends_anonymous_watches() {
     gateway
         .engine
         .auth()
-        .note_login("root", b"secret.1", std::time::Instant::now());
+        .note_login("root", b"secret.1", tokio::time::Instant::now());
     let mut stream = WatchStream::open(&gateway).await;
     stream.create(watch_key("foo")).await;
     assert!(stream.next().await.created);

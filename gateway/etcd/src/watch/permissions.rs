@@ -4,11 +4,7 @@
 //! client's token. Events are checked again when they are sent, not when they are queued, so a client
 //! cannot keep revoked access by reading slowly.
 
-use std::{
-    collections::HashSet,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt};
@@ -28,7 +24,7 @@ use meridian_etcd_api::{
 use meridian_home::{Call as HomeCall, CallError, Outcome};
 use meridian_runtime::Backoff;
 use prost::Message;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 use tonic::{Code, metadata::MetadataMap};
 
 use crate::{
@@ -136,10 +132,9 @@ impl WatchAuthorizer {
         let (mut backoff, mut retries) = (Backoff::new(MIN_BACKOFF, MAX_BACKOFF), 0);
         let error = loop {
             let call = HomeCall {
-                method: Method::KvTxn,
                 metadata: self.metadata.clone(),
-                message: message.clone(),
                 deadline: Some(Instant::now() + CHECK_TIMEOUT),
+                ..HomeCall::new(Method::KvTxn, message.clone())
             };
             let epoch = self.engine.epoch();
             match self.engine.home().unary(call).await {

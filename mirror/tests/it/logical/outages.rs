@@ -1,6 +1,6 @@
 //! Outages and limits of either cluster.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use meridian_mirror::{
     leases::{Hold, LOGICAL_MARKER, marker_ttl},
@@ -8,6 +8,7 @@ use meridian_mirror::{
     status::State,
 };
 use meridian_testkit::Etcd;
+use tokio::time::Instant;
 
 use crate::{
     faults::MutingProxy,

@@ -1,7 +1,5 @@
 //! A foreign write on the standby is detected and reported, and stops the mirror.
 
-use std::time::Instant;
-
 use bytes::Bytes;
 use meridian_home::cluster::{Step, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
@@ -10,6 +8,7 @@ use meridian_mirror::{
     reserved::{GUARD, VERIFY_MARK},
     status::{MirrorStatus, State},
 };
+use tokio::time::Instant;
 
 use crate::{
     faults::ChaosHome,

@@ -1,6 +1,6 @@
 //! The standby gets the home's exact history, whatever happens to the transactions or the log.
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use proptest::{
     strategy::{Strategy, ValueTree},
     test_runner::{Config, TestRunner},
 };
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::operations::{Operation, operations};

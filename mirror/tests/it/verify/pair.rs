@@ -1,9 +1,9 @@
 //! A home and a standby, connected by a minimal replay that can corrupt what it writes.
 
 use futures_util::{StreamExt, future::join_all};
-use meridian_home::{
-    cluster::{CheckpointResult, CheckpointedWrite, Cluster, ExpectedKey, Step, WriteOp},
-    remote::RemoteConfig,
+use meridian_etcd_client::RemoteConfig;
+use meridian_home::cluster::{
+    CheckpointResult, CheckpointedWrite, Cluster, ExpectedKey, Step, WriteOp,
 };
 use meridian_keyspace::{Commit, Record, Revision};
 use meridian_mirror::{

@@ -2,13 +2,10 @@
 
 use std::path::Path;
 
-use meridian_home::release::Durability;
-use meridian_mirror::{
-    drill::Record,
-    site::{SiteStatus, Stage},
-    status::{MirrorStatus, Mode, State, VerifyVerdict},
-};
+use meridian_home::Durability;
+use meridian_mirror::status::{MirrorStatus, Mode, State, VerifyVerdict};
 use meridian_runtime::unix_secs;
+use meridian_site::{SiteStatus, Stage, drill::Record};
 use metrics::gauge;
 
 use super::set;

@@ -84,7 +84,7 @@ fn undeclared(path: &Path) -> Vec<String> {
 
 #[test]
 fn code_docs_alerts_and_dashboard_use_only_declared_metrics() {
-    let directories = "app/cli crates/home crates/revlog crates/runtime delegate gateway mirror docs deploy/prometheus deploy/grafana";
+    let directories = "app/cli crates/etcd-client site crates/revlog crates/runtime delegate gateway mirror docs deploy/prometheus deploy/grafana";
     let found = directories
         .split(' ')
         .flat_map(|directory| undeclared(&Path::new("../..").join(directory)));

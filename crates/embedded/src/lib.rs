@@ -1,0 +1,216 @@
+//! A single durable etcd-compatible node inside this process, for `meridian dev`. It is not replicated.
+//!
+//! One writer evaluates changes, syncs them to disk and only then makes them visible and acknowledges them.
+
+mod disk;
+mod election;
+mod hash;
+mod history;
+mod kv;
+mod lease;
+mod maintenance;
+mod node;
+mod services;
+mod state;
+#[cfg(test)]
+mod tests;
+mod watch;
+mod writer;
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+pub use disk::{OpenError, restore};
+use meridian_etcd_api::EtcdError;
+use meridian_home::{
+    Call, CallError, EndpointStatus, Home, HomeStatus, Outcome, RangeChanges, ReadIndex, Replies,
+    Reply, ResponseHeader, StreamCall, WatchError,
+};
+use meridian_keyspace::{
+    HistoryLimits, KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, lease::Leases,
+};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
+use meridian_runtime::TaskGroup;
+use tokio::sync::Semaphore;
+use tonic::metadata::MetadataMap;
+
+use self::{
+    disk::{Disk, Recovered},
+    node::{Node, QUEUE_BYTES},
+    state::{CommittedState, PendingState},
+};
+
+/// Settings of an [`EmbeddedHome`].
+#[derive(Clone, Debug)]
+pub struct EmbeddedConfig {
+    /// The data directory. It is created if necessary.
+    pub dir: PathBuf,
+    /// The name of its one member.
+    pub name: String,
+    /// The URLs for the member list.
+    pub client_urls: Vec<String>,
+}
+
+/// One durable node for development.
+pub struct EmbeddedHome {
+    node: Arc<Node>,
+    dir: PathBuf,
+}
+
+impl EmbeddedHome {
+    /// Loads the data directory, which blocks, and starts the writer. Leases get their full TTL again.
+    pub fn open(config: EmbeddedConfig, tasks: &TaskGroup) -> Result<Arc<Self>, OpenError> {
+        let dir = config.dir.clone();
+        let node = Arc::new(start(config, tasks)?);
+        tasks.spawn_permanent("lease expiry", lease::expire_leases(Arc::clone(&node)));
+        let header = node.committed.header();
+        tracing::info!(
+            dir = %dir.display(),
+            revision = %header.revision,
+            keys = node.committed.keyspace.read(|keyspace| keyspace.len()),
+            "embedded home started; it is NOT replicated and only for development"
+        );
+        Ok(Arc::new(Self { node, dir }))
+    }
+}
+
+#[async_trait]
+impl Home for EmbeddedHome {
+    fn describe(&self) -> HomeStatus {
+        let stopped = self.node.jobs.is_closed();
+        HomeStatus {
+            kind: "embedded",
+            replicated: false,
+            version: Some(maintenance::COMPATIBLE_VERSION.to_owned()),
+            endpoints: vec![EndpointStatus {
+                url: format!("embedded:{}", self.dir.display()),
+                version: Some(maintenance::COMPATIBLE_VERSION.to_owned()),
+                healthy: !stopped,
+                last_error: stopped.then(|| "the embedded home has stopped".to_owned()),
+                warning: Some("not replicated: for development only".to_owned()),
+            }],
+        }
+    }
+
+    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        call.check_sendable()?;
+        let response = services::unary(&self.node, call.method, call.message);
+        let message = match call.deadline {
+            Some(deadline) => {
+                let response = tokio::time::timeout_at(deadline.into(), response).await;
+                response.map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))??
+            }
+            None => response.await?,
+        };
+        Ok(Reply {
+            metadata: MetadataMap::new(),
+            message,
+        })
+    }
+
+    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
+        services::stream(&self.node, call).await
+    }
+
+    async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
+        if self.node.jobs.is_closed() {
+            return Err(EtcdError::STOPPED.into());
+        }
+        Ok(self.node.committed.header())
+    }
+
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
+        history::watch_range(&self.node.committed, range, from)
+    }
+
+    async fn auth_enabled(&self) -> Result<bool, CallError> {
+        Ok(false)
+    }
+}
+
+#[async_trait]
+impl Log for EmbeddedHome {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        history::snapshot(&self.node.committed)
+    }
+
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
+        history::follow(&self.node.committed, from)
+    }
+}
+
+fn start(config: EmbeddedConfig, tasks: &TaskGroup) -> Result<Node, OpenError> {
+    let EmbeddedConfig {
+        dir,
+        name,
+        client_urls,
+    } = config;
+    let Recovered {
+        disk,
+        identity,
+        index,
+        leases,
+    } = Disk::open(&dir)?;
+    let [pending, keyspace] =
+        load(&disk).map_err(|error| OpenError::Storage(disk::file_in(&dir), error.into()))?;
+    let leases = recover_leases(&leases, &keyspace);
+    let pending = PendingState::new(pending, leases.clone(), disk.compacted);
+    let committed = Arc::new(CommittedState::new(
+        identity,
+        Arc::new(SharedKeyspace::new(keyspace)),
+        leases,
+        index,
+    ));
+    let jobs = writer::start(pending, disk, Arc::clone(&committed), tasks);
+    let queue_bytes = Arc::new(Semaphore::new(QUEUE_BYTES));
+    Ok(Node {
+        name,
+        client_urls,
+        committed,
+        tasks: tasks.clone(),
+        jobs,
+        queue_bytes,
+    })
+}
+
+/// Loads the keyspace twice, for the writer and for readers. The two share their records.
+fn load(disk: &Disk) -> Result<[Keyspace; 2], redb::Error> {
+    let mut records = Vec::new();
+    disk.base_records(&mut |_, record| records.push(record))?;
+    let restore =
+        |records| Keyspace::restore(HistoryLimits::UNLIMITED, Revision::new(disk.base), records);
+    let mut keyspaces = [records.clone(), records].map(restore);
+    let mut gap = None;
+    disk.log_commits(&mut |commit| {
+        keyspaces
+            .iter_mut()
+            .for_each(|keyspace| gap = gap.or(keyspace.apply(commit.clone()).err()));
+    })?;
+    for keyspace in &mut keyspaces {
+        keyspace.compact(Revision::new(disk.compacted));
+    }
+    gap.map_or(Ok(keyspaces), |gap| {
+        Err(redb::Error::Corrupted(gap.to_string()))
+    })
+}
+
+fn recover_leases(granted: &[(i64, i64)], keyspace: &Keyspace) -> Leases {
+    let mut leases = Leases::new();
+    for (id, ttl_secs) in granted {
+        let granted = leases.grant(LeaseId::new(*id), *ttl_secs, Duration::ZERO);
+        granted.expect("a table has each id once");
+    }
+    let all = meridian_keyspace::RangeQuery::of(meridian_keyspace::KeySpan::ALL);
+    let read = keyspace.range(&all, &mut |record| {
+        let fields = record.fields();
+        if leases.exists(fields.lease) {
+            state::attach(&mut leases, fields.key, fields.lease);
+        }
+    });
+    read.expect("the current revision can be read");
+    leases
+}

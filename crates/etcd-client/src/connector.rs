@@ -1,0 +1,121 @@
+//! Keeps one connection to an endpoint open and checks the member's health on it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use meridian_etcd_api::{Method, etcdserverpb::StatusResponse};
+use meridian_home::{Call, Outcome};
+use meridian_runtime::Backoff;
+use prost::Message;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    metrics::{
+        OpenConnection, {self},
+    },
+    pool::{Endpoint, Pool},
+};
+use crate::transport::{
+    dial::Connection,
+    grpc::{
+        Client, {self},
+    },
+    timeouts::{
+        DIAL_BACKOFF, EJECTION_TIMEOUT, HEALTH_CHECK_FAILURES_MAX, HEALTH_CHECK_INTERVAL,
+        HEALTH_CHECK_TIMEOUT,
+    },
+};
+
+pub(super) struct Connector {
+    pub(super) pool: Arc<Pool>,
+    pub(super) endpoint: Arc<Endpoint>,
+    /// The connection's index within the endpoint.
+    pub(super) index: usize,
+}
+
+impl Connector {
+    pub(super) async fn run(self) {
+        let mut backoff = Backoff::new(DIAL_BACKOFF.0, DIAL_BACKOFF.1);
+        loop {
+            let error = match self.endpoint.dialer.dial().await {
+                Ok((connection, driver)) => tokio::select! {
+                    end = driver => end.map_or_else(|e| format!("the connection failed: {e}"), |()| "the connection closed".into()),
+                    error = self.monitor(connection, &mut backoff) => error,
+                },
+                Err(error) => {
+                    metrics::dial_failed();
+                    error.to_string()
+                }
+            };
+            tracing::debug!(endpoint = %self.endpoint.url(), error, "etcd connection failed");
+            self.endpoint.set_error(error);
+            backoff.pause().await;
+        }
+    }
+
+    /// Registers the connection for calls while the member responds on it. Returns why it stopped.
+    async fn monitor(&self, connection: Connection, backoff: &mut Backoff) -> String {
+        let client = connection.client.clone();
+        if let Err(error) = self.check_health(&client).await {
+            return format!("the first health check failed: {error}");
+        }
+        backoff.reset();
+        let _open = OpenConnection::opened();
+        self.pool.count_connection();
+        let _registration = self.endpoint.register(self.index, connection);
+        self.pool.notify_connected();
+        let mut missed = 0;
+        while missed < HEALTH_CHECK_FAILURES_MAX {
+            sleep(HEALTH_CHECK_INTERVAL).await;
+            match self.check_health(&client).await {
+                Ok(()) => missed = 0,
+                Err(error) => {
+                    missed += 1;
+                    self.endpoint.eject(EJECTION_TIMEOUT, error);
+                }
+            }
+        }
+        format!("{missed} consecutive health checks failed")
+    }
+
+    /// Requests the member's status. An error that etcd itself returns passes the check.
+    async fn check_health(&self, client: &Client) -> Result<(), String> {
+        let call = Call::new(Method::MaintenanceStatus, Bytes::new());
+        match timeout(HEALTH_CHECK_TIMEOUT, grpc::unary(client, call)).await {
+            Err(_) => Err(format!(
+                "no status response within {} s",
+                HEALTH_CHECK_TIMEOUT.as_secs()
+            )),
+            Ok(Ok(reply)) => self.record_status(&reply.message),
+            Ok(Err((error, None))) if error.outcome == Outcome::Rejected => {
+                self.endpoint
+                    .set_error(format!("status request rejected: {error}"));
+                Ok(())
+            }
+            Ok(Err((error, transport_error))) => Err(transport_error.map_or_else(
+                || error.to_string(),
+                |transport_error| transport_error.to_string(),
+            )),
+        }
+    }
+
+    fn record_status(&self, message: &Bytes) -> Result<(), String> {
+        let status = StatusResponse::decode(message.clone())
+            .map_err(|e| format!("cannot decode the status response: {e}"))?;
+        self.endpoint.set_version(&status.version);
+        self.endpoint.set_alarms(&status.errors);
+        let member = status.header.map_or(0, |header| header.member_id);
+        self.endpoint
+            .set_leader(status.leader != 0 && status.leader == member);
+        if status.leader == 0 {
+            self.endpoint
+                .eject(EJECTION_TIMEOUT, "the member has no leader");
+        } else if status.is_learner {
+            self.endpoint.eject(
+                EJECTION_TIMEOUT,
+                "the member is a learner, which serves no calls",
+            );
+        }
+        Ok(())
+    }
+}

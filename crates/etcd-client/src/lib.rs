@@ -1,0 +1,221 @@
+//! An etcd cluster as the home: connection pool, retries, snapshots and the log.
+//!
+//! Messages pass through unchanged. A call that may have reached etcd is retried only if it has no side
+//! effects.
+
+mod calls;
+mod client;
+mod connector;
+mod decode;
+mod log;
+mod metrics;
+mod policy;
+mod pool;
+#[cfg(test)]
+mod tests;
+mod transport;
+pub mod version;
+mod watch;
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use meridian_home::{
+    Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader,
+    StreamCall, WatchError,
+    cluster::{AuthPolicy, Cluster, Credentials, PolicyRequest},
+};
+use meridian_keyspace::{Fingerprint, KeyRange, Revision};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
+use meridian_runtime::TaskGroup;
+pub use version::Version;
+
+pub use self::metrics::METRICS;
+use self::{
+    client::NodeClient,
+    connector::Connector,
+    pool::{Endpoint, Pool},
+};
+pub use crate::transport::{
+    dial::{RemoteConfigError, RemoteTls},
+    pause::SEND_DELAY_MAX,
+    peer_port::PeerPort,
+    url::{EndpointUrl, Scheme, UrlError},
+};
+use crate::{
+    policy::PolicyCache,
+    transport::{dial::dialers, timeouts},
+};
+
+/// Default number of connections per endpoint. A large response on one leaves the other free.
+pub const CONNECTIONS: usize = 2;
+
+/// Settings of a [`RemoteHome`].
+#[derive(Clone, Debug)]
+pub struct RemoteConfig {
+    /// The members' client URLs: `http://host:port` or `https://host:port`.
+    pub endpoints: Vec<String>,
+    /// For `https` endpoints. The default is the system's authorities and no client certificate.
+    pub tls: Option<RemoteTls>,
+    /// The timeout of calls without a deadline, and the maximum time to wait for a connection.
+    pub call_timeout: Duration,
+    /// The number of HTTP/2 connections per endpoint.
+    pub connections: usize,
+    /// This node's own login. It is never used for a client's call.
+    pub credentials: Option<Credentials>,
+    /// Whether clients' calls use these connections. If so, the client certificate must have no common
+    /// name, because etcd would use it as the user name for every call that has no token.
+    pub forwards_clients: bool,
+}
+
+impl RemoteConfig {
+    /// The default settings for these endpoints.
+    pub fn of<I>(endpoints: I) -> Self
+    where
+        I: IntoIterator<Item: Into<String>>,
+    {
+        Self {
+            endpoints: endpoints.into_iter().map(Into::into).collect(),
+            tls: None,
+            call_timeout: timeouts::CALL_TIMEOUT,
+            connections: CONNECTIONS,
+            credentials: None,
+            forwards_clients: false,
+        }
+    }
+}
+
+/// A client of an etcd cluster.
+pub struct RemoteHome {
+    pool: Arc<Pool>,
+    client: NodeClient,
+    policy: PolicyCache,
+    this: Weak<Self>,
+    tasks: TaskGroup,
+    call_timeout: Duration,
+}
+
+impl RemoteHome {
+    /// Starts connecting in the background. Calls wait until an endpoint is reachable.
+    pub fn connect(
+        config: RemoteConfig,
+        tasks: &TaskGroup,
+    ) -> Result<Arc<Self>, RemoteConfigError> {
+        let RemoteConfig {
+            call_timeout,
+            credentials,
+            ..
+        } = config;
+        let dialers = dialers(&config.endpoints, config.tls, config.forwards_clients)?;
+        let endpoints = dialers
+            .into_iter()
+            .map(|dialer| Arc::new(Endpoint::new(dialer, config.connections)));
+        let pool = Arc::new(Pool::new(endpoints.collect()));
+        let tasks = tasks.child("home");
+        for endpoint in pool.endpoints() {
+            for index in 0..endpoint.connections() {
+                let connector = Connector {
+                    pool: pool.clone(),
+                    endpoint: endpoint.clone(),
+                    index,
+                };
+                tasks.spawn_until_stopped("connection", connector.run());
+            }
+        }
+        Ok(Arc::new_cyclic(|this| Self {
+            policy: PolicyCache::default(),
+            this: this.clone(),
+            client: NodeClient::new(pool.clone(), call_timeout, credentials),
+            pool,
+            tasks,
+            call_timeout,
+        }))
+    }
+}
+
+#[async_trait]
+impl Home for RemoteHome {
+    fn generation(&self) -> u64 {
+        self.pool.generation()
+    }
+
+    fn connections(&self) -> u64 {
+        self.pool.connections_opened()
+    }
+
+    fn describe(&self) -> HomeStatus {
+        let endpoints = self.pool.endpoints();
+        let lowest = endpoints
+            .iter()
+            .filter_map(|e| e.version())
+            .min_by_key(|(v, _)| *v);
+        HomeStatus {
+            kind: "etcd",
+            replicated: true,
+            version: lowest.map(|(_, text)| text),
+            endpoints: endpoints.iter().map(|e| e.status()).collect(),
+        }
+    }
+
+    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        calls::unary(&self.pool, call, self.call_timeout).await
+    }
+
+    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
+        calls::open_stream(&self.pool, call, self.call_timeout).await
+    }
+
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        match kind {
+            ReadIndex::Anonymous | ReadIndex::Shared => client::read_index(&self.pool).await,
+            ReadIndex::Node => self.client.read_index().await,
+        }
+    }
+
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
+        watch::watch_range(&self.client, range, from).await
+    }
+
+    async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        let (Some(home), Some(login)) = (self.this.upgrade(), self.client.login.clone()) else {
+            let status = tonic::Status::permission_denied("home.user is not set");
+            return Err(CallError::rejected(status));
+        };
+        self.policy
+            .get(&Cluster::with_login(home, login), request)
+            .await
+    }
+
+    async fn auth_enabled(&self) -> Result<bool, CallError> {
+        client::auth_enabled(&self.pool, self.call_timeout).await
+    }
+}
+
+#[async_trait]
+impl Log for RemoteHome {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        client::snapshot(&self.client, &self.tasks).await
+    }
+
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
+        log::follow(&self.client, &self.tasks, from).await
+    }
+
+    async fn has_lost(&self, write: &Fingerprint) -> Result<bool, LogError> {
+        Ok(self.client.has_lost(write).await?)
+    }
+}
+
+/// Runs the hand-written response decoders on `message`, for `fuzz/`.
+#[doc(hidden)]
+pub fn fuzz_response(message: &[u8]) {
+    let _ = (decode::range_page(message), decode::watch_batch(message));
+    meridian_home::fuzz_header(&message.to_vec().into());
+}

@@ -1,0 +1,336 @@
+//! Tracks the health of endpoints and chooses one for each call.
+//!
+//! An ejected endpoint receives calls only if no healthy one is connected.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use meridian_home::EndpointStatus;
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
+
+use super::version::{
+    Version, {self},
+};
+use crate::transport::{
+    dial::{Connection, Dialer},
+    url::EndpointUrl,
+};
+
+pub(super) struct Pool {
+    endpoints: Vec<Arc<Endpoint>>,
+    round_robin_index: AtomicUsize,
+    sticky_index: AtomicUsize,
+    /// Counts connections that became usable.
+    connected: watch::Sender<u64>,
+    generation: AtomicU64,
+    opened: AtomicU64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    RoundRobin,
+    /// The same endpoint while it is healthy, so that consecutive streams see the same member's state.
+    Sticky,
+    /// The leader, where it is known.
+    Leader,
+}
+
+pub(super) struct Target {
+    pub(super) endpoint: Arc<Endpoint>,
+    pub(super) connection: Connection,
+}
+
+impl Pool {
+    pub(super) fn new(endpoints: Vec<Arc<Endpoint>>) -> Self {
+        // The generation starts at the current time, so it differs between processes. Nodes behind a hub
+        // therefore see a new generation when the hub restarts or is replaced.
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        Self {
+            endpoints,
+            round_robin_index: AtomicUsize::new(0),
+            sticky_index: AtomicUsize::new(0),
+            connected: watch::Sender::new(0),
+            opened: AtomicU64::new(0),
+            generation: AtomicU64::new(now.as_nanos() as u64),
+        }
+    }
+
+    pub(super) fn endpoints(&self) -> &[Arc<Endpoint>] {
+        &self.endpoints
+    }
+
+    /// See [`Home::generation`](meridian_home::Home::generation).
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::SeqCst)
+    }
+
+    /// See [`Home::connections`](meridian_home::Home::connections).
+    pub(super) fn connections_opened(&self) -> u64 {
+        self.opened.load(Ordering::SeqCst)
+    }
+
+    /// Counts a new connection. Must be called before it is registered.
+    pub(super) fn count_connection(&self) {
+        self.opened.fetch_add(1, Ordering::SeqCst);
+        if self
+            .endpoints
+            .iter()
+            .all(|endpoint| endpoint.connection().is_none())
+        {
+            self.generation.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Wakes the calls that wait for a connection.
+    pub(super) fn notify_connected(&self) {
+        self.connected.send_modify(|count| *count += 1);
+    }
+
+    /// Chooses an endpoint, preferably not `avoid`. Waits for a connection until `deadline`. Cancel-safe.
+    pub(super) async fn choose(
+        &self,
+        route: Route,
+        avoid: Option<&Arc<Endpoint>>,
+        deadline: Instant,
+    ) -> Option<Target> {
+        if let Some(target) = self.try_choose(route, avoid) {
+            return Some(target);
+        }
+        let mut connected = self.connected.subscribe();
+        loop {
+            connected.borrow_and_update();
+            if let Some(target) = self.try_choose(route, avoid) {
+                return Some(target);
+            }
+            timeout_at(deadline.into(), connected.changed())
+                .await
+                .ok()?
+                .ok()?;
+        }
+    }
+
+    fn try_choose(&self, route: Route, avoid: Option<&Arc<Endpoint>>) -> Option<Target> {
+        let preferred = match route {
+            Route::RoundRobin => None,
+            Route::Sticky => Some(self.sticky_index.load(Ordering::Relaxed)),
+            Route::Leader => self.endpoints.iter().position(|e| e.is_leader()),
+        };
+        let first =
+            preferred.unwrap_or_else(|| self.round_robin_index.fetch_add(1, Ordering::Relaxed));
+        let (index, connection) = self
+            .first_healthy(first, avoid)
+            .or_else(|| self.first_to_recover(avoid))?;
+        if route == Route::Sticky {
+            self.sticky_index.store(index, Ordering::Relaxed);
+        }
+        Some(Target {
+            endpoint: self.endpoints[index].clone(),
+            connection,
+        })
+    }
+
+    fn first_healthy(
+        &self,
+        first: usize,
+        avoid: Option<&Arc<Endpoint>>,
+    ) -> Option<(usize, Connection)> {
+        let count = self.endpoints.len();
+        (0..count)
+            .map(|i| first.wrapping_add(i) % count)
+            .find_map(|index| {
+                let endpoint = &self.endpoints[index];
+                let avoided = is_same(endpoint, avoid) || !endpoint.ejected_for().is_zero();
+                if avoided {
+                    None
+                } else {
+                    Some((index, endpoint.connection()?))
+                }
+            })
+    }
+
+    /// Returns the connected endpoint whose ejection ends first.
+    fn first_to_recover(&self, avoid: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
+        let connected = self
+            .endpoints
+            .iter()
+            .enumerate()
+            .filter_map(|(index, e)| Some((index, e.connection()?)));
+        connected.min_by_key(|(index, _)| {
+            (
+                is_same(&self.endpoints[*index], avoid),
+                self.endpoints[*index].ejected_for(),
+            )
+        })
+    }
+}
+
+fn is_same(endpoint: &Arc<Endpoint>, other: Option<&Arc<Endpoint>>) -> bool {
+    other.is_some_and(|other| Arc::ptr_eq(endpoint, other))
+}
+
+pub(super) struct Endpoint {
+    pub(super) dialer: Dialer,
+    connections: Box<[Mutex<Option<Connection>>]>,
+    next: AtomicUsize,
+    created: Instant,
+    /// Milliseconds after `created`.
+    ejected_until: AtomicU64,
+    is_leader: AtomicBool,
+    state: Mutex<MemberState>,
+}
+
+#[derive(Default)]
+struct MemberState {
+    version: Option<(String, Option<Version>)>,
+    warning: Option<String>,
+    last_error: Option<String>,
+    /// The errors in its last status response, such as a NOSPACE alarm.
+    alarms: Option<String>,
+}
+
+impl Endpoint {
+    pub(super) fn new(dialer: Dialer, connections: usize) -> Self {
+        Self {
+            dialer,
+            connections: (0..connections.max(1)).map(|_| Mutex::new(None)).collect(),
+            next: AtomicUsize::new(0),
+            created: Instant::now(),
+            ejected_until: AtomicU64::new(0),
+            is_leader: AtomicBool::new(false),
+            state: Mutex::new(MemberState::default()),
+        }
+    }
+
+    pub(super) fn url(&self) -> &EndpointUrl {
+        &self.dialer.url
+    }
+
+    pub(super) fn connections(&self) -> usize {
+        self.connections.len()
+    }
+
+    /// Returns an open connection, round-robin.
+    pub(super) fn connection(&self) -> Option<Connection> {
+        let count = self.connections.len();
+        let first = self.next.fetch_add(1, Ordering::Relaxed);
+        (0..count).find_map(|i| {
+            let connection = self.connections[(first.wrapping_add(i)) % count].lock();
+            connection
+                .as_ref()
+                .filter(|c| !c.channel.is_closed())
+                .cloned()
+        })
+    }
+
+    /// Makes a connection available for calls until the result is dropped.
+    pub(super) fn register(&self, index: usize, connection: Connection) -> Registration<'_> {
+        *self.connections[index].lock() = Some(connection);
+        Registration {
+            endpoint: self,
+            index,
+        }
+    }
+
+    /// Makes new calls avoid this endpoint for `time`.
+    pub(super) fn eject(&self, time: Duration, reason: impl Into<String>) {
+        let until = self.created.elapsed() + time;
+        self.ejected_until
+            .fetch_max(millis(until), Ordering::Relaxed);
+        self.set_error(reason);
+    }
+
+    /// The remaining ejection time.
+    pub(super) fn ejected_for(&self) -> Duration {
+        let until = self.ejected_until.load(Ordering::Relaxed);
+        Duration::from_millis(until.saturating_sub(millis(self.created.elapsed())))
+    }
+
+    pub(super) fn set_error(&self, error: impl Into<String>) {
+        self.state.lock().last_error = Some(error.into());
+    }
+
+    /// Stores the errors from the member's status response.
+    pub(super) fn set_alarms(&self, errors: &[String]) {
+        self.state.lock().alarms =
+            (!errors.is_empty()).then(|| errors.join("; ").trim().to_owned());
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.is_leader.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_leader(&self, is_leader: bool) {
+        self.is_leader.store(is_leader, Ordering::Relaxed);
+    }
+
+    /// Stores the member's version, and logs it if it has changed.
+    pub(super) fn set_version(&self, text: &str) {
+        let mut state = self.state.lock();
+        if state
+            .version
+            .as_ref()
+            .is_some_and(|(known, _)| known == text)
+        {
+            return;
+        }
+        let parsed: Option<Version> = text.parse().ok();
+        state.warning = match parsed {
+            Some(version) => version::warning(version),
+            None => Some(format!("unrecognized etcd version {text:?}")),
+        };
+        if let Some(warning) = &state.warning {
+            tracing::warn!(endpoint = %self.url(), "{warning}");
+        } else {
+            tracing::info!(endpoint = %self.url(), version = text, "connected to etcd");
+        }
+        state.version = Some((text.to_owned(), parsed));
+    }
+
+    pub(super) fn version(&self) -> Option<(Version, String)> {
+        let state = self.state.lock();
+        state
+            .version
+            .as_ref()
+            .and_then(|(text, parsed)| parsed.map(|v| (v, text.clone())))
+    }
+
+    pub(super) fn status(&self) -> EndpointStatus {
+        let connected = self.connections.iter().any(|c| c.lock().is_some());
+        let usable = connected && self.ejected_for().is_zero();
+        let state = self.state.lock();
+        EndpointStatus {
+            url: self.url().to_string(),
+            version: state.version.as_ref().map(|(text, _)| text.clone()),
+            healthy: usable && state.alarms.is_none(),
+            last_error: match usable {
+                true => state.alarms.clone(),
+                false => state.last_error.clone(),
+            },
+            warning: state.warning.clone(),
+        }
+    }
+}
+
+pub(super) struct Registration<'a> {
+    endpoint: &'a Endpoint,
+    index: usize,
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        *self.endpoint.connections[self.index].lock() = None;
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,181 @@
+//! Opens TCP, TLS and HTTP/2 connections to an endpoint.
+
+use std::{io, path::PathBuf, sync::Arc};
+
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use meridian_runtime::tls::{self, Identity, ReloadableClient, TlsError};
+use rustls_pki_types::ServerName;
+use tokio::{net::TcpStream, time::timeout};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::either::Either;
+
+use super::{
+    grpc::{Channel, Client},
+    pause::{GuardedSocket, PauseGuard},
+    timeouts::{DIAL_TIMEOUT, PING_INTERVAL, PING_TIMEOUT},
+    url::{EndpointUrl, Scheme, UrlError},
+};
+
+/// Covers the bandwidth-delay product of 1 Gbit/s at 120 ms.
+const STREAM_WINDOW_BYTES: u32 = 16 << 20;
+
+/// Allows two streams at full speed, and limits the memory of unread responses.
+const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
+
+/// Large frames need fewer reads for pages and watch batches.
+const FRAME_BYTES: u32 = 1 << 20;
+
+/// The stream limit until the peer's settings arrive. etcd has no limit.
+const STREAMS_INITIAL: usize = 1000;
+
+/// TLS settings for connections to etcd.
+#[derive(Clone, Debug, Default)]
+pub struct RemoteTls {
+    /// A PEM file with the trusted authorities. Defaults to the system's.
+    pub ca: Option<PathBuf>,
+    /// The client certificate. With `--client-cert-auth`, etcd uses its common name as a user name.
+    pub identity: Option<Identity>,
+}
+
+/// Invalid endpoints or TLS files.
+#[derive(Debug, thiserror::Error)]
+pub enum RemoteConfigError {
+    /// The list of endpoints is empty.
+    #[error("no endpoints are configured; set at least one, such as http://127.0.0.1:2379")]
+    NoEndpoints,
+    /// An endpoint is not a valid URL.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    /// An `https` endpoint's host cannot appear in a certificate.
+    #[error("endpoint {0}: its host is neither a DNS name nor an address")]
+    ServerName(EndpointUrl),
+    /// A certificate or key cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DialError {
+    #[error("connect: {0}")]
+    Connect(io::Error),
+    #[error("TLS handshake: {0}")]
+    Tls(io::Error),
+    #[error("HTTP/2 handshake: {0}")]
+    Http2(hyper::Error),
+    #[error("no connection within {} s", DIAL_TIMEOUT.as_secs())]
+    TimedOut,
+}
+
+#[derive(Clone)]
+pub(crate) struct Dialer {
+    pub(crate) url: EndpointUrl,
+    /// The receive window of each stream.
+    pub(crate) stream_window: u32,
+    tls: Option<(Arc<ReloadableClient>, ServerName<'static>)>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub(crate) client: Client,
+    pub(crate) channel: Channel,
+    pub(crate) pause_guard: Arc<PauseGuard>,
+}
+
+pub(crate) type Socket = Either<TcpStream, TlsStream<TcpStream>>;
+
+/// Dispatches a connection's calls. When it is dropped, hyper's tasks finish the calls in flight and end.
+pub(crate) type Driver = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
+
+/// Creates a dialer for each endpoint. Reads the TLS files only if an endpoint uses `https`.
+///
+/// Set `forwards_clients` if the connections carry clients' calls. The certificate must then have no common
+/// name, because etcd would use it as the user name for every call that has no token.
+pub(crate) fn dialers(
+    endpoints: &[String],
+    files: Option<RemoteTls>,
+    forwards_clients: bool,
+) -> Result<Vec<Dialer>, RemoteConfigError> {
+    if endpoints.is_empty() {
+        return Err(RemoteConfigError::NoEndpoints);
+    }
+    let urls = endpoints.iter().map(|text| text.parse());
+    let urls = urls.collect::<Result<Vec<EndpointUrl>, UrlError>>()?;
+    let RemoteTls { ca, identity } = files.unwrap_or_default();
+    let load = if forwards_clients {
+        tls::anonymous_client_config
+    } else {
+        tls::client_config
+    };
+    let is_https = |url: &EndpointUrl| url.scheme() == Scheme::Https;
+    let config = urls
+        .iter()
+        .any(is_https)
+        .then(|| load(ca.as_deref(), identity))
+        .transpose()?
+        .map(Arc::new);
+    let dialer = |url: EndpointUrl| {
+        let name = is_https(&url)
+            .then(|| ServerName::try_from(url.host().to_owned()))
+            .transpose();
+        let name = name.map_err(|_| RemoteConfigError::ServerName(url.clone()))?;
+        Ok(Dialer {
+            url,
+            stream_window: STREAM_WINDOW_BYTES,
+            tls: config.clone().zip(name),
+        })
+    };
+    urls.into_iter().map(dialer).collect()
+}
+
+impl Dialer {
+    pub(crate) async fn dial(&self) -> Result<(Connection, Driver), DialError> {
+        timeout(DIAL_TIMEOUT, self.connect())
+            .await
+            .unwrap_or(Err(DialError::TimedOut))
+    }
+
+    async fn connect(&self) -> Result<(Connection, Driver), DialError> {
+        let socket = GuardedSocket::new(self.open().await?);
+        let pause_guard = socket.guard();
+
+        // etcd closes connections that ping too often. That rules out hyper's adaptive window, which uses
+        // pings, and keepalive pings on idle connections.
+        let (sender, connection) = http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .initial_stream_window_size(self.stream_window)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES)
+            .initial_max_send_streams(STREAMS_INITIAL)
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .keep_alive_while_idle(false)
+            .handshake(TokioIo::new(socket))
+            .await
+            .map_err(DialError::Http2)?;
+        let channel = Channel::new(sender);
+        let client = channel.clone().into_client(self.url.origin());
+        Ok((
+            Connection {
+                client,
+                channel,
+                pause_guard,
+            },
+            Box::pin(connection),
+        ))
+    }
+
+    /// Connects without the HTTP/2 handshake.
+    pub(crate) async fn open(&self) -> Result<Socket, DialError> {
+        let tcp = TcpStream::connect((self.url.host(), self.url.port()))
+            .await
+            .map_err(DialError::Connect)?;
+        tcp.set_nodelay(true).map_err(DialError::Connect)?;
+        let Some((config, name)) = &self.tls else {
+            return Ok(Either::Left(tcp));
+        };
+        let connector = TlsConnector::from(config.current());
+        let tls = connector.connect(name.clone(), tcp).await;
+        tls.map(Either::Right).map_err(DialError::Tls)
+    }
+}

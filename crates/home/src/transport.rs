@@ -1,7 +1,0 @@
-//! Single connections to etcd: gRPC on the client port, and raft messages on the peer port.
-
-pub(crate) mod dial;
-pub(crate) mod grpc;
-pub(crate) mod peer_port;
-pub(crate) mod timeouts;
-pub(crate) mod url;

@@ -1,0 +1,489 @@
+//! Runs the arbiter protocol of `machine`: requests to the arbiter, heartbeats, and probes of the local etcd.
+
+mod machine;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{FutureExt, future::select_ok};
+use meridian_revlog::Epoch;
+
+pub(crate) use self::machine::{Claim, Heartbeat};
+use self::machine::{Machine, Record, Request, Response};
+use crate::{
+    authority::{Policy, TenureHandle},
+    config::{FailoverConfig, SiteConfig, Timeouts},
+    peers::encode,
+};
+use meridian_home::{
+    Durability,
+    authority::RequiredStandbys,
+    cluster::{Cluster, ExpectedKey, Step, WriteOp},
+};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_revlog::topology::{EPOCH_MAX, Topology};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+/// The prefix of the arbiter's key. The cluster id follows, so that installations can share an arbiter.
+const KEY_PREFIX: &str = "meridian/v1/arbiter/";
+
+/// The maximum of `move.home_lease`.
+const LEASE_MS_MAX: u32 = 60_000;
+const RECORD_BYTES_MAX: usize = 1024;
+
+/// The state of automatic failover and synchronous mode at one site.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct FailoverStatus {
+    /// Whether an arbiter is configured.
+    pub automatic: bool,
+    /// The configured durability.
+    pub durability: Durability,
+    /// Whether the arbiter answered the last request.
+    pub arbiter_reachable: bool,
+    /// The standby that may take over automatically, as last read from the arbiter.
+    pub in_sync: Option<String>,
+    /// On a standby, whether the home has renewed its lease at the arbiter within one lease. It is then running,
+    /// even if this site cannot reach it.
+    pub home_renews: bool,
+    /// Time left on this site's lease. `None` on a standby, and without an arbiter.
+    pub lease_seconds: Option<f64>,
+    /// Whether this site is the home and acknowledges synchronous writes without a standby.
+    pub without_standby: bool,
+    /// Whether synchronous writes wait while no standby is in sync.
+    pub waits_for_standby: bool,
+}
+
+struct State {
+    machine: Machine,
+    /// The installation's cluster id, once the site has a topology record.
+    cluster_id: Option<u64>,
+    error: Option<String>,
+    last_heartbeat: Option<Instant>,
+}
+
+/// A site's side of the arbiter protocol. Without an arbiter it only detects the loss of all standbys.
+pub(crate) struct ArbiterClient {
+    config: FailoverConfig,
+    members: Vec<Cluster>,
+    state: Mutex<State>,
+    timeouts: Timeouts,
+    tenure: TenureHandle,
+    /// Wakes the request and heartbeat loops when the site's role changes or it starts a takeover.
+    wake: watch::Sender<()>,
+}
+
+impl ArbiterClient {
+    pub(crate) fn new(site: &SiteConfig, members: Vec<Cluster>, tenure: TenureHandle) -> Self {
+        let (config, timeouts, others) = (
+            site.failover,
+            site.timeouts,
+            site.others().cloned().collect(),
+        );
+        let machine = Machine::new(
+            (config, timeouts),
+            site.region.clone(),
+            others,
+            fastrand::u64(..),
+            Instant::now(),
+        );
+        Self {
+            config,
+            members,
+            timeouts,
+            tenure,
+            state: Mutex::new(State {
+                machine,
+                cluster_id: None,
+                error: None,
+                last_heartbeat: None,
+            }),
+
+            wake: watch::Sender::new(()),
+        }
+    }
+
+    pub(crate) fn lease(&self) -> Duration {
+        self.timeouts.home_lease
+    }
+
+    /// Changes the machine, and publishes its policy under the same lock.
+    fn update<T>(&self, change: impl FnOnce(&mut Machine, Instant) -> T) -> T {
+        let machine = &mut self.state.lock().machine;
+        let policy_of =
+            |machine: &Machine| Some((Epoch::new(machine.home_epoch()?), machine.policy()));
+        let before = policy_of(machine);
+        let result = change(machine, Instant::now());
+        let policy = policy_of(machine);
+        if policy != before {
+            let [was_suspended, is_suspended] = [&before, &policy].map(|policy| {
+                policy
+                    .as_ref()
+                    .is_some_and(|(_, policy)| needs_no_standby(policy))
+            });
+            if self.config.is_synchronous() && is_suspended && !was_suspended {
+                tracing::warn!("synchronous mode suspended: no standby is in sync");
+            }
+            self.tenure.update(|tenure| tenure.policy = policy);
+        }
+        result
+    }
+
+    /// Applies the site's role.
+    pub(crate) fn set_role(&self, site: &crate::machine::Machine) {
+        let (cluster_id, home) = (site.installation_id(), site.own_epoch_record());
+        if cluster_id.is_some() {
+            self.state.lock().cluster_id = cluster_id;
+        }
+        let before = self.state.lock().machine.home_epoch();
+        self.update(|machine, now| machine.set_role(now, site));
+        if before != home.map(|home| home.epoch) {
+            self.wake.send_replace(());
+        }
+    }
+
+    pub(crate) fn set_auth(&self, auth: Option<bool>) {
+        self.state.lock().machine.auth = auth;
+    }
+
+    /// Reads and writes the arbiter's record. Never returns.
+    pub(crate) async fn run_requests(&self, is_elected: impl Fn() -> bool) {
+        let (mut wake, mut member) = (self.wake.subscribe(), None);
+        loop {
+            let sent = Instant::now();
+            let request = self.state.lock().machine.request(sent);
+            let cluster_id = self.state.lock().cluster_id;
+            let Some(cluster_id) = cluster_id.filter(|_| is_elected()) else {
+                let _ = timeout(self.timeouts.arbiter_retry, wake.changed()).await;
+                continue;
+            };
+            let was_read = matches!(request, Request::Read);
+            let key = format!("{KEY_PREFIX}{cluster_id:x}");
+            let result = timeout(self.lease() / 4, self.send(&key, &request, member)).await;
+            let result = result.unwrap_or_else(|_| Err("the request timed out".to_owned()));
+            member = result.as_ref().ok().map(|(member, _)| *member);
+            self.log_changes(result.as_ref().map(|(_, response)| response));
+            let response = result.map_or(Response::Failed, |(_, response)| response);
+            let pause = if matches!(response, Response::Failed) {
+                self.timeouts.arbiter_retry
+            } else {
+                self.timeouts.arbiter_interval
+            };
+            let next = self.update(|machine, now| {
+                machine.handle_response(now, sent, response);
+                machine.request(now)
+            });
+            if !(was_read && matches!(next, Request::Write(..))) {
+                let _ = timeout(pause, wake.changed()).await;
+            }
+        }
+    }
+
+    /// Sends a request to the member that responded last. After a failure, the next read goes to all members.
+    async fn send(
+        &self,
+        key: &str,
+        request: &Request,
+        member: Option<usize>,
+    ) -> Result<(usize, Response), String> {
+        let indexes = member.map_or(0..self.members.len(), |index| index..index + 1);
+        let calls = indexes.map(|index| {
+            async move {
+                call(&self.members[index], key, request)
+                    .await
+                    .map(|response| (index, response))
+            }
+            .boxed()
+        });
+        Ok(select_ok(calls).await?.0)
+    }
+
+    fn log_changes(&self, result: Result<&Response, &String>) {
+        let mut state = self.state.lock();
+        match (
+            std::mem::replace(&mut state.error, result.err().cloned()),
+            result,
+        ) {
+            (None, Err(error)) => tracing::warn!(error, "arbiter unavailable"),
+            (Some(_), Ok(_)) => tracing::info!("arbiter available"),
+            _ => {}
+        }
+        if let Ok(Response::Read(Some(new), _) | Response::Written(new, _)) = result
+            && state
+                .machine
+                .record()
+                .is_none_or(|old| (old.epoch, &old.in_sync) != (new.epoch, &new.in_sync))
+        {
+            let in_sync = new.in_sync.as_deref().unwrap_or("none");
+            tracing::info!(
+                home = new.home,
+                epoch = new.epoch,
+                in_sync,
+                "arbiter record changed"
+            );
+        }
+    }
+
+    /// Sends heartbeats to `region` and records its promises while this site is the home. Never returns.
+    ///
+    /// A promise is the response to a heartbeat: a length of time during which `region` will not take over.
+    pub(crate) async fn run_heartbeats<F: Future<Output = Option<Duration>>>(
+        &self,
+        region: &str,
+        send: impl Fn(Heartbeat) -> F,
+    ) {
+        let mut wake = self.wake.subscribe();
+        loop {
+            let (sent, mut pause) = (Instant::now(), self.timeouts.arbiter_interval);
+            let heartbeat = self.state.lock().machine.heartbeat(sent);
+            if let Some(heartbeat) = heartbeat {
+                let answer = timeout(self.lease() / 4, send(heartbeat))
+                    .await
+                    .ok()
+                    .flatten();
+                match answer {
+                    Some(length) => self.update(|machine, _| {
+                        machine.handle_promise(region, heartbeat.epoch, sent, length)
+                    }),
+                    None => pause = self.timeouts.arbiter_retry,
+                }
+            }
+            let _ = timeout(pause, wake.changed()).await;
+        }
+    }
+
+    pub(crate) fn answer_heartbeat(&self, heartbeat: Heartbeat) -> Option<Duration> {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.last_heartbeat = Some(now);
+        state.machine.promise(now, heartbeat)
+    }
+
+    /// Whether the standby in `region` can have revisions that clients were promised to keep.
+    pub(crate) fn may_have_confirmed(&self, region: &str) -> bool {
+        let machine = &self.state.lock().machine;
+        machine.policy().standbys.includes(region)
+            && machine
+                .record()
+                .is_none_or(|record| record.in_sync.as_deref() == Some(region))
+    }
+
+    /// Returns the standby that the arbiter records as in sync in `epoch`, and a revision that it has stored.
+    pub(crate) fn recorded_standby(&self, epoch: Epoch) -> Option<(String, Revision)> {
+        let state = self.state.lock();
+        let record = state
+            .machine
+            .record()
+            .filter(|record| record.epoch == epoch.get())?;
+        Some((record.in_sync.clone()?, Revision::new(record.revision)))
+    }
+
+    /// Probes the site's etcd and measures the standbys' lag while this site is the home and `is_intact`. Never
+    /// returns.
+    ///
+    /// A probe is a write whose condition is false. It creates no revision but, unlike a read, it needs
+    /// a working disk.
+    pub(crate) async fn run_probes(
+        &self,
+        members: &[Cluster],
+        position: impl Fn(&str) -> Revision,
+        is_intact: impl Fn() -> bool,
+    ) {
+        let key = Bytes::from_static(KEY_PREFIX.as_bytes());
+        let probe = guarded_step(
+            key.clone(),
+            Revision::new(i64::MAX),
+            WriteOp::Delete { key },
+        );
+        let (probe, mut member) = (&probe, None::<usize>);
+        loop {
+            sleep(self.timeouts.arbiter_interval).await;
+            if self.state.lock().machine.home_epoch().is_none() || !is_intact() {
+                continue;
+            }
+            // After a failure, trying one member at a time could take longer than the lease.
+            let indexes = member
+                .take()
+                .map_or(0..members.len(), |index| index..index + 1);
+            let calls = indexes.map(|index| {
+                async move {
+                    members[index]
+                        .commit_step(&[probe])
+                        .await
+                        .map(|result| (index, result))
+                }
+                .boxed()
+            });
+            if let Ok(Ok(((index, result), _))) =
+                timeout(self.timeouts.probe_timeout, select_ok(calls)).await
+            {
+                member = Some(index);
+                self.update(|machine, now| {
+                    machine.handle_probe(now, result.header.revision, &position)
+                });
+            }
+        }
+    }
+
+    pub(crate) fn should_take_over(&self) -> bool {
+        self.state.lock().machine.should_take_over(Instant::now())
+    }
+
+    pub(crate) fn is_claiming(&self) -> bool {
+        self.state.lock().machine.is_claiming()
+    }
+
+    /// Returns the highest epoch that the site or the arbiter has recorded.
+    pub(crate) fn highest_epoch(&self) -> u64 {
+        self.state.lock().machine.highest_epoch()
+    }
+
+    pub(crate) fn superseded_by(&self) -> Option<u64> {
+        self.state.lock().machine.superseded_by()
+    }
+
+    /// Whether a home has sent a heartbeat within one lease.
+    pub(crate) fn receives_heartbeats(&self) -> bool {
+        self.state
+            .lock()
+            .last_heartbeat
+            .is_some_and(|at| at.elapsed() < self.lease())
+    }
+
+    /// Returns the revision that a successor must have, and whether it must have authentication enabled.
+    pub(crate) fn successor_requirements(&self) -> (Revision, bool) {
+        let state = self.state.lock();
+        state
+            .machine
+            .record()
+            .map_or((Revision::ZERO, false), |record| {
+                (Revision::new(record.revision), record.auth)
+            })
+    }
+
+    /// Claims the record and waits for the home's lease to expire. Returns the new epoch, or `None` if
+    /// the claim was not granted in time.
+    pub(crate) async fn claim(&self, claim: Claim, topology: Topology) -> Option<u64> {
+        self.update(|machine, _| machine.set_claim(Some((claim, topology))));
+        self.wake.send_replace(());
+        let granted = async {
+            loop {
+                let epoch = self.state.lock().machine.granted_epoch(Instant::now());
+                if epoch.is_some()
+                    || (matches!(claim, Claim::Automatic(_)) && !self.should_take_over())
+                {
+                    return epoch;
+                }
+                sleep(self.timeouts.arbiter_retry).await;
+            }
+        };
+        let epoch = timeout(self.lease() * 3, granted).await.ok().flatten();
+        self.update(|machine, _| machine.set_claim(None));
+        epoch
+    }
+
+    /// Returns why the last request to the arbiter failed.
+    pub(crate) fn error(&self) -> Option<String> {
+        self.state.lock().error.clone()
+    }
+
+    pub(crate) fn status(&self) -> FailoverStatus {
+        let State { machine, error, .. } = &*self.state.lock();
+        let automatic = self.config.has_arbiter;
+        let rest = machine
+            .lease_end()
+            .map_or(Duration::ZERO, |end| end - Instant::now());
+        FailoverStatus {
+            automatic,
+            durability: self.config.durability,
+            arbiter_reachable: automatic && error.is_none(),
+            in_sync: machine.record().and_then(|record| record.in_sync.clone()),
+            home_renews: automatic && machine.home_renews(Instant::now()),
+            lease_seconds: (automatic && machine.home_epoch().is_some())
+                .then_some(rest.as_secs_f64()),
+            waits_for_standby: !self.config.continue_without_standby,
+            without_standby: needs_no_standby(&machine.policy()),
+        }
+    }
+
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let status = self.status();
+        let unavailable = self.error().map(|error| {
+            format!("the arbiter is unavailable ({error}), so writes stop if a site fails. Check the cluster in move.arbiter")
+        });
+        let has_record = self.state.lock().machine.record().is_some();
+        let home = match status.lease_seconds {
+            Some(0.0) => Some(
+                "the home has no lease, so writes and linearizable reads wait. Check its etcd, and its connections to the arbiter and the other sites",
+            ),
+            _ if status.without_standby && status.durability == Durability::Standby => Some(
+                "no standby is in sync, so writes are stored only at the home. Run `meridian status` on each standby's hub",
+            ),
+            Some(_) if status.in_sync.is_none() => Some(
+                "no standby is in sync, so a failover needs an operator. Run `meridian status` on each standby's hub",
+            ),
+            None if status.arbiter_reachable && !has_record && self.receives_heartbeats() => Some(
+                "the arbiter has no record of the home, so this site cannot take over. Give all sites the same cluster in move.arbiter",
+            ),
+            Some(_) | None => None,
+        };
+        unavailable
+            .into_iter()
+            .chain(home.map(str::to_owned))
+            .collect()
+    }
+}
+
+fn needs_no_standby(policy: &Policy) -> bool {
+    matches!(&policy.standbys, RequiredStandbys::All(regions) if regions.is_empty())
+}
+
+fn guarded_step(key: Bytes, mod_revision: Revision, op: WriteOp) -> Step {
+    Step {
+        expect: vec![ExpectedKey {
+            key,
+            mod_revision,
+            version: None,
+            value: None,
+        }],
+        ops: vec![op],
+    }
+}
+
+async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response, String> {
+    let Request::Write(record, expect) = request else {
+        let (_, stored) = member
+            .get(key.as_bytes())
+            .await
+            .map_err(|error| error.to_string())?;
+        let Some(stored) = stored else {
+            return Ok(Response::Read(None, Revision::ZERO));
+        };
+        let record = parse(stored.fields().value)
+            .ok_or_else(|| format!("its key {key} is invalid and must be deleted"))?;
+        return Ok(Response::Read(Some(record), stored.mod_revision()));
+    };
+    let key = Bytes::from(key.to_owned());
+    let put = WriteOp::Put {
+        key: key.clone(),
+        value: encode(record),
+        lease: LeaseId::NONE,
+    };
+    let result = member
+        .commit_step(&[&guarded_step(key, *expect, put)])
+        .await
+        .map_err(|error| error.to_string())?;
+    Ok(match result.committed_step {
+        Some(_) => Response::Written(record.clone(), result.header.revision),
+        None => Response::Failed,
+    })
+}
+
+fn parse(value: &[u8]) -> Option<Record> {
+    let record: Record = serde_json::from_slice(value).ok()?;
+    (value.len() <= RECORD_BYTES_MAX && record.epoch < EPOCH_MAX && record.lease_ms <= LEASE_MS_MAX)
+        .then_some(record)
+}

@@ -1,0 +1,431 @@
+//! The checks before a switchover or failover. They change nothing, and a dry run consists only of them.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use meridian_home::{
+    CallError, Outcome,
+    audit::{DIRECT_WRITE_WINDOW, DirectWrite},
+    cluster::{Cluster, RangeRead},
+};
+use meridian_keyspace::{KeyRange, Revision};
+use meridian_revlog::topology::{Phase, Topology};
+use tokio::time::timeout;
+
+use crate::{
+    context::{Context, DriverState},
+    lockout::{
+        DIRECT_ROLE, {self},
+    },
+    loss::{AcceptedLoss, PossibleLoss},
+    machine::{Role, Stage},
+    monitor, peers,
+    progress::{Move, Refusal, refuse},
+    promotion_cost,
+    record::{
+        with_timeout, {self},
+    },
+};
+
+/// How long a failover waits for the home to confirm that it has a quorum.
+const HOME_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The mirror polls the home every second. After this long without a response, a failover treats the home
+/// as down and does not probe it again.
+const HOME_DOWN_AFTER: Duration = Duration::from_secs(10);
+
+/// How long counting the leased keys may take.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Revisions that a mirror reliably replays per second: a third of the rate measured without pipelining.
+const CATCH_UP_PER_SECOND: u64 = 500;
+
+const KEYS_SHOWN: usize = 5;
+const CONCURRENCY: usize = 32;
+
+const RETRY_LATER: &str = "Check `meridian status`, then retry";
+const USE_OTHER_SITE: &str =
+    "Fail over to another site or recover the home. Then run `meridian move rebuild` here";
+
+impl From<CallError> for Refusal {
+    fn from(error: CallError) -> Self {
+        Self {
+            reason: record::etcd_problem(error),
+            fix: RETRY_LATER.to_owned(),
+        }
+    }
+}
+
+/// Checks a switchover from this site, and sets `report.cost`.
+pub(crate) async fn switchover(
+    cx: &Context,
+    report: &mut Move,
+    max_pause: Duration,
+    allow_direct_writes: bool,
+) -> Result<(), Refusal> {
+    let (region, to) = (&cx.parts.config.region, &report.status.to.clone());
+    let record = leading_record(cx)?;
+    report.add_check(format!("{region} is the home (epoch {})", record.epoch));
+    if to == region {
+        return refuse(format!("{to} is already the home"), "Choose another site");
+    }
+    if !record.sites.contains_key(to) {
+        let sites = Vec::from_iter(record.sites.into_keys()).join(", ");
+        return refuse(
+            format!("{to} is not a configured site"),
+            format!("The sites are {sites}"),
+        );
+    }
+    if cx.parts.config.lockout {
+        if let Err(reason) = lockout::check(&cx.local.cluster).await {
+            return refuse(
+                reason,
+                "Enable authentication with a root user in [home], or set move.lockout = false",
+            );
+        }
+        report.add_check(format!("the role {DIRECT_ROLE} will lose write access"));
+    }
+    let mut home = monitor::refresh(cx).await;
+    home.check_writable(region)?;
+    report.add_check(format!(
+        "{region}'s etcd has no alarm and is within its quota"
+    ));
+    report.add_check(check_direct_writes(cx, record.base, allow_direct_writes).await?);
+
+    let (target, auth) = tokio::join!(
+        peers::health(&cx.parts.hub, to),
+        monitor::auth_enabled(&cx.local.cluster)
+    );
+    home.auth = auth;
+    if let Some(target) = target.filter(|target| !target.members.is_empty()) {
+        for line in target.describe(to, home.oldest_member()) {
+            report.add_check(line);
+        }
+        report.add_check(target.describe_verification(to));
+        target.check_target(to, &home)?;
+        report.cost.per_lease = target.per_lease;
+    } else {
+        report.add_check(format!("warning: {to} has not reported its etcd's health"));
+    }
+    report.add_check(format!("not checked: {to}'s etcd flags --max-request-bytes and --max-txn-ops must be at least {region}'s"));
+    check_lag(cx, report, to, max_pause).await?;
+    check_promotion_time(cx, report, to, max_pause).await?;
+    report.add_check(format!("writes will pause for at most {max_pause:?}"));
+    Ok(())
+}
+
+fn leading_record(cx: &Context) -> Result<Topology, Refusal> {
+    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.parts.config.region);
+    match (driver_state.stage, cx.role()) {
+        (Stage::Leading, Role::Leading(record)) if record.phase == Phase::Open => Ok(record),
+        (Stage::Leading | Stage::Draining | Stage::Writing, _) => {
+            refuse("a move or topology update is in progress", RETRY_LATER)
+        }
+        (_, Role::Standby(record) | Role::Paused(record)) => refuse(
+            format!("{region} is not the home"),
+            format!("Point --admin at the hub of {}", record.home),
+        ),
+        _ => refuse(format!("{region} is not the home yet"), RETRY_LATER),
+    }
+}
+
+async fn check_lag(
+    cx: &Context,
+    report: &mut Move,
+    to: &str,
+    max_pause: Duration,
+) -> Result<(), Refusal> {
+    let standby = cx.parts.standbys.position(to);
+    let Some(standby) = standby.filter(|at| *at > Revision::ZERO) else {
+        return refuse(
+            format!("{to} has not reported its position"),
+            "Check that its hub is running, connected and mirroring",
+        );
+    };
+    let home = record::revision(&cx.local.cluster).await?;
+    let lag = u64::try_from(home.get() - standby.get()).unwrap_or(0);
+    report.add_check(format!("{to} is at revision {standby}, {lag} behind"));
+    if lag > CATCH_UP_PER_SECOND.saturating_mul(max_pause.as_secs().max(1)) {
+        return refuse(
+            format!("{to} cannot catch up {lag} revisions within the pause"),
+            "Wait for it, or raise --max-pause",
+        );
+    }
+    Ok(())
+}
+
+async fn check_promotion_time(
+    cx: &Context,
+    report: &mut Move,
+    to: &str,
+    max_pause: Duration,
+) -> Result<(), Refusal> {
+    let cluster = &cx.copy.cluster;
+    let (_, ids) = with_timeout(cluster.leases()).await?;
+    let leases = ids.len();
+    let keys = timeout(COUNT_TIMEOUT, promotion_cost::count_keys(cluster, ids)).await;
+    let keys = keys.map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))??;
+    report.cost.keys = keys;
+    let needed = report.cost.total(leases);
+    let speed = match report.cost.per_lease {
+        Some(each) => format!("measured: {each:.1?} per lease"),
+        None => "speed not measured".to_owned(),
+    };
+    let estimate = format!(
+        "{to} needs up to {} ms of the pause to restore {leases} leases with {keys} keys ({speed})",
+        needed.as_millis()
+    );
+    if needed >= max_pause {
+        let seconds = needed.as_secs().saturating_add(3);
+        return refuse(estimate, format!("Retry with --max-pause {seconds}s"));
+    }
+    report.add_check(estimate);
+    Ok(())
+}
+
+/// Looks for clients that bypass the hub, which a switchover can neither pause nor redirect. Revisions
+/// before the epoch's `base` are ignored, because they may have been mirrored from another home.
+pub(crate) async fn check_direct_writes(
+    cx: &Context,
+    base: i64,
+    is_allowed: bool,
+) -> Result<String, Refusal> {
+    let mut writes = cx.parts.audit.report().await;
+    writes.retain(|write| write.revision.get() >= base);
+    let writes: Vec<DirectWrite> = stream::iter(writes)
+        .map(|write| skip_lease_expiry(&cx.local.cluster, write))
+        .buffered(CONCURRENCY)
+        .filter_map(std::future::ready)
+        .collect()
+        .await;
+    let (region, minutes) = (&cx.parts.config.region, DIRECT_WRITE_WINDOW.as_secs() / 60);
+    let Some(last) = writes.last() else {
+        return Ok(format!(
+            "all writes came through the hub (the check covers at most the last {minutes} minutes)"
+        ));
+    };
+    let mut keys = Vec::new();
+    for write in writes.iter().rev() {
+        let key = format!("\"{}\"", write.key.escape_ascii());
+        if keys.len() < KEYS_SHOWN && !keys.contains(&key) {
+            keys.push(key);
+        }
+    }
+    let found = format!(
+        "clients write directly to {region}'s etcd: at least {} revisions in the last {minutes} minutes, the \
+         latest {} s ago, with keys such as {}",
+        writes.len(),
+        last.time.elapsed().as_secs(),
+        keys.join(", ")
+    );
+    if cx.parts.config.lockout {
+        Ok(format!(
+            "warning: {found}. Lockout stops them only if {DIRECT_ROLE} is their only role that can write"
+        ))
+    } else if is_allowed {
+        Ok(format!(
+            "warning: {found}; continuing because of --allow-direct-writes"
+        ))
+    } else {
+        refuse(
+            found,
+            "Their writes after a switchover would be lost. Point them at a gateway (docs/moving.md). If they \
+             have stopped, retry with --allow-direct-writes",
+        )
+    }
+}
+
+/// Returns `None` for a delete that may be a lease expiry. A delete is kept only if etcd confirms that its
+/// key had no lease.
+async fn skip_lease_expiry(cluster: &Cluster, write: DirectWrite) -> Option<DirectWrite> {
+    if !write.is_delete {
+        return Some(write);
+    }
+    let before = RangeRead {
+        at: Some(write.revision.previous()),
+        ..RangeRead::of(KeyRange::from_wire(&write.key, &[]))
+    };
+    let page = with_timeout(cluster.range(before)).await.ok()?;
+    let lease = page.records.first()?.fields().lease;
+    lease.is_none().then_some(write)
+}
+
+/// Checks a failover to this site.
+pub(crate) async fn failover(
+    cx: &Context,
+    report: &mut Move,
+    accept_loss: Option<AcceptedLoss>,
+    force: bool,
+    dry_run: bool,
+) -> Result<(), Refusal> {
+    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.parts.config.region);
+    let local = standby_record(cx, &driver_state).await?;
+    check_is_copy(cx).await?;
+    let role = cx.role();
+    let newest = role.record().unwrap_or(&local);
+    let (home, epoch) = (&newest.home, cx.arbiter.highest_epoch().max(newest.epoch));
+    report.add_check(format!("{region} is a standby of {home} (epoch {epoch})"));
+    let health = monitor::check_certificate_now(cx);
+    health.check_writable(region)?;
+    if let Some(error) = cx.arbiter.error() {
+        return refuse(
+            format!("the arbiter is unavailable ({error})"),
+            "Restore it. If it is lost, stop the home's hubs, restart all other hubs without [move.arbiter], then retry",
+        );
+    }
+    let is_reachable = home_responds(cx).await;
+    if !is_reachable {
+        report.add_check(match possible_loss(cx).no_contact_for {
+            Some(age) => format!("{home} does not respond; last response {age:.1?} ago"),
+            None => format!("{home} does not respond"),
+        });
+    }
+    // Only a dry run queries the members' health. A real failover has no time to wait for members that are down.
+    if dry_run {
+        let home = match is_reachable {
+            true => monitor::member_health(&cx.parts.source().home).await.ok(),
+            false => None,
+        };
+        for line in monitor::refresh(cx).await.describe(region, home.as_ref()) {
+            report.add_check(line);
+        }
+    }
+    if let Some(warning) = health.auth_warning(region, *cx.home_auth.lock()) {
+        report.add_check(format!("warning: {warning}"));
+    }
+    if epoch > local.epoch {
+        let reason =
+            format!("{region} has no revision of epoch {epoch}, whose writes would all be lost");
+        if is_reachable || accept_loss != Some(AcceptedLoss::Any) {
+            return refuse(
+                reason,
+                "Use a site that has that epoch. If all of those are down, add `--accept-loss any`",
+            );
+        }
+        report.add_check(reason);
+        return Ok(());
+    }
+    if matches!(&local.phase, Phase::HandedOver { to, .. } if to == region) {
+        report.add_check("the home has already handed over to this site, so nothing is lost");
+        return Ok(());
+    }
+    if is_reachable {
+        if let Phase::Fenced { to, .. } | Phase::HandedOver { to, .. } = &newest.phase {
+            return refuse(format!("a switchover to {to} is in progress"), RETRY_LATER);
+        }
+        let reason = format!("the home, {home}, responds and has a quorum");
+        if !force {
+            let fix = format!(
+                "Run `meridian move switchover --to {region}` against its hub, which loses no write. If that \
+                 is impossible, add --force"
+            );
+            return refuse(reason, fix);
+        }
+        report.add_check(format!("{reason}; continuing because of --force"));
+    }
+    let loss = possible_loss(cx);
+    loss.check(accept_loss)?;
+    report.add_check(loss.describe());
+    Ok(())
+}
+
+/// Checks a failover that no operator has requested. Returns the revision of this site's cluster.
+pub(crate) async fn automatic_failover(cx: &Context) -> Result<Revision, Refusal> {
+    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.parts.config.region);
+    standby_record(cx, &driver_state).await?;
+    check_is_copy(cx).await?;
+    monitor::check_certificate_now(cx).check_writable(region)?;
+    let has_contact = possible_loss(cx)
+        .no_contact_for
+        .is_some_and(|age| age < cx.arbiter.lease() / 2);
+    if has_contact && !cx.arbiter.receives_heartbeats() {
+        return refuse(
+            "the home responds, but does not use the arbiter",
+            "Configure [move.arbiter] at all sites or at none",
+        );
+    }
+    let (required, needs_auth) = cx.arbiter.successor_requirements();
+    if needs_auth && monitor::auth_enabled(&cx.local.cluster).await != Some(true) {
+        return refuse(
+            format!("the home's etcd has authentication enabled, but {region}'s does not"),
+            "Create the home's users and roles there, then run `etcdctl auth enable`",
+        );
+    }
+    let revision = record::revision(&cx.local.cluster).await?;
+    if revision < required {
+        return not_a_copy(&format!(
+            "it went back from revision {required} to {revision}"
+        ));
+    }
+    Ok(revision)
+}
+
+fn possible_loss(cx: &Context) -> PossibleLoss {
+    let status = cx.mirror_status().filter(|status| status.home_revision > 0);
+    PossibleLoss {
+        revisions: status.map(|status| status.lag_revisions.unsigned_abs()),
+        no_contact_for: cx.tracker().and_then(|mirror| mirror.since_last_contact()),
+        staleness: cx.tracker().and_then(|mirror| mirror.incomplete_for()),
+    }
+}
+
+/// Whether the home completes a linearizable read now.
+async fn home_responds(cx: &Context) -> bool {
+    if possible_loss(cx).no_contact_for > Some(HOME_DOWN_AFTER) {
+        return false;
+    }
+    let response = timeout(HOME_PROBE_TIMEOUT, cx.parts.source().home.read_index()).await;
+    response.is_ok_and(|response| response.err().is_none_or(|error| error.is_auth_required()))
+}
+
+async fn standby_record(cx: &Context, driver_state: &DriverState) -> Result<Topology, Refusal> {
+    if let Some(divergence) = cx.divergence() {
+        let reason = format!("this site's etcd diverged at revision {}", divergence.base);
+        return refuse(reason, USE_OTHER_SITE);
+    }
+    match driver_state.stage {
+        Stage::Following => {}
+        Stage::Leading | Stage::Draining | Stage::Writing | Stage::Promoting => {
+            return refuse(
+                "this site is already the home, or is becoming it",
+                "Check `meridian status`",
+            );
+        }
+        Stage::Reading | Stage::QueryingPeers | Stage::TakingOver | Stage::SteppingDown => {
+            return refuse("this site's role is not determined yet", RETRY_LATER);
+        }
+    }
+    let cluster = &cx.local.cluster;
+    match (&driver_state.record, cx.role().record()) {
+        (Some(record), _) => Ok(record.clone()),
+        // The record may be deleted, forged, or signed with a certificate that has been revoked. The
+        // cluster is still a copy if a mirror has brought it into the newest epoch.
+        (None, Some(newest))
+            if cx.position() > Revision::ZERO
+                || (record::is_standby(cluster).await?
+                    && record::revision(cluster).await?.get() >= newest.base) =>
+        {
+            Ok(newest.clone())
+        }
+        (None, _) => not_a_copy("it has no topology record"),
+    }
+}
+
+/// Checks that this cluster's history is a prefix of the home's. Otherwise the loss cannot be determined.
+async fn check_is_copy(cx: &Context) -> Result<(), Refusal> {
+    if let Some(reason) = cx.mismatch() {
+        return not_a_copy(&reason);
+    }
+    // A zero position means that the mirror has not checked this cluster since the process started.
+    if cx.position() == Revision::ZERO
+        && let Some(mirrored) = cx.read_local().await?.direct_writes_after()
+    {
+        return not_a_copy(&format!("a client wrote to it after revision {mirrored}"));
+    }
+    Ok(())
+}
+
+fn not_a_copy<T>(reason: &str) -> Result<T, Refusal> {
+    let reason = format!("this site's etcd is not a copy of the home: {reason}");
+    refuse(reason, USE_OTHER_SITE)
+}

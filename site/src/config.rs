@@ -1,0 +1,183 @@
+//! The settings of a site, and every timeout that affects who may serve.
+
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+use meridian_etcd_client::SEND_DELAY_MAX;
+use meridian_home::Durability;
+use meridian_revlog::topology::Trust;
+
+/// The configuration of a site.
+#[derive(Clone, Debug)]
+pub struct SiteConfig {
+    /// The name of this hub, and of the site's mirror.
+    pub name: String,
+    /// Its region.
+    pub region: String,
+    /// The home of a new installation.
+    pub first_home: String,
+    /// The hub addresses of all sites, including `region` and `first_home`. Empty for a
+    /// [lone site](SiteConfig::is_alone).
+    pub sites: BTreeMap<String, Vec<String>>,
+    /// A directory that only this process uses. A lone site has no state.
+    pub state_dir: Option<PathBuf>,
+    /// Extra TTL of leases while the cluster is a standby.
+    pub lease_hold: Duration,
+    /// Whether to lock direct clients out while the site is not the home.
+    pub lockout: bool,
+    /// Automatic failover and synchronous mode.
+    pub failover: FailoverConfig,
+    /// The timeouts.
+    pub timeouts: Timeouts,
+    /// Signs and verifies topology records.
+    pub trust: Trust,
+}
+
+impl SiteConfig {
+    /// The configuration of a lone site.
+    pub fn alone(region: &str, name: &str, trust: Trust) -> Self {
+        Self {
+            name: name.to_owned(),
+            region: region.to_owned(),
+            first_home: region.to_owned(),
+            sites: BTreeMap::new(),
+            state_dir: None,
+            lease_hold: Duration::ZERO,
+            lockout: false,
+            failover: FailoverConfig::default(),
+            timeouts: Timeouts::default(),
+            trust,
+        }
+    }
+
+    /// Whether the home cannot move, because no sites are listed. Such a site writes nothing to etcd: it needs no
+    /// topology record, and all its hubs count as elected (decision 0017).
+    pub fn is_alone(&self) -> bool {
+        self.sites.is_empty()
+    }
+
+    /// The regions of the other sites.
+    pub(crate) fn others(&self) -> impl Iterator<Item = &String> + Clone {
+        self.sites.keys().filter(|site| **site != self.region)
+    }
+}
+
+/// The settings of automatic failover and synchronous mode.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FailoverConfig {
+    /// Whether the home needs a lease from an arbiter, so that a standby can take over without an operator.
+    pub has_arbiter: bool,
+    /// The durability of writes that do not request one.
+    pub durability: Durability,
+    /// Whether synchronous writes are acknowledged while no standby is in sync.
+    pub continue_without_standby: bool,
+}
+
+impl FailoverConfig {
+    pub(crate) fn is_synchronous(self) -> bool {
+        self.durability == Durability::Standby
+    }
+}
+
+/// The timeouts of a site. Tests use the same ones. All hubs of a site must agree on `hub_lease` and `send_grace`.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    /// How long a hub stays elected after it has sent a successful read of the election lease. A successor waits
+    /// this long plus the clock drift.
+    pub hub_lease: Duration,
+    /// The time between two such reads. `hub_lease` tolerates two lost ones.
+    pub election_interval: Duration,
+    /// A read also renews the election lease if the last renewal is this old. A hub that misses renewals for a
+    /// second is replaced.
+    pub election_renewal: Duration,
+    /// A read without a response is repeated at the next member after this time, which is half of `hub_lease`.
+    pub election_hedge: Duration,
+    /// The most time that a hub gets beyond that second, if etcd or the machines are slow.
+    pub election_grace: Duration,
+    /// How long after the end of its `hub_lease` a hub may still send a write, so that a slow etcd delays writes
+    /// instead of stopping them. See [`Timeouts::late_write`].
+    pub send_grace: Duration,
+    /// How long a hub that steps down waits for writes in flight, and then again for its driver to stop.
+    pub step_down: Duration,
+    /// After this long without a response from etcd, the elected hub resigns if another hub claims to be elected.
+    /// Longer than the second after which it can be replaced.
+    pub replaced_after: Duration,
+    /// After this long without a response from etcd, the elected hub resigns if a sibling is unreachable too.
+    /// Longer than a leader election in etcd.
+    pub isolated_after: Duration,
+    /// A waiting hub replaces the elected one if more nodes have been stranded at it for this long than reach the
+    /// elected one. Longer than an election after a crash.
+    pub stranded_after: Duration,
+    /// The least time between two such replacements by one hub, which limits the harm if both are half reachable.
+    pub depose_interval: Duration,
+    /// How long a hub that is not listed in `[move.sites]` delays its candidacy, so that a listed hub can restart.
+    pub unlisted_delay: Duration,
+
+    /// The length of the home's lease. A standby waits this long plus the clock drift.
+    pub home_lease: Duration,
+    /// The time between two requests to the arbiter, heartbeats or probes. At most an eighth of `home_lease`.
+    pub arbiter_interval: Duration,
+    /// The delay after one of those has failed, and between two checks whether a failover is due.
+    pub arbiter_retry: Duration,
+    /// How often the home writes the arbiter's record while promises alone renew its lease.
+    pub arbiter_refresh: Duration,
+    /// The home renews its lease only if its etcd has committed a probe this recently.
+    pub probe_validity: Duration,
+    /// How long a probe may take. Longer than `probe_validity`, so that a slow etcd still gets some renewals.
+    pub probe_timeout: Duration,
+    /// The lag after which a standby is no longer in sync. At least four times `arbiter_interval`.
+    pub standby_timeout: Duration,
+    /// How long a standby's position stays valid without a new report.
+    pub position_validity: Duration,
+    /// When nothing was released for this long, all standbys get the whole log, so that one can replace the
+    /// required standby. At most half of `standby_timeout`.
+    pub release_stall: Duration,
+
+    /// How long a switchover may pause writes before it is rolled back.
+    pub max_pause: Duration,
+    /// How long to wait for the other sites before leading.
+    pub peer_wait: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        let ms = Duration::from_millis;
+        Self {
+            hub_lease: ms(500),
+            election_interval: ms(150),
+            election_renewal: ms(250),
+            election_hedge: ms(250),
+            election_grace: ms(3_000),
+            send_grace: ms(1_000),
+            step_down: ms(300),
+            replaced_after: ms(1_500),
+            isolated_after: ms(5_000),
+            stranded_after: ms(2_500),
+            depose_interval: ms(60_000),
+            unlisted_delay: ms(30_000),
+            home_lease: ms(5_000),
+            arbiter_interval: ms(250),
+            arbiter_retry: ms(50),
+            arbiter_refresh: ms(10_000),
+            probe_validity: ms(1_000),
+            probe_timeout: ms(2_000),
+            standby_timeout: ms(2_000),
+            position_validity: ms(3_000),
+            release_stall: ms(500),
+            max_pause: ms(5_000),
+            peer_wait: ms(5_000),
+        }
+    }
+}
+
+impl Timeouts {
+    /// How long after its election a hub's predecessor can still send a write. A switchover does not start before
+    /// then, because that write would miss the new home.
+    pub(crate) fn late_write(&self) -> Duration {
+        with_drift(self.send_grace + SEND_DELAY_MAX)
+    }
+}
+
+/// How long to wait for a period that another machine measures. Allows clock rates to differ by 10 %.
+pub(crate) fn with_drift(period: Duration) -> Duration {
+    period + period / 10
+}

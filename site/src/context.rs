@@ -1,0 +1,257 @@
+//! The state that the tasks of one tenure share.
+
+use std::{fmt, sync::Arc};
+
+use meridian_home::CallError;
+use meridian_keyspace::Revision;
+use meridian_mirror::{
+    LeaseWriter, Standby,
+    promote::PromotionReport,
+    status::{MirrorStatus, State, StatusTracker},
+};
+use meridian_revlog::{Epoch, Position, topology::Topology};
+use meridian_runtime::TaskGroup;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    arbiter::ArbiterClient,
+    authority::TenureHandle,
+    health::SiteHealth,
+    history::{Findings, Stored},
+    lockout::Lockout,
+    machine::{Event, Role, Stage, WriteOutcome},
+    parts::Parts,
+    progress::{Move, MoveStatus},
+    record::{self, LocalState},
+    state::{DiskSlot, StateFile},
+    verification::LastVerification,
+};
+
+/// The revisions that exist only in this site's cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Divergence {
+    /// The current home's epoch.
+    pub epoch: u64,
+    /// The first such revision.
+    pub base: i64,
+    /// The last one.
+    pub last: i64,
+}
+
+impl fmt::Display for Divergence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "revisions {} to {} exist only in this site's cluster. Save them with `meridian move lost-tail`, \
+             then run `meridian move rebuild`",
+            self.base, self.last
+        )
+    }
+}
+
+/// A message to the driver.
+pub(crate) enum Input {
+    Event(Event),
+    /// The result of [`Context::read_local`].
+    Read(Result<LocalState, CallError>),
+    WriteFinished(WriteOutcome, Option<CallError>),
+    Promoted(PromotionReport),
+    PersistFailed(String),
+    /// An event of the drain task with this sequence number.
+    Drain(u64, DrainEvent),
+    /// A move has passed its checks.
+    Start(Move),
+}
+
+impl From<Event> for Input {
+    fn from(event: Event) -> Self {
+        Self::Event(event)
+    }
+}
+
+pub(crate) enum DrainEvent {
+    /// No write is in flight at revision `at`, and `leases` leases were renewed.
+    Drained {
+        at: Revision,
+        leases: usize,
+    },
+    /// The target has reached this revision.
+    Mirrored(Revision),
+    Failed(String),
+}
+
+/// What the driver publishes after each input.
+#[derive(Clone, Default)]
+pub(crate) struct DriverState {
+    pub(crate) stage: Stage,
+    pub(crate) epoch: u64,
+    pub(crate) record: Option<Topology>,
+
+    pub(crate) last_move: Option<MoveStatus>,
+    pub(crate) problem: Option<String>,
+}
+
+/// What the worker publishes.
+#[derive(Default)]
+pub(crate) struct MirrorState {
+    pub(crate) tracker: Option<StatusTracker>,
+    pub(crate) leases: Option<LeaseWriter>,
+    pub(crate) divergence: Option<Divergence>,
+    pub(crate) problem: Option<String>,
+}
+
+pub(crate) struct Context {
+    pub(crate) parts: Arc<Parts>,
+    pub(crate) tenure: TenureHandle,
+    /// The site's own cluster, and the tasks on the threads of the authority.
+    pub(crate) local: Standby,
+    pub(crate) tasks: TaskGroup,
+    /// The same for work that grows with the data, on the threads of the replication.
+    pub(crate) copy: Standby,
+    pub(crate) copy_tasks: TaskGroup,
+    pub(crate) history: Mutex<Findings>,
+    pub(crate) stored: Mutex<Stored>,
+    /// The epoch whose first record this tenure has written.
+    pub(crate) started_epoch: Mutex<Option<Epoch>>,
+    pub(crate) state: StateFile,
+    pub(crate) disk_check: DiskSlot,
+    pub(crate) lockout: Lockout,
+    pub(crate) arbiter: ArbiterClient,
+    /// Why an automatic failover that is due cannot start.
+    pub(crate) failover_problem: Mutex<Option<String>>,
+    pub(crate) verification: LastVerification,
+    pub(crate) inputs: mpsc::Sender<Input>,
+    /// Wakes the task that reads the record.
+    pub(crate) read_requests: Notify,
+    pub(crate) driver_state: Mutex<DriverState>,
+    pub(crate) mirror: Mutex<MirrorState>,
+    pub(crate) health: Mutex<SiteHealth>,
+    /// Whether the home had authentication enabled when it last responded.
+    pub(crate) home_auth: Mutex<Option<bool>>,
+}
+
+impl Context {
+    pub(crate) async fn send(&self, input: impl Into<Input>) {
+        // Fails only during shutdown.
+        let _ = self.inputs.send(input.into()).await;
+    }
+
+    pub(crate) fn role(&self) -> Role {
+        self.tenure.read(|tenure| tenure.role.clone())
+    }
+
+    /// Gives the hub its role, and sends the role's record to all peers.
+    pub(crate) fn set_role(&self, role: Role) {
+        // The log must carry the record's epoch before the hub serves it.
+        if let Some(record) = role.record() {
+            self.parts.host.observe_topology(record);
+            self.parts.hub.label_log(record);
+        }
+        self.tenure.update(|tenure| {
+            tenure.has_read_record |= role.record().is_some();
+            tenure.role = role;
+        });
+    }
+
+    /// Runs `task` on the threads of the replication, until the site stops or the returned token is cancelled.
+    pub(crate) fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> CancellationToken {
+        let token = self.tasks.token().child_token();
+        let task = token.clone().run_until_cancelled_owned(task);
+        self.copy_tasks
+            .spawn(name, async { task.await.unwrap_or(()) });
+        token
+    }
+
+    pub(crate) fn tracker(&self) -> Option<StatusTracker> {
+        self.mirror.lock().tracker.clone()
+    }
+
+    pub(crate) fn mirror_status(&self) -> Option<MirrorStatus> {
+        Some(self.tracker()?.status())
+    }
+
+    pub(crate) fn position(&self) -> Revision {
+        self.mirror_position().revision
+    }
+
+    /// The position up to which the mirror has found the standby equal to the home. Zero if unknown.
+    pub(crate) fn mirror_position(&self) -> Position {
+        self.tracker()
+            .map(|tracker| tracker.standby_position())
+            .unwrap_or_default()
+    }
+
+    /// Returns the lag in revisions while the mirror is following the home.
+    pub(crate) fn lag(&self) -> Option<u64> {
+        let status = self.mirror_status()?;
+        let is_known = status.state == State::Following && status.home_revision > 0;
+        is_known.then(|| status.lag_revisions.unsigned_abs())
+    }
+
+    pub(crate) fn divergence(&self) -> Option<Divergence> {
+        self.mirror.lock().divergence
+    }
+
+    /// Returns why the cluster is not a copy of the home. Uses the state file until the mirror has
+    /// compared the two.
+    pub(crate) fn mismatch(&self) -> Option<String> {
+        match self.tracker().and_then(|tracker| tracker.mismatch_reason()) {
+            None if self.position() == Revision::ZERO => self.state.mismatch(),
+            found => found,
+        }
+    }
+
+    pub(crate) async fn read_local(&self) -> Result<LocalState, CallError> {
+        record::read(
+            &self.local.cluster,
+            &self.parts.config.trust,
+            &self.parts.config.region,
+        )
+        .await
+    }
+
+    /// Reads the cluster and compares its history with that of the home in `newest`.
+    pub(crate) async fn find_divergence(
+        &self,
+        newest: Option<&Topology>,
+    ) -> Result<(LocalState, Option<Divergence>), CallError> {
+        let local = self.read_local().await?;
+        let Some(newest) = newest else {
+            return Ok((local, None));
+        };
+        let mut own = local.record.clone().map(|(record, _)| record);
+        // If a former home's record was deleted or forged, reconstruct it from the last epoch in which this
+        // site was promoted. Otherwise its lost writes would go undetected.
+        let promoted_epoch = self.state.get().promoted_epoch;
+        if own.is_none()
+            && newest
+                .succession
+                .iter()
+                .any(|entry| entry.epoch == promoted_epoch)
+            && !record::is_standby(&self.local.cluster).await?
+        {
+            let own = own.insert(newest.unsigned());
+            own.succession.retain(|entry| entry.epoch <= promoted_epoch);
+            (own.epoch, own.base) = (
+                promoted_epoch,
+                own.succession[own.succession.len() - 1].base,
+            );
+        }
+        let base = own.and_then(|own| newest.divergence(&own));
+        let divergence = base
+            .filter(|base| local.revision >= *base)
+            .map(|base| Divergence {
+                epoch: newest.epoch,
+                base: base.get(),
+                last: local.revision.get(),
+            });
+        Ok((local, divergence))
+    }
+}

@@ -1,0 +1,423 @@
+//! The tasks that run while a hub is elected, and what the rest of the process can ask of them.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use meridian_delegate::StandbyPosition;
+use meridian_home::{authority::Deadline, cluster::Cluster};
+use meridian_keyspace::Revision;
+use meridian_mirror::{
+    Source, Standby, leases,
+    status::{MirrorStatus, Mode, State, StatusTracker},
+};
+use meridian_revlog::topology::Topology;
+use meridian_runtime::TaskGroup;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::{Notify, mpsc, watch},
+    time::sleep_until,
+};
+
+use crate::{
+    arbiter::{self, FailoverStatus},
+    authority::TenureHandle,
+    automatic, checks,
+    context::{Context, Divergence, DriverState, Input},
+    driver,
+    health::SiteHealth,
+    history, lockout,
+    loss::AcceptedLoss,
+    lost::{LostTail, history::LostTailError},
+    machine::Stage,
+    monitor,
+    parts::Parts,
+    peers::{self, Request},
+    progress::{Move, MoveKind, MoveStatus, Progress, Refusal},
+    record,
+    state::{self, StateError},
+    verification, worker,
+};
+
+const INPUTS_MAX: usize = 64;
+
+/// A move that an operator requests.
+#[derive(Clone, Debug)]
+pub enum MoveRequest {
+    /// Move the home from this site to another.
+    Switchover {
+        /// The target region.
+        to: String,
+        /// Overrides [`Timeouts::max_pause`](crate::Timeouts::max_pause).
+        max_pause: Option<Duration>,
+        /// Proceed although clients have recently bypassed the hub.
+        allow_direct_writes: bool,
+    },
+    /// Make this site the home.
+    Failover {
+        /// How much may be lost.
+        accept_loss: Option<AcceptedLoss>,
+        /// Proceed although the home responds.
+        force: bool,
+    },
+}
+
+/// The contents of `/move.json`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct SiteStatus {
+    /// The site's region.
+    pub region: String,
+    /// What it is doing.
+    pub stage: Stage,
+    /// The home region, if known.
+    pub home: Option<String>,
+    /// The highest epoch seen.
+    pub epoch: u64,
+    /// The record in the site's own cluster.
+    pub record: Option<Topology>,
+    /// The revision up to which the standby equals the home. Zero if unknown, and on the home.
+    pub position: i64,
+    /// The lag in revisions, while the home responds.
+    pub lag: Option<u64>,
+    /// Time since the standby was last known to be up to date.
+    pub incomplete_seconds: Option<f64>,
+    /// The mirror, if one is running.
+    pub mirror: Option<MirrorStatus>,
+    /// Set if the cluster has diverged and must be rebuilt.
+    pub divergence: Option<Divergence>,
+    /// The current or last move of this process.
+    pub moving: Option<MoveStatus>,
+    /// Automatic failover and synchronous mode.
+    pub failover: FailoverStatus,
+    /// What currently blocks the site.
+    pub problem: Option<String>,
+}
+
+/// What the elected hub reports about its site. The site's other hubs show the same.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct SiteReport {
+    /// The site's role and position.
+    pub status: SiteStatus,
+    /// The state of the site's cluster as a standby, even while no mirror runs. `None` on the home.
+    pub standby: Option<MirrorStatus>,
+    /// What is wrong with the site, apart from the state of its mirror.
+    pub problems: Vec<String>,
+}
+
+impl SiteReport {
+    /// The report of a site without a responding elected hub.
+    pub(crate) fn undetermined(parts: &Parts, problem: String) -> Self {
+        let newest = parts.host.topology().clone();
+        let status = SiteStatus {
+            region: parts.config.region.clone(),
+            epoch: newest.as_ref().map_or(0, |record| record.epoch),
+            home: newest.map(|record| record.home),
+            problem: Some(problem),
+            ..SiteStatus::default()
+        };
+        Self {
+            status,
+            ..Self::default()
+        }
+    }
+}
+
+/// The driver of a site, on its elected hub.
+#[derive(Clone)]
+pub struct SiteHandle {
+    cx: Arc<Context>,
+}
+
+impl SiteHandle {
+    /// Starts the tasks of a tenure. The site waits up to `peer_wait` for the other sites before it leads.
+    pub(crate) fn start(
+        parts: Arc<Parts>,
+        tenure: TenureHandle,
+        peer_wait: Duration,
+        tasks: &TaskGroup,
+    ) -> Result<Self, StateError> {
+        let config = &parts.config;
+        let state = state::StateFile::open(config.state_dir.as_deref())?;
+        state.verify(&config.trust);
+        // The driver's own writes stop with the tenure, as those of clients do.
+        let (elected, grace) = (tenure.clone(), config.timeouts.send_grace);
+        let send_by: Arc<dyn Fn() -> Deadline + Send + Sync> =
+            Arc::new(move || elected.read(|tenure| tenure.valid_until.extended_by(grace)));
+        let limit = |cluster: &Cluster| cluster.with_send_by(send_by.clone());
+        let [local, copy] =
+            [&parts.clusters.authority, &parts.clusters.replication].map(|etcd| Standby {
+                cluster: limit(&etcd.cluster),
+                members: etcd.members.iter().map(limit).collect(),
+            });
+        let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
+        let cx = Arc::new(Context {
+            arbiter: arbiter::ArbiterClient::new(
+                config,
+                parts.clusters.arbiter.clone(),
+                tenure.clone(),
+            ),
+            failover_problem: Mutex::default(),
+            tasks: tasks.clone(),
+            copy_tasks: tasks.child_beside("copy", &parts.threads.replication),
+            lockout: lockout::Lockout::new(config.lockout.then(|| local.cluster.clone())),
+            verification: verification::LastVerification::open(config.state_dir.as_deref()),
+            read_requests: Notify::new(),
+            driver_state: Mutex::new(DriverState {
+                epoch: state.get().epoch,
+                ..DriverState::default()
+            }),
+            mirror: Mutex::default(),
+            health: Mutex::default(),
+            history: Mutex::default(),
+            stored: Mutex::default(),
+            started_epoch: Mutex::default(),
+            disk_check: state::DiskSlot::default(),
+            home_auth: Mutex::default(),
+            parts,
+            tenure,
+            local,
+            copy,
+            state,
+            inputs,
+        });
+        let (jobs, job) = watch::channel(worker::Job::Idle);
+        let (driver, shared) = (driver::Driver::new(cx.clone(), jobs), cx.clone());
+        for (name, tasks, task) in [
+            (
+                "monitor",
+                &cx.tasks,
+                monitor::run(cx.clone(), peer_wait).boxed(),
+            ),
+            (
+                "lockout",
+                &cx.tasks,
+                async move { shared.lockout.run().await }.boxed(),
+            ),
+            ("arbiter", &cx.tasks, automatic::run(cx.clone()).boxed()),
+            ("driver", &cx.tasks, driver.run(receiver).boxed()),
+            ("history", &cx.copy_tasks, history::run(cx.clone()).boxed()),
+            (
+                "position",
+                &cx.copy_tasks,
+                history::track_position(cx.clone()).boxed(),
+            ),
+            (
+                "promotion-cost",
+                &cx.copy_tasks,
+                monitor::measure_promotion(cx.clone()).boxed(),
+            ),
+            (
+                "worker",
+                &cx.copy_tasks,
+                worker::run(cx.clone(), job).boxed(),
+            ),
+        ] {
+            tasks.spawn_until_stopped(name, task);
+        }
+        Ok(Self { cx })
+    }
+
+    /// Checks a move and, unless `dry_run` is set, starts it. The last message reports the outcome. The
+    /// move continues if the receiver is dropped.
+    pub fn start_move(&self, request: MoveRequest, dry_run: bool) -> mpsc::Receiver<Progress> {
+        let cx = self.cx.clone();
+        let (mut report, progress) = match &request {
+            MoveRequest::Switchover { to, .. } => Move::new(MoveKind::Switchover, to),
+            MoveRequest::Failover { .. } => Move::new(MoveKind::Failover, &cx.parts.config.region),
+        };
+        self.cx.spawn("move", async move {
+            let (mut pause, epoch) = (None, cx.arbiter.highest_epoch());
+            let checked = match request {
+                MoveRequest::Switchover {
+                    max_pause,
+                    allow_direct_writes,
+                    ..
+                } => {
+                    let max_pause =
+                        *pause.insert(max_pause.unwrap_or(cx.parts.config.timeouts.max_pause));
+                    checks::switchover(&cx, &mut report, max_pause, allow_direct_writes).await
+                }
+                MoveRequest::Failover { accept_loss, force } => {
+                    checks::failover(&cx, &mut report, accept_loss, force, dry_run).await
+                }
+            };
+            if let Err(Refusal { reason, fix }) = checked {
+                return report.fail(format!("refused: {reason}"), fix);
+            }
+            if dry_run {
+                return report.succeed(None);
+            }
+            // `pause` is set only for a switchover.
+            if let Some(pause) = pause {
+                sleep_until(cx.tenure.started + cx.parts.config.timeouts.late_write()).await;
+                // An error is ignored here: if etcd does not respond, writing the fence fails too.
+                let _ = record::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
+                cx.parts.gate.expect_pause(pause);
+            } else if cx.parts.config.failover.has_arbiter {
+                report.report_claim("waiting for the arbiter, and for the home's lease to expire");
+                if let Err(Refusal { reason, fix }) =
+                    automatic::claim(&cx, &mut report, arbiter::Claim::Operator(epoch)).await
+                {
+                    return report.fail(reason, fix);
+                }
+            }
+            report.start_timers(pause.unwrap_or(Duration::ZERO));
+            cx.send(Input::Start(report)).await;
+        });
+        progress
+    }
+
+    /// Responds to a hub of `region`. `None` declines the request.
+    pub(crate) async fn respond(&self, region: &str, request: Request) -> Option<Bytes> {
+        let cx = &self.cx;
+        match request {
+            Request::Heartbeat(heartbeat) => {
+                cx.parts.config.sites.get(region)?;
+                let promise = cx.arbiter.answer_heartbeat(heartbeat)?;
+                cx.tenure.is_exclusive().then(|| peers::encode(&promise))
+            }
+            Request::Lease {
+                id,
+                ttl,
+                epoch,
+                revision,
+            } => {
+                let ((change, at), leases) = (
+                    Request::lease(id, ttl, epoch, revision),
+                    cx.mirror.lock().leases.clone()?,
+                );
+                leases
+                    .apply_change(change, at)
+                    .await
+                    .then(|| peers::encode(&()))
+            }
+            Request::Health => Some(peers::encode(&self.health())),
+        }
+    }
+
+    /// Opens the list of revisions that exist only in this site's cluster.
+    pub async fn lost_tail(&self) -> Result<LostTail, LostTailError> {
+        LostTail::open(&self.cx).await
+    }
+
+    pub(crate) fn position(&self) -> StandbyPosition {
+        history::position(&self.cx)
+    }
+
+    pub(crate) fn stage(&self) -> Stage {
+        self.cx.driver_state.lock().stage
+    }
+
+    /// Whether no other hub of the site is elected at this instant. While etcd is down this is false, but the
+    /// driver keeps running.
+    pub fn is_exclusive(&self) -> bool {
+        self.cx.tenure.is_exclusive()
+    }
+
+    /// Returns the last observed health of the site's cluster.
+    pub fn health(&self) -> SiteHealth {
+        SiteHealth {
+            verified: self.cx.verification.last(),
+            ..self.cx.health.lock().clone()
+        }
+    }
+
+    /// Returns the two sides of a verification and the tracker for its result, if a mirror is running.
+    pub fn verification_inputs(&self) -> Option<(Source, Standby, StatusTracker)> {
+        self.cx.tracker()?;
+        let tracker = self.cx.verification.tracker.clone();
+        Some((self.cx.parts.source(), self.cx.copy.clone(), tracker))
+    }
+
+    /// Returns the site's status, without I/O.
+    pub fn status(&self) -> SiteStatus {
+        let cx = &self.cx;
+        let driver_state = cx.driver_state.lock().clone();
+        let problem = driver_state.problem.or(cx.mirror.lock().problem.clone());
+        let incomplete_for = cx.tracker().and_then(|mirror| mirror.incomplete_for());
+        SiteStatus {
+            region: cx.parts.config.region.clone(),
+            stage: driver_state.stage,
+            home: cx.role().record().map(|record| record.home.clone()),
+            epoch: driver_state.epoch,
+            record: driver_state.record,
+            position: cx.position().get(),
+            lag: cx.lag(),
+            incomplete_seconds: incomplete_for.map(|time| time.as_secs_f64()),
+            mirror: cx.mirror_status().map(|mirror| MirrorStatus {
+                last_verify: cx.verification.last(),
+                ..mirror
+            }),
+            divergence: cx.divergence(),
+            moving: driver_state.last_move,
+            failover: cx.arbiter.status(),
+            problem: problem.or(cx.lockout.problem()),
+        }
+    }
+
+    /// Returns the site's status with its problems, without I/O.
+    pub fn report(&self) -> SiteReport {
+        let status = self.status();
+        SiteReport {
+            standby: self.standby_status(&status),
+            problems: self.problems(&status),
+            status,
+        }
+    }
+
+    fn standby_status(&self, site: &SiteStatus) -> Option<MirrorStatus> {
+        if site.home.as_ref() == Some(&site.region) || self.cx.parts.config.is_alone() {
+            return None;
+        }
+        let mut status = site.mirror.clone().unwrap_or_else(|| MirrorStatus {
+            last_verify: self.cx.verification.last(),
+            ..StatusTracker::new(&self.cx.parts.config.name, Mode::Parity).status()
+        });
+        if let Some(diverged) = site.divergence {
+            status.state = State::Diverged;
+            status.reason = diverged.to_string();
+            status.mirrored_revision = diverged.base - 1;
+            status.standby_revision = diverged.last;
+        } else if let Some(reason) = self.cx.mismatch()
+            && !status.state.needs_operator()
+        {
+            // Found before a restart; the mirror cannot check it again while the home is down.
+            status.state = State::Diverged;
+            status.reason = reason;
+        }
+        Some(status)
+    }
+
+    fn problems(&self, site: &SiteStatus) -> Vec<String> {
+        let mut problems = Vec::from_iter(site.problem.clone());
+        problems.extend(self.cx.history.lock().problems());
+        problems.extend(self.cx.failover_problem.lock().clone());
+        problems.extend(self.cx.arbiter.problems());
+        let is_outdated = site
+            .record
+            .as_ref()
+            .is_none_or(|record| record.epoch < site.epoch);
+        if is_outdated && site.stage == Stage::Following && site.home.as_ref() == Some(&site.region)
+        {
+            problems.push(
+                "this site should be the home, but its etcd is older than its last move. Restore a newer backup, or \
+                 run `meridian move failover` at another site".to_owned(),
+            );
+        }
+        if site.stage != Stage::Leading {
+            return problems;
+        }
+        for region in self.cx.parts.config.others() {
+            let problem = match self.cx.parts.standbys.position(region) {
+                None => "is not connected",
+                Some(Revision::ZERO) => "has no usable copy",
+                Some(_) => continue,
+            };
+            problems.push(format!(
+                "standby site {region} {problem}: run `meridian status` on its hub"
+            ));
+        }
+        problems
+    }
+}

@@ -1,0 +1,215 @@
+//! Lists the lost tail: the revisions that exist only in this site's cluster after a failover.
+//!
+//! They come from etcd's history or, if that is compacted, from a file in the state directory. Each key
+//! is also looked up at the new home. Only one page is in memory at a time.
+
+pub(crate) mod history;
+
+use futures_util::{StreamExt, stream};
+use history::{Cursor, FILE_BYTES_MAX, FileReader, History, LostRevision, LostTailError};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, RangeRead},
+};
+use meridian_keyspace::{KeyRange, Record, Revision, record::Fields};
+
+use crate::{
+    context::{Context, Divergence},
+    record::{LocalState, with_timeout},
+};
+
+/// Concurrent lookups at the home.
+const CONCURRENCY: usize = 16;
+
+/// How many times a promotion writes each leased key.
+const PROMOTION_PUTS: i64 = 2;
+
+/// Appends the lost revisions that are not saved yet to the file. `end` caches the end of the file.
+pub(crate) async fn save(
+    cx: &Context,
+    divergence: &Divergence,
+    end: &mut Option<Cursor>,
+) -> Result<(), LostTailError> {
+    let Some(dir) = &cx.parts.config.state_dir else {
+        return Ok(());
+    };
+    let start = Cursor::start(dir, Revision::new(divergence.base));
+    let cursor = match end.take() {
+        Some(cached) if cached.path == start.path && cached.path.exists() => cached,
+        Some(_) | None => start.seek_end().await?,
+    };
+    let last = Revision::new(divergence.last);
+    end.insert(cursor)
+        .append(&cx.copy.cluster, last, FILE_BYTES_MAX)
+        .await
+}
+
+/// Reads a lost tail in pages.
+pub struct LostTail {
+    home: Cluster,
+    cluster: Cluster,
+    file: Option<FileReader>,
+    history: Option<History>,
+    /// The cluster's revision, or why it cannot be read.
+    last: Result<Revision, String>,
+    base: Revision,
+    listed: i64,
+}
+
+impl LostTail {
+    pub(crate) async fn open(cx: &Context) -> Result<Self, LostTailError> {
+        let cluster = &cx.copy.cluster;
+        let known = cx.parts.host.topology().clone();
+        let newest = known.ok_or(LostTailError::NoTopology)?;
+        let (divergence, last) = match cx.find_divergence(Some(&newest)).await {
+            Ok((local, Some(divergence))) => (divergence, Ok(local.revision)),
+            Ok((local, None)) => return Err(no_lost_tail_error(cx, &local)),
+            // etcd may have been stopped for a rebuild.
+            Err(error) => match cx.divergence() {
+                Some(divergence) => (divergence, Err(error.to_string())),
+                None => return Err(LostTailError::Cluster(error.to_string())),
+            },
+        };
+        let base = Revision::new(divergence.base);
+        let history = match last {
+            Ok(last) => History::open(cluster, (base, last)).await.ok(),
+            Err(_) => None,
+        };
+        let file = match (&history, &cx.parts.config.state_dir) {
+            (None, Some(dir)) => FileReader::open(Cursor::start(dir, base)).await?,
+            _ => None,
+        };
+        Ok(Self {
+            home: cx.parts.source().home,
+            cluster: cluster.clone(),
+            file,
+            history,
+            last,
+            base,
+            listed: 0,
+        })
+    }
+
+    /// Returns the next page. Returns `None` only if every lost revision has been listed.
+    pub async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
+        let mut page = self.read_page().await?;
+        let (home, base) = (&self.home, self.base);
+        for lost in page.iter_mut().flatten() {
+            stream::iter(&mut lost.keys)
+                .for_each_concurrent(CONCURRENCY, |key| async move {
+                    key.overwritten = is_overwritten(home, &key.key.0, base).await.ok();
+                })
+                .await;
+        }
+        Ok(page)
+    }
+
+    async fn read_page(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
+        if let Some(file) = &mut self.file
+            && let Some(page) = file.next().await?
+        {
+            self.listed += page.len() as i64;
+            return Ok(Some(page));
+        }
+        let last = self.last.clone().map_err(LostTailError::Cluster)?;
+        let history = match &mut self.history {
+            Some(history) => history,
+            None => {
+                let from = self.file.take().map_or(self.base, |file| file.cursor.next);
+                self.history
+                    .insert(History::open_remaining(&self.cluster, (from, last)).await?)
+            }
+        };
+        if let Some(page) = history.next().await? {
+            self.listed += page.len() as i64;
+            return Ok(Some(page));
+        }
+        let total = last.get() - self.base.get() + 1;
+        match total - self.listed {
+            ..=0 => Ok(None),
+            missing => Err(LostTailError::Incomplete(total, missing)),
+        }
+    }
+}
+
+/// Distinguishes a cluster without lost writes from a standby that a client has written to.
+fn no_lost_tail_error(cx: &Context, local: &LocalState) -> LostTailError {
+    let state = cx.mirror_status().map(|mirror| mirror.state);
+    if state == Some(meridian_mirror::status::State::NeedsBootstrap) && cx.mismatch().is_none() {
+        return LostTailError::NotComparable;
+    }
+    let direct_writes = local.direct_writes_after().map(|mirrored| {
+        format!(
+            "revisions {} to {} were written directly",
+            mirrored.next(),
+            local.revision
+        )
+    });
+    direct_writes
+        .or_else(|| cx.mismatch())
+        .map_or(LostTailError::NotDiverged, LostTailError::Foreign)
+}
+
+/// Returns whether a client has written `key` at the home since `base`.
+async fn is_overwritten(home: &Cluster, key: &[u8], base: Revision) -> Result<bool, CallError> {
+    let (_, now) = with_timeout(home.get(key)).await?;
+    // A promotion writes only leased keys.
+    if let Some(now) = &now
+        && (now.mod_revision() < base || now.fields().lease.is_none())
+    {
+        return Ok(now.mod_revision() >= base);
+    }
+    let before = RangeRead {
+        at: Some(base.previous()),
+        ..RangeRead::of(KeyRange::from_wire(key, &[]))
+    };
+    let then = with_timeout(home.range(before)).await?;
+    Ok(match (then.records.first(), &now) {
+        (None, None) => false,
+        (Some(then), Some(now)) => !is_only_promoted(then, now),
+        (Some(_), None) | (None, Some(_)) => true,
+    })
+}
+
+/// Returns whether only promotions have written the key. They detach it from its lease and attach it again,
+/// with the same value.
+fn is_only_promoted(then: &Record, now: &Record) -> bool {
+    let (then, now) = (then.fields(), now.fields());
+    let same = |of: &Fields<'_>| (of.create_revision, of.lease) == (now.create_revision, now.lease);
+    same(&then) && then.value == now.value && (now.version - then.version) % PROMOTION_PUTS == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_keyspace::LeaseId;
+
+    use super::*;
+
+    fn record(value: &[u8], (create, version): (i64, i64), lease: i64) -> Record {
+        Record::new(Fields {
+            key: b"leased",
+            value,
+            create_revision: Revision::new(create),
+            mod_revision: Revision::new(create + version),
+            version,
+            lease: LeaseId::new(lease),
+        })
+    }
+
+    #[test]
+    fn a_leased_key_that_was_only_promoted_is_not_overwritten() {
+        let then = record(b"v", (5, 3), 7);
+        for (now, expected) in [
+            (record(b"v", (5, 3), 7), true),
+            (record(b"v", (5, 5), 7), true),
+            // After a second move.
+            (record(b"v", (5, 7), 7), true),
+            (record(b"w", (5, 5), 7), false),
+            (record(b"v", (5, 6), 7), false),
+            (record(b"v", (9, 5), 7), false),
+            (record(b"v", (5, 5), 8), false),
+        ] {
+            assert_eq!(is_only_promoted(&then, &now), expected, "{now:?}");
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Metrics of the authority and its gate.
+
+meridian_runtime::declare_metrics! {
+    /// 1 if this hub serves nodes, 0 while another region is the home.
+    Gauge HUB_SERVING = "meridian_hub_serving";
+    /// Calls waiting at this hub for the home to become available.
+    Gauge CALLS_WAITING = "meridian_hub_calls_waiting";
+    /// Calls that this hub forwarded to the home's hub.
+    Counter CALLS_FORWARDED = "meridian_hub_calls_forwarded_total";
+}

@@ -1,0 +1,218 @@
+//! Background tasks that observe the site's cluster and its peers. They run until the site stops.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use meridian_home::cluster::Cluster;
+use meridian_keyspace::Revision;
+use meridian_mirror::leases::Hold;
+use meridian_revlog::topology::KeyVersion;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    context::{Context, Input},
+    health::{MemberHealth, SiteHealth},
+    machine::Event,
+    promotion_cost, record,
+};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const AUTH_INTERVAL: Duration = Duration::from_secs(10);
+const AUTH_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Free space that the state file needs, with a wide margin.
+const STATE_BYTES: u64 = 1 << 20;
+
+pub(crate) async fn run(cx: Arc<Context>, peer_wait: Duration) {
+    tokio::join!(
+        record::watch(&cx.local.cluster, || cx.read_requests.notify_one()),
+        read_on_request(&cx),
+        forward_peer_records(&cx, peer_wait),
+        poll_health(&cx),
+        poll_auth(&cx),
+    );
+}
+
+async fn read_on_request(cx: &Context) {
+    loop {
+        cx.read_requests.notified().await;
+        let (mut backoff, audited) = (record::backoff(), cx.parts.audit.position());
+        let local = loop {
+            match cx.read_local().await {
+                Ok(local) => break local,
+                // The login of a lone site needs no access to the record, because the log delivers it too.
+                Err(error) if cx.parts.config.is_alone() && !error.is_transient() => {
+                    break record::LocalState::default();
+                }
+                Err(error) => cx.send(Input::Read(Err(error))).await,
+            }
+            backoff.pause().await;
+        };
+        // The cluster was restored to an earlier revision.
+        if local.revision < audited && !cx.parts.config.is_alone() {
+            cx.parts.audit.restart(local.revision);
+        }
+        let (cluster, trust) = (&cx.local.cluster, &cx.parts.config.trust);
+        if local.record.is_none()
+            && let Some(saved) = cx.state.get().record
+            && saved.leads(&cx.parts.config.region)
+            && let Some(handed) =
+                record::find_hand_over(cluster, trust, &saved, local.revision).await
+        {
+            cx.send(Event::PeerRecord(handed)).await;
+        }
+        cx.send(Input::Read(Ok(local))).await;
+    }
+}
+
+/// Sends peers' records to the driver, and [`Event::PeersQueried`] once all other sites have responded or
+/// `peer_wait` has passed. A record alone does not count as a response, because this region's own gateways
+/// may send an outdated one.
+async fn forward_peer_records(cx: &Context, peer_wait: Duration) {
+    let (mut records, mut responded) = (
+        cx.parts.host.topologies(),
+        cx.parts.node.confirmed_regions(),
+    );
+    let others: Vec<&String> = cx.parts.config.others().collect();
+    let (mut is_reported, mut timed_out, mut forwarded) = (false, false, None);
+    let mut peer_timeout = std::pin::pin!(sleep(peer_wait));
+    loop {
+        // Checked first, so that the records of these sites are forwarded before `PeersQueried`.
+        let has_all = {
+            let responded = responded.borrow_and_update();
+            others.iter().all(|other| responded.contains(*other))
+        };
+        let record = records.borrow_and_update().clone();
+        if let Some(record) = record.filter(|record| forwarded.as_ref() != Some(record)) {
+            forwarded = Some(record.clone());
+            cx.send(Event::PeerRecord(record)).await;
+        }
+        if !is_reported && (has_all || timed_out) {
+            is_reported = true;
+            cx.send(Event::PeersQueried).await;
+        }
+        tokio::select! {
+            Ok(()) = records.changed() => {}
+            Ok(()) = responded.changed() => {}
+            () = &mut peer_timeout, if !timed_out => timed_out = true,
+            else => std::future::pending().await,
+        }
+    }
+}
+
+async fn poll_health(cx: &Context) {
+    loop {
+        refresh(cx).await;
+        if cx.divergence().is_some() || cx.mismatch().is_some() {
+            cx.verification.tracker.discard_verification();
+        }
+        cx.verification.save().await;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Checks the members, the state directory and the hub's certificate now.
+pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
+    let dir = cx.parts.config.state_dir.clone();
+    let disk = cx.disk_check.run(move || {
+        let dir = dir?;
+        let error = check_disk(&dir).err()?;
+        Some(format!("{} (move.state_dir): {error}", dir.display()))
+    });
+    let members = join_all(cx.local.members.iter().map(member_health));
+    let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
+    check_certificate_now(cx);
+    let mut health = cx.health.lock();
+    health.set_members(members);
+    health.disk_problem = match disk {
+        Ok(Ok(problem)) => problem,
+        Ok(Err(_)) | Err(_) => Some("move.state_dir: the disk does not respond".to_owned()),
+    };
+    health.clone()
+}
+
+/// Checks the hub's certificate now. Unlike [`refresh`], it does not wait for the members or the disk.
+pub(crate) fn check_certificate_now(cx: &Context) -> SiteHealth {
+    let mut trial = cx.role().record().cloned();
+    if let Some(trial) = &mut trial {
+        trial.home.clone_from(&cx.parts.config.region);
+    }
+    let rejection = trial.and_then(|trial| {
+        cx.parts
+            .config
+            .trust
+            .sign(trial, KeyVersion::default())
+            .err()
+    });
+    let mut health = cx.health.lock();
+    health.signing_problem = rejection.map(|reason| reason.to_string());
+    health.clone()
+}
+
+fn check_disk(dir: &Path) -> std::io::Result<()> {
+    rustix::fs::access(dir, rustix::fs::Access::WRITE_OK)?;
+    let disk = rustix::fs::statvfs(dir)?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < STATE_BYTES {
+        return Err(std::io::ErrorKind::StorageFull.into());
+    }
+    Ok(())
+}
+
+pub(crate) async fn member_health(member: &Cluster) -> Result<MemberHealth, String> {
+    let status = timeout(PROBE_TIMEOUT, member.status()).await;
+    let status = status
+        .map_err(|_| "timed out")?
+        .map_err(|error| error.to_string())?;
+    Ok(MemberHealth {
+        version: status.version,
+        db_bytes: status.db_size.unsigned_abs(),
+        db_in_use: status.db_in_use.unsigned_abs(),
+        db_quota: status.db_quota.map(i64::unsigned_abs),
+        errors: status.errors,
+    })
+}
+
+async fn poll_auth(cx: &Context) {
+    loop {
+        let local = auth_enabled(&cx.local.cluster).await;
+        cx.health.lock().auth = local;
+        cx.arbiter.set_auth(local);
+        if cx.lag().is_some()
+            && let Some(enabled) = auth_enabled(&cx.parts.source().home).await
+        {
+            *cx.home_auth.lock() = Some(enabled);
+        }
+        // End the wait early when the home first becomes reachable. A failover needs the home's
+        // authentication setting, and by then the home is down.
+        let first_contact = async {
+            sleep(AUTH_RETRY_DELAY).await;
+            while cx.home_auth.lock().is_some() || cx.lag().is_none() {
+                sleep(AUTH_RETRY_DELAY).await;
+            }
+        };
+        let _ = timeout(AUTH_INTERVAL, first_contact).await;
+    }
+}
+
+pub(crate) async fn auth_enabled(cluster: &Cluster) -> Option<bool> {
+    let enabled = timeout(PROBE_TIMEOUT, cluster.home().auth_enabled()).await;
+    enabled.ok()?.ok()
+}
+
+pub(crate) async fn measure_promotion(cx: Arc<Context>) {
+    let cluster = &cx.copy.cluster;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if cx.position() > Revision::ZERO
+            && let Ok((_, leases)) = cluster.leases().await
+            && leases.len() > promotion_cost::SAMPLE as usize
+        {
+            let measured =
+                promotion_cost::measure(cluster, Hold::of(cx.parts.config.lease_hold)).await;
+            cx.health.lock().per_lease = measured.ok();
+            sleep(MEASURE_INTERVAL).await;
+        }
+    }
+}

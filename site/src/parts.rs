@@ -1,0 +1,161 @@
+//! The parts of a hub that exist whether or not it is elected.
+
+use std::sync::Arc;
+
+use meridian_delegate::{Host, Hub, HubConfig, HubSource, Node, NodeConfig, OpenError};
+use meridian_home::{
+    Home,
+    audit::WriteAudit,
+    cluster::{Cluster, Credentials},
+    durability::UngatedHome,
+};
+use meridian_mirror::{Source, Standby};
+use meridian_revlog::Log;
+use meridian_runtime::TaskGroup;
+
+use crate::{
+    authority::Publisher,
+    config::SiteConfig,
+    gate::{Gate, Uplink},
+    log::ClusterLog,
+    standbys::Standbys,
+};
+
+/// The threads of a hub. Whatever clients do on theirs, the others keep running.
+#[derive(Clone)]
+pub struct Threads {
+    /// Calls, snapshots and status requests.
+    pub clients: TaskGroup,
+    /// The links, the log and the mirror.
+    pub replication: TaskGroup,
+    /// The election, the role and the home's lease.
+    pub authority: TaskGroup,
+}
+
+impl Threads {
+    /// Starts threads for replication and for the authority. Clients keep those of `tasks`.
+    pub fn start(tasks: &TaskGroup) -> std::io::Result<Self> {
+        Ok(Self {
+            clients: tasks.clone(),
+            replication: tasks.child_with_threads("replication", 2)?,
+            authority: tasks.child_with_threads("authority", 1)?,
+        })
+    }
+
+    /// Runs everything on the threads of `tasks`, for example on virtual time.
+    pub fn shared(tasks: &TaskGroup) -> Self {
+        Self {
+            clients: tasks.clone(),
+            replication: tasks.clone(),
+            authority: tasks.clone(),
+        }
+    }
+}
+
+/// A hub's connections to etcd. Each belongs to the [`Threads`] of the same name.
+#[derive(Clone)]
+pub struct Clusters {
+    /// The site's cluster, for the calls of clients.
+    pub clients: Arc<dyn Home>,
+    /// The site's cluster, for the mirror.
+    pub replication: Standby,
+    /// The log of `replication.cluster`, over the same connections.
+    pub log: Arc<dyn Log>,
+    /// The site's cluster, for the election, the topology record and the probes.
+    pub authority: Standby,
+    /// One client per member of the arbiter, on the threads of the authority.
+    pub arbiter: Vec<Cluster>,
+    /// The login at the home, while another site is the home.
+    pub home_login: Option<Credentials>,
+}
+
+pub(crate) struct Parts {
+    pub(crate) config: SiteConfig,
+    pub(crate) clusters: Clusters,
+    pub(crate) threads: Threads,
+    pub(crate) host: Arc<Host>,
+    /// Serves other nodes while the site is the home.
+    pub(crate) hub: Arc<Hub>,
+    /// Follows the hub that serves, while that is another one.
+    pub(crate) node: Node,
+    pub(crate) authority: Arc<Publisher>,
+    pub(crate) standbys: Arc<Standbys>,
+    pub(crate) audit: Arc<WriteAudit>,
+    pub(crate) gate: Arc<Gate>,
+}
+
+impl Parts {
+    /// Opens the ports. The hub stays closed until it is elected.
+    pub(crate) fn start(
+        config: SiteConfig,
+        (hub, node): (HubConfig, NodeConfig),
+        clusters: Clusters,
+        threads: Threads,
+    ) -> Result<Arc<Self>, OpenError> {
+        let (clients, log) = (
+            clusters.clients.clone(),
+            clusters.replication.cluster.home().clone(),
+        );
+        let authority = Publisher::new(move || clients.connections() + log.connections());
+        let (standbys, audit) = (
+            Standbys::new(&config, authority.clone()),
+            Arc::<WriteAudit>::default(),
+        );
+        let host = Host::new(config.trust.clone(), &threads.clients);
+        let source = HubSource {
+            state: authority.subscribe(),
+            cluster: clusters.clients.clone(),
+            log: Arc::new(ClusterLog {
+                log: clusters.log.clone(),
+                authority: authority.clone(),
+                standbys: standbys.clone(),
+                audit: audit.clone(),
+            }),
+            is_gated: standbys.is_synchronous(),
+        };
+        let hub = Arc::new(Hub::start(hub, &host, source, &threads.replication)?);
+        let node = Node::start_uplink(node, &host, authority.subscribe(), &threads.replication)?;
+        threads
+            .replication
+            .spawn_until_stopped("release", standbys.clone().run(hub.clone()));
+        let targets = (
+            clusters.clients.clone(),
+            Uplink {
+                home: node.home(),
+                is_connected: node.has_hub(),
+            },
+        );
+        let gate = Gate::new(
+            &config,
+            authority.clone(),
+            targets,
+            standbys.clone(),
+            audit.clone(),
+            threads.clients.clone(),
+        );
+        Ok(Arc::new(Self {
+            config,
+            clusters,
+            threads,
+            host,
+            hub,
+            node,
+            authority,
+            standbys,
+            audit,
+            gate,
+        }))
+    }
+
+    /// The connection to the home, for when another site is the home.
+    pub(crate) fn source(&self) -> Source {
+        Source {
+            log: self.node.unreleased_log(),
+            home: Cluster::new(
+                Arc::new(UngatedHome(self.node.home())),
+                self.clusters.home_login.clone(),
+            ),
+            trust: self.config.trust.clone(),
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! The requests of the home's hub to the elected hub of another site.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use meridian_delegate::Hub;
+use meridian_home::durability::LeaseChange;
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_revlog::{Epoch, Position};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::{arbiter::Heartbeat, health::SiteHealth};
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    /// Asks for a promise not to take over. The response is its length.
+    Heartbeat(Heartbeat),
+    /// Asks to store the grant of a lease, or without `ttl` its revocation, which the home made at or before
+    /// the position. The response is empty.
+    Lease {
+        id: i64,
+        ttl: Option<i64>,
+        epoch: u64,
+        revision: i64,
+    },
+    /// The response is a [`SiteHealth`].
+    Health,
+}
+
+impl Request {
+    /// The change and the position of a [`Request::Lease`].
+    pub(crate) fn lease(
+        id: i64,
+        ttl: Option<i64>,
+        epoch: u64,
+        revision: i64,
+    ) -> (LeaseChange, Position) {
+        let at = Position {
+            epoch: Epoch::new(epoch),
+            revision: Revision::new(revision),
+        };
+        (
+            LeaseChange {
+                id: LeaseId::new(id),
+                ttl,
+            },
+            at,
+        )
+    }
+}
+
+pub(crate) async fn heartbeat(hub: &Hub, region: &str, heartbeat: Heartbeat) -> Option<Duration> {
+    send(hub, region, &Request::Heartbeat(heartbeat)).await
+}
+
+/// Returns whether the cluster of `region` has committed the change.
+pub(crate) async fn store_lease(
+    hub: &Hub,
+    region: &str,
+    change: LeaseChange,
+    at: Position,
+) -> bool {
+    let request = Request::Lease {
+        id: change.id.get(),
+        ttl: change.ttl,
+        epoch: at.epoch.get(),
+        revision: at.revision.get(),
+    };
+    send::<()>(hub, region, &request).await.is_some()
+}
+
+pub(crate) async fn health(hub: &Hub, region: &str) -> Option<SiteHealth> {
+    send(hub, region, &Request::Health).await
+}
+
+async fn send<T: DeserializeOwned>(hub: &Hub, region: &str, request: &Request) -> Option<T> {
+    serde_json::from_slice(&hub.request_site(region, encode(request)).await?).ok()
+}
+
+pub(crate) fn encode(message: &impl Serialize) -> Bytes {
+    serde_json::to_vec(message)
+        .expect("the messages contain no maps")
+        .into()
+}

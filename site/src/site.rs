@@ -1,0 +1,309 @@
+//! One hub of a site: what a process starts, and what its links and its admin port call.
+
+use std::{
+    fs::{File, TryLockError},
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream, stream::BoxStream};
+use meridian_delegate::{
+    Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, OpenError, SiteService, StandbyPosition,
+};
+use meridian_home::{Home, HomeStatus, authority::Authority};
+use meridian_revlog::{Epoch, Log, topology::KEY};
+use meridian_runtime::TaskGroup;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout},
+};
+
+use crate::{
+    config::SiteConfig,
+    handle::{SiteHandle, SiteReport},
+    log::SiteLog,
+    parts::{Clusters, Parts, Threads},
+    shared_state::StateDir,
+    siblings::{self, ElectionStatus, Siblings},
+    state::StateError,
+    supervisor::Supervisor,
+};
+
+/// Time for the driver to stop, and for the hub to leave its release token.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Runs an operator's command on this hub, and returns the lines of its output.
+pub type CommandHandler = Box<dyn Fn(&str) -> mpsc::Receiver<String> + Send + Sync>;
+
+/// Why a hub cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A port or a certificate is unusable.
+    #[error(transparent)]
+    Link(#[from] OpenError),
+    /// The state file is unusable.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The state directory is locked.
+    #[error("another hub uses {0} (move.state_dir). Give each hub its own directory")]
+    StateDirInUse(PathBuf),
+    /// A running hub of the site has the same name.
+    #[error("{0}")]
+    Duplicate(String),
+}
+
+/// A running hub of a site.
+pub struct Site {
+    parts: Arc<Parts>,
+    siblings: Arc<Siblings>,
+    commands: OnceLock<CommandHandler>,
+    /// The tasks of the election and the driver. Stopping them makes the hub resign.
+    election_tasks: TaskGroup,
+}
+
+impl Site {
+    /// Starts the hub, its uplink and its part in the election. The uplink's `hubs` are those of the other sites.
+    pub async fn start(
+        config: SiteConfig,
+        links: (HubConfig, NodeConfig),
+        clusters: Clusters,
+        threads: Threads,
+    ) -> Result<Arc<Self>, StartError> {
+        let saved = StateDir::new(&config).record().await?;
+        let lock = config
+            .state_dir
+            .as_deref()
+            .map(lock_state_dir)
+            .transpose()?;
+        let parts = Parts::start(config, links, clusters, threads)?;
+        let Parts {
+            config,
+            threads,
+            host,
+            ..
+        } = &*parts;
+        threads
+            .replication
+            .spawn_until_stopped("state-lock", async move {
+                let _lock = lock;
+                std::future::pending().await
+            });
+        let site = Arc::new(Self {
+            siblings: Siblings::new(parts.clone()),
+            commands: OnceLock::new(),
+            election_tasks: threads.authority.child("election"),
+            parts: parts.clone(),
+        });
+        host.attach_site(Arc::downgrade(&site) as Weak<dyn SiteService>);
+        // Send the saved record to other sites even while the local etcd is down. If a former home restarts,
+        // it receives the newer epoch in this record and does not resume as the home.
+        saved
+            .iter()
+            .for_each(|record| host.observe_topology(record));
+        parts.hub.serve(parts.gate.clone());
+
+        if !config.is_alone() {
+            let stored = timeout(
+                siblings::PROBE_TIMEOUT,
+                parts.clusters.authority.cluster.get(KEY),
+            )
+            .await;
+            let stored = stored
+                .ok()
+                .and_then(|stored| config.trust.read_key(&stored.ok()?.1?));
+            let recorded = stored
+                .or(saved)
+                .and_then(|mut record| record.sites.remove(&config.region));
+            site.siblings
+                .connect(recorded.unwrap_or_default())
+                .await
+                .map_err(StartError::Duplicate)?;
+        }
+        tracing::info!(listen = %parts.hub.local_addr(), "hub started");
+        let supervisor = Supervisor::new(
+            parts.clone(),
+            site.siblings.clone(),
+            site.election_tasks.clone(),
+        );
+        site.election_tasks
+            .spawn_permanent("supervisor", supervisor.run());
+        Ok(site)
+    }
+
+    /// The site's configuration.
+    pub fn config(&self) -> &SiteConfig {
+        &self.parts.config
+    }
+
+    /// The home for this process's own calls. They pass the same gate as those of other nodes.
+    pub fn home(&self) -> Arc<dyn Home> {
+        self.parts.gate.clone()
+    }
+
+    /// The log for this process's own replica.
+    pub fn log(&self) -> Arc<dyn Log> {
+        let Parts {
+            hub,
+            node,
+            authority,
+            ..
+        } = &*self.parts;
+        Arc::new(SiteLog {
+            own: hub.log(),
+            elsewhere: node.log(),
+            authority: authority.clone(),
+        })
+    }
+
+    /// What the hub and its uplink share.
+    pub fn host(&self) -> &Arc<Host> {
+        &self.parts.host
+    }
+
+    /// The side of the links that serves other nodes.
+    pub fn hub(&self) -> &Hub {
+        &self.parts.hub
+    }
+
+    /// The side of the links that follows another hub.
+    pub fn node(&self) -> &Node {
+        &self.parts.node
+    }
+
+    /// What the hub may do right now.
+    pub fn authority(&self) -> Authority {
+        self.parts.authority.state().authority.clone()
+    }
+
+    /// Whether the hub, and not its uplink, is this process's way to the home.
+    pub fn is_home(&self) -> bool {
+        self.parts.config.is_alone() || self.parts.authority.state().authority.epoch().is_some()
+    }
+
+    /// The state of the links that currently lead to the home.
+    pub fn link_status(&self) -> LinkStatus {
+        let status = if self.is_home() {
+            self.parts.hub.status()
+        } else {
+            self.parts.node.status()
+        };
+        LinkStatus {
+            hub_role: self.parts.authority.read(|facts| facts.label()),
+            ..status
+        }
+    }
+
+    /// The members of the site's own cluster, while it is not the home.
+    pub fn standby_members(&self) -> Option<HomeStatus> {
+        (!self.is_home()).then(|| self.parts.clusters.clients.describe())
+    }
+
+    /// The driver, which runs the mirror and performs moves. `None` unless this hub is elected.
+    pub fn driver(&self) -> Option<SiteHandle> {
+        self.siblings.driver()
+    }
+
+    /// The state of the site as its elected hub reports it, or as far as this hub knows it if none responds.
+    pub fn report(&self) -> SiteReport {
+        let own = self.driver().map(|driver| driver.report());
+        let mut report = own
+            .or_else(|| Some(self.siblings.elected()?.1))
+            .unwrap_or_else(|| SiteReport::undetermined(&self.parts, self.why_undetermined()));
+        report.problems.extend(self.siblings.problems());
+        report
+    }
+
+    /// Why no driver may be running.
+    pub fn why_undetermined(&self) -> String {
+        let problem = self.siblings.election_problem.lock().clone();
+        problem.unwrap_or("no elected hub of this site responds".to_owned())
+    }
+
+    /// This hub's view of the election.
+    pub fn election(&self) -> ElectionStatus {
+        self.siblings.status()
+    }
+
+    /// Lets the site's other hubs run commands on this one. Later calls are ignored.
+    pub fn serve_commands(&self, handler: CommandHandler) {
+        let _ = self.commands.set(handler);
+    }
+
+    /// Runs a command on the elected hub, if that is another one and it responds. If the link fails, the output
+    /// ends early.
+    pub fn relay_command(&self, command: &str) -> Option<BoxStream<'static, String>> {
+        let ((elected, _), command) = (
+            self.siblings
+                .elected()
+                .filter(|_| self.driver().is_none())?,
+            command.to_owned(),
+        );
+        let lines =
+            stream::once(async move { stream::iter(elected.request(command).await).flatten() })
+                .flatten();
+        Some(
+            lines
+                .scan((), |(), line| std::future::ready(line.ok()))
+                .boxed(),
+        )
+    }
+
+    /// Hands the site over to another hub, and waits up to `limit` for the open calls. The hub does not serve again.
+    pub async fn drain(&self, limit: Duration) {
+        let deadline = Instant::now() + limit;
+        // The election and the standbys' links continue meanwhile, because the writes in flight need both.
+        let pause = self.parts.gate.pause_writes();
+        pause.drained(deadline).await;
+        self.election_tasks.clone().stop(RESIGN_TIMEOUT).await;
+        self.parts
+            .authority
+            .update(|facts| facts.is_stopping = true);
+        self.parts.hub.drain(deadline - Instant::now()).await;
+    }
+}
+
+#[async_trait]
+impl SiteService for Site {
+    fn observe_epoch(&self, epoch: Epoch) {
+        self.parts
+            .authority
+            .update(|facts| facts.newest_epoch = facts.newest_epoch.max(epoch));
+    }
+
+    fn position(&self) -> Option<StandbyPosition> {
+        Some(self.driver()?.position())
+    }
+
+    fn observe_position(&self, region: &str, position: StandbyPosition) {
+        self.parts.standbys.report(region, position);
+    }
+
+    async fn respond(&self, region: &str, request: Bytes) -> Option<Bytes> {
+        self.driver()?
+            .respond(region, serde_json::from_slice(&request).ok()?)
+            .await
+    }
+
+    fn respond_to_sibling(self: Arc<Self>, request: &str) -> BoxStream<'static, String> {
+        if request == siblings::REPORTS_REQUEST {
+            return self.siblings.clone().reports();
+        }
+        let lines = self.commands.get().map(|run| run(request));
+        stream::iter(lines)
+            .flat_map(tokio_stream::wrappers::ReceiverStream::new)
+            .boxed()
+    }
+}
+
+/// Keeps other hubs out of the directory while the result exists.
+fn lock_state_dir(path: &Path) -> Result<File, StartError> {
+    let dir = File::open(path).map_err(|error| StateError::Io(path.to_owned(), error))?;
+    match dir.try_lock() {
+        Err(TryLockError::WouldBlock) => Err(StartError::StateDirInUse(path.to_owned())),
+        // Some file systems do not support locks.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(dir),
+    }
+}

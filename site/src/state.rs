@@ -1,0 +1,337 @@
+//! The site's state file, `site.json`.
+//!
+//! The file is replaced atomically, and its epoch never decreases. An unreadable file is an error: a site
+//! that lost its epoch could serve an older one.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use meridian_keyspace::LeaseId;
+use meridian_revlog::topology::{EPOCH_MAX, Phase, Topology, Trust};
+use meridian_runtime::replace_file;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+pub(crate) const FILE: &str = "site.json";
+const BACKUP: &str = "site.json.bak";
+const VERSION: u32 = 2;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Contents {
+    v: u32,
+    /// The highest epoch seen.
+    pub(crate) epoch: u64,
+    /// That epoch's record, in case it is deleted from etcd.
+    pub(crate) record: Option<Topology>,
+    /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
+    pub(crate) mismatch: Option<String>,
+    /// The TTLs, by lease id, of long leases that this cluster granted while it was the home. These TTLs
+    /// exceed `lease_hold` but do not include it, so a promotion must not subtract it.
+    pub(crate) leases_without_hold: BTreeMap<i64, i64>,
+    /// The last epoch in which this site finished a promotion.
+    pub(crate) promoted_epoch: u64,
+}
+
+impl Contents {
+    /// Whether `record` should replace the saved one. Within an epoch, any later record except a fence is
+    /// saved. A [`Phase::Open`] record is saved because it may be signed with a newer certificate. A hand-over
+    /// is saved so that a former home cannot lead again if the record in its cluster becomes unusable.
+    pub(crate) fn is_older_than(&self, record: &Topology) -> bool {
+        let is_later = self
+            .record
+            .as_ref()
+            .is_none_or(|saved| record.supersedes(saved));
+        record.epoch > self.epoch
+            || (record.epoch == self.epoch
+                && !matches!(record.phase, Phase::Fenced { .. })
+                && is_later)
+    }
+}
+
+/// An error from the state file.
+#[derive(Debug, thiserror::Error)]
+pub enum StateError {
+    /// The file cannot be read or written.
+    #[error("cannot access the state file {0}: {1}")]
+    Io(PathBuf, io::Error),
+    /// The file has invalid contents.
+    #[error("the state file {0} is invalid: {1}. Restore it, or run `meridian move repair`")]
+    Unreadable(PathBuf, String),
+}
+
+/// A shared handle to the file.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StateFile {
+    /// `None` keeps the contents in memory.
+    dir: Option<PathBuf>,
+    contents: Arc<Mutex<Contents>>,
+    /// Held during a write, so that changes reach the disk in order. Readers never wait for it.
+    write_lock: Arc<Mutex<()>>,
+}
+
+impl StateFile {
+    /// Reads the file. A missing file is a new site.
+    pub(crate) fn open(dir: Option<&Path>) -> Result<Self, StateError> {
+        let Some(dir) = dir else {
+            return Ok(Self::default());
+        };
+        let path = dir.join(FILE);
+        let io = |error| StateError::Io(path.clone(), error);
+        fs::create_dir_all(dir).map_err(io)?;
+        let contents = match fs::read(&path) {
+            Ok(bytes) => parse(&path, &bytes)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Contents {
+                v: VERSION,
+                ..Contents::default()
+            },
+            Err(error) => return Err(io(error)),
+        };
+        Ok(Self {
+            dir: Some(dir.to_owned()),
+            contents: Arc::new(Mutex::new(contents)),
+            write_lock: Arc::default(),
+        })
+    }
+
+    /// Like [`StateFile::open`], but treats an unparsable file as empty.
+    pub(crate) fn open_for_repair(dir: Option<&Path>) -> Result<Self, StateError> {
+        match Self::open(dir) {
+            Err(StateError::Unreadable(..)) => Ok(Self {
+                dir: dir.map(Path::to_owned),
+                ..Self::default()
+            }),
+            opened => opened,
+        }
+    }
+
+    /// Replaces the epoch and the record, after making a backup. The epoch is at least 1, so that
+    /// the site does not start a new installation.
+    pub(crate) async fn reset(&self, record: Option<Topology>) -> Result<(), StateError> {
+        if let Some(dir) = &self.dir
+            && let Ok(bytes) = tokio::fs::read(dir.join(FILE)).await
+        {
+            let path = dir.join(BACKUP);
+            let written = tokio::fs::write(&path, bytes).await;
+            written.map_err(|error| StateError::Io(path, error))?;
+        }
+        self.update(move |contents| {
+            contents.v = VERSION;
+            contents.promoted_epoch = 0;
+            contents.epoch = record.as_ref().map_or(1, |record| record.epoch);
+            contents.record = record;
+        })
+        .await
+    }
+
+    /// Drops a record that is not authentic. The epoch is kept unless it exceeds [`EPOCH_MAX`]. Keeping it
+    /// is safe, because an epoch alone cannot make the site lead. It also stops a former home from leading again.
+    pub(crate) fn verify(&self, trust: &Trust) {
+        let mut contents = self.contents.lock();
+        contents.record = contents
+            .record
+            .take()
+            .and_then(|record| trust.read_state(record));
+        match &contents.record {
+            Some(record) => contents.epoch = record.epoch,
+            None if contents.epoch > EPOCH_MAX => contents.epoch = 1,
+            None => {}
+        }
+    }
+
+    pub(crate) fn get(&self) -> Contents {
+        self.contents.lock().clone()
+    }
+
+    pub(crate) fn mismatch(&self) -> Option<String> {
+        self.contents.lock().mismatch.clone()
+    }
+
+    pub(crate) fn leases_without_hold(&self) -> BTreeMap<LeaseId, i64> {
+        let contents = self.contents.lock();
+        let ttls = contents.leases_without_hold.iter();
+        ttls.map(|(id, ttl)| (LeaseId::new(*id), *ttl)).collect()
+    }
+
+    /// Saves `record`, unless the file has a newer one.
+    pub(crate) async fn save_record(&self, record: Topology) -> Result<(), StateError> {
+        self.update(move |contents| {
+            if contents.is_older_than(&record) {
+                contents.epoch = record.epoch;
+                contents.record = Some(record);
+            }
+        })
+        .await
+    }
+
+    /// Applies `change` and returns once it is on disk.
+    pub(crate) async fn update(
+        &self,
+        change: impl FnOnce(&mut Contents) + Send + 'static,
+    ) -> Result<(), StateError> {
+        let Some(dir) = self.dir.clone() else {
+            change(&mut self.contents.lock());
+            return Ok(());
+        };
+        let (file, path) = (self.clone(), dir.join(FILE));
+        let changing = tokio::task::spawn_blocking(move || {
+            let _writing = file.write_lock.lock();
+            let mut next = file.get();
+            change(&mut next);
+            if next == file.get() && dir.join(FILE).exists() {
+                return Ok(());
+            }
+            write(&dir, &next)?;
+            *file.contents.lock() = next;
+            Ok(())
+        });
+        let result = changing.await.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| StateError::Io(path, error))
+    }
+}
+
+/// Limits disk operations to one blocking thread. A caller that times out cannot stop its thread, so
+/// without a limit each retry on a hung disk would use another one.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DiskSlot(Arc<tokio::sync::Mutex<()>>);
+
+impl DiskSlot {
+    /// Runs `work` on a blocking thread, after the previous operation has finished.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, tokio::task::JoinError> {
+        let slot = self.0.clone().lock_owned().await;
+        tokio::task::spawn_blocking(move || {
+            let _slot = slot;
+            work()
+        })
+        .await
+    }
+}
+
+fn parse(path: &Path, bytes: &[u8]) -> Result<Contents, StateError> {
+    let unreadable = |reason| StateError::Unreadable(path.to_owned(), reason);
+    let contents: Contents =
+        serde_json::from_slice(bytes).map_err(|e| unreadable(e.to_string()))?;
+    match contents.v {
+        VERSION => Ok(contents),
+        other => Err(unreadable(format!("unsupported version {other}"))),
+    }
+}
+
+fn write(dir: &Path, contents: &Contents) -> io::Result<()> {
+    replace_file(&dir.join(FILE), &serde_json::to_vec(contents)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use meridian_keyspace::Revision;
+
+    use super::*;
+
+    fn record(epoch: u64) -> Topology {
+        Topology {
+            epoch,
+            ..Topology::first("us", Revision::new(1), 7, BTreeMap::new())
+        }
+    }
+
+    #[tokio::test]
+    async fn state_is_readable_during_an_update() {
+        let dir = TempDir::new().unwrap();
+        let state = StateFile::open(Some(dir.path())).unwrap();
+        let contents = state.contents.clone();
+        let update = state.update(move |_| assert!(!contents.is_locked()));
+        update.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn abandoned_disk_operation_keeps_its_slot_until_it_ends() {
+        let slot = DiskSlot::default();
+        let (release, hung) = std::sync::mpsc::channel::<()>();
+        tokio::select! {
+            biased;
+            _ = slot.run(move || hung.recv()) => panic!("the operation must hang"),
+            () = std::future::ready(()) => {}
+        }
+        assert!(slot.0.try_lock().is_err());
+        drop(release);
+        assert_eq!(slot.run(|| 7).await.unwrap(), 7);
+    }
+
+    #[tokio::test]
+    async fn saved_epoch_survives_a_restart_and_never_decreases() {
+        let dir = TempDir::new().unwrap();
+        let state = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
+        assert_eq!(state.get().epoch, 0);
+        state.save_record(record(4)).await.unwrap();
+        state.save_record(record(3)).await.unwrap();
+        let leases_without_hold = BTreeMap::from([(LeaseId::new(-7), 3600)]);
+        state
+            .update(|state| state.leases_without_hold = [(-7, 3600)].into())
+            .await
+            .unwrap();
+        let again = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
+        assert_eq!(
+            (again.get().epoch, again.leases_without_hold()),
+            (4, leases_without_hold)
+        );
+        assert_eq!(again.get().record, Some(record(4)));
+        // An interrupted write is ignored.
+        fs::write(dir.path().join("deep/er/site.json.new"), b"{").unwrap();
+        let again = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
+        assert_eq!(again.get().epoch, 4);
+        again.save_record(record(5)).await.unwrap();
+        assert!(!dir.path().join("deep/er/site.json.new").exists());
+    }
+
+    /// The previous release rejects unknown fields, so a new field would prevent a downgrade.
+    #[test]
+
+    fn unreadable_file_is_an_error() {
+        let dir = TempDir::new().unwrap();
+        for bytes in [
+            b"".as_slice(),
+            b"{",
+            b"null",
+            b"{\"v\":2,\"epoch\":1}",
+            b"{\"v\":1}",
+            b"{\"v\":1,\"epoch\":-1}",
+            b"{\"v\":1,\"epoch\":1,\"other\":1}",
+        ] {
+            fs::write(dir.path().join(FILE), bytes).unwrap();
+            let opened = StateFile::open(Some(dir.path()));
+            let error = opened.unwrap_err();
+            assert!(matches!(error, StateError::Unreadable(..)), "{error}");
+            assert!(error.to_string().contains("site.json"), "{error}");
+        }
+        fs::remove_file(dir.path().join(FILE)).unwrap();
+        fs::create_dir(dir.path().join(FILE)).unwrap();
+        assert!(matches!(
+            StateFile::open(Some(dir.path())),
+            Err(StateError::Io(..))
+        ));
+    }
+
+    #[tokio::test]
+    async fn a_hand_over_survives_a_restart() {
+        let dir = TempDir::new().unwrap();
+        let state = StateFile::open(Some(dir.path())).unwrap();
+        let (to, id) = ("eu".to_owned(), "1".to_owned());
+        let handed = record(1).with_phase(Phase::HandedOver { to, id });
+        for seen in [record(1), handed.clone(), record(1)] {
+            state.save_record(seen).await.unwrap();
+        }
+        assert_eq!(
+            StateFile::open(Some(dir.path())).unwrap().get().record,
+            Some(handed)
+        );
+    }
+}
