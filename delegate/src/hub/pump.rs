@@ -221,7 +221,7 @@ mod tests {
                 FakeCluster::new(7, 10),
                 LogServer::new(
                     64 << 20,
-                    LogAccess::Hub(watch::channel(Default::default()).1),
+                    LogAccess::Hub(tokio::sync::watch::channel(Default::default()).1),
                     None,
                 ),
             );
