@@ -3,13 +3,12 @@
 use std::{io::Write, path::Path, sync::OnceLock, time::Duration};
 
 use anyhow::{Context, Result};
+use meridian_admin::printable::printable_lines;
 use meridian_conf::Conf;
 use meridian_runtime::TaskGroup;
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-
-use crate::{printable::printable_lines, wire};
 
 /// How long to wait for blocking threads after everything else has stopped.
 const THREAD_STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,7 +90,7 @@ pub(crate) fn block_on<T>(command: impl AsyncFnOnce(&TaskGroup) -> Result<T>) ->
     let result = runtime.block_on(async {
         let tasks = TaskGroup::root("command");
         let result = command(&tasks).await;
-        tasks.stop(wire::COMPONENT_STOP_TIMEOUT).await;
+        tasks.stop(meridian_node::COMPONENT_STOP_TIMEOUT).await;
         result
     });
     runtime.shutdown_timeout(THREAD_STOP_TIMEOUT);
@@ -114,7 +113,7 @@ pub(crate) fn read_config(file: &Path) -> Option<Conf> {
     let conf = meridian_conf::load(file)
         .map_err(|error| show_error(&error.to_string()))
         .ok()?;
-    let problems = wire::file_problems(&conf);
+    let problems = meridian_node::file_problems(&conf);
     for problem in &problems {
         show_error(&format!("{}: {problem}", file.display()));
     }

@@ -20,15 +20,13 @@ use links::Links;
 use live::StatusDisplay;
 use meridian_conf::LogFormat;
 use meridian_embedded::restore;
+use meridian_node::{COMPONENT_STOP_TIMEOUT, all_ended};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 use region::{PortOptions, Region, RegionPlan, open_home};
 
 use crate::{
     command::{Exit, Signals, block_on},
     logging,
-    wire::{
-        COMPONENT_STOP_TIMEOUT, all_ended, {self},
-    },
 };
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -141,7 +139,7 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     let [us, eu, ap] = options.ports.open()?;
     let root = TaskGroup::root("dev");
     let metrics = Metrics::install("dev", "dev")?;
-    wire::describe_metrics();
+    meridian_node::describe_metrics();
     metrics.start_upkeep(&root);
 
     let home_tasks = root.child("home");
@@ -198,7 +196,7 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
         for (what, group, deadline) in groups {
             is_clean &= all_ended(what, &group.stop(deadline).await);
         }
-        wire::stop_admin(admins).await;
+        meridian_node::stop_admin(admins).await;
         is_clean
     };
     tokio::select! {

@@ -1,7 +1,5 @@
 //! `meridian doctor`: checks a node and its peers, and suggests a fix for each problem. It changes nothing.
 
-mod finding;
-pub(crate) mod host;
 mod peers;
 mod probes;
 
@@ -9,21 +7,23 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use anyhow::Result;
 use clap::Args;
+use meridian_admin::{
+    client::{
+        AdminClient, {self},
+    },
+    finding::{Check, Finding, Level},
+    printable::printable_line,
+};
 use meridian_conf::{Conf, LoadError};
+use meridian_node::host;
 use meridian_runtime::{TaskGroup, unix_ms};
+use peers::{Peers, text};
 use serde_json::{Value, json};
 
 use crate::{
     command::{Exit, report},
-    printable::printable_line,
-    status::{
-        fetch::{self, AdminClient},
-        render::items,
-    },
-    wire,
+    status::render::items,
 };
-use finding::{Check, Finding, Level};
-use peers::{Peers, text};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -56,7 +56,7 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
         None => (check_remote(&options.admin).await, Vec::new()),
         Some(Ok(conf)) => (
             check_local(&conf, &options.admin, tasks).await,
-            wire::file_problems(&conf),
+            meridian_node::file_problems(&conf),
         ),
         Some(Err(LoadError::Invalid(_, problems))) => (Vec::new(), problems),
         Some(Err(error)) => (Vec::new(), vec![error.to_string()]),
@@ -120,7 +120,7 @@ async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec
         Err(error) => findings.push(inconclusive(error)),
         Ok(admin) => match query_node(&admin, &mut peers).await {
             Ok(node) if node == name => findings.extend(query_peers(&admin, &mut peers).await),
-            Err(error) if fetch::is_inconclusive(&error) => findings.push(inconclusive(error)),
+            Err(error) if client::is_inconclusive(&error) => findings.push(inconclusive(error)),
             Ok(_) | Err(_) => {
                 (is_stopped, peers) = (true, Peers::default());
                 findings.push(Check::Health.warning(
@@ -178,7 +178,7 @@ async fn query_peers(admin: &AdminClient, peers: &mut Peers) -> Option<Finding> 
 }
 
 async fn get_json(admin: &AdminClient, path: &str) -> Result<Value> {
-    Ok(fetch::get(admin, path).await?.parse()?)
+    Ok(client::get(admin, path).await?.parse()?)
 }
 
 fn node_name(node: &Value) -> String {

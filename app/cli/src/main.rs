@@ -1,4 +1,4 @@
-//! The `meridian` binary. It parses the command line; `wire` connects the components.
+//! The `meridian` binary. It parses the command line; `meridian_node` runs a node.
 
 mod command;
 mod dev;
@@ -7,14 +7,10 @@ mod generate;
 mod logging;
 mod mirror;
 mod moving;
-mod overview;
 mod pki;
-mod printable;
 mod run;
 mod status;
-mod systemd;
 mod top;
-mod wire;
 mod zookeeper;
 
 use std::{path::PathBuf, process::ExitCode};

@@ -2,7 +2,6 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod dry_run;
-pub(crate) mod lines;
 mod promote;
 pub(crate) mod status;
 mod verify;

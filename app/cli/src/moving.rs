@@ -1,7 +1,6 @@
 //! `meridian move`: defines the subcommands, and implements those that use a hub's admin port.
 
 mod drill;
-pub(crate) mod protocol;
 mod repair;
 mod survey;
 
@@ -14,15 +13,21 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
+use meridian_admin::{
+    client::{
+        AdminClient, {self},
+    },
+    moves::{Failover, Line, Query, Switchover},
+};
 use meridian_conf::Conf;
 use meridian_runtime::TaskGroup;
 
 use crate::{
     command::{Exit, block_on, is_json, report, show_note, with_config},
-    mirror::bootstrap::{self, TargetCluster},
-    status::fetch::{self, AdminClient},
+    mirror::bootstrap::{
+        TargetCluster, {self},
+    },
 };
-use protocol::{Failover, Line, Query, Switchover};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -132,7 +137,7 @@ struct Rebuild {
     #[arg(long)]
     discard: bool,
     #[command(flatten)]
-    admin: fetch::AdminClient,
+    admin: client::AdminClient,
 }
 
 pub(crate) fn execute(options: Options) -> Result<Exit> {
@@ -165,7 +170,7 @@ pub(crate) async fn request(
             serde_json::from_str(text).with_context(|| format!("invalid response {text}"))?;
         each(last.insert(line))
     };
-    fetch::stream_lines(admin, &format!("/move?{query}"), &mut parse).await?;
+    client::stream_lines(admin, &format!("/move?{query}"), &mut parse).await?;
     match last {
         Some(line) if line.is_failure() => bail!("{line}"),
         Some(line) if line.is_last() => Ok(Exit::Success),

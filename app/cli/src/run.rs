@@ -5,14 +5,13 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 use meridian_conf::Conf;
+use meridian_node::{Ports, systemd};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 use crate::{
     command::{Exit, Signals, with_config},
     logging,
     mirror::dry_run::show_startup_plan,
-    systemd,
-    wire::{self, Ports},
 };
 
 #[derive(Args)]
@@ -45,7 +44,7 @@ async fn run(conf: &Conf) -> Result<Exit> {
     let ports = Ports::open(conf)?;
     let metrics = Metrics::install(&conf.node.name, &conf.node.region)?;
     let root = TaskGroup::root(conf.node.name.clone());
-    let node = wire::start_node(conf, ports, metrics, &root).await?;
+    let node = meridian_node::start_node(conf, ports, metrics, &root).await?;
 
     let failed = tokio::select! {
         signal = signals.next() => {

@@ -1,16 +1,12 @@
 //! `meridian status`: shows one node, or all nodes through one of them.
 
-pub(crate) mod all;
-pub(crate) mod fetch;
 pub(crate) mod render;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use meridian_admin::{client, printable::parse_printable};
 
-use crate::{
-    command::{Exit, is_json, show, show_formatted},
-    printable::parse_printable,
-};
+use crate::command::{Exit, is_json, show, show_formatted};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -22,7 +18,7 @@ Examples:
       --admin-ca ca.crt --admin-token-file token")]
 pub(crate) struct Options {
     #[command(flatten)]
-    admin: fetch::AdminClient,
+    admin: client::AdminClient,
     /// Show every node of every region, queried through the hub
     #[arg(long)]
     all: bool,
@@ -33,7 +29,7 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
         true => "/status-all.json",
         false => "/status.json",
     };
-    let document = fetch::get(&options.admin, path).await?;
+    let document = client::get(&options.admin, path).await?;
     if is_json() {
         show_formatted(document.trim_end());
         return Ok(Exit::Success);

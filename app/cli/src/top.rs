@@ -5,13 +5,15 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use console::{Alignment, Style, Term, measure_text_width, pad_str, style, truncate_str};
-
-use crate::{
-    command::{Exit, Signals, is_json, show_formatted},
+use meridian_admin::{
+    client::{
+        AdminClient, {self},
+    },
     overview::model::{Chart, Level, Overview, Unit, ago, duration},
     printable::{parse_printable, printable_truncated},
-    status::fetch::{self, AdminClient},
 };
+
+use crate::command::{Exit, Signals, is_json, show_formatted};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const MOVES_SHOWN: usize = 5;
@@ -62,7 +64,7 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
 }
 
 async fn load(admin: &AdminClient) -> Result<Overview> {
-    parse_printable(&fetch::get(admin, "/overview.json").await?)
+    parse_printable(&client::get(admin, "/overview.json").await?)
         .with_context(|| format!("{admin} sent an invalid overview"))
 }
 

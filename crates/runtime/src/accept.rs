@@ -209,7 +209,7 @@ pub async fn serve_http(
 
 /// Retries `accept` until it succeeds. Calls `on_error` when the listener fails, which usually means that no
 /// file descriptor is left.
-pub(crate) async fn next_connection<T, F>(accept: impl Fn() -> F, mut on_error: impl FnMut()) -> T
+pub async fn next_connection<T, F>(accept: impl Fn() -> F, mut on_error: impl FnMut()) -> T
 where
     F: Future<Output = io::Result<T>>,
 {

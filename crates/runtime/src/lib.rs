@@ -1,8 +1,7 @@
 //! Process infrastructure shared by all components: task groups, backoff, TCP servers, client limits, TLS,
-//! the admin port, metrics and traces.
+//! metrics and traces.
 
 pub mod accept;
-pub mod admin;
 mod backoff;
 pub mod browser;
 mod clock;

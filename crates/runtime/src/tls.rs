@@ -18,7 +18,7 @@ use pem::SYSTEM_AUTHORITIES;
 pub use pem::TlsError;
 pub(crate) use reload::ExpiryMonitor;
 pub use reload::{METRICS, Reloading};
-pub(crate) use server::serve;
+pub use server::serve;
 pub use server::{ClientAuth, Protocol, ReloadableServer, Stream, server_config};
 
 /// A client's configuration; the files are read again when they change.

@@ -9,7 +9,7 @@ use toml::Value;
 use crate::{process, workspace::Workspace};
 
 /// Crates that may depend on any component. Our crates are named without `meridian-` here.
-const TOP_LEVEL: &[&str] = &["cli", "tests", "fuzz", "bench"];
+const TOP_LEVEL: &[&str] = &["cli", "node", "tests", "fuzz", "bench"];
 
 /// Each component and the components that it may depend on. See ARCHITECTURE.md.
 const COMPONENTS: &[(&str, &str)] = &[
@@ -27,6 +27,10 @@ const COMPONENTS: &[(&str, &str)] = &[
         "site",
         "delegate etcd-client home keyspace mirror revlog runtime",
     ),
+    (
+        "admin",
+        "conf delegate engine home keyspace mirror revlog runtime site",
+    ),
     ("delegate", "home keyspace revlog runtime"),
     ("mirror", "home keyspace revlog runtime"),
     ("engine", "home keyspace revlog runtime"),
@@ -43,8 +47,8 @@ const RESTRICTED: &[(&str, &str)] = &[
     ("quinn", "delegate"),
     ("quinn-proto", "delegate"),
     ("quinn-udp", "delegate tests"),
-    // Libraries return typed errors.
-    ("anyhow", "cli tests testkit bench xtask"),
+    // Components return typed errors.
+    ("anyhow", "admin cli node tests testkit bench xtask"),
 ];
 
 /// aws-lc-rs is our only cryptography provider.

@@ -4,7 +4,9 @@
 
 use std::{
     convert::Infallible,
-    fs::{self, File, Permissions},
+    fs::{
+        File, Permissions, {self},
+    },
     os::unix::fs::PermissionsExt,
     path::Path,
     time::{Duration, Instant},
@@ -12,6 +14,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::{join_all, select_ok};
+use meridian_node::COMPONENT_STOP_TIMEOUT;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 use serde_json::Value;
 use tokio::{
@@ -26,10 +29,7 @@ use super::{
     region::{Region, RegionPlan, RegionPorts},
     sites::{Demo, Failover, POLL_INTERVAL, REGIONS, STEP_TIMEOUT, is_following},
 };
-use crate::{
-    command::{Exit, Signals, show},
-    wire::{self, COMPONENT_STOP_TIMEOUT},
-};
+use crate::command::{Exit, Signals, show};
 
 const SOCKET: &str = "kill-home.sock";
 
@@ -132,7 +132,7 @@ Press Ctrl-C to stop.
         .await;
         demo.stop().await;
         root.stop(COMPONENT_STOP_TIMEOUT).await;
-        wire::stop_admin(stopped.into_iter().map(|(_, admin)| admin).collect()).await;
+        meridian_node::stop_admin(stopped.into_iter().map(|(_, admin)| admin).collect()).await;
     };
     tokio::select! {
         () = stopping => result,

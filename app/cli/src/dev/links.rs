@@ -6,16 +6,14 @@ use std::{path::Path, sync::Arc, time::Duration};
 use anyhow::{Context, Result};
 use meridian_delegate::{Congestion, HubConfig, LinkConfig, Node, NodeConfig, NodeName};
 use meridian_embedded::EmbeddedHome;
+use meridian_node::{Upstream, embedded_standby};
 use meridian_runtime::TaskGroup;
 use meridian_site::{Clusters, Site, SiteConfig, Threads};
 
 use super::wan::{
     ANY_PORT, {self},
 };
-use crate::{
-    pki::{CaDirectory, IfExists, NODE_DAYS, NodeFiles, Privilege, Subject},
-    wire::{Upstream, embedded_standby},
-};
+use crate::pki::{CaDirectory, IfExists, NODE_DAYS, NodeFiles, Privilege, Subject};
 
 /// Bytes of compressed log that a node keeps.
 const LOG_WINDOW_BYTES: usize = 64 << 20;

@@ -9,23 +9,20 @@ use std::{
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use clap::Args;
+use meridian_admin::{
+    server as admin,
+    server::{Access, AdminServer, Listener},
+};
 use meridian_conf::ZooKeeper;
 use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_engine::EngineConfig;
 use meridian_gateway_etcd::ApiConfig;
-use meridian_runtime::{
-    TaskGroup, accept,
-    admin::{
-        Access, AdminServer, Listener, {self},
-    },
-    telemetry::Metrics,
-};
-use tokio::net::TcpListener;
-
-use crate::wire::{
+use meridian_node::{
     ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView,
     READY_STALENESS, Upstream, ZooKeeperPlan, label_bind_error, page,
 };
+use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
+use tokio::net::TcpListener;
 
 const US: SocketAddr = loopback(2379);
 const EU: SocketAddr = loopback(12_379);

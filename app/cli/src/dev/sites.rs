@@ -11,11 +11,17 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use meridian_admin::client::{
+    AdminClient, {self},
+};
 use meridian_conf::{Conf, Environment};
 use meridian_engine::EngineConfig;
 use meridian_etcd_client::{RemoteConfig, RemoteHome};
 use meridian_gateway_etcd::ApiConfig;
 use meridian_home::cluster::Cluster;
+use meridian_node::{
+    COMPONENT_STOP_TIMEOUT, EtcdPlan, Gateway, GatewayPlan, Node, Ports, READY_STALENESS, Upstream,
+};
 use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
 use serde_json::Value;
 use tokio::net::TcpSocket;
@@ -29,13 +35,6 @@ use crate::{
         },
     },
     pki::{CaDirectory, IfExists, NODE_DAYS, NodeFiles, Privilege, Subject},
-    status::fetch::{
-        AdminClient, {self},
-    },
-    wire::{
-        COMPONENT_STOP_TIMEOUT, EtcdPlan, Gateway, GatewayPlan, Node, Ports, READY_STALENESS,
-        Upstream, {self},
-    },
 };
 
 /// The first one is the initial home.
@@ -144,7 +143,7 @@ impl Demo {
         let conf = site.conf(hub)?;
         let ports = Ports::open(&conf)?;
         let root = TaskGroup::root(format!("tour-{}", site.region));
-        let node = wire::start_node(&conf, ports, self.metrics.clone(), &root).await?;
+        let node = meridian_node::start_node(&conf, ports, self.metrics.clone(), &root).await?;
         site.hub = Some((node, root));
         Ok(())
     }
@@ -270,7 +269,7 @@ impl Site {
 
     /// Returns the hub's `/move.json`, or null if the hub does not respond.
     pub(super) async fn status(&self) -> Value {
-        let text = fetch::get(&self.admin, "/move.json").await;
+        let text = client::get(&self.admin, "/move.json").await;
         serde_json::from_str(&text.unwrap_or_default()).unwrap_or_default()
     }
 

@@ -4,11 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use meridian_home::Home;
 use meridian_mirror::{MirrorConfig, MirrorMode};
-use meridian_runtime::TaskGroup;
-
-use crate::wire::{
+use meridian_node::{
     MirrorEnds, MirrorPlan, MirrorView, Upstream, Verification, embedded_standby, source,
 };
+use meridian_runtime::TaskGroup;
 
 const LEASE_HOLD: Duration = Duration::from_secs(3600);
 

@@ -4,8 +4,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use meridian_admin::moves::Line;
 use meridian_home::cluster::RangeRead;
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_node::COMPONENT_STOP_TIMEOUT;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 use tokio::time::sleep;
 
@@ -15,8 +17,7 @@ use super::{
 };
 use crate::{
     command::{Exit, Signals, show},
-    moving::{self, protocol::Line},
-    wire::{self, COMPONENT_STOP_TIMEOUT},
+    moving::{self},
 };
 
 /// How long the writer runs before the switchover.
@@ -33,7 +34,7 @@ pub(super) async fn run(round_trip: Duration) -> Result<Exit> {
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let root = TaskGroup::root("tour");
     let metrics = Metrics::install("tour", "tour")?;
-    wire::describe_metrics();
+    meridian_node::describe_metrics();
     let result = tokio::select! {
         result = run_sites(dir.path().to_owned(), round_trip, metrics, &root) => result,
         _ = signals.next() => {

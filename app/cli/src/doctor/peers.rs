@@ -7,13 +7,11 @@ use std::{
 };
 
 use indicatif::HumanDuration;
+use meridian_admin::finding::{Check, Finding, Level};
+use meridian_node::host::HostReport;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{
-    finding::{Check, Finding, Level},
-    host::HostReport,
-};
 use crate::status::render::items;
 
 const CLOCK_SKEW_MAX_MS: i64 = 1000;

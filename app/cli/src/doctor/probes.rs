@@ -8,6 +8,7 @@ use std::{
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
 use indicatif::HumanBytes;
+use meridian_admin::finding::{Check, Finding, Level};
 use meridian_conf::{Cluster, Conf};
 use meridian_etcd_client::version;
 use meridian_home::cluster::MemberStatus;
@@ -15,11 +16,7 @@ use meridian_runtime::{TaskGroup, unix_ms};
 use rustix::net::sockopt;
 use tokio::net::{TcpStream, lookup_host};
 
-use super::{
-    finding::{Check, Finding, Level},
-    peers::{MTU_FIX, Peers, etcd_bugs},
-};
-use crate::wire;
+use super::peers::{MTU_FIX, Peers, etcd_bugs};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_MIN: u32 = 1280;
@@ -50,7 +47,7 @@ pub(super) async fn probe_hubs(
     let client = match conf
         .roles
         .link()
-        .map(|link| wire::peer_client(conf, link, tasks))
+        .map(|link| meridian_node::peer_client(conf, link, tasks))
     {
         Some(Ok(client)) => client,
         Some(Err(error)) => {
@@ -193,7 +190,7 @@ async fn probe_cluster(
     findings: &mut Vec<Finding>,
     tasks: &TaskGroup,
 ) -> Result<u64> {
-    let clients = wire::connect_cluster(settings, tasks)?;
+    let clients = meridian_node::connect_cluster(settings, tasks)?;
     let peer_ports = settings
         .peers
         .iter()

@@ -12,13 +12,11 @@ use meridian_conf::{Cluster, Conf};
 use meridian_mirror::bootstrap::{
     BootstrapOptions, BootstrapReport, Commands, Fetch, LocalMembers, Member, Plan, Progress,
 };
+use meridian_node::HomeClient;
 use meridian_runtime::TaskGroup;
 use serde_json::{Value, json};
 
-use crate::{
-    command::{Exit, report, show_note, with_config},
-    wire::HomeClient,
-};
+use crate::command::{Exit, report, show_note, with_config};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -332,9 +330,9 @@ impl Progress for ProgressDisplay {
 mod tests {
     use std::fs;
 
-    use super::*;
-
     use clap::Parser;
+
+    use super::*;
 
     #[derive(Parser)]
     struct CommandLine {

@@ -6,14 +6,16 @@ use anyhow::{Context, Result};
 use meridian_conf::Conf;
 use meridian_mirror::{
     MirrorMode, Source, bootstrap,
-    logical::{self, DryRun},
+    logical::{
+        DryRun, {self},
+    },
 };
+use meridian_node::HomeClient;
 use meridian_runtime::TaskGroup;
 use serde_json::json;
 
-use crate::{
-    command::{self, Exit},
-    wire::{self, HomeClient},
+use crate::command::{
+    Exit, {self},
 };
 
 pub(crate) async fn show_startup_plan(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
@@ -23,11 +25,11 @@ pub(crate) async fn show_startup_plan(conf: &Conf, tasks: &TaskGroup) -> Result<
     let source = Source {
         log: Arc::new(home.clone()),
         home,
-        trust: wire::trust(conf)?,
+        trust: meridian_node::trust(conf)?,
     };
-    let standby =
-        wire::connect_cluster(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
-    if let MirrorMode::Logical(config) = wire::mirror_config(mirror)?.mode {
+    let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
+        .context("cannot use [mirror.standby]")?;
+    if let MirrorMode::Logical(config) = meridian_node::mirror_config(mirror)?.mode {
         let report = logical::dry_run(config, source, standby).await;
         let report = report.map_err(anyhow::Error::msg)?;
         command::report(&describe(&report), &report);

@@ -5,16 +5,15 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
+use meridian_admin::client;
 use meridian_conf::Conf;
-use meridian_mirror::promote::{self, Progress, PromoteOptions, PromotionReport, Step};
+use meridian_mirror::promote::{
+    Progress, PromoteOptions, PromotionReport, Step, {self},
+};
 use meridian_runtime::TaskGroup;
 
 use super::status::PATH;
-use crate::{
-    command::{Exit, report, with_config},
-    status::fetch,
-    wire,
-};
+use crate::command::{Exit, report, with_config};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -43,20 +42,20 @@ async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> 
     };
     let promotion = PromoteOptions {
         hold: options.hold,
-        logical: wire::logical_scope(mirror)?,
+        logical: meridian_node::logical_scope(mirror)?,
         ..PromoteOptions::default()
     };
-    let admin = fetch::AdminClient::default().or_configured(&conf.admin)?;
-    match fetch::get(&admin, PATH).await {
+    let admin = client::AdminClient::default().or_configured(&conf.admin)?;
+    match client::get(&admin, PATH).await {
         Ok(_) => bail!("the mirror is still running at {admin}. Stop it and run this again"),
-        Err(error) if fetch::is_inconclusive(&error) => bail!(
+        Err(error) if client::is_inconclusive(&error) => bail!(
             "the node at {admin} does not respond and may still run the mirror. Stop it \
                  and run this again: {error:#}"
         ),
         Err(_) => {}
     }
-    let standby =
-        wire::connect_cluster(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+    let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
+        .context("cannot use [mirror.standby]")?;
     let style = ProgressStyle::with_template("{msg} {bar:30} {pos}/{len}")?;
     let bar = ProgressBar::new(0).with_style(style);
     let promoted = promote::run(&standby.cluster, &promotion, &|progress| {

@@ -1,23 +1,20 @@
 //! `meridian mirror status`.
 
-pub(crate) mod page;
-
 use std::{
-    io::{self, IsTerminal},
+    io::{
+        IsTerminal, {self},
+    },
     time::Duration,
 };
 
 use anyhow::{Context, Result};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
+use meridian_admin::{client, mirror as page, printable::printable_lines};
 use meridian_mirror::status::MirrorStatus;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{
-    command::{Exit, block_on, is_json, show_formatted},
-    printable::printable_lines,
-    status::fetch,
-};
+use crate::command::{Exit, block_on, is_json, show_formatted};
 
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -26,7 +23,7 @@ pub(super) const PATH: &str = "/mirror.json";
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    admin: fetch::AdminClient,
+    admin: client::AdminClient,
     /// Refresh every second until Ctrl-C
     #[arg(long)]
     watch: bool,
@@ -34,7 +31,7 @@ pub(crate) struct Options {
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
     block_on(async |_| {
-        let first = fetch::get(&options.admin, PATH).await?;
+        let first = client::get(&options.admin, PATH).await?;
         match options.watch {
             true => watch(options, first).await,
             false => {
@@ -80,7 +77,7 @@ async fn watch(options: &Options, first: String) -> Result<Exit> {
         }
         let next = async {
             ticks.tick().await;
-            fetch::get(&options.admin, PATH).await
+            client::get(&options.admin, PATH).await
         };
         let fetched = tokio::select! {
             fetched = next => fetched,

@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
+use meridian_admin::{client, verification::Line};
 use meridian_conf::Conf;
 use meridian_mirror::{
     status::{Mode, StatusTracker},
     verify::{AuthComparison, HashComparison, Progress, Report},
 };
+use meridian_node::{HomeClient, NO_HASHKV, Verification, VerifyRequest};
 use meridian_runtime::TaskGroup;
 
-use super::{lines::Line, status::PATH};
-use crate::{
-    command::{self, Exit, block_on, read_config},
-    status::fetch,
-    wire::{self, HomeClient, NO_HASHKV, Verification, VerifyRequest},
+use super::status::PATH;
+use crate::command::{
+    Exit, block_on, read_config, {self},
 };
 
 #[derive(Args)]
@@ -35,7 +35,7 @@ Examples:
   meridian mirror verify --config standby.toml")]
 pub(crate) struct Options {
     #[command(flatten)]
-    admin: fetch::AdminClient,
+    admin: client::AdminClient,
     /// Configuration file of the node. If the node is not running, connect to both clusters
     /// directly
     #[arg(long, value_name = "FILE", conflicts_with = "admin")]
@@ -77,16 +77,16 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
 }
 
 async fn verify_on_node(
-    admin: &fetch::AdminClient,
+    admin: &client::AdminClient,
     request: VerifyRequest,
     printer: &mut Printer,
 ) -> Result<()> {
     let path = format!("/mirror/verify?{}", request.query());
-    fetch::stream_lines(admin, &path, &mut |line| printer.print(line)).await
+    client::stream_lines(admin, &path, &mut |line| printer.print(line)).await
 }
 
 async fn verify_from_config(
-    admin: &fetch::AdminClient,
+    admin: &client::AdminClient,
     conf: &Conf,
     request: VerifyRequest,
     printer: &mut Printer,
@@ -96,7 +96,7 @@ async fn verify_from_config(
         bail!("this configuration has no [mirror] or [move] section. Use the standby node's file");
     }
     let admin = admin.or_configured(&conf.admin)?;
-    if fetch::get(&admin, PATH).await.is_ok() {
+    if client::get(&admin, PATH).await.is_ok() {
         return verify_on_node(&admin, request, printer).await;
     }
     let verification = verification(conf, request, tasks)?;
@@ -111,15 +111,15 @@ async fn verify_from_config(
 fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Result<Verification> {
     let HomeClient { home, .. } = HomeClient::open(conf, tasks)?;
     if let Some(mirror) = conf.roles.mirror() {
-        let standby =
-            wire::connect_cluster(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
-        let at_home = (conf.roles.home(), wire::home_login(conf)?);
+        let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
+            .context("cannot use [mirror.standby]")?;
+        let at_home = (conf.roles.home(), meridian_node::home_login(conf)?);
         return Verification::new(mirror, at_home, &home, &standby);
     }
     if request.hashkv {
         bail!(NO_HASHKV);
     }
-    let own = wire::site_cluster(conf, tasks)?.context("a site needs [home]")?;
+    let own = meridian_node::site_cluster(conf, tasks)?.context("a site needs [home]")?;
     Ok(Verification::between(&home, &own))
 }
 
@@ -317,7 +317,9 @@ mod tests {
                 tls: None,
                 browsers: Default::default(),
             };
-            let client = fetch::AdminClient::default().or_configured(&admin).unwrap();
+            let client = client::AdminClient::default()
+                .or_configured(&admin)
+                .unwrap();
             assert_eq!(client.to_string(), url);
         }
     }

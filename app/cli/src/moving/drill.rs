@@ -6,15 +6,13 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::ProgressBar;
 use meridian_conf::Conf;
+use meridian_node::drill::{prepare, result_file, summary};
 use meridian_runtime::TaskGroup;
 use meridian_site::drill::{
     DrillConfig, Progress, {self},
 };
 
-use crate::{
-    command::{Exit, report, show_note},
-    wire::drill::{prepare, result_file, summary},
-};
+use crate::command::{Exit, report, show_note};
 
 #[derive(Args)]
 #[command(after_help = "\

@@ -8,10 +8,7 @@ use meridian_conf::{Conf, Roles};
 use meridian_runtime::TaskGroup;
 use meridian_site::Repair;
 
-use crate::{
-    command::{Exit, report, show_note},
-    wire,
-};
+use crate::command::{Exit, report, show_note};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -40,13 +37,13 @@ pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Re
     let (Roles::Hub { hub, .. }, Some(moving), Some(own)) = (
         &conf.roles,
         conf.roles.moving(),
-        wire::site_cluster(conf, tasks)?,
+        meridian_node::site_cluster(conf, tasks)?,
     ) else {
         let file = options.config.display();
         bail!("{file} has no [move]. Use the configuration of a site's hub");
     };
     let (site, home) = (
-        wire::site_config(conf, moving, wire::trust(conf)?),
+        meridian_node::site_config(conf, moving, meridian_node::trust(conf)?),
         &options.home,
     );
     ensure!(

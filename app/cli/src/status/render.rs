@@ -5,12 +5,11 @@
 
 use std::time::Duration;
 
+use meridian_admin::mirror as mirror_page;
 use meridian_mirror::status::{MirrorStatus, State};
 use meridian_runtime::unix_secs;
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::mirror::status::page as mirror_page;
 
 /// Replaces each `{field}` of `template`. The field's name determines its unit.
 fn fill(object: &Value, template: &str) -> Option<String> {

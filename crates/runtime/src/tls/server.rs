@@ -145,7 +145,7 @@ pub fn server_config(
 ///
 /// The handler also receives the common name of the verified client certificate. It is cancelled
 /// when that certificate is revoked or its CA is removed.
-pub(crate) async fn serve<S, F>(
+pub async fn serve<S, F>(
     tls: Option<&ReloadableServer>,
     stream: S,
     handler: impl FnOnce(Stream<S>, Option<String>) -> F,

@@ -1,0 +1,359 @@
+//! Requests to an admin port: reads a document, or starts an action and streams its output.
+
+use std::{
+    fmt,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::{Path, PathBuf},
+    str::FromStr,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use bytes::Bytes;
+use clap::Args;
+use http::{Method, Request, StatusCode, header};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::{body::Incoming, client::conn::http1};
+use hyper_util::rt::TokioIo;
+use meridian_conf::{Admin, AdminAddress, Endpoint, HostPort, Scheme};
+use meridian_runtime::tls::{
+    Identity, {self},
+};
+use rustls::pki_types::ServerName;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, UnixStream, lookup_host},
+};
+use tokio_rustls::TlsConnector;
+
+use crate::server::{local, read_tokens};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A node's status is a few kilobytes; a thousand nodes make a few megabytes.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// The admin port did not respond in time. The node may still be running.
+#[derive(Debug, thiserror::Error)]
+#[error("no response within {} s", TIMEOUT.as_secs())]
+pub struct TimedOut;
+
+/// The node may be running, but the credentials or TLS settings are missing or wrong.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "access failed (run this on the node's machine as the node's user, or check --admin-ca and \
+     --admin-token-file or --admin-cert)"
+)]
+pub struct Denied;
+
+/// Returns the document at `path`.
+pub async fn get(admin: &AdminClient, path: &str) -> Result<String> {
+    let request = async { exchange(admin.connect().await?, Method::GET, path, read_text).await };
+    let response = tokio::time::timeout(TIMEOUT, request).await;
+    response
+        .unwrap_or_else(|_| Err(TimedOut.into()))
+        .map_err(|error| {
+            let hint = match error.is::<Denied>() {
+                true => "",
+                false => "; check that the node is running, that this is its admin.listen, and that it runs the same release",
+            };
+            error.context(format!("cannot query {admin}{hint}"))
+        })
+}
+
+/// Starts the action at `path` and passes each line of its output to `each`.
+pub async fn stream_lines(
+    admin: &AdminClient,
+    path: &str,
+    each: &mut (dyn FnMut(&str) -> Result<()> + Send),
+) -> Result<()> {
+    let context = || format!("request to {admin} failed");
+    let channel = tokio::time::timeout(TIMEOUT, admin.connect()).await;
+    let channel = channel
+        .unwrap_or_else(|_| Err(TimedOut.into()))
+        .with_context(context)?;
+    let read = |mut body: Incoming| async move {
+        let mut buffer = Vec::new();
+        while let Some(frame) = body.frame().await {
+            if let Ok(bytes) = frame.context("the node closed the connection")?.into_data() {
+                buffer.extend_from_slice(&bytes);
+                take_lines(&mut buffer, each)?;
+            }
+        }
+        Ok(())
+    };
+    exchange(channel, Method::POST, path, read)
+        .await
+        .with_context(context)
+}
+
+/// Passes on the complete lines and removes them from the buffer.
+fn take_lines(
+    buffer: &mut Vec<u8>,
+    each: &mut (dyn FnMut(&str) -> Result<()> + Send),
+) -> Result<()> {
+    while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+        let line: Vec<u8> = buffer.drain(..=end).collect();
+        each(std::str::from_utf8(&line[..end]).context("the response is not text")?)?;
+    }
+    if buffer.len() > RESPONSE_BYTES_MAX {
+        bail!("a line of the response is longer than {RESPONSE_BYTES_MAX} bytes");
+    }
+    Ok(())
+}
+
+/// Sends one request and passes the body of a successful response to `read`.
+async fn exchange<T, F: Future<Output = Result<T>>>(
+    channel: Channel,
+    method: Method,
+    path: &str,
+    read: impl FnOnce(Incoming) -> F,
+) -> Result<T> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(channel.stream)).await?;
+    let mut request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(header::HOST, channel.host);
+    if let Some(token) = channel.token {
+        request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+    }
+    let request = request.body(Empty::<Bytes>::new())?;
+    let exchange = async {
+        // In TLS 1.3 the rejection of a client certificate arrives here, after the handshake.
+        let response = sender.send_request(request).await.context(NoResponse)?;
+        let status = response.status();
+        if status == StatusCode::OK {
+            return read(response.into_body()).await;
+        }
+        let reason = read_text(response.into_body()).await?;
+        let error = anyhow!("{} ({status})", reason.trim_end());
+        Err(match status {
+            StatusCode::UNAUTHORIZED => error.context(Denied),
+            StatusCode::METHOD_NOT_ALLOWED => error.context(
+                "this node does not support the command (point --admin at a site's hub, or for \
+                 `mirror verify` at the node that runs the mirror)",
+            ),
+            _ => error,
+        })
+    };
+    tokio::select! {
+        result = exchange => result,
+        Err(error) = connection => Err(error).context(NoResponse),
+    }
+}
+
+async fn read_text(body: Incoming) -> Result<String> {
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+    let body = body
+        .map_err(|error| anyhow!(error))
+        .context("cannot read the response")?;
+    String::from_utf8(body.to_bytes().into()).context("the response is not text")
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the connection ended (if the port uses TLS, check --admin-ca and --admin-cert)")]
+struct NoResponse;
+
+/// Whether the node may be running although a request failed with `error`.
+pub fn is_inconclusive(error: &anyhow::Error) -> bool {
+    error.is::<TimedOut>() || error.is::<Denied>() || error.is::<NoResponse>()
+}
+
+// The address of an admin port and the credentials for it.
+#[derive(Args, Clone, Debug, Default)]
+pub struct AdminClient {
+    /// Admin port of the node: HOST:PORT, a URL or unix:PATH. HOST:PORT uses TLS unless it is a
+    /// loopback address [default: admin.listen of the given configuration, or 127.0.0.1:19379]
+    #[arg(long, value_name = "ADDRESS", env = "MERIDIAN_ADMIN")]
+    admin: Option<AdminTarget>,
+    /// File with an operator token; not needed as the node's user on its machine
+    #[arg(long, value_name = "FILE", env = "MERIDIAN_ADMIN_TOKEN_FILE")]
+    admin_token_file: Option<PathBuf>,
+    /// CA of the admin port's certificate [default: the system's CAs]
+    #[arg(long, value_name = "FILE", env = "MERIDIAN_ADMIN_CA")]
+    admin_ca: Option<PathBuf>,
+    /// Client certificate of an operator
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "MERIDIAN_ADMIN_CERT",
+        requires = "admin_key"
+    )]
+    admin_cert: Option<PathBuf>,
+    /// Private key of that certificate
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "MERIDIAN_ADMIN_KEY",
+        requires = "admin_cert"
+    )]
+    admin_key: Option<PathBuf>,
+}
+
+/// The value of `--admin`.
+#[derive(Clone, Debug)]
+pub enum AdminTarget {
+    Url(Endpoint),
+    HostPort(HostPort),
+    Unix(PathBuf),
+}
+
+impl FromStr for AdminTarget {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let parsed = match text.strip_prefix("unix:") {
+            Some(path) => Ok(Self::Unix(path.into())),
+            None if text.contains("://") => text.parse().map(Self::Url),
+            None => format!("http://{text}")
+                .parse()
+                .map(|url: Endpoint| Self::HostPort(url.address().clone())),
+        };
+        parsed.map_err(|error| anyhow!("the address {error}; give HOST:PORT, a URL or unix:PATH"))
+    }
+}
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// An open connection, with the `Host` header and the token that may be sent on it.
+struct Channel {
+    stream: Box<dyn Stream>,
+    host: String,
+    token: Option<String>,
+}
+
+impl AdminClient {
+    pub fn new(target: AdminTarget) -> Self {
+        Self {
+            admin: Some(target),
+            ..Self::default()
+        }
+    }
+
+    /// Unless `--admin` was given, selects the node on this machine that has this configuration.
+    pub fn or_configured(&self, admin: &Admin) -> Result<Self> {
+        let target = match (&self.admin, &admin.listen) {
+            (Some(given), _) => given.clone(),
+            (None, AdminAddress::Unix(path)) => AdminTarget::Unix(path.clone()),
+            (None, AdminAddress::Tcp(listen)) => {
+                let ip = match listen.ip() {
+                    ip if !ip.is_unspecified() => ip,
+                    IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+                    IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+                };
+                let scheme = if admin.tls.is_some() { "https" } else { "http" };
+                let url = format!("{scheme}://{}", SocketAddr::new(ip, listen.port()));
+                url.parse().ok().context(
+                    "admin.listen has port 0, so the node cannot be found; give it a fixed port",
+                )?
+            }
+        };
+        Ok(Self {
+            admin: Some(target),
+            ..self.clone()
+        })
+    }
+
+    fn target(&self) -> AdminTarget {
+        let default = || {
+            "127.0.0.1:19379"
+                .parse()
+                .expect("the constant is an address")
+        };
+        self.admin.clone().unwrap_or_else(default)
+    }
+
+    async fn connect(&self) -> Result<Channel> {
+        let token = self
+            .admin_token_file
+            .as_deref()
+            .map(first_token)
+            .transpose()
+            .context(Denied)?;
+        let (scheme, endpoint) = match self.target() {
+            AdminTarget::Url(url) => (Some(url.scheme()), url.address().clone()),
+            AdminTarget::HostPort(address) => (None, address),
+            AdminTarget::Unix(path) => {
+                let stream =
+                    UnixStream::connect(&path)
+                        .await
+                        .map_err(|error| match error.kind() {
+                            std::io::ErrorKind::PermissionDenied => anyhow!(error).context(Denied),
+                            _ => anyhow!(error).context("cannot connect"),
+                        })?;
+                return Ok(unix_channel(stream, &path, token));
+            }
+        };
+        let host = endpoint.host();
+        let addresses: Vec<_> = lookup_host((host, endpoint.port()))
+            .await
+            .context("cannot resolve the host name")?
+            .collect();
+        if token.is_none() && self.admin_cert.is_none() {
+            for address in &addresses {
+                if let Some((stream, path)) = local::find(*address).await {
+                    return Ok(unix_channel(stream, &path, None));
+                }
+            }
+        }
+        // Decided by what the user typed, so that a forged DNS answer cannot turn TLS off.
+        let is_loopback =
+            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let use_tls = match scheme {
+            Some(scheme) => scheme == Scheme::Https,
+            None => !is_loopback || self.admin_ca.is_some() || self.admin_cert.is_some(),
+        };
+        ensure!(
+            use_tls || is_loopback || token.is_none(),
+            "refusing to send the operator token without TLS; use https://"
+        );
+        let stream = TcpStream::connect(&addresses[..])
+            .await
+            .context("cannot connect")?;
+        let stream = match use_tls {
+            true => self.handshake(host, stream).await.context(Denied)?,
+            false => Box::new(stream),
+        };
+        Ok(Channel {
+            stream,
+            host: endpoint.to_string(),
+            token,
+        })
+    }
+
+    async fn handshake(&self, host: &str, stream: TcpStream) -> Result<Box<dyn Stream>> {
+        let identity = self.admin_cert.clone().zip(self.admin_key.clone());
+        let identity = identity.map(|(cert, key)| Identity { cert, key });
+        let mut config = tls::client_config(self.admin_ca.as_deref(), identity)?.current();
+        Arc::make_mut(&mut config).alpn_protocols = vec!["http/1.1".into()];
+        let name = ServerName::try_from(host.to_owned())?;
+        let stream = TlsConnector::from(config).connect(name, stream).await;
+        Ok(Box::new(stream.context("TLS handshake failed")?))
+    }
+}
+
+impl fmt::Display for AdminClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.target() {
+            AdminTarget::Url(url) => url.fmt(f),
+            AdminTarget::HostPort(address) => address.fmt(f),
+            AdminTarget::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+fn unix_channel(stream: UnixStream, path: &Path, token: Option<String>) -> Channel {
+    Channel {
+        token: token.or_else(|| local::token(&stream, path)),
+        stream: Box::new(stream),
+        host: "localhost".to_owned(),
+    }
+}
+
+fn first_token(file: &Path) -> Result<String> {
+    let first = read_tokens(file)?.into_iter().next();
+    first.with_context(|| format!("{} contains no token", file.display()))
+}

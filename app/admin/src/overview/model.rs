@@ -1,0 +1,213 @@
+//! The contents of `/overview.json`. Nodes are named `region/name`. Text may quote commands in backticks.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Overview {
+    pub generated_unix: u64,
+    /// The node that collected the data.
+    pub node: String,
+    pub home: Option<String>,
+    /// The hub that can start a switchover.
+    pub home_hub: Option<String>,
+    pub epoch: u64,
+    pub revision: i64,
+    pub verdict: Verdict,
+    #[serde(rename = "facts")]
+    pub key_figures: Vec<KeyFigure>,
+    /// The most severe first.
+    pub attention: Vec<Finding>,
+    /// The home first.
+    pub regions: Vec<Region>,
+    /// The newest first.
+    pub moves: Vec<Move>,
+    pub history: Charts,
+}
+
+/// In ascending order of severity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Level {
+    Ok,
+    Notice,
+    Unknown,
+    Warning,
+    Critical,
+}
+
+/// Whether the service would survive the loss of a region now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Survivability {
+    Automatic,
+    Manual,
+    No,
+    HomeDown,
+    Unknown,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Verdict {
+    pub answer: Survivability,
+    /// The region that would take over.
+    pub successor: Option<String>,
+    /// Whether the takeover is certain to lose no acknowledged write.
+    pub lossless: bool,
+    pub level: Level,
+    pub title: String,
+    pub detail: String,
+}
+
+/// A labeled value below the verdict, such as the home region.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeyFigure {
+    pub level: Level,
+    pub label: String,
+    pub value: String,
+    pub detail: String,
+}
+
+/// Something that needs attention.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Finding {
+    pub level: Level,
+    pub text: String,
+    /// The nodes that report it.
+    pub nodes: Vec<String>,
+    /// A suggested command. It never contains text from another node, apart from valid region names.
+    pub command: Option<String>,
+    pub run_on: Option<String>,
+    pub help: Help,
+}
+
+/// A section of a file in `docs/`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Help {
+    pub file: String,
+    pub section: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Region {
+    pub name: String,
+    /// `home`, `standby` or `gateways`.
+    pub role: String,
+    pub level: Level,
+    pub state: String,
+    /// What the loss of this region would mean for the others.
+    pub if_lost: Option<String>,
+    /// The highest staleness among the region's replicas.
+    pub staleness_ms: Option<u64>,
+    /// The link to the home.
+    pub link: Option<Link>,
+    pub standby: Option<Standby>,
+    pub nodes: Vec<Node>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Link {
+    pub level: Level,
+    pub rtt_ms: Option<f64>,
+    pub bytes_per_second: Option<f64>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Standby {
+    /// The node that runs its mirror.
+    pub node: String,
+    /// False for a `[mirror]`, whose promotion requires reconfiguring the clients.
+    pub is_site: bool,
+    /// Why it cannot take over.
+    pub obstacle: Option<String>,
+    /// Whether the arbiter records it as the standby that may take over.
+    pub in_sync: bool,
+    pub revision: i64,
+    pub lag_revisions: u64,
+    /// The standby has every write that is older than this.
+    pub loss_seconds: Option<f64>,
+    pub can_drill: bool,
+    pub last_drill: Option<String>,
+    pub last_verification: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Node {
+    pub name: String,
+    pub responds: bool,
+    pub is_hub: bool,
+    pub is_gateway: bool,
+    pub role: String,
+    pub level: Level,
+    pub state: String,
+    pub version: Option<String>,
+    pub revision: Option<i64>,
+    pub staleness_ms: Option<u64>,
+    pub connections: Option<u64>,
+    /// The URL of a hub's status page.
+    pub page: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Move {
+    pub level: Level,
+    /// `switchover` or `failover`.
+    pub kind: String,
+    pub from: Option<String>,
+    pub to: String,
+    /// `None` if the move failed.
+    pub epoch: Option<u64>,
+    pub at_unix: Option<u64>,
+    pub result: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Charts {
+    /// The start of each interval, in Unix seconds.
+    pub times: Vec<u64>,
+    pub charts: Vec<Chart>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Chart {
+    pub title: String,
+    pub detail: String,
+    pub unit: Unit,
+    pub series: Vec<Series>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Series {
+    pub region: String,
+    pub values: Vec<Option<f64>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Unit {
+    Milliseconds,
+    PerSecond,
+    BytesPerSecond,
+}
+
+/// Formats a duration, rounded up so that an upper bound stays valid.
+pub fn duration(seconds: f64) -> String {
+    match seconds {
+        ..1.0 => format!("{} ms", (seconds.max(0.0) * 1e3).ceil()),
+        ..10.0 => format!("{:.1} s", (seconds * 10.0).ceil() / 10.0),
+        ..120.0 => format!("{} s", seconds.ceil()),
+        ..7200.0 => format!("{} min", (seconds / 60.0).ceil()),
+        ..172_800.0 => format!("{} h", (seconds / 3600.0).ceil()),
+        _ => format!("{} days", (seconds / 86_400.0).ceil() as u32),
+    }
+}
+
+pub fn ago(then_unix: u64, now_unix: u64) -> String {
+    match now_unix.saturating_sub(then_unix) {
+        ..60 => "just now".to_owned(),
+        seconds => format!("{} ago", duration(seconds as f64)),
+    }
+}
+
+pub(super) fn revisions(count: u64) -> String {
+    format!("{count} revision{}", if count == 1 { "" } else { "s" })
+}

@@ -1,0 +1,126 @@
+//! Accepts admin connections. At the limit it closes an old connection instead of refusing the new
+//! one, so that idle connections cannot block a health probe.
+
+use std::{
+    collections::HashMap,
+    convert::Infallible,
+    io,
+    net::IpAddr,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame};
+use meridian_runtime::{TaskGroup, accept::next_connection};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio_util::sync::CancellationToken;
+
+/// Open connections per listener.
+pub(super) const CONNECTIONS_MAX: usize = 128;
+
+struct OpenConnection {
+    /// `None` on the Unix socket.
+    peer: Option<IpAddr>,
+    streaming: Streaming,
+    closed: CancellationToken,
+}
+
+/// Serves the connections that `accept` returns, until the future is dropped.
+pub(super) async fn listen<S, A, F>(
+    accept: impl Fn() -> A,
+    tasks: &TaskGroup,
+    serve: impl Fn(S, Option<IpAddr>, Streaming) -> F,
+) where
+    A: Future<Output = io::Result<(S, Option<IpAddr>)>>,
+    F: Future<Output = ()> + Send + 'static,
+{
+    let mut open: Vec<OpenConnection> = Vec::new();
+    loop {
+        let (stream, peer) = next_connection(&accept, || evict(&mut open)).await;
+        open.retain(|connection| !connection.closed.is_cancelled());
+        if open.len() >= CONNECTIONS_MAX {
+            evict(&mut open);
+        }
+        let (streaming, closed) = (Streaming::default(), CancellationToken::new());
+        let serving = serve(stream, peer, streaming.clone());
+        open.push(OpenConnection {
+            peer,
+            streaming,
+            closed: closed.clone(),
+        });
+        tasks.spawn("connection", async move {
+            closed.run_until_cancelled(serving).await;
+            closed.cancel();
+        });
+        // Yield so that pending requests are answered. Otherwise a burst of new connections could evict them.
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Closes the oldest connection of the client that has the most. Never closes a running action.
+fn evict(open: &mut Vec<OpenConnection>) {
+    let mut counts = HashMap::new();
+    for connection in &*open {
+        *counts.entry(connection.peer).or_insert(0_usize) += 1;
+    }
+    let candidates = (0..open.len())
+        .rev()
+        .filter(|&index| !open[index].streaming.is_set());
+    if let Some(index) = candidates.max_by_key(|&index| counts[&open[index].peer]) {
+        open.remove(index).closed.cancel();
+    }
+}
+
+/// The output of an action, as newline-terminated lines. The channel closes when the client disconnects.
+pub type Lines = mpsc::Receiver<String>;
+
+/// Set while a connection streams an action's output. Such a connection is never timed out or evicted.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Streaming(Arc<AtomicBool>);
+
+impl Streaming {
+    pub(super) fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+pub(super) struct LineBody {
+    lines: Lines,
+    streaming: Streaming,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl LineBody {
+    pub(super) fn new(lines: Lines, streaming: Streaming, permit: OwnedSemaphorePermit) -> Self {
+        streaming.0.store(true, Ordering::Relaxed);
+        Self {
+            lines,
+            streaming,
+            _permit: permit,
+        }
+    }
+}
+
+impl Body for LineBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let line = self.lines.poll_recv(context);
+        line.map(|line| line.map(|line| Ok(Frame::data(Bytes::from(line)))))
+    }
+}
+
+impl Drop for LineBody {
+    fn drop(&mut self) {
+        self.streaming.0.store(false, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,360 @@
+//! Raw HTTP requests to a real admin port.
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use meridian_runtime::accept;
+
+use super::*;
+
+fn start(ready: Arc<AtomicBool>) -> AdminServer {
+    let nodes = || Ok("{\"nodes\":[]}".to_owned());
+    start_with(ready, Box::new(move || Box::pin(async move { nodes() })))
+}
+
+fn start_with(
+    ready: Arc<AtomicBool>,
+    status_all: Box<dyn Fn() -> StatusFuture + Send + Sync>,
+) -> AdminServer {
+    start_with_routes(ready, status_all, (None, None))
+}
+
+fn start_with_routes(
+    ready: Arc<AtomicBool>,
+    status_all: Box<dyn Fn() -> StatusFuture + Send + Sync>,
+    (mirror, moving): (Option<MirrorRoutes>, Option<MoveRoutes>),
+) -> AdminServer {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let _entered = runtime.enter();
+    let listener = accept::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let routes = Routes {
+        ready: Box::new(move || match ready.load(Ordering::Relaxed) {
+            true => Readiness::Ready("replica complete".into()),
+            false => Readiness::NotReady("replica is loading".into()),
+        }),
+        metrics: Box::new(|| "reads_total 1\n".into()),
+        status: Box::new(|| "{\"node\":\"gw-1\"}".into()),
+        status_all,
+        page: PageRoutes {
+            files: &[("/", "<html>")],
+            overview: Box::new(|| Box::pin(async { Ok("{}".into()) })),
+            drill: Some(Box::new(|_| Err("the action ran".into()))),
+        },
+        mirror,
+        moving,
+    };
+    serve(Listener::Tcp(listener), Access::default(), routes).unwrap()
+}
+
+fn as_operator(admin: &AdminServer, request: &str) -> String {
+    let token = &admin.socket.as_ref().unwrap().token;
+    format!("{request} HTTP/1.1\r\nauthorization: Bearer {token}\r\n\r\n")
+}
+
+fn send_as_operator(admin: &AdminServer, request: &str) -> String {
+    send(admin, &as_operator(admin, request))
+}
+
+fn send(admin: &AdminServer, request: &str) -> String {
+    let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
+    stream
+        .set_read_timeout(Some(CONNECTION_TIMEOUT * 2))
+        .unwrap();
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+fn check(admin: &AdminServer, request: &str, status: u16, end: &str) {
+    let response = send_as_operator(admin, request);
+    assert!(
+        response.starts_with(&format!("HTTP/1.1 {status} ")),
+        "{request}: {response}"
+    );
+    assert!(response.ends_with(end), "{request}: {response}");
+}
+
+#[test]
+fn all_routes_respond() {
+    let ready = Arc::new(AtomicBool::new(false));
+    let admin = start(ready.clone());
+    check(&admin, "GET /healthz", 200, "\r\n\r\nok\n");
+    check(&admin, "GET /readyz", 503, "\r\n\r\nreplica is loading\n");
+    ready.store(true, Ordering::Relaxed);
+    check(&admin, "GET /readyz", 200, "\r\n\r\nreplica complete\n");
+    check(&admin, "GET /metrics", 200, "reads_total 1\n");
+    check(&admin, "GET /status.json", 200, "{\"node\":\"gw-1\"}");
+    check(&admin, "GET /status-all.json", 200, "{\"nodes\":[]}");
+    check(&admin, "HEAD /healthz", 200, "\r\n\r\n");
+    admin.stop();
+}
+
+#[test]
+fn unknown_routes_and_methods_list_the_valid_ones() {
+    let admin = start(Arc::default());
+    check(&admin, "GET /nothing", 404, ROUTES);
+    check(&admin, "POST /healthz", 405, "only GET and HEAD\n");
+    assert!(send_as_operator(&admin, "DELETE /metrics").contains("allow: GET, HEAD"));
+    admin.stop();
+}
+
+#[test]
+fn only_operators_on_the_status_page_can_start_actions_from_a_browser() {
+    let admin = start(Arc::default());
+    let token = &*admin.socket.as_ref().unwrap().token;
+    for (site, host, token, expected) in [
+        ("same-origin", "localhost", token, "the action ran"),
+        ("same-origin", "localhost", "wrong", " 401 "),
+        // A page on another port of the same machine.
+        ("same-site", "localhost", token, " 403 "),
+        ("cross-site", "localhost", token, " 403 "),
+        ("same-origin", "rebound.example", token, " 421 "),
+    ] {
+        let headers = format!(
+            "host: {host}\r\norigin: http://{host}\r\nsec-fetch-site: {site}\r\nauthorization: Bearer {token}"
+        );
+        let response = send(
+            &admin,
+            &format!("POST /drill HTTP/1.1\r\n{headers}\r\n\r\n"),
+        );
+        assert!(response.contains(expected), "{headers}: {response}");
+    }
+    check(&admin, "GET /drill", 405, "only POST\n");
+    assert!(send_as_operator(&admin, "GET /session.json").contains("\"operator\":true"));
+    let anonymous = send(&admin, "GET /session.json HTTP/1.1\r\n\r\n");
+    assert!(anonymous.contains("\"operator\":false") && !anonymous.contains(token));
+    let page = send(&admin, "GET / HTTP/1.1\r\n\r\n");
+    for part in [
+        "text/html",
+        "default-src 'none'",
+        "frame-ancestors 'none'",
+        "nosniff",
+        "<html>",
+    ] {
+        assert!(page.contains(part), "{page}");
+    }
+    let overview = Request::get("/overview.json")
+        .body(())
+        .unwrap()
+        .into_parts()
+        .0;
+    assert!(needs_operator(
+        &overview,
+        &Caller {
+            is_local: false,
+            common_name: None
+        }
+    ));
+    admin.stop();
+}
+
+#[test]
+fn a_stop_closes_the_port() {
+    let admin = start(Arc::default());
+    let address = admin.address().unwrap();
+    admin.stop();
+    assert!(TcpStream::connect(address).is_err());
+}
+
+#[test]
+fn status_all_reports_its_error() {
+    let error = || Err("no hub can be reached".to_owned());
+    let admin = start_with(
+        Arc::default(),
+        Box::new(move || Box::pin(async move { error() })),
+    );
+    let end = "\r\n\r\nno hub can be reached\n";
+    check(&admin, "GET /status-all.json", 503, end);
+    admin.stop();
+}
+
+#[test]
+fn status_all_times_out_and_does_not_block_probes() {
+    let (started, seen) = std::sync::mpsc::channel();
+    let admin = start_with(
+        Arc::default(),
+        Box::new(move || {
+            started.send(()).unwrap();
+            Box::pin(std::future::pending())
+        }),
+    );
+    std::thread::scope(|threads| {
+        for _ in 0..STATUS_ALL_MAX {
+            let end = "use a node in another region\n";
+            threads.spawn(|| check(&admin, "GET /status-all.json", 503, end));
+        }
+        for _ in 0..STATUS_ALL_MAX {
+            seen.recv_timeout(CONNECTION_TIMEOUT).unwrap();
+        }
+        check(&admin, "GET /healthz", 200, "\r\n\r\nok\n");
+        let end = "too many status requests in progress; retry\n";
+        check(&admin, "GET /status-all.json", 503, end);
+    });
+    admin.stop();
+}
+
+/// Starts a node whose verification outputs the lines that the test sends.
+fn start_mirror() -> (AdminServer, tokio::sync::mpsc::Sender<String>) {
+    let (output, lines) = tokio::sync::mpsc::channel(8);
+    let lines = parking_lot::Mutex::new(Some(lines));
+    let mirror = MirrorRoutes {
+        status: Box::new(|| "{\"name\":\"us-to-ap\"}".to_owned()),
+        verify: Box::new(move |query| match query {
+            "" => Ok(lines.lock().take().unwrap()),
+            other => Err(format!("no such option: {other}")),
+        }),
+    };
+    let nodes = || Box::pin(async { Ok(String::new()) }) as StatusFuture;
+    let moving = MoveRoutes {
+        status: Box::new(|| "{\"epoch\":1}".to_owned()),
+        action: Box::new(|query| Err(format!("{query:?} moves nothing"))),
+    };
+    let admin = start_with_routes(
+        Arc::default(),
+        Box::new(nodes),
+        (Some(mirror), Some(moving)),
+    );
+    (admin, output)
+}
+
+const VERIFY: &str = "POST /mirror/verify";
+
+#[test]
+fn mirror_routes_exist_only_with_a_mirror() {
+    let admin = start(Arc::default());
+    check(&admin, "GET /mirror.json", 404, "has [mirror]\n");
+    check(&admin, "POST /mirror/verify", 405, "only GET and HEAD\n");
+    admin.stop();
+    let (admin, _output) = start_mirror();
+    check(&admin, "GET /mirror.json", 200, "{\"name\":\"us-to-ap\"}");
+    admin.stop();
+}
+
+#[test]
+fn move_routes_exist_only_on_a_site() {
+    let admin = start(Arc::default());
+    check(&admin, "GET /move.json", 404, "has [move]\n");
+    check(&admin, "POST /move?to=ap", 405, "only GET and HEAD\n");
+    admin.stop();
+    let (admin, _output) = start_mirror();
+    check(&admin, "GET /move.json", 200, "{\"epoch\":1}");
+    check(&admin, "GET /move", 405, "only POST\n");
+    check(&admin, "POST /move?away", 400, "\"away\" moves nothing\n");
+    admin.stop();
+}
+
+#[test]
+fn verifications_stream_their_output_and_run_one_at_a_time() {
+    let (admin, output) = start_mirror();
+    let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
+    let timeout = Some(CONNECTION_TIMEOUT * 2);
+    stream.set_read_timeout(timeout).unwrap();
+    stream
+        .write_all(as_operator(&admin, VERIFY).as_bytes())
+        .unwrap();
+    output.blocking_send("first\n".to_owned()).unwrap();
+    let mut seen = Vec::new();
+    while !seen.ends_with(b"first\n\r\n") {
+        let mut byte = [0];
+        stream.read_exact(&mut byte).unwrap();
+        seen.extend(byte);
+    }
+    // Idle connections displace neither a probe nor the running action.
+    let _idle: Vec<_> = (0..3 * connections::CONNECTIONS_MAX)
+        .map(|_| TcpStream::connect(admin.address().unwrap()).unwrap())
+        .collect();
+    check(&admin, "GET /healthz", 200, "ok\n");
+    check(&admin, VERIFY, 409, "has ended\n");
+    output.blocking_send("last\n".to_owned()).unwrap();
+    drop(output);
+    let mut rest = String::new();
+    stream.read_to_string(&mut rest).unwrap();
+    assert!(
+        rest.contains("last\n") && rest.ends_with("0\r\n\r\n"),
+        "{rest}"
+    );
+    admin.stop();
+}
+
+#[test]
+fn every_request_except_a_read_needs_an_operator() {
+    let (admin, _output) = start_mirror();
+    let token = &admin.socket.as_ref().unwrap().token;
+    for request in [
+        VERIFY,
+        "POST /move?to=ap",
+        "PUT /move",
+        "POST /future-action",
+        "DELETE /metrics",
+    ] {
+        for header in [
+            "x-meridian-action: move",
+            "authorization: Bearer ",
+            &format!("authorization: Bearer {}", &token[..32]),
+            &format!("authorization: Bearer {token}0"),
+            &format!("authorization: Basic {token}"),
+        ] {
+            let response = send(&admin, &format!("{request} HTTP/1.1\r\n{header}\r\n\r\n"));
+            assert!(
+                response.starts_with("HTTP/1.1 401"),
+                "{request} {header}: {response}"
+            );
+        }
+    }
+    check(&admin, "GET /mirror/verify", 405, "only POST\n");
+    check(
+        &admin,
+        "POST /mirror/verify?all",
+        400,
+        "no such option: all\n",
+    );
+    admin.stop();
+}
+
+#[test]
+fn client_disconnect_closes_the_output_channel() {
+    let (admin, output) = start_mirror();
+    let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
+    stream
+        .write_all(as_operator(&admin, VERIFY).as_bytes())
+        .unwrap();
+    output.blocking_send("first\n".to_owned()).unwrap();
+    stream.read_exact(&mut [0; 64]).unwrap();
+    drop(stream);
+    let is_closed = || output.blocking_send("more\n".to_owned()).is_err();
+    let deadline = std::time::Instant::now() + CONNECTION_TIMEOUT * 2;
+    while !is_closed() {
+        assert!(std::time::Instant::now() < deadline, "still reading");
+    }
+    admin.stop();
+}
+
+#[test]
+fn other_machines_read_only_probes_and_metrics_without_a_credential() {
+    for (path, is_public) in [
+        ("/healthz", true),
+        ("/readyz", true),
+        ("/metrics", true),
+        ("/status.json", false),
+        ("/future.json", false),
+    ] {
+        let (request, ()) = Request::get(path).body(()).unwrap().into_parts();
+        let client = |is_local| Caller {
+            is_local,
+            common_name: None,
+        };
+        assert_eq!(
+            needs_operator(&request, &client(false)),
+            !is_public,
+            "{path}"
+        );
+        assert!(!needs_operator(&request, &client(true)), "{path}");
+    }
+}

@@ -1,0 +1,253 @@
+//! Converts the configuration into each component's settings, and checks that clients cannot use the node's logins.
+
+use std::{fs, sync::Arc};
+
+use anyhow::{Context, Result, bail};
+use meridian_conf::{
+    ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Replica, Roles,
+    Scheme,
+};
+use meridian_delegate::{Congestion, LinkConfig, NodeName};
+use meridian_engine::{EngineConfig, auth::AuthConfig};
+use meridian_etcd_client::{RemoteConfig, RemoteTls};
+use meridian_gateway_etcd::{ApiConfig, Peer};
+use meridian_home::cluster::Credentials;
+use meridian_keyspace::{HistoryLimits, KeyScope};
+use meridian_revlog::topology::Trust;
+use meridian_runtime::{
+    limits::{ClientLimits, Limit, Resource},
+    telemetry::Metrics,
+    tls::{
+        Identity, {self},
+    },
+};
+
+/// Maximum size of a password file.
+const PASSWORD_BYTES_MAX: u64 = 4096;
+
+pub(super) fn node_name(conf: &Conf) -> NodeName {
+    NodeName {
+        region: conf.node.region.clone(),
+        name: conf.node.name.clone(),
+    }
+}
+
+pub(super) fn remote_config(cluster: &Cluster) -> Result<RemoteConfig> {
+    Ok(RemoteConfig {
+        tls: cluster.tls.as_ref().map(remote_tls),
+        call_timeout: cluster.call_timeout,
+        credentials: read_login(cluster.login.as_ref())?,
+        ..RemoteConfig::of(cluster.endpoints.iter().map(ToString::to_string))
+    })
+}
+
+pub(super) fn remote_tls(tls: &ClientTls) -> RemoteTls {
+    let ClientTls { ca, identity } = tls.clone();
+    let identity = identity.map(|FilePair { cert, key }| Identity { cert, key });
+    RemoteTls { ca, identity }
+}
+
+pub(super) fn api_config(gateway: &meridian_conf::Gateway, metrics: &Metrics) -> ApiConfig {
+    let peers = gateway.etcd.peers.iter().map(|peer| Peer {
+        name: peer.name.clone(),
+        urls: vec![peer.url.to_string()],
+    });
+    let peers: Vec<_> = peers.collect();
+    ApiConfig {
+        peers: Arc::new(move || peers.clone()),
+        max_request_bytes: to_usize(gateway.etcd.max_request_bytes),
+        metrics: Some(metrics.clone()),
+        expose_reserved_keys: false,
+    }
+}
+
+/// Returns the key prefixes that the node's certificate allows. Fails if the node's roles need other keys.
+pub(super) fn key_scope(conf: &Conf) -> Result<KeyScope> {
+    let Some(link) = conf.roles.link() else {
+        return Ok(KeyScope::default());
+    };
+    let me = node_name(conf);
+    let scope = link_config(link).identity(&me)?.scope;
+    if scope.is_restricted() && (conf.roles.mirror().is_some() || conf.roles.hub().is_some()) {
+        bail!(
+            "the certificate is restricted to {scope}, but hubs and mirrors need all keys. Issue one without --prefix."
+        );
+    }
+    if let Some(consul) = conf
+        .roles
+        .gateway()
+        .and_then(|gateway| gateway.consul.as_ref())
+    {
+        for prefix in [meridian_gateway_consul::keys::PREFIX, &consul.kv_prefix] {
+            if !scope.contains(prefix.as_bytes()) {
+                bail!(
+                    "the certificate is restricted to {scope}, but [gateway.consul] needs more. Issue one that adds --prefix {prefix}"
+                );
+            }
+        }
+    }
+    Ok(scope)
+}
+
+pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
+    let config = EngineConfig::new(conf.node.name.clone(), conf.node.region.clone());
+    let Some(gateway) = conf.roles.gateway() else {
+        return config;
+    };
+    let Replica {
+        history_bytes,
+        history_revisions,
+        probe_interval,
+        ready_staleness: _,
+    } = gateway.replica;
+    EngineConfig {
+        history: HistoryLimits {
+            bytes: to_usize(history_bytes),
+            revisions: to_usize(history_revisions),
+        },
+        probe_interval,
+        auth: AuthConfig {
+            max_age: gateway.auth.max_age,
+            client_cert_auth: gateway.auth.client_cert_auth,
+        },
+        progress_interval: gateway.etcd.progress_notify_interval,
+        ..config
+    }
+}
+
+/// Converts a configured limit, saturating.
+pub(super) fn to_usize(limit: u64) -> usize {
+    usize::try_from(limit).unwrap_or(usize::MAX)
+}
+
+pub(super) fn link_config(link: &Link) -> LinkConfig {
+    let Link {
+        ca,
+        crl,
+        identity: FilePair { cert, key },
+        congestion,
+        window: _,
+    } = link;
+    LinkConfig {
+        ca: ca.clone(),
+        crl: crl.clone(),
+        cert: cert.clone(),
+        key: key.clone(),
+        window_bytes: meridian_delegate::link::WINDOW_BYTES,
+        congestion: match congestion {
+            CongestionConf::Cubic => Congestion::Cubic,
+            CongestionConf::Bbr => Congestion::Bbr,
+            CongestionConf::NewReno => Congestion::NewReno,
+        },
+    }
+}
+
+/// The signer and verifier of topology records, for a command that starts no node.
+pub fn trust(conf: &Conf) -> Result<Trust> {
+    match conf.roles.link() {
+        Some(link) => link_config(link).trust().context("cannot use [link]"),
+        None => Ok(Trust::without_ca()),
+    }
+}
+
+pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
+    let mut limits = ClientLimits::default();
+    let Some(configured) = conf.roles.gateway().map(|gateway| &gateway.limits) else {
+        return limits;
+    };
+    limits.dns_responses_per_second = configured.dns_responses_per_second;
+    for (resource, limit) in [
+        (Resource::Connections, configured.connections),
+        (Resource::Streams, configured.streams),
+        (Resource::HomeStreams, configured.home_streams),
+        (Resource::Watches, configured.watches),
+        (Resource::RequestBytes, configured.request_bytes),
+        (Resource::ResponseBytes, configured.response_bytes),
+        (Resource::EventBytes, configured.event_bytes),
+    ] {
+        let (per_client, total) = (to_usize(limit.per_client), to_usize(limit.total));
+        limits = limits.with(resource, Limit { per_client, total });
+    }
+    limits
+}
+
+/// The credentials that mirrors and CLI commands use to log in to the home. They come from `[mirror.home]`
+/// if it is set, and otherwise from `[home]`.
+pub fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
+    let mirror_login = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
+    let node_login = || conf.roles.home().and_then(|home| home.login.as_ref());
+    read_login(mirror_login.or_else(node_login)).context("cannot log in at the home")
+}
+
+/// The etcd login of the Consul frontend. Without `gateway.consul.user`, it uses the login of `[home]`,
+/// but only if Consul clients must present a token.
+pub(super) fn consul_login(conf: &Conf) -> Result<Option<Credentials>> {
+    let Some(consul) = conf.roles.gateway().and_then(|g| g.consul.as_ref()) else {
+        return Ok(None);
+    };
+    let node_login = conf.roles.home().and_then(|home| home.login.as_ref());
+    let node_login = node_login.filter(|_| !consul.tokens.is_empty());
+    read_login(consul.login.as_ref().or(node_login))
+        .context("cannot read the Consul frontend's login")
+}
+
+/// Reports a configuration in which Consul clients without a token would act as the node's user.
+pub(super) fn consul_login_problem(conf: &Conf) -> Option<String> {
+    let consul = conf.roles.gateway()?.consul.as_ref()?;
+    let user = &conf.roles.home()?.login.as_ref()?.user;
+    let is_open = consul.allow_open && consul.tokens.is_empty();
+    let is_same_user = consul.login.as_ref().is_none_or(|own| own.user == *user);
+    (is_open && is_same_user).then(|| {
+        format!(
+            "gateway.consul.allow_open: refused, because Consul clients without a token would act \
+             as this node's etcd user {user:?}; set gateway.consul.tokens, or set \
+             gateway.consul.user to a separate user"
+        )
+    })
+}
+
+/// Whether clients' calls use this node's connections to `[home]`.
+pub(super) fn forwards_clients(conf: &Conf) -> bool {
+    conf.roles.gateway().is_some() || matches!(conf.roles, Roles::Hub { .. })
+}
+
+/// Rejects a `home.tls` certificate that has a common name. etcd would run forwarded calls that have
+/// no token as the user of that name.
+pub(super) fn certificate_problem(conf: &Conf) -> Option<String> {
+    let home = conf.roles.home().filter(|_| forwards_clients(conf))?;
+    let uses_tls = home.endpoints.iter().any(|e| e.scheme() == Scheme::Https);
+    let files = remote_tls(home.tls.as_ref().filter(|_| uses_tls)?);
+    let error = tls::anonymous_client_config(files.ca.as_deref(), files.identity).err()?;
+    Some(format!("home.tls: {error}"))
+}
+
+pub(super) fn read_login(login: Option<&Login>) -> Result<Option<Credentials>> {
+    login.map(credentials).transpose()
+}
+
+/// Checks the password file of the configuration table `table`.
+pub(super) fn login_problem(table: &str, login: Option<&Login>) -> Option<String> {
+    let error = read_login(login).err()?;
+    Some(format!("{table}.password_file: {error:#}"))
+}
+
+fn credentials(login: &Login) -> Result<Credentials> {
+    let Login {
+        user,
+        password_file,
+    } = login;
+    let shown = password_file.display();
+    let metadata = fs::metadata(password_file).with_context(|| format!("cannot read {shown}"))?;
+    if metadata.len() > PASSWORD_BYTES_MAX {
+        bail!("{shown} is too large for a password file; it must contain only the password");
+    }
+    let text = fs::read_to_string(password_file).with_context(|| format!("cannot read {shown}"))?;
+    let password = text.trim_end_matches(['\r', '\n']);
+    if password.is_empty() {
+        bail!("{shown} is empty; write the password of {user} into it");
+    }
+    Ok(Credentials {
+        user: user.clone(),
+        password: password.to_owned(),
+    })
+}

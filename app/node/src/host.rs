@@ -1,0 +1,264 @@
+//! Checks of a node's own machine. A running node includes them in its status, where its peers can read them.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    net::{SocketAddr, TcpListener, UdpSocket},
+    os::unix::fs::PermissionsExt,
+    path::Path,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use anyhow::Result;
+use indicatif::HumanBytes;
+use meridian_admin::finding::{Check, Finding, Level};
+use meridian_conf::Conf;
+use meridian_delegate::SPOOL_DIR;
+use meridian_runtime::{TaskGroup, tls::pem, unix_ms};
+use parking_lot::Mutex;
+use rustix::fs::{Access, access, statvfs};
+use serde::{Deserialize, Serialize};
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+const DAY_SECONDS: i64 = 86_400;
+const RENEWAL_SECONDS: i64 = 30 * DAY_SECONDS;
+const DISK_BYTES_MIN: u64 = 16 << 20;
+const DISK_BYTES_LOW: u64 = 1 << 30;
+
+/// The `host` field of a node's status.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct HostReport {
+    /// The wall clock, in Unix milliseconds.
+    pub time_ms: i64,
+    pub findings: Vec<Finding>,
+    /// The settings that must be equal at all sites.
+    pub shared_settings: BTreeMap<String, String>,
+}
+
+/// Repeats the checks in the background, so that a status request never waits for a disk.
+#[derive(Clone, Default)]
+pub struct HostMonitor(Arc<Mutex<HostReport>>);
+
+impl HostMonitor {
+    pub fn start(&self, conf: &Conf, tasks: &TaskGroup) {
+        let (latest, conf, stop) = (self.0.clone(), Arc::new(conf.clone()), tasks.token());
+        let refresh = async move {
+            loop {
+                let conf = conf.clone();
+                let Ok(report) = tokio::task::spawn_blocking(move || inspect(&conf)).await else {
+                    return;
+                };
+                *latest.lock() = report;
+                tokio::time::sleep(REFRESH_INTERVAL).await;
+            }
+        };
+        tasks.spawn("host-checks", async move {
+            stop.run_until_cancelled(refresh).await;
+        });
+    }
+
+    pub fn report(&self) -> HostReport {
+        HostReport {
+            time_ms: unix_ms(),
+            ..self.0.lock().clone()
+        }
+    }
+}
+
+/// Checks the files and directories that `conf` names. Blocks the thread.
+pub fn inspect(conf: &Conf) -> HostReport {
+    let mut report = HostReport {
+        time_ms: unix_ms(),
+        ..HostReport::default()
+    };
+    for (key, value) in settings(conf) {
+        let path = Path::new(&value);
+        let result = match key.rsplit('.').next().unwrap_or_default() {
+            "ca" | "client_ca" | "cert" => check_certificate(&key, path).map(Some),
+            "key" | "password_file" | "token_file" => check_secret(&key, path),
+            "state_dir" | "drill_record" => check_disk(&key, path).map(Some),
+            "first" | "durability" => {
+                report.shared_settings.insert(key, value);
+                continue;
+            }
+            _ => continue,
+        };
+        report.findings.extend(result.unwrap_or_else(|error| {
+            let fix = "Make sure that the path exists and that the node's user has access.";
+            Some(Check::Configuration.error(format!("cannot use {key}: {error}"), fix))
+        }));
+    }
+    if conf.roles.hub().is_some() {
+        let found = check_disk(SPOOL_DIR, Path::new(SPOOL_DIR));
+        report.findings.extend(found.map(|found| Finding {
+            level: found.level.min(Level::Warning),
+            ..found
+        }));
+    }
+    if let Some(site) = conf.roles.moving() {
+        let regions = Vec::from_iter(site.sites.keys().map(String::as_str)).join(", ");
+        let arbiter = if site.arbiter.is_some() {
+            "set"
+        } else {
+            "not set"
+        };
+        let on_standby_loss = match site.continues_without_standby() {
+            true => "continue",
+            false => "wait",
+        };
+        let home_lease = humantime::format_duration(site.home_lease);
+        report.shared_settings.extend([
+            ("move.on_standby_loss".into(), on_standby_loss.into()),
+            ("move.home_lease".into(), home_lease.to_string()),
+            ("move.sites".into(), regions),
+            ("move.arbiter".into(), arbiter.into()),
+        ]);
+    }
+    report
+}
+
+/// Returns all settings whose value is a string, by dotted key.
+fn settings(conf: &Conf) -> BTreeMap<String, String> {
+    let mut tables = vec![(
+        String::new(),
+        conf.effective.parse::<toml::Table>().unwrap_or_default(),
+    )];
+    let mut settings = BTreeMap::new();
+    while let Some((prefix, table)) = tables.pop() {
+        for (key, value) in table {
+            match value {
+                toml::Value::Table(table) => tables.push((format!("{prefix}{key}."), table)),
+                toml::Value::String(text) => drop(settings.insert(format!("{prefix}{key}"), text)),
+                _ => {}
+            }
+        }
+    }
+    settings
+}
+
+fn check_certificate(key: &str, path: &Path) -> Result<Finding> {
+    let mut findings = Vec::new();
+    for der in pem::certificates(path)? {
+        let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
+        let [from, until] = [parsed.validity().not_before, parsed.validity().not_after];
+        findings.push(check_validity(
+            key,
+            from.timestamp(),
+            until.timestamp(),
+            unix_ms() / 1000,
+        ));
+    }
+    // Report the worst result for a chain, and the best for a CA bundle, which may contain expired CAs.
+    findings.sort_by_key(|finding| finding.level);
+    Ok(findings.swap_remove(if key.ends_with("cert") {
+        findings.len() - 1
+    } else {
+        0
+    }))
+}
+
+/// Checks a certificate's validity period. All times are Unix seconds.
+fn check_validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
+    let fix = match key {
+        "link.cert" => {
+            "Renew it, for example with `meridian pki issue --force`. The node reloads it."
+        }
+        _ => "Replace the file. See docs/operations.md#manage-certificates.",
+    };
+    let left = until - now;
+    let date = humantime::format_rfc3339_seconds(
+        UNIX_EPOCH + Duration::from_secs(until.max(0).unsigned_abs()),
+    );
+    if now < from {
+        Check::Certificates.error(
+            format!("{key} is not valid yet"),
+            "Check the clocks of this machine and of the CA.",
+        )
+    } else if left < 0 {
+        Check::Certificates.error(format!("{key} expired at {date}"), fix)
+    } else {
+        // Short-lived certificates are normally renewed with a third of their lifetime left, so warn only at a quarter.
+        let level = Level::warning_if(left < RENEWAL_SECONDS.min((until - from) / 4));
+        Check::Certificates.finding(level, format!("{key} expires at {date}"), fix)
+    }
+}
+
+fn check_secret(key: &str, path: &Path) -> Result<Option<Finding>> {
+    let is_public = fs::metadata(path)?.permissions().mode() & 0o006 != 0;
+    let message = format!("all users have access to the file in {key}");
+    Ok(is_public.then(|| Check::Certificates.warning(message, "Run `chmod o= FILE`.")))
+}
+
+fn check_disk(key: &str, path: &Path) -> Result<Finding> {
+    // The node creates missing directories.
+    let existing = path.ancestors().find(|path| path.exists()).unwrap_or(path);
+    if let Err(error) = access(existing, Access::WRITE_OK) {
+        return Ok(Check::Disk.error(
+            format!("{key} is not writable: {error}"),
+            "Give the node's user write access.",
+        ));
+    }
+    let stats = statvfs(existing)?;
+    let (free, total) = (
+        stats.f_bavail.saturating_mul(stats.f_frsize),
+        stats.f_blocks.saturating_mul(stats.f_frsize),
+    );
+    let level = Level::error_if(free < DISK_BYTES_MIN)
+        .max(Level::warning_if(free < DISK_BYTES_LOW.min(total / 10)));
+    let message = format!(
+        "{key} has {} of {} free",
+        HumanBytes(free),
+        HumanBytes(total)
+    );
+    Ok(Check::Disk.finding(
+        level,
+        message,
+        "Free space on that file system, or enlarge it.",
+    ))
+}
+
+/// Checks that a stopped node could bind its ports.
+pub fn check_ports_free(conf: &Conf) -> Vec<Finding> {
+    let check = |(key, value): (String, String)| {
+        let address: SocketAddr = value.parse().ok()?;
+        let (tcp, udp) = (
+            || TcpListener::bind(address).map(drop),
+            || UdpSocket::bind(address).map(drop),
+        );
+        let bound = match key.as_str() {
+            "hub.listen" | "link.listen" | "move.listen" => udp(),
+            "gateway.consul.dns" => tcp().and(udp()),
+            key if key.ends_with(".http") || key.ends_with(".listen") => tcp(),
+            _ => return None,
+        };
+        Some(match bound {
+            Ok(()) => Check::Ports.ok(format!("{address} ({key}) is free")),
+            Err(error) => Check::Ports.error(
+                format!("cannot bind {address} ({key}): {error}"),
+                "Stop the process that uses it, or choose another address of this machine.",
+            ),
+        })
+    };
+    settings(conf).into_iter().filter_map(check).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificates_are_rated_by_their_remaining_lifetime() {
+        for (lifetime, day, level) in [
+            (365, -1, Level::Error),
+            (365, 300, Level::Ok),
+            (365, 340, Level::Warning),
+            (365, 366, Level::Error),
+            (7, 4, Level::Ok),
+            (7, 6, Level::Warning),
+        ] {
+            let found = check_validity("link.cert", 0, lifetime * DAY_SECONDS, day * DAY_SECONDS);
+            assert_eq!(found.level, level, "day {day} of {lifetime}");
+        }
+    }
+}

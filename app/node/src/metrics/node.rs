@@ -1,0 +1,142 @@
+//! Metrics from the status of a node, its replica and its links.
+
+use std::collections::BTreeSet;
+
+use meridian_delegate::{LinkRole, LinkStatus};
+use meridian_home::HomeStatus;
+use metrics::{counter, gauge};
+use parking_lot::Mutex;
+
+use super::set;
+use crate::status::NodeStatus;
+
+/// Limits the values of the label `peer_region`, which come from certificates.
+const REGIONS_MAX: usize = 256;
+
+meridian_runtime::declare_metrics! {
+    /// Always 1. The label is the release that the node runs.
+    Gauge BUILD_INFO = "meridian_build_info" { version };
+    /// 1 if `/readyz` succeeds.
+    Gauge READY = "meridian_ready";
+    /// Number of problems that `meridian status` lists for this node.
+    Gauge PROBLEMS = "meridian_problems";
+    /// 1 if the home responds to this node's linearizable reads.
+    Gauge HOME_AVAILABLE = "meridian_home_available";
+    /// The newest epoch that this node has seen. It increases when the home moves.
+    Gauge EPOCH = "meridian_epoch";
+    /// Time since the replica was last known to be current. +Inf until it is loaded; NaN if the node forwards all reads.
+    Gauge STALENESS = "meridian_replica_staleness_seconds";
+    /// Revision of the replica.
+    Gauge REVISION = "meridian_replica_revision";
+    /// Keys in the replica.
+    Gauge KEYS = "meridian_replica_keys";
+    /// Approximate size of the replica, including its history.
+    Gauge SIZE = "meridian_replica_size_bytes";
+    /// Open etcd watches that the replica serves.
+    Gauge WATCHES = "meridian_watches";
+    /// Successful reads of etcd clients.
+    Counter READS = "meridian_etcd_reads_total" { served_by: "local" | "home" };
+    /// Members of the etcd cluster in this node's `[home]`.
+    Gauge MEMBERS = "meridian_etcd_members" { state: "healthy" | "unhealthy" };
+    /// 1 if this node receives the log over the WAN for its region.
+    Gauge IS_DELEGATE = "meridian_link_is_delegate";
+    /// Open links to a region; 0 after the last one is lost.
+    Gauge LINKS = "meridian_links" { peer_region };
+    /// Smoothed round-trip time to the nearest peer in a region; NaN without a link.
+    Gauge ROUND_TRIP = "meridian_link_round_trip_seconds" { peer_region };
+    /// UDP payload on all links.
+    Counter LINK_BYTES = "meridian_link_bytes_total" { distance: "wan" | "lan", direction: "in" | "out" };
+    /// Revisions by which this node is behind its hub; NaN without a hub.
+    Gauge LINK_LAG = "meridian_link_lag_revisions";
+    /// Last revision in this node's log window.
+    Gauge LOG_REVISION = "meridian_log_revision";
+    /// Topology records that were ignored.
+    Counter TOPOLOGY_REJECTED = "meridian_topology_rejected_total" {
+        source: "etcd" | "link" | "state_file",
+        reason: "malformed" | "unsigned" | "signature" | "foreign" | "replayed" | "implausible"
+    };
+}
+
+pub(crate) fn publish_node(status: &NodeStatus) {
+    let engine = &status.engine;
+    let staleness = match engine.mode == "forwarding" && engine.permissions_age_ms.is_none() {
+        true => f64::NAN,
+        false => engine
+            .staleness_ms
+            .map_or(f64::INFINITY, |ms| ms as f64 / 1e3),
+    };
+    gauge!(BUILD_INFO, "version" => status.version).set(1.0);
+    set(&[
+        (READY, status.ready.into()),
+        (PROBLEMS, status.problems.len() as f64),
+        (HOME_AVAILABLE, engine.home_has_leader.into()),
+        (EPOCH, engine.epoch as f64),
+        (STALENESS, staleness),
+        (REVISION, engine.revision as f64),
+        (KEYS, engine.keys as f64),
+        (SIZE, engine.replica_bytes as f64),
+        (WATCHES, engine.watchers as f64),
+    ]);
+    if let Some(etcd) = &status.etcd {
+        counter!(READS, "served_by" => "local").absolute(etcd.reads_local);
+        counter!(READS, "served_by" => "home").absolute(etcd.reads_home);
+    }
+}
+
+pub(crate) fn publish_members(cluster: &HomeStatus) {
+    for (state, is_healthy) in [("healthy", true), ("unhealthy", false)] {
+        let members = cluster
+            .endpoints
+            .iter()
+            .filter(|member| member.healthy == is_healthy);
+        gauge!(MEMBERS, "state" => state).set(members.count() as f64);
+    }
+}
+
+/// Stores the regions of earlier peers, so that a lost link is reported as zero.
+#[derive(Default)]
+pub(crate) struct LinkGauges(Mutex<BTreeSet<String>>);
+
+impl LinkGauges {
+    pub(crate) fn publish(&self, link: &LinkStatus) {
+        let has_hub = link.role == LinkRole::Hub || link.hub.is_some();
+        set(&[
+            (IS_DELEGATE, (link.role == LinkRole::Delegate).into()),
+            (
+                LINK_LAG,
+                if has_hub {
+                    link.lag_revisions as f64
+                } else {
+                    f64::NAN
+                },
+            ),
+            (LOG_REVISION, link.position as f64),
+        ]);
+        for (distance, direction, bytes) in [
+            ("wan", "in", link.wan_in_bytes),
+            ("wan", "out", link.wan_out_bytes),
+            ("lan", "in", link.lan_in_bytes),
+            ("lan", "out", link.lan_out_bytes),
+        ] {
+            counter!(LINK_BYTES, "distance" => distance, "direction" => direction).absolute(bytes);
+        }
+        let peers = link
+            .peers
+            .iter()
+            .filter_map(|peer| Some((peer.peer.split_once('/')?.0, peer.rtt_ms / 1e3)));
+        let mut regions = self.0.lock();
+        for (region, _) in peers.clone() {
+            if regions.len() < REGIONS_MAX {
+                regions.insert(region.to_owned());
+            }
+        }
+        for region in &*regions {
+            let times = peers
+                .clone()
+                .filter(|(of, _)| *of == region.as_str())
+                .map(|(_, time)| time);
+            gauge!(LINKS, "peer_region" => region.clone()).set(times.clone().count() as f64);
+            gauge!(ROUND_TRIP, "peer_region" => region.clone()).set(times.fold(f64::NAN, f64::min));
+        }
+    }
+}

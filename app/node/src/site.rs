@@ -1,0 +1,122 @@
+//! Starts the hub of a site from its configuration.
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+
+use anyhow::{Context, Result};
+use meridian_conf::{Cluster as ClusterConf, Conf, Move};
+use meridian_delegate::{HubConfig, NodeConfig};
+use meridian_etcd_client::{RemoteConfig, RemoteHome};
+use meridian_home::Durability;
+use meridian_revlog::topology::Trust;
+use meridian_runtime::TaskGroup;
+use meridian_site::{Clusters, FailoverConfig, Site, SiteConfig, Threads, Timeouts};
+
+use super::{
+    config::{read_login, remote_config},
+    standby::{connect_cluster, connect_with_log},
+};
+
+/// Connects to `home`, the site's cluster, and starts its hub.
+pub(super) async fn start(
+    conf: &Conf,
+    hub: HubConfig,
+    home: &ClusterConf,
+    tasks: &TaskGroup,
+) -> Result<Arc<Site>> {
+    let (moving, trust) = (
+        conf.roles.moving(),
+        hub.link.trust().context("cannot use [link]")?,
+    );
+    let threads = Threads::start(tasks).context("cannot start the hub's threads")?;
+    let connect = || {
+        let clients = RemoteConfig {
+            forwards_clients: true,
+            ..remote_config(home)?
+        };
+        let clients = RemoteHome::connect(clients, &threads.clients)?;
+        anyhow::Ok((
+            clients,
+            connect_with_log(home, &threads.replication)?,
+            connect_cluster(home, &threads.authority)?,
+        ))
+    };
+    let (clients, (replication, log), authority) = connect().context("cannot use [home]")?;
+    let arbiter = moving.and_then(|moving| moving.arbiter.as_ref());
+    let arbiter = arbiter.map(|arbiter| connect_cluster(arbiter, &threads.authority));
+    let arbiter = arbiter.transpose().context("cannot use [move.arbiter]")?;
+    let clusters = Clusters {
+        clients,
+        replication,
+        log,
+        authority,
+        arbiter: arbiter.map(|arbiter| arbiter.members).unwrap_or_default(),
+        home_login: read_login(home.login.as_ref())?,
+    };
+    let mut uplink = NodeConfig::uplink_of(&hub);
+    let config = match moving {
+        Some(moving) => {
+            uplink.hubs = other_sites_hubs(moving, &conf.node.region);
+            uplink.listen = Some(moving.listen);
+            uplink.advertise = moving.advertise.as_ref().map(ToString::to_string);
+            site_config(conf, moving, trust)
+        }
+        None => SiteConfig::alone(&conf.node.region, &conf.node.name, trust),
+    };
+    Site::start(config, (hub, uplink), clusters, threads)
+        .await
+        .context("cannot start the hub")
+}
+
+/// The configuration of a site that is listed in `[move]`.
+pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
+    SiteConfig {
+        name: conf.node.name.clone(),
+        region: conf.node.region.clone(),
+        first_home: moving.first.clone(),
+        sites: hubs_by_region(moving),
+        state_dir: Some(moving.state_dir.clone()),
+        lease_hold: moving.lease_hold,
+        lockout: moving.lockout,
+        failover: FailoverConfig {
+            has_arbiter: moving.arbiter.is_some(),
+            durability: durability(moving),
+            continue_without_standby: moving.continues_without_standby(),
+        },
+        timeouts: Timeouts {
+            home_lease: moving.home_lease,
+            standby_timeout: moving.standby_timeout,
+            max_pause: moving.max_pause,
+            peer_wait: moving.peer_wait,
+            ..Timeouts::default()
+        },
+        trust,
+    }
+}
+
+fn durability(moving: &Move) -> Durability {
+    match moving.durability {
+        meridian_conf::Durability::Home => Durability::Home,
+        meridian_conf::Durability::Standby => Durability::Standby,
+    }
+}
+
+/// The file with the result of the site's last drill.
+pub fn drill_record(moving: &Move) -> PathBuf {
+    moving.state_dir.join("drill.json")
+}
+
+/// The hubs of all sites but this region's.
+pub(super) fn other_sites_hubs(moving: &Move, region: &str) -> Vec<String> {
+    let elsewhere = moving.sites.iter().filter(|(name, _)| *name != region);
+    let hubs = elsewhere.flat_map(|(_, hubs)| hubs);
+    hubs.map(ToString::to_string).collect()
+}
+
+fn hubs_by_region(moving: &Move) -> BTreeMap<String, Vec<String>> {
+    let each = moving.sites.iter();
+    each.map(|(region, hubs)| {
+        let hubs = hubs.iter().map(ToString::to_string).collect();
+        (region.clone(), hubs)
+    })
+    .collect()
+}

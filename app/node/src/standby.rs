@@ -1,0 +1,137 @@
+//! Connects the source and the standby of a mirror.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use meridian_conf::{Cluster as ClusterConf, Conf, Mirror as MirrorConf, MirrorMode, MirrorRule};
+use meridian_etcd_client::{PeerPort, RemoteConfig, RemoteHome};
+use meridian_home::{
+    Home,
+    cluster::{Cluster, Credentials},
+};
+use meridian_mirror::{
+    Source, Standby,
+    logical::{Rule, Rules},
+    promote::LogicalScope,
+};
+use meridian_revlog::Log;
+use meridian_runtime::TaskGroup;
+
+use super::{
+    Upstream,
+    config::{
+        remote_config, remote_tls, {self},
+    },
+};
+
+/// Requests to a member arrive in order only on a single connection.
+const MEMBER_CONNECTIONS: usize = 1;
+
+/// Both ends of a mirror. Cloning shares their connections.
+#[derive(Clone)]
+pub struct MirrorEnds {
+    pub source: Source,
+    pub standby: Standby,
+}
+
+pub fn source(upstream: &Upstream, home_login: Option<Credentials>) -> Source {
+    Source {
+        log: upstream.log.clone(),
+        home: Cluster::new(upstream.home.clone(), home_login),
+        trust: upstream.trust(),
+    }
+}
+
+/// Uses an in-process home as the standby.
+pub fn embedded_standby(home: Arc<dyn Home>) -> Standby {
+    let cluster = Cluster::new(home, None);
+    Standby {
+        members: vec![cluster.clone()],
+        cluster,
+    }
+}
+
+/// Connects to the site's own cluster. Returns `None` if `conf` is not a site's.
+pub fn site_cluster(conf: &Conf, tasks: &TaskGroup) -> Result<Option<Standby>> {
+    let own = conf.roles.home().filter(|_| conf.roles.moving().is_some());
+    own.map(|own| connect_cluster(own, tasks).context("cannot use [home]"))
+        .transpose()
+}
+
+/// Connects to the cluster as a whole, and to each member separately.
+pub fn connect_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standby> {
+    Ok(connect_with_log(cluster, tasks)?.0)
+}
+
+/// Like [`connect_cluster`], and also returns the cluster's log.
+pub(super) fn connect_with_log(
+    cluster: &ClusterConf,
+    tasks: &TaskGroup,
+) -> Result<(Standby, Arc<dyn Log>)> {
+    let connect = |config: RemoteConfig| -> Result<(Cluster, Arc<RemoteHome>)> {
+        let credentials = config.credentials.clone();
+        let home = RemoteHome::connect(config, tasks)?;
+        Ok((Cluster::new(home.clone(), credentials), home))
+    };
+    let connect_member = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
+        let single_member = ClusterConf {
+            endpoints: vec![endpoint.clone()],
+            ..cluster.clone()
+        };
+        let (member, _) = connect(RemoteConfig {
+            connections: MEMBER_CONNECTIONS,
+            ..remote_config(&single_member)?
+        })?;
+        let Some(peers) = &cluster.peers else {
+            return Ok(member);
+        };
+        let tls = peers.tls.as_ref().map(remote_tls);
+        let port = PeerPort::new(&peers.endpoints[index].to_string(), tls, tasks);
+        Ok(member.with_peer_port(port.context("cannot use the peer endpoints")?))
+    };
+    let members = cluster.endpoints.iter().enumerate().map(connect_member);
+    let members = members.collect::<Result<_>>()?;
+    let (cluster, log) = connect(remote_config(cluster)?)?;
+    Ok((Standby { cluster, members }, log))
+}
+
+/// Checks a mirror's rules and password files.
+pub(super) fn problems(mirror: &MirrorConf) -> Vec<String> {
+    let rules = match &mirror.mode {
+        MirrorMode::Parity => None,
+        MirrorMode::Logical { logical } => {
+            let error = rules(&logical.rules, &logical.exclude).err();
+            error.map(|error| format!("mirror.logical: {error:#}"))
+        }
+    };
+    let standby = config::login_problem("mirror.standby", mirror.standby.login.as_ref());
+    let home = config::login_problem("mirror.home", mirror.home.as_ref());
+    rules.into_iter().chain(standby).chain(home).collect()
+}
+
+pub(super) fn rules(rules: &[MirrorRule], exclude: &[String]) -> Result<Rules> {
+    let bytes = |text: &String| text.clone().into_bytes();
+    let rule = |rule: &MirrorRule| {
+        let MirrorRule { prefix, to } = rule;
+        Rule {
+            prefix: bytes(prefix),
+            to: to.as_ref().map(bytes),
+        }
+    };
+    let rules = rules.iter().map(rule).collect();
+    Ok(Rules::new(rules, exclude.iter().map(bytes).collect())?)
+}
+
+/// The key ranges that a logical mirror owns. `None` for a parity mirror, which owns all keys.
+pub fn logical_scope(mirror: &MirrorConf) -> Result<Option<LogicalScope>> {
+    match &mirror.mode {
+        MirrorMode::Parity => Ok(None),
+        MirrorMode::Logical { logical } => {
+            let rules = rules(&logical.rules, &logical.exclude)?;
+            Ok(Some(LogicalScope {
+                mirror: mirror.name.clone(),
+                ranges: rules.ranges(meridian_mirror::Side::Standby),
+            }))
+        }
+    }
+}

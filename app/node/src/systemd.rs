@@ -1,0 +1,97 @@
+//! Reports a node's state to systemd, with the protocol of `sd_notify`.
+
+#[cfg(target_os = "linux")]
+use std::os::linux::net::SocketAddrExt as _;
+use std::{
+    convert::Infallible,
+    env,
+    ffi::OsStr,
+    io,
+    os::unix::net::{SocketAddr, UnixDatagram},
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep};
+
+/// After this time startup counts as complete even if the node is not ready. Otherwise systemd would kill
+/// a node that starts while the home is down, which is when a failover needs it.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Keeps a message below systemd's limit of 4 KiB.
+const STATUS_CHARS_MAX: usize = 500;
+
+const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
+
+/// Reports when startup is complete, and every change of readiness. Does nothing outside systemd.
+pub async fn report_readiness(not_ready: impl Fn() -> Option<String>) -> Infallible {
+    let Some(socket) = env::var_os(SOCKET_VARIABLE) else {
+        return std::future::pending().await;
+    };
+    let (start, mut sent, mut has_warned) = (Instant::now(), String::new(), false);
+    loop {
+        let message = readiness_message(not_ready().as_deref(), start.elapsed());
+        if message != sent {
+            match send(&socket, &message) {
+                Ok(()) => sent = message,
+                Err(_) if has_warned => {}
+                Err(error) => {
+                    tracing::warn!(%error, ?socket, "cannot notify systemd");
+                    has_warned = true;
+                }
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub fn report_stopping() {
+    if let Some(socket) = env::var_os(SOCKET_VARIABLE) {
+        // systemd also detects the exit without this message.
+        let _ = send(&socket, "STOPPING=1\nSTATUS=stopping");
+    }
+}
+
+fn readiness_message(not_ready: Option<&str>, uptime: Duration) -> String {
+    let Some(reason) = not_ready else {
+        return "READY=1\nSTATUS=ready".to_owned();
+    };
+    // The reason can contain text from a peer, and a line break would start another command.
+    let reason = reason.chars().filter(|c| !c.is_control());
+    let reason = String::from_iter(reason.take(STATUS_CHARS_MAX));
+    let started = if uptime < START_TIMEOUT {
+        ""
+    } else {
+        "READY=1\n"
+    };
+    format!("{started}STATUS=not ready: {reason}")
+}
+
+fn send(path: &OsStr, message: &str) -> io::Result<()> {
+    let address = match path.as_encoded_bytes() {
+        #[cfg(target_os = "linux")]
+        [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
+        _ => SocketAddr::from_pathname(path)?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.set_nonblocking(true)?;
+    socket.send_to_addr(message.as_bytes(), &address).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn startup_completes_when_the_node_is_ready_or_after_the_timeout() {
+        let ends = |reason, uptime| {
+            readiness_message(reason, uptime)
+                .lines()
+                .any(|line| line == "READY=1")
+        };
+        assert!(ends(None, Duration::ZERO));
+        assert!(ends(Some("no hub"), START_TIMEOUT));
+        assert!(!ends(Some("rejected by a peer:\nREADY=1"), Duration::ZERO));
+    }
+}

@@ -1,0 +1,238 @@
+//! A node's connection to the home: calls, the log and optionally QUIC links.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use meridian_delegate::{
+    Components, Host, LinkStatus, Node, NodeDocument, NodeName, ReplicaSource,
+};
+use meridian_engine::Engine;
+use meridian_gateway_consul::rtt::{RttSource, RttTarget};
+use meridian_gateway_etcd::Peer;
+use meridian_home::Home;
+use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
+use meridian_revlog::{Epoch, Log, topology::Trust};
+use meridian_runtime::TaskGroup;
+use meridian_site::Site;
+
+/// Everything that a gateway or mirror needs from the home. Clones share the connections.
+#[derive(Clone)]
+pub struct Upstream {
+    pub home: Arc<dyn Home>,
+    pub log: Arc<dyn Log>,
+    pub links: Option<Links>,
+}
+
+/// The QUIC links of a process.
+#[derive(Clone)]
+pub enum Links {
+    /// A node behind hubs.
+    Node(Arc<Node>),
+    /// A hub, and the node that it uses while another hub serves.
+    Site(Arc<Site>),
+}
+
+impl Upstream {
+    pub fn direct(home: Arc<impl Home + Log>) -> Self {
+        Self {
+            log: home.clone(),
+            home,
+            links: None,
+        }
+    }
+
+    pub fn from_site(site: Arc<Site>) -> Self {
+        Self {
+            home: site.home(),
+            log: site.log(),
+            links: Some(Links::Site(site)),
+        }
+    }
+
+    pub fn from_node(node: Node) -> Self {
+        tracing::info!(listen = %node.local_addr(), "connecting to a hub");
+        Self {
+            home: node.home(),
+            log: node.log(),
+            links: Some(Links::Node(Arc::new(node))),
+        }
+    }
+
+    /// The verifier of topology records.
+    pub fn trust(&self) -> Trust {
+        self.links
+            .as_ref()
+            .map_or_else(Trust::without_ca, |links| links.host().trust().clone())
+    }
+
+    pub fn site(&self) -> Option<&Arc<Site>> {
+        self.links.as_ref()?.site()
+    }
+
+    pub(super) fn status(&self) -> Option<LinkStatus> {
+        Some(self.links.as_ref()?.status())
+    }
+}
+
+impl Links {
+    fn site(&self) -> Option<&Arc<Site>> {
+        match self {
+            Self::Node(_) => None,
+            Self::Site(site) => Some(site),
+        }
+    }
+
+    pub(super) fn node(&self) -> &Node {
+        match self {
+            Self::Node(node) => node,
+            Self::Site(site) => site.node(),
+        }
+    }
+
+    pub(super) fn host(&self) -> &Arc<Host> {
+        self.node().host()
+    }
+
+    fn status(&self) -> LinkStatus {
+        match self {
+            Self::Node(node) => node.status(),
+            Self::Site(site) => site.link_status(),
+        }
+    }
+
+    /// Serves other nodes from the engine's replica, and passes topology records in both directions.
+    pub(super) fn attach(
+        &self,
+        engine: &Arc<Engine>,
+        status: Box<dyn Fn() -> String + Send + Sync>,
+        gateway_urls: Option<Vec<String>>,
+        mirror: Option<Box<dyn Fn() -> Revision + Send + Sync>>,
+        tasks: &TaskGroup,
+    ) {
+        let replica = Arc::new(EngineReplica(Arc::clone(engine)));
+        self.host().attach(Components {
+            replica,
+            status,
+            gateway_urls,
+            mirror,
+        });
+        let (mut from_links, mut from_log, mut replaced) = (
+            self.host().topologies(),
+            engine.topology(),
+            engine.home_replaced(),
+        );
+        from_links.mark_changed();
+        from_log.mark_changed();
+        let (links, engine, stop) = (self.clone(), Arc::clone(engine), tasks.token());
+        tasks.spawn("topology", async move {
+            loop {
+                tokio::select! {
+                    Ok(()) = from_links.changed() => {
+                        let record = from_links.borrow_and_update().clone();
+                        record.inspect(|record| engine.observe_topology(record));
+                    }
+                    Ok(()) = from_log.changed() => {
+                        let record = from_log.borrow_and_update().clone();
+                        record.inspect(|record| links.host().observe_topology(record));
+                    }
+                    Ok(()) = replaced.changed() => {
+                        links.site().inspect(|site| site.hub().reset_log());
+                        links.node().home_replaced();
+                    }
+                    () = stop.cancelled() => return,
+                }
+            }
+        });
+    }
+
+    pub(super) fn region_gateways(&self) -> Vec<Peer> {
+        let gateways = match self.site().filter(|site| site.is_home()) {
+            Some(site) => site.hub().region_gateways(),
+            None => self.node().region_gateways(),
+        };
+        gateways
+            .into_iter()
+            .map(|gateway| Peer {
+                name: gateway.name,
+                urls: gateway.urls,
+            })
+            .collect()
+    }
+
+    /// Collects the status of all nodes through the home's hub.
+    pub(super) async fn status_all(&self) -> Result<Vec<NodeDocument>, String> {
+        match self.site().filter(|site| site.is_home()) {
+            Some(site) => Ok(site.hub().status_all().await),
+            None => self.node().status_all().await,
+        }
+    }
+
+    /// The node that measures round trips. The hub of a lone site needs none, because all other regions have a link to it.
+    fn rtt_node(&self) -> Option<&Node> {
+        self.site()
+            .is_none_or(|site| !site.config().is_alone())
+            .then(|| self.node())
+    }
+}
+
+struct EngineReplica(Arc<Engine>);
+
+impl ReplicaSource for EngineReplica {
+    fn replica(&self) -> Option<Arc<SharedKeyspace>> {
+        self.0.replica()
+    }
+
+    fn epoch(&self) -> Option<Epoch> {
+        Some(self.0.replica_epoch())
+    }
+
+    fn last_write(&self) -> Option<Fingerprint> {
+        self.0.last_write()
+    }
+
+    fn discard(&self) {
+        self.0.discard_replica();
+    }
+}
+
+/// Gives the Consul frontend the round-trip times that the links measure.
+pub(super) struct LinkRtt(pub(super) Links);
+
+impl RttSource for LinkRtt {
+    fn address(&self) -> Option<String> {
+        Some(self.0.rtt_node()?.rtt_address().to_owned())
+    }
+
+    fn set_targets(&self, targets: &[RttTarget]) {
+        let Some(node) = self.0.rtt_node() else {
+            return;
+        };
+        let targets = targets.iter().map(|target| {
+            let name = NodeName {
+                region: target.region.clone(),
+                name: target.name.clone(),
+            };
+            (name, target.address.clone())
+        });
+        node.rtt_monitor().set_targets(targets.collect());
+    }
+
+    fn measured(&self) -> BTreeMap<Arc<str>, Duration> {
+        let mut measured = BTreeMap::new();
+        let mut add = |region: &str, rtt: Duration| {
+            let least: &mut Duration = measured.entry(Arc::from(region)).or_insert(rtt);
+            *least = rtt.min(*least);
+        };
+        for peer in self.0.status().wan_peers() {
+            let region = peer.peer.split('/').next().unwrap_or_default();
+            if let Ok(rtt) = Duration::try_from_secs_f64(peer.rtt_ms / 1e3) {
+                add(region, rtt);
+            }
+        }
+        if let Some(node) = self.0.rtt_node() {
+            for (name, rtt) in node.rtt_monitor().measured() {
+                add(&name.region, rtt);
+            }
+        }
+        measured
+    }
+}

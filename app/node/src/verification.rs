@@ -1,0 +1,335 @@
+//! Runs a verification for an admin request and streams its progress as lines.
+//!
+//! It stops when the client disconnects. A slow client may miss progress lines. After a single run, the node
+//! waits up to [`READER_TIMEOUT`] for the client to accept the result.
+
+use std::{
+    ops::ControlFlow,
+    str::FromStr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::Result;
+use meridian_admin::{server::Lines, verification::Line};
+use meridian_conf::{Cluster as ClusterConf, Mirror as MirrorConf, MirrorMode};
+use meridian_etcd_client::{RemoteConfig, RemoteHome};
+use meridian_home::cluster::{Cluster, Credentials};
+use meridian_mirror::{
+    Standby,
+    status::StatusTracker,
+    verify::{
+        HashMembers, Options, Progress, Report, Subject, VerifyError, {self},
+    },
+};
+use meridian_runtime::TaskGroup;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+use super::{COMPONENT_STOP_TIMEOUT, MirrorEnds, config::remote_config};
+
+const LINES_MAX: usize = 64;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The pause between two runs, each of which reads both clusters completely.
+const CONTINUOUS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Maximum time for the client to accept the result.
+const READER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The options in the request's query string.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VerifyRequest {
+    /// Also compare etcd's HashKV. This writes to the home and compacts both clusters.
+    pub hashkv: bool,
+    /// Repeat until the client disconnects.
+    pub continuous: bool,
+}
+
+/// The clusters to compare.
+#[derive(Clone)]
+pub struct Verification {
+    subject: Subject,
+    home: Cluster,
+    standby: Standby,
+    /// The home's endpoints, for hashing each member. `None` unless this node connects directly to the home.
+    endpoints: Option<ClusterConf>,
+    home_login: Option<Credentials>,
+}
+
+impl FromStr for VerifyRequest {
+    type Err = String;
+
+    fn from_str(query: &str) -> Result<Self, String> {
+        let mut request = Self::default();
+        for word in query.split('&').filter(|word| !word.is_empty()) {
+            match word {
+                "hashkv" => request.hashkv = true,
+                "continuous" => request.continuous = true,
+                other => {
+                    return Err(format!(
+                        "unknown option {other:?}; use hashkv or continuous"
+                    ));
+                }
+            }
+        }
+        match request {
+            Self {
+                hashkv: true,
+                continuous: true,
+            } => Err("hashkv compacts both clusters, so it cannot be continuous".to_owned()),
+            request => Ok(request),
+        }
+    }
+}
+
+impl VerifyRequest {
+    pub fn query(self) -> String {
+        let Self { hashkv, continuous } = self;
+        let params = [(hashkv, "hashkv"), (continuous, "continuous")];
+        let params = params
+            .into_iter()
+            .filter_map(|(is_set, word)| is_set.then_some(word));
+        params.collect::<Vec<_>>().join("&")
+    }
+}
+
+impl Verification {
+    pub fn new(
+        mirror: &MirrorConf,
+        (endpoints, home_login): (Option<&ClusterConf>, Option<Credentials>),
+        home: &Cluster,
+        standby: &Standby,
+    ) -> Result<Self> {
+        let subject = match &mirror.mode {
+            MirrorMode::Parity => Subject::Parity,
+            MirrorMode::Logical { logical } => Subject::Logical {
+                name: mirror.name.clone(),
+                rules: Arc::new(crate::standby::rules(&logical.rules, &logical.exclude)?),
+            },
+        };
+        Ok(Self {
+            subject,
+            home: home.clone(),
+            standby: standby.clone(),
+            endpoints: endpoints.cloned(),
+            home_login,
+        })
+    }
+
+    pub fn for_parity(ends: &MirrorEnds) -> Self {
+        let MirrorEnds { source, standby } = ends;
+        Self::between(&source.home, standby)
+    }
+
+    /// Compares a standby at parity with its home.
+    pub fn between(home: &Cluster, standby: &Standby) -> Self {
+        Self {
+            subject: Subject::Parity,
+            home: home.clone(),
+            standby: standby.clone(),
+            endpoints: None,
+            home_login: None,
+        }
+    }
+
+    pub fn start(
+        &self,
+        request: VerifyRequest,
+        status: &StatusTracker,
+        tasks: &TaskGroup,
+    ) -> Lines {
+        let (sender, lines) = mpsc::channel(LINES_MAX);
+        let (verification, status) = (self.clone(), status.clone());
+        let (token, group) = (tasks.token(), tasks.child("verification"));
+        tasks.spawn("verification", async move {
+            tokio::select! {
+                () = verification.run(request, &status, &sender, &group) => {}
+                () = sender.closed() => {}
+                () = token.cancelled() => {}
+            }
+            // Closes the connections to individual members.
+            group.stop(COMPONENT_STOP_TIMEOUT).await;
+        });
+        lines
+    }
+
+    async fn run(
+        &self,
+        request: VerifyRequest,
+        status: &StatusTracker,
+        sender: &mpsc::Sender<String>,
+        tasks: &TaskGroup,
+    ) {
+        let options = match self.options(request, tasks) {
+            Ok(options) => options,
+            Err(error) => {
+                let reason = format!("{error:#}");
+                send_line(sender, &Line::Failed { reason }).await;
+                return;
+            }
+        };
+        let reporter = ProgressReporter::new(sender);
+        let watcher = |progress| reporter.progress(progress);
+        let (home, standby) = (&self.home, &self.standby.cluster);
+        if !request.continuous {
+            let result = verify::run(home, standby, &options, &watcher).await;
+            record_result(status, &result);
+            send_line(sender, &Line::from_result(&result)).await;
+            return;
+        }
+        let on_result = |result: &Result<Report, VerifyError>| {
+            record_result(status, result);
+            match sender.try_send(Line::from_result(result).to_json()) {
+                Ok(()) => ControlFlow::Continue(()),
+                // The client has disconnected, or reads so slowly that its queue is full.
+                Err(_) => ControlFlow::Break(()),
+            }
+        };
+        verify::continuous(
+            home,
+            standby,
+            &options,
+            CONTINUOUS_INTERVAL,
+            &watcher,
+            on_result,
+        )
+        .await;
+    }
+
+    fn options(&self, request: VerifyRequest, tasks: &TaskGroup) -> Result<Options> {
+        let hashkv = request.hashkv.then(|| self.members(tasks)).transpose()?;
+        Ok(Options {
+            hashkv,
+            ..Options::of(self.subject.clone())
+        })
+    }
+
+    /// Connects to each member of the home, if this node can reach them.
+    fn members(&self, tasks: &TaskGroup) -> Result<HashMembers> {
+        let connect_each = |conf: &ClusterConf| -> Result<Vec<Cluster>> {
+            let one = |endpoint: &meridian_conf::Endpoint| {
+                let config = RemoteConfig {
+                    connections: 1,
+                    ..remote_config(&ClusterConf {
+                        endpoints: vec![endpoint.clone()],
+                        ..conf.clone()
+                    })?
+                };
+                let home = RemoteHome::connect(config, tasks)?;
+                Ok(Cluster::new(home, self.home_login.clone()))
+            };
+            conf.endpoints.iter().map(one).collect()
+        };
+        let home = self.endpoints.as_ref().map(connect_each).transpose()?;
+        Ok(HashMembers {
+            home: home.unwrap_or_else(|| vec![self.home.clone()]),
+            standby: self.standby.members.clone(),
+        })
+    }
+}
+
+struct ProgressReporter<'a> {
+    sender: &'a mpsc::Sender<String>,
+    last: Mutex<Option<Instant>>,
+}
+
+impl<'a> ProgressReporter<'a> {
+    fn new(sender: &'a mpsc::Sender<String>) -> Self {
+        Self {
+            sender,
+            last: Mutex::default(),
+        }
+    }
+
+    fn progress(&self, progress: Progress) {
+        if matches!(progress, Progress::Compared { .. }) && !self.is_due() {
+            return;
+        }
+        let _ = self.sender.try_send(Line::Progress(progress).to_json());
+    }
+
+    fn is_due(&self) -> bool {
+        let (now, mut last) = (Instant::now(), self.last.lock());
+        let is_due = last.is_none_or(|last| now.duration_since(last) >= PROGRESS_INTERVAL);
+        if is_due {
+            *last = Some(now);
+        }
+        is_due
+    }
+}
+
+fn record_result(status: &StatusTracker, result: &Result<Report, VerifyError>) {
+    match result {
+        Ok(report) => {
+            let (differences, verdict) = (report.counts.keys, report.verdict());
+            status.record_verification(report.revision(), differences, verdict, report.result());
+        }
+        Err(error) => status.record_failed_verification(&error.to_string()),
+    }
+}
+
+async fn send_line(sender: &mpsc::Sender<String>, line: &Line) {
+    let _ = sender.send_timeout(line.to_json(), READER_TIMEOUT).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_keyspace::Revision;
+    use meridian_mirror::status::{Mode, VerifyVerdict};
+
+    use super::*;
+
+    #[test]
+    fn query_round_trips() {
+        for request in [
+            VerifyRequest::default(),
+            VerifyRequest {
+                hashkv: true,
+                continuous: false,
+            },
+            VerifyRequest {
+                hashkv: false,
+                continuous: true,
+            },
+        ] {
+            assert_eq!(request.query().parse(), Ok(request));
+        }
+    }
+
+    #[test]
+    fn invalid_queries_are_rejected() {
+        let both = "hashkv&continuous".parse::<VerifyRequest>().unwrap_err();
+        assert!(both.contains("cannot be continuous"), "{both}");
+        let other = "hash".parse::<VerifyRequest>().unwrap_err();
+        assert!(other.contains("unknown option"), "{other}");
+    }
+
+    #[test]
+    fn inconclusive_run_replaces_an_equal_result() {
+        let status = StatusTracker::new("m", Mode::Parity);
+        status.record_verification(Revision::new(7), 0, VerifyVerdict::Equal, "equal");
+        let (standby, home) = (Revision::new(9), Revision::new(8));
+        record_result(&status, &Err(VerifyError::StandbyAhead { standby, home }));
+        let last = status.status().last_verify.unwrap();
+        assert_eq!((last.revision, last.verdict), (0, VerifyVerdict::Unproven));
+        assert!(
+            last.result.contains("the standby is at revision 9"),
+            "{last:?}"
+        );
+    }
+
+    #[test]
+    fn inconclusive_run_keeps_known_differences() {
+        let status = StatusTracker::new("m", Mode::Parity);
+        let differs = VerifyVerdict::Different;
+        status.record_verification(Revision::new(7), 12, differs, "12 keys differ");
+        let (standby, home) = (Revision::new(9), Revision::new(8));
+        record_result(&status, &Err(VerifyError::StandbyAhead { standby, home }));
+        let last = status.status().last_verify.unwrap();
+        assert_eq!((last.revision, last.differences), (7, 12));
+        assert_eq!(last.verdict, differs);
+        assert!(last.result.starts_with("DIFFERENT"), "{last:?}");
+    }
+}
