@@ -509,6 +509,7 @@ impl Benchmark<'_> {
             key,
             window_bytes: WINDOW_BYTES,
             congestion: Congestion::Cubic,
+            failure_grace: std::time::Duration::ZERO,
         })
     }
 

@@ -1,13 +1,13 @@
 //! `[hub]` and `[link]`: the QUIC connections between nodes.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use crate::{
     address::HostPort,
     cluster::FilePair,
     listener::check_advertised,
     section::{Section, tables},
-    values::{address, file, host_port, list, number, one_of},
+    values::{address, duration, file, host_port, list, number, one_of},
 };
 
 tables! {
@@ -27,6 +27,10 @@ tables! {
         crl: Option<PathBuf> = optional(file()),
         /// Congestion control algorithm. Use "bbr" on paths that lose packets.
         congestion: Congestion = or("cubic", one_of(CONGESTION)),
+        /// Added to the second or less after which a silent hub or delegate is replaced. Raise it on all nodes if the
+        /// WAN or the machines stall. With an arbiter, raise `move.home_lease` by as much.
+        // The maximum is below QUIC's idle timeout.
+        failure_grace: Duration = or("0s", duration("0s", "8s")),
         /// The compressed log that is kept in memory for nodes that reconnect.
         window: LinkWindow = table(LinkWindow::read),
     }

@@ -91,7 +91,12 @@ impl Hub {
         let local = LocalNode::start(endpoint, log_server, host, tasks);
         let workers = tasks.child_beside("spool", &host.workers);
         let spool = Spool::start(cluster.clone(), SPOOL_DIR.into(), &workers);
-        let server = Arc::new(HubServer::new(local.clone(), state, spool));
+        let server = Arc::new(HubServer::new(
+            local.clone(),
+            state,
+            spool,
+            config.link.failure_grace,
+        ));
         let replaced = Arc::new(Notify::new());
         let pump = Pump::new(cluster, log.clone(), &local.server);
         task::spawn_permanent(tasks, "pump", pump.run(replaced.clone()));

@@ -14,6 +14,7 @@
 //! | hub dead, or partition healed | 800 + 50 | 440 | 220 | 1,510 |
 //!
 //! 600 and 800 are timeouts, 200 is the heartbeat interval, 50 is one tick, and 110 is one WAN crossing.
+//! [`LinkConfig::failure_grace`](crate::link::LinkConfig::failure_grace) lengthens the timeouts.
 
 pub(crate) mod assign;
 pub(crate) mod hubs;

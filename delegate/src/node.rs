@@ -110,7 +110,12 @@ impl Node {
         let server = LogServer::new(config.window_bytes, LogAccess::Delegate(access), None);
         let local = LocalNode::start(endpoint, server, host, tasks);
         let (state, events) = NodeState::new(local.clone(), address, own_hub);
-        let driver = Driver::new(state.clone(), config.hubs, delegate_term);
+        let driver = Driver::new(
+            state.clone(),
+            config.hubs,
+            delegate_term,
+            config.link.failure_grace,
+        );
         task::spawn_permanent(tasks, "driver", driver.run(events));
         if config.listen.is_some() {
             task::spawn_permanent(tasks, "accept", session::accept_links(state.clone()));

@@ -172,6 +172,7 @@ impl Authority {
             key: write("key", key.serialize_pem()),
             window_bytes: WINDOW_BYTES,
             congestion: Congestion::default(),
+            failure_grace: std::time::Duration::ZERO,
         }
     }
 }

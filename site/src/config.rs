@@ -93,6 +93,8 @@ pub struct Timeouts {
     pub election_hedge: Duration,
     /// The most time that a hub gets beyond that second, if etcd or the machines are slow.
     pub election_grace: Duration,
+    /// The time that a hub always gets beyond that second.
+    pub failure_grace: Duration,
     /// How long after the end of its `hub_lease` a hub may still send a write, so that a slow etcd delays writes
     /// instead of stopping them. See [`Timeouts::late_write`].
     pub send_grace: Duration,
@@ -147,6 +149,7 @@ impl Default for Timeouts {
             election_renewal: ms(250),
             election_hedge: ms(250),
             election_grace: ms(3_000),
+            failure_grace: Duration::ZERO,
             send_grace: ms(1_000),
             step_down: ms(300),
             replaced_after: ms(1_500),
@@ -170,6 +173,16 @@ impl Default for Timeouts {
 }
 
 impl Timeouts {
+    /// The defaults, with an elected hub that may be silent for `failure_grace` longer before it is replaced.
+    pub fn with_failure_grace(failure_grace: Duration) -> Self {
+        let defaults = Self::default();
+        Self {
+            failure_grace,
+            isolated_after: defaults.isolated_after + failure_grace,
+            stranded_after: defaults.stranded_after + failure_grace,
+            ..defaults
+        }
+    }
     /// How long after its election a hub's predecessor can still send a write. A switchover does not start before
     /// then, because that write would miss the new home.
     pub(crate) fn late_write(&self) -> Duration {

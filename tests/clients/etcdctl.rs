@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use meridian_tests::{
     release::Release,
-    target::{Kind, Target, retry_if_hub_lost},
+    target::{Kind, Target},
     wait::{TIMEOUT, eventually},
 };
 
@@ -78,14 +78,12 @@ async fn endpoints_may_be_urls() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcdctl_works_through_the_link() -> Result<()> {
     let home = Release::newest()?;
-    retry_if_hub_lost(async || {
-        let target = Target::start(Kind::Region(home)).await?;
-        for client in Release::installed()? {
-            all(&target, client, home).await?;
-        }
-        Ok(())
-    })
-    .await
+
+    let target = Target::start(Kind::Region(home)).await?;
+    for client in Release::installed()? {
+        all(&target, client, home).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! Python's `etcd3` library. The test is skipped if it is not installed.
+//! Python's `etcd3` library.
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
@@ -62,15 +62,10 @@ print("done")
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pythons_etcd3_works_through_a_gateway() -> Result<()> {
-    let python = meridian_tests::release::tools_dir().join("venv/bin/python");
-    if !python.is_file() {
-        println!("skipped: no {}; run `cargo xtask setup`", python.display());
+    let found = meridian_tests::release::python_with("etcd3");
+    let Some(python) = meridian_tests::prerequisite::require("Python's etcd3", found)? else {
         return Ok(());
-    }
-    if let Err(error) = script::run(&python, &["-c", "import etcd3"], "").await {
-        println!("skipped: etcd3 is not installed there; run `cargo xtask setup` ({error:#})");
-        return Ok(());
-    }
+    };
     for kind in [Kind::Gateway(Release::newest()?), Kind::DevEu] {
         let target = Target::start(kind).await?;
         let output =

@@ -38,17 +38,6 @@ async fn restore_quorum(target: &mut Target) -> Result<()> {
 }
 
 async fn require_leader_has_no_effect_with_a_leader(ctx: CaseContext) -> Result<()> {
-    for _ in 0..2 {
-        match required(&ctx).await {
-            // If the test machine stalls for 3 s, a gateway concludes that the home has no leader.
-            Err(error) if format!("{error:#}").contains(NO_LEADER) => {}
-            result => return result,
-        }
-    }
-    required(&ctx).await
-}
-
-async fn required(ctx: &CaseContext) -> Result<()> {
     let client = ctx.client()?.requiring_leader()?;
     let (mut watch, _) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
     client.write(ctx.key("k"), "").await?;

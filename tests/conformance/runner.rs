@@ -11,8 +11,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use meridian_tests::{
     client::Client,
-    target::{Kind, Target, is_hub_lost},
-    wait::{retry_if, within},
+    target::{Kind, Target},
+    wait::within,
 };
 
 use crate::differences;
@@ -186,23 +186,10 @@ async fn run_target(kind: Kind, cases: Vec<Case>) -> Result<Vec<String>> {
 }
 
 async fn run_case(case: &Case, shared: &Arc<Target>) -> Result<()> {
-    let mut first = Some(shared.clone());
-    let mut attempt = async || {
-        // A retry needs a new target, because the first attempt has left keys behind.
-        let target = match first.take() {
-            Some(target) => target,
-            None => Arc::new(Target::start(shared.kind).await?),
-        };
-        let test = (case.run)(CaseContext {
-            target,
-            name: case.name,
-        });
-        // In a separate task, a panic fails only this case.
-        tokio::spawn(within(CASE_TIMEOUT, case.name, test)).await??
-    };
-    if matches!(shared.kind, Kind::Region(_)) {
-        retry_if(is_hub_lost, attempt).await
-    } else {
-        attempt().await
-    }
+    let test = (case.run)(CaseContext {
+        target: shared.clone(),
+        name: case.name,
+    });
+    // In a separate task, a panic fails only this case.
+    tokio::spawn(within(CASE_TIMEOUT, case.name, test)).await??
 }

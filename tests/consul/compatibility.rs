@@ -1,9 +1,9 @@
-//! Tests with a real Consul and a real client library. Each is skipped if the program is not installed.
+//! Tests with a real Consul and a real client library.
 //!
 //! `steps.txt` lists requests that are sent to both servers. Responses are compared without ids, indexes and
 //! list order. A leading `~` marks a known difference (see `docs/consul.md`).
 
-use std::{collections::BTreeMap, path::PathBuf, process::Command, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use http::Method;
@@ -11,7 +11,9 @@ use meridian_tests::{
     consul::Consul,
     plain_http::HttpResponse,
     ports,
+    prerequisite::require,
     process::Process,
+    release,
     wait::{TIMEOUT, eventually},
 };
 use serde_json::Value;
@@ -37,16 +39,6 @@ const IGNORED_FIELDS: [&str; 15] = [
     "Meta",
 ];
 
-fn binary() -> Option<PathBuf> {
-    let named = std::env::var_os("CONSUL_BIN").map(PathBuf::from);
-    let path = named.unwrap_or_else(|| "consul".into());
-    let works = Command::new(&path)
-        .arg("version")
-        .output()
-        .is_ok_and(|out| out.status.success());
-    works.then_some(path)
-}
-
 fn normalize(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
@@ -71,7 +63,8 @@ fn normalize(value: Value) -> Value {
         }
         // Consul versions differ in whether an empty list is null.
         Value::Null => Value::Array(Vec::new()),
-        Value::String(text) => Value::String(text.replace("meridian-dc1", "oracle")),
+        // Go versions differ in whether they quote the duration.
+        Value::String(text) if text.contains("invalid duration") => text.replace('"', "").into(),
         other => other,
     }
 }
@@ -111,7 +104,7 @@ async fn oracle(path: &std::path::Path, dir: &std::path::Path) -> Result<(Proces
     let args = [
         "agent".to_owned(),
         "-dev".to_owned(),
-        "-node=oracle".to_owned(),
+        "-node=gw-1".to_owned(),
         "-bind=127.0.0.1".to_owned(),
         "-client=127.0.0.1".to_owned(),
         "-grpc-port=-1".to_owned(),
@@ -137,8 +130,7 @@ async fn oracle(path: &std::path::Path, dir: &std::path::Path) -> Result<(Proces
 
 #[tokio::test]
 async fn responses_match_a_real_consul() -> Result<()> {
-    let Some(path) = binary() else {
-        println!("SKIPPED: no consul binary (set CONSUL_BIN, or put one into PATH)");
+    let Some(path) = require("Consul", release::consul())? else {
         return Ok(());
     };
     let dir = tempfile::tempdir()?;
@@ -241,23 +233,9 @@ print("ok")
 
 #[tokio::test]
 async fn pythons_consul_works_through_two_gateways() -> Result<()> {
-    let venv = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../.meridian/tools/venv/bin/python"
-    );
-    let named = std::env::var_os("CONSUL_PYTHON").map(PathBuf::from);
-    let python = named.unwrap_or_else(|| venv.into());
-    let imports = tokio::process::Command::new(&python)
-        .args(["-c", "import consul"])
-        .output()
-        .await;
-    if !imports.is_ok_and(|out| out.status.success()) {
-        println!(
-            "SKIPPED: {} has no py-consul; run `cargo xtask setup`",
-            python.display()
-        );
+    let Some(python) = require("py-consul", release::python_with("consul"))? else {
         return Ok(());
-    }
+    };
     let regions = TwoRegions::start().await?;
     let ports = regions
         .us

@@ -1,5 +1,5 @@
 //! End-to-end tests of the Consul frontend, with real gateways and a real etcd.
-#![allow(clippy::print_stdout, reason = "tests report skips and measurements")]
+#![allow(clippy::print_stdout, reason = "tests report measurements")]
 
 mod agent;
 mod auth;

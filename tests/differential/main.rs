@@ -17,7 +17,7 @@ use meridian_tests::{
     client::Client,
     release::Release,
     request,
-    target::{Kind, Target, retry_if_hub_lost},
+    target::{Kind, Target},
     watching::WatchStream,
 };
 
@@ -38,7 +38,7 @@ async fn gateway_matches_every_etcd_release() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_behind_a_delegate_matches_etcd() -> Result<()> {
     let release = Release::newest()?;
-    retry_if_hub_lost(async || compare(Kind::Etcd(release), Kind::Region(release)).await).await
+    compare(Kind::Etcd(release), Kind::Region(release)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -21,8 +21,6 @@ use meridian_tests::{
 use tokio::task::JoinHandle;
 use tonic::Code;
 
-use crate::fault::home_may_be_stale;
-
 const WRITE_INTERVAL: Duration = Duration::from_millis(40);
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -92,16 +90,13 @@ async fn call(
     Ok(log)
 }
 
-/// Checks that a linearizable read sees an acknowledged write. Returns `false` if the read was inconclusive.
+/// Checks that a linearizable read sees an acknowledged write. Returns `false` if the read failed.
 async fn read_back(read: &Client, key: &str, revision: i64) -> Result<bool> {
     let range = read.range(request::get(key.to_owned()));
     let Ok(Ok(response)) = tokio::time::timeout(CALL_TIMEOUT, range).await else {
         return Ok(false);
     };
     let kv = response.kvs.first();
-    if kv.is_none() && home_may_be_stale() {
-        return Ok(false);
-    }
     let kv = kv.with_context(|| format!("{key} of revision {revision} is missing"))?;
     ensure!(kv.mod_revision == revision, "{key}: {kv:?}, not {revision}");
     Ok(true)

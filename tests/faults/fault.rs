@@ -1,28 +1,7 @@
 //! The kinds of fault.
 
-use std::{
-    sync::Mutex,
-    time::{Duration, Instant},
-};
-
 use anyhow::Result;
 use meridian_tests::{regions::Regions, wan::Gate};
-
-/// When an etcd member was last frozen or resumed.
-static ETCD_FROZEN: Mutex<Option<Instant>> = Mutex::new(None);
-
-/// A resumed leader steps down within one election timeout (0.5 s). This adds a margin.
-const STALE_READ_WINDOW: Duration = Duration::from_secs(4);
-
-/// Whether etcd itself may serve stale linearizable reads, as a resumed leader can (etcd #20418).
-pub(crate) fn home_may_be_stale() -> bool {
-    let frozen = *ETCD_FROZEN.lock().expect("the lock is not poisoned");
-    frozen.is_some_and(|at| at.elapsed() < STALE_READ_WINDOW)
-}
-
-fn note_frozen() {
-    *ETCD_FROZEN.lock().expect("the lock is not poisoned") = Some(Instant::now());
-}
 
 /// A fault, with the indexes of the affected hubs, nodes or etcd members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,10 +87,6 @@ impl Fault {
         self.failure_domain() != other.failure_domain()
     }
 
-    pub(crate) fn may_elect(&self) -> bool {
-        self.failure_domain() == Self::KillEtcd(0).failure_domain()
-    }
-
     fn failure_domain(&self) -> (u8, usize) {
         match self {
             Self::KillHub(_) | Self::FreezeHub(_) | Self::CutPair(..) => (0, 0),
@@ -135,10 +110,7 @@ impl Fault {
             Self::Partition(node, other) => regions.partition(node, other),
             Self::CutDelegate(node) => regions.nodes[node].lan.gate(Gate::Cut),
             Self::KillEtcd(member) => regions.cluster.kill(member),
-            Self::FreezeEtcd(member) => {
-                note_frozen();
-                regions.cluster.pause(member)?;
-            }
+            Self::FreezeEtcd(member) => regions.cluster.pause(member)?,
         }
         Ok(())
     }
@@ -166,10 +138,7 @@ impl Fault {
                 regions.cluster.restart(member)?;
                 regions.cluster.wait_healthy(member).await?;
             }
-            Self::FreezeEtcd(member) => {
-                note_frozen();
-                regions.cluster.resume(member)?;
-            }
+            Self::FreezeEtcd(member) => regions.cluster.resume(member)?,
         }
         Ok(())
     }

@@ -24,20 +24,12 @@ const OVERLAP_ONE_IN: u8 = 5;
 
 const FAULTS_PER_COPY_CHECK: u64 = 10;
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Totals {
-    pub(crate) faults: u64,
-    /// The number of faults that may have caused an etcd election.
-    pub(crate) elections: u64,
-}
-
 #[derive(Debug)]
 pub(crate) struct Injector<'a> {
     regions: &'a mut Regions,
     watchers: Arc<Vec<Watcher>>,
     rng: fastrand::Rng,
     recovery: RecoveryTimes,
-    elections: u64,
 }
 
 impl<'a> Injector<'a> {
@@ -47,7 +39,6 @@ impl<'a> Injector<'a> {
             watchers: watchers.clone(),
             rng: fastrand::Rng::with_seed(seed),
             recovery: RecoveryTimes::default(),
-            elections: 0,
         }
     }
 
@@ -56,12 +47,13 @@ impl<'a> Injector<'a> {
     }
 
     /// Injects faults until the time limit or `faults_max` is reached. All faults are undone at the end.
+    /// Returns their number.
     pub(crate) async fn run(
         &mut self,
         started: Instant,
         campaign: Campaign,
         faults_max: u64,
-    ) -> Result<Totals> {
+    ) -> Result<u64> {
         let mut faults = 0;
         while faults < faults_max && !campaign.is_over(started) {
             faults += self.round(faults).await?;
@@ -70,10 +62,7 @@ impl<'a> Injector<'a> {
             }
         }
         self.check_wan_copies().await?;
-        Ok(Totals {
-            faults,
-            elections: self.elections,
-        })
+        Ok(faults)
     }
 
     async fn check_wan_copies(&self) -> Result<()> {
@@ -90,12 +79,10 @@ impl<'a> Injector<'a> {
         }
         let fault = self.random_fault(&delegates).await?;
         let kind = fault.kind(&delegates);
-        self.elections += u64::from(fault.may_elect());
         if self.rng.u8(..OVERLAP_ONE_IN) == 0 {
             let other = self.random_fault(&delegates).await?;
             if fault.can_overlap(&other) {
                 println!("{number}: {kind} {fault:?} and {other:?}");
-                self.elections += u64::from(other.may_elect());
                 self.inject_two(fault, other)
                     .await
                     .with_context(|| format!("{fault:?} and {other:?}"))?;

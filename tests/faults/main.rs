@@ -23,15 +23,14 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     campaign::{Campaign, env_number},
-    cluster::UnplannedElection,
+    prerequisite::require,
     regions::{
         PREFIX, Regions, RegionsPlan, Watcher, Writers, compare, compare_replicas, home_events,
     },
-    wait::{TIMEOUT, retry_if},
+    release::Release,
+    wait::TIMEOUT,
     wan::Conditions,
 };
-
-use injector::Totals;
 
 /// Each test needs about one core, so they take turns.
 static EXCLUSIVE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -57,17 +56,17 @@ async fn faults_leave_every_replica_equal_and_every_watcher_complete() -> Result
     let _exclusive = EXCLUSIVE.lock().await;
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
-    retry_if(anyhow::Error::is::<UnplannedElection>, async || {
-        run(campaign).await
-    })
-    .await
-    .with_context(|| format!("MERIDIAN_SEED={}", campaign.seed))
+    if require("a recent etcd", Release::linearizable())?.is_none() {
+        return Ok(());
+    }
+    run(campaign)
+        .await
+        .with_context(|| format!("MERIDIAN_SEED={}", campaign.seed))
 }
 
 async fn run(campaign: Campaign) -> Result<()> {
     let started = Instant::now();
     let mut regions = Regions::start(&plan(campaign.seed)?).await?;
-    let term = regions.cluster.term().await?;
     let from = Writers::write_marker(&regions.cluster.endpoints()).await?;
     let watchers: Vec<Watcher> = regions
         .nodes
@@ -87,7 +86,7 @@ async fn run(campaign: Campaign) -> Result<()> {
         FAULTS
     };
     let mut injector = injector::Injector::new(&mut regions, &watchers, campaign.seed);
-    let totals = injector
+    let faults = injector
         .run(
             Instant::now(),
             campaign,
@@ -96,14 +95,9 @@ async fn run(campaign: Campaign) -> Result<()> {
         .await;
     let recovery = injector.into_recovery_times();
     println!("{recovery}");
-    let totals = totals.with_context(|| regions.log_tails())?;
+    let faults = faults.with_context(|| regions.log_tails())?;
     let writes = load.stop().await?;
-    let Totals { faults, elections } = totals;
-    let result = callers::verify(&regions, callers).await;
-    if result.is_err() && regions.cluster.term().await? - term > elections {
-        return result.context(UnplannedElection);
-    }
-    result?;
+    callers::verify(&regions, callers).await?;
     let (keys, revisions) = verify(&regions, watchers, from).await?;
     println!(
         "{faults} faults, {writes} writes, {revisions} revisions, {keys} keys in {:.0?}",

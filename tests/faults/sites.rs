@@ -35,16 +35,16 @@ async fn synchronous_sites_survive_every_fault() -> Result<()> {
     const NAME: &str = "sites::synchronous_sites_survive_every_fault";
     let _exclusive = crate::EXCLUSIVE.lock().await;
     let campaign = Campaign::from_env();
-    if let Err(error) = Network::check_support() {
+    // The checker is downloaded first, while the network is reachable.
+    let namespaces =
+        meridian_tests::prerequisite::require("network namespaces", Network::check_support())?;
+    if namespaces.is_none() || !linearize::can_check()? {
         ensure!(
             !campaign.is_timed(),
-            "cannot create network namespaces. Install iproute2 and run as root: {error:#}"
+            "install Go and iproute2, and run as root"
         );
-        println!("SKIPPED: network namespaces are not permitted here: {error:#}");
         return Ok(());
     }
-    // Downloads the checker while the network is reachable.
-    linearize::violations(&Default::default(), tempfile::NamedTempFile::new()?.path())?;
     let Some(network) = Network::isolate_test(NAME, ROUND_TRIP, campaign.seed)? else {
         return Ok(());
     };

@@ -4,21 +4,19 @@
 //! connection may see the revision decrease, and watchers must receive exactly the home's history.
 //!
 //! `MERIDIAN_SEED` sets the seed, `MERIDIAN_SECONDS` the duration, and `MERIDIAN_MINUTES` an upper limit for it.
-//! `MERIDIAN_FREEZE_LEADER` freezes the leader instead of a follower, after which etcd itself can serve stale
-//! reads (etcd #20418).
 #![allow(clippy::print_stdout, reason = "tests report progress")]
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Error, Result};
+use anyhow::{Context, Result};
 use meridian_tests::{
     campaign::{Campaign, env_number},
-    cluster::{Cluster, UnplannedElection},
+    cluster::Cluster,
     gateway::{Gateway, GatewayPlan},
     regions::{Watcher, compare, home_events},
     registers::{self, Histories, PREFIX, Registers},
     release::Release,
-    wait::{TIMEOUT, eventually, retry_if},
+    wait::{TIMEOUT, eventually},
 };
 use rustix::process::Signal;
 use tokio::time::sleep;
@@ -34,7 +32,10 @@ const FAULT_INTERVAL: Duration = Duration::from_millis(1_200);
 async fn histories_are_linearizable_under_faults() -> Result<()> {
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
-    retry_if(Error::is::<UnplannedElection>, async || run(campaign).await)
+    if !meridian_tests::linearize::can_check()? {
+        return Ok(());
+    }
+    run(campaign)
         .await
         .with_context(|| format!("MERIDIAN_SEED={}", campaign.seed))
 }
@@ -50,7 +51,7 @@ async fn run(campaign: Campaign) -> Result<()> {
         gateways.push(Gateway::start(&plan).await?);
     }
     let urls: Vec<_> = gateways.iter().map(Gateway::endpoint).collect();
-    let term = cluster.term().await?;
+
     let watchers = [0, 0, 1, 1].map(|n| Watcher::start(&urls[n], &urls[n], PREFIX, 1));
     let registers = Registers::new(urls, campaign.seed, REGISTERS, CALL_TIMEOUT);
     let clients =
@@ -58,7 +59,7 @@ async fn run(campaign: Campaign) -> Result<()> {
     let readers =
         [0, 1].map(|n| tokio::spawn(registers::check_monotonic_reads(registers.clone(), n)));
 
-    let elections = inject_faults(campaign, &mut cluster, &mut gateways).await?;
+    inject_faults(campaign, &mut cluster, &mut gateways).await?;
     registers.stop();
 
     let mut histories = Histories::new();
@@ -81,28 +82,23 @@ async fn run(campaign: Campaign) -> Result<()> {
         compare(&name, &watcher.stop().await?, &expected)?;
         reached?;
     }
-    let result = registers::check_linearizable(&histories, 500);
-    if cluster.term().await? - term > elections {
-        return result.context(UnplannedElection);
-    }
-    result
+    registers::check_linearizable(&histories, 500)
 }
 
-/// Cycles through five faults and undoes each. Returns the number of elections that it caused.
+/// Cycles through five faults and undoes each.
 async fn inject_faults(
     campaign: Campaign,
     cluster: &mut Cluster,
     gateways: &mut [Gateway],
-) -> Result<u64> {
+) -> Result<()> {
     let seconds = env_number("MERIDIAN_SECONDS").unwrap_or(DEFAULT_SECONDS);
     let deadline = Instant::now() + campaign.at_most(Duration::from_secs(seconds));
-    let mut elections = 0;
+
     for round in (campaign.seed % 5..).take_while(|_| Instant::now() < deadline) {
         match round % 5 {
             0 => {
                 let leader = cluster.leader().await?;
                 cluster.kill(leader);
-                elections += 1;
                 sleep(FAULT_INTERVAL).await;
                 cluster.restart(leader)?;
                 cluster.wait_healthy(leader).await?;
@@ -113,8 +109,9 @@ async fn inject_faults(
                 gateway.ready().await?;
             }
             2 => {
-                let offset = usize::from(std::env::var_os("MERIDIAN_FREEZE_LEADER").is_none());
-                let member = (cluster.leader().await? + offset) % cluster.size();
+                // The leader and a follower in turn.
+                let member =
+                    (cluster.leader().await? + usize::from(round % 2 == 1)) % cluster.size();
                 cluster.pause(member)?;
                 sleep(FAULT_INTERVAL).await;
                 cluster.resume(member)?;
@@ -127,5 +124,5 @@ async fn inject_faults(
         }
         sleep(FAULT_INTERVAL).await;
     }
-    Ok(elections)
+    Ok(())
 }

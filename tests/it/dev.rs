@@ -20,7 +20,7 @@ use meridian_tests::{
     gateway::{self, Dev},
     process::clean_command,
     request,
-    wait::{TIMEOUT, eventually, faster_than, retry_if, within},
+    wait::{TIMEOUT, eventually, within},
     watching::{self, WatchStream},
 };
 
@@ -40,14 +40,16 @@ async fn remote_region_reads_locally_and_writes_in_a_round_trip() -> Result<()> 
         anyhow::Ok(())
     })
     .await?;
-    // Twenty round trips would take 2.4 s.
-    faster_than(Duration::from_millis(1_200), "20 local reads", || async {
-        for _ in 0..20 {
-            eu.range(local("k")).await?;
-        }
-        Ok(())
-    })
-    .await?;
+    let read = eu
+        .unary::<_, meridian_etcd_api::etcdserverpb::RangeResponse>(
+            "/etcdserverpb.KV/Range",
+            local("k"),
+        )
+        .await?;
+    ensure!(
+        meridian_tests::users::is_local(&read),
+        "the home served the read"
+    );
     let started = Instant::now();
     eu.write("k", "w").await?;
     let taken = started.elapsed();
@@ -242,11 +244,6 @@ const TOUR_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test]
 async fn tour_completes_every_step() -> Result<()> {
-    // The tour has short timeouts, which a stalled test machine can exceed.
-    retry_if(|_| true, run_tour).await
-}
-
-async fn run_tour() -> Result<()> {
     let mut command = tokio::process::Command::from(clean_command(&gateway::binary()));
     command
         .args(["dev", "--tour", "--rtt", "20ms"])

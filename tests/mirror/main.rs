@@ -64,11 +64,12 @@ async fn standby_matches_the_home_after_all_faults() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_oldest_release_is_mirrored_too() -> Result<()> {
-    let oldest = Release::installed()?.last().context("a release")?;
-    if oldest.version == release()?.version {
-        println!("skipped: only one release of etcd is installed");
+    let older = Release::installed()?[1..]
+        .last()
+        .context("only one is installed");
+    let Some(oldest) = meridian_tests::prerequisite::require("two releases of etcd", older)? else {
         return Ok(());
-    }
+    };
     let options = Options::from_env();
     run(
         options,

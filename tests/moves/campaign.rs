@@ -61,6 +61,9 @@ const VICTIMS: [Victim; 8] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> {
     let _permit = permit().await;
+    if !meridian_tests::linearize::can_check()? {
+        return Ok(());
+    }
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
     let mut rng = fastrand::Rng::with_seed(campaign.seed);

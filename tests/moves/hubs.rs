@@ -103,6 +103,7 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
     let move_lines = "max_pause = \"15s\"".to_owned();
     let mut sites = Sites::start(&SitesPlan {
         two_hubs: &["us", "eu"],
+        link: meridian_tests::link::TOLERANT,
         move_lines,
         ..SitesPlan::new(1)
     })
@@ -116,13 +117,10 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
         select_elected(sites.site_mut("us")).await?;
         reports.extend(end_writers(writers, &name).await?);
     }
-    // An overloaded machine can stall a hub for so long that it counts as crashed.
-    if !sites.has_lost_a_hub() {
-        reports
-            .iter()
-            .try_for_each(WriteReport::assert_all_acknowledged)
-            .with_context(|| sites.log_tails())?;
-    }
+    reports
+        .iter()
+        .try_for_each(WriteReport::assert_all_acknowledged)
+        .with_context(|| sites.log_tails())?;
     for name in (0..rounds).map(|round| format!("kill-{round}")) {
         let writers = start_writers(&mut sites, &name).await?;
         let killed = Instant::now();

@@ -50,9 +50,7 @@ pub(crate) async fn all_permits() -> SemaphorePermit<'static> {
     permits.expect("it is never closed")
 }
 
-const RUNS: usize = 3;
-
-/// Runs a test that injects no faults. It is repeated if an overloaded machine made a link time out.
+/// Runs a test that injects no faults, with timeouts that a slow machine does not reach.
 pub(crate) async fn without_faults(test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
     run_without_faults(SitesPlan::new(1), test).await
 }
@@ -76,17 +74,9 @@ async fn run_without_faults(
             "max_pause = \"15s\"\nlease_hold = \"10m\"\n{}",
             plan.move_lines
         ),
+        link: meridian_tests::link::TOLERANT,
         ..plan
     };
-    for _ in 1..RUNS {
-        let sites = Sites::start(&plan).await?;
-        match test(&sites).await {
-            Err(error) if sites.has_lost_a_hub() => {
-                println!("repeating the test after a link timed out: {error:#}");
-            }
-            result => return result,
-        }
-    }
     test(&Sites::start(&plan).await?).await
 }
 

@@ -18,28 +18,18 @@ const REVISIONS: u64 = 1_000;
 /// Values are random, so they barely compress.
 const VALUE_BYTES: usize = 600;
 
-const ROUNDS: usize = 5;
-
 const PERIOD: Duration = Duration::from_secs(4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wan_bytes_grow_with_regions_not_with_gateways() -> Result<()> {
     let plan = RegionsPlan::new(&[("eu", 10), ("ap", 1), ("sa", 1)])?;
-    let regions = Regions::start(&plan).await?;
+    let regions = Regions::start(&plan.with_link(meridian_tests::link::TOLERANT)).await?;
     for region in ["eu", "ap", "sa"] {
         regions.wait_settled(region).await?;
     }
     let (watchers, from) = watch_all(&regions).await?;
-    // On an overloaded machine, members may bypass their delegate. One undisturbed round is enough.
-    let mut result = check_one_copy(&regions).await;
-    for _ in 1..ROUNDS {
-        let Err(error) = result else { break };
-        println!("retrying: {error:#}");
-        regions.wait_settled("eu").await?;
-        result = check_one_copy(&regions).await;
-    }
-    verify_watchers(&regions, watchers, from).await?;
-    result
+    check_one_copy(&regions).await?;
+    verify_watchers(&regions, watchers, from).await.map(drop)
 }
 
 async fn check_one_copy(regions: &Regions) -> Result<()> {

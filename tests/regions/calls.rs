@@ -12,6 +12,7 @@ use meridian_etcd_api::{
 use meridian_tests::{
     client::Client,
     expect,
+    link::TOLERANT,
     regions::{Regions, RegionsPlan},
     request,
     wait::{TIMEOUT, eventually},
@@ -22,32 +23,18 @@ use tonic::{Code, Status};
 use crate::STALL_TIMEOUT;
 
 /// Starts a region with two nodes, and connects to the one that is not the delegate.
-async fn start() -> Result<(Regions, Client)> {
+async fn start(link: &str) -> Result<(Regions, Client)> {
     let far = Conditions::half_of(Duration::from_millis(80));
-    let regions = Regions::start(&RegionsPlan::new(&[("eu", 2)])?.with_wan(far)).await?;
+    let regions = Regions::start(
+        &RegionsPlan::new(&[("eu", 2)])?
+            .with_wan(far)
+            .with_link(link),
+    )
+    .await?;
     regions.wait_settled("eu").await?;
     let member = regions.member("eu").await?;
     let client = regions.nodes[member].connect()?;
     Ok((regions, client))
-}
-
-const RUNS: usize = 3;
-
-/// Repeats a failed `test` if an overloaded machine made a node drop its hub.
-async fn retry_on_hub_timeout(
-    test: impl AsyncFn(&mut Regions, &Client) -> Result<()>,
-) -> Result<()> {
-    for _ in 1..RUNS {
-        let (mut regions, client) = start().await?;
-        match test(&mut regions, &client).await {
-            Err(error) if regions.has_lost_a_hub() => {
-                println!("retrying after a hub timeout: {error:#}");
-            }
-            result => return result,
-        }
-    }
-    let (mut regions, client) = start().await?;
-    test(&mut regions, &client).await
 }
 
 const CONNECTION_LOST: &str = "etcdserver: request timed out, possibly due to connection lost";
@@ -58,51 +45,29 @@ fn is_unknown(status: &Status) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
-    let (mut regions, client) = start().await?;
+    let (mut regions, client) = start(TOLERANT).await?;
     let home = regions.home()?;
-    let (mut done, mut keys) = (0, 0);
-    while done < 3 {
-        keys += 1;
-        let key = format!("once/{keys}");
-        // Only responses are dropped, so the write succeeds but its outcome is unknown.
-        for node in &regions.nodes {
-            let wan = &node.wans[0];
-            wan.set_directions(
-                node.conditions(),
-                node.conditions().with_gate(Gate::Blackhole),
-            );
-        }
-        let (caller, request) = (client.clone(), request::put(key.clone(), "x"));
-        let call = tokio::spawn(async move { caller.put(request).await });
-        let is_written = eventually(TIMEOUT, "the home has the write", || async {
-            let is_over = call.is_finished();
-            let found = home.range(request::get(key.clone())).await?;
-            ensure!(is_over || found.kvs.len() == 1, "not yet");
-            anyhow::Ok(found.kvs.len() == 1)
-        })
-        .await?;
-        if !is_written {
-            // On an overloaded machine, the node can drop the hub before it sends the write.
-            ensure!(keys < 10, "no write reached the home");
-            restore_wan(&regions);
-            regions.wait_settled("eu").await?;
-            continue;
-        }
-        done += 1;
-        regions.hubs[0].process.kill();
-        let killed = Instant::now();
-        let status = call.await?.err().context("the put was acknowledged")?;
-        println!("failed after {:?}: {status:?}", killed.elapsed());
-        ensure!(is_unknown(&status), "{status:?}");
-        restore_wan(&regions);
-        regions.hubs[0].process.launch()?;
-        regions.hubs[0].process.ready().await?;
-        regions.wait_settled("eu").await?;
-        let found = home.range(request::get(key.clone())).await?;
-        let version = found.kvs.first().context("the key")?.version;
-        expect::same(&key, version, 1)?;
+    // Only responses are dropped, so the write succeeds but its outcome is unknown.
+    for node in &regions.nodes {
+        node.wans[0].set_directions(
+            node.conditions(),
+            node.conditions().with_gate(Gate::Blackhole),
+        );
     }
-    Ok(())
+    let call = tokio::spawn(async move { client.put(request::put("once", "x")).await });
+    let version = async || {
+        let found = home.range(request::get("once")).await?;
+        anyhow::Ok(found.kvs.first().context("the key")?.version)
+    };
+    eventually(TIMEOUT, "the home has the write", &version).await?;
+    regions.hubs[0].process.kill();
+    let status = call.await?.err().context("the put was acknowledged")?;
+    ensure!(is_unknown(&status), "{status:?}");
+    restore_wan(&regions);
+    regions.hubs[0].process.launch()?;
+    regions.hubs[0].process.ready().await?;
+    regions.wait_settled("eu").await?;
+    expect::same("the key's version", version().await?, 1)
 }
 
 fn restore_wan(regions: &Regions) {
@@ -123,7 +88,7 @@ async fn kill_hub(regions: &mut Regions, node: usize) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
-    let (mut regions, _) = start().await?;
+    let (mut regions, _) = start("").await?;
     let member = regions.member("eu").await?;
     let client = regions.nodes[member].connect()?;
     kill_hub(&mut regions, member).await?;
@@ -144,18 +109,12 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
     };
     client.range(local).await?;
     // A waiting call succeeds if the hub returns in time.
-    for left in (0..3).rev() {
-        let (caller, key) = (client.clone(), format!("later/{left}"));
-        let call = tokio::spawn(async move { caller.put(request::put(key, "x")).await });
-        regions.hubs[0].process.launch()?;
-        regions.hubs[0].process.ready().await?;
-        match call.await? {
-            Ok(_) => break,
-            Err(status) if left == 0 => return Err(status.into()),
-            Err(status) => println!("the hub came too late: {status:?}"),
-        }
-        kill_hub(&mut regions, member).await?;
-    }
+    regions.nodes[member].gate_wan(Gate::Blackhole);
+    regions.hubs[0].process.launch()?;
+    regions.hubs[0].process.ready().await?;
+    let call = tokio::spawn(async move { client.put(request::put("later", "x")).await });
+    restore_wan(&regions);
+    call.await??;
     let found = regions.home()?.range(request::get("never")).await?;
     ensure!(found.kvs.is_empty(), "a rejected write was applied");
     Ok(())
@@ -163,7 +122,7 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
-    let (regions, client) = start().await?;
+    let (regions, client) = start("").await?;
     regions
         .nodes
         .iter()
@@ -191,10 +150,7 @@ async fn waiting(home: &Client) -> Result<usize> {
 /// A cancelled lock request removes its key at the home.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_call_is_cancelled_at_the_home() -> Result<()> {
-    retry_on_hub_timeout(async |regions, client| cancelled(regions, client).await).await
-}
-
-async fn cancelled(regions: &Regions, client: &Client) -> Result<()> {
+    let (regions, client) = start(TOLERANT).await?;
     let home = regions.home()?;
     let mut leases = Vec::new();
     for _ in 0..2 {
@@ -230,10 +186,7 @@ const TTL: i64 = 6;
 /// Keepalives also survive the death of the delegate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_is_kept_alive_through_the_link() -> Result<()> {
-    retry_on_hub_timeout(async |regions, client| kept_alive(regions, client).await).await
-}
-
-async fn kept_alive(regions: &mut Regions, client: &Client) -> Result<()> {
+    let (mut regions, client) = start(TOLERANT).await?;
     let id = client.lease_grant(request::lease(TTL)).await?.id;
     let home = regions.home()?;
     let path = "/etcdserverpb.Lease/LeaseKeepAlive";

@@ -180,7 +180,7 @@ const WINDOW_BYTES: u64 = 8 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_the_window_misses_nothing() -> Result<()> {
-    let plan = RegionsPlan::new(&[("eu", 2)])?.window(WINDOW_BYTES);
+    let plan = RegionsPlan::new(&[("eu", 2)])?.with_link(&format!("window.bytes = {WINDOW_BYTES}"));
     let regions = Regions::start(&plan).await?;
     let (watchers, from) = watch_all(&regions).await?;
     let (delegate, member, head) = fall_behind(&regions).await?;
@@ -196,7 +196,7 @@ async fn a_node_behind_the_window_misses_nothing() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_all_history_takes_a_snapshot() -> Result<()> {
-    let plan = RegionsPlan::new(&[("eu", 2)])?.window(WINDOW_BYTES);
+    let plan = RegionsPlan::new(&[("eu", 2)])?.with_link(&format!("window.bytes = {WINDOW_BYTES}"));
     let mut regions = Regions::start(&plan).await?;
     let (delegate, member, head) = fall_behind(&regions).await?;
     // Remove all history: compact the home and restart the hub.
@@ -212,11 +212,10 @@ async fn a_node_behind_all_history_takes_a_snapshot() -> Result<()> {
     regions
         .wait_for_revision(member, head, STALL_TIMEOUT)
         .await?;
-    let log = regions.nodes[member].process.log();
-    ensure!(
-        log.contains("rebuilding the replica from a snapshot"),
-        "no rebuild was logged:\n{log}"
-    );
+    let rebuilds = regions.nodes[member]
+        .process
+        .metric("meridian_replica_rebuilds_total");
+    ensure!(rebuilds.await? > 0.0, "the replica was not rebuilt");
     regions.rejoin(delegate, member);
     compare_replicas(&regions, STALL_TIMEOUT).await?;
     Ok(())

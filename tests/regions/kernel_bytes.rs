@@ -2,9 +2,9 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    link::{Hub, HubPlan, Node, NodePlan},
+    link::{Hub, HubPlan, Node, NodePlan, TOLERANT},
     namespaces::{InterfaceStats, VethPair},
     pki::Authority,
     release::Release,
@@ -18,26 +18,10 @@ const VALUE_BYTES: usize = 1_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kernel_counts_one_copy_for_four_gateways() -> Result<()> {
-    let mut ratios = Vec::new();
-    // On an overloaded machine, members may bypass their delegate. One undisturbed round is enough.
-    while ratios.len() < 5 {
-        let Some(share) = ratio().await? else {
-            return Ok(());
-        };
-        if (0.7..1.35).contains(&share) {
-            return Ok(());
-        }
-        ratios.push(share);
-    }
-    bail!("four gateways received {ratios:.2?} times the traffic of one")
-}
-
-/// Returns the traffic of four gateways relative to one, or `None` if namespaces are unavailable.
-async fn ratio() -> Result<Option<f64>> {
     let mut received = Vec::new();
     for gateways in [1, 4] {
         let Some(cable) = VethPair::create()? else {
-            return Ok(None);
+            return Ok(());
         };
         let (idle, busy) = measure(&cable, gateways).await?;
         let bytes = |stats: &InterfaceStats| stats.received_bytes;
@@ -50,7 +34,12 @@ async fn ratio() -> Result<Option<f64>> {
         );
         received.push(net as f64);
     }
-    Ok(Some(received[1] / received[0]))
+    let share = received[1] / received[0];
+    ensure!(
+        (0.7..1.35).contains(&share),
+        "four gateways received {share:.2} times the traffic of one"
+    );
+    Ok(())
 }
 
 /// Returns the traffic of an idle period and of an equally long busy one.
@@ -102,6 +91,7 @@ async fn home(
     std::fs::create_dir(dir.join("home"))?;
     let plan = HubPlan {
         address,
+        link: TOLERANT.to_owned(),
         ..HubPlan::new(cluster.endpoints())
     };
     let hub = Hub::start(&plan, &authority, &dir.join("home")).await?;
@@ -148,6 +138,7 @@ async fn region(
         let plan = NodePlan {
             identity: Some(authority.identity("eu", &name)),
             direct: Some(address),
+            link: TOLERANT.to_owned(),
             ..NodePlan::new("eu", &name)
         };
         nodes.push(Node::launch_with_ca_file(

@@ -86,8 +86,10 @@ async fn moved_home_keeps_the_first_cluster_id() -> Result<()> {
     }
     put(&client, "key", "value").await?;
     assert_eq!(hub_role(&regions).await?.as_deref(), Some("leading"));
-    let log = regions.nodes[node].process.log();
-    assert!(!log.contains("another cluster"), "{log}");
+    let rebuilds = regions.nodes[node]
+        .process
+        .metric("meridian_replica_rebuilds_total");
+    ensure!(rebuilds.await? == 0.0, "the replica was rebuilt");
     Ok(())
 }
 

@@ -1,7 +1,6 @@
 //! An etcd cluster with short timeouts, and clients for its members.
 
 use std::{
-    fmt,
     ops::{Deref, DerefMut},
     time::Duration,
 };
@@ -99,12 +98,6 @@ impl Cluster {
         })
         .await
     }
-
-    /// Waits for a leader and returns its raft term.
-    pub async fn term(&self) -> Result<u64> {
-        let client = self.connect(self.leader().await?)?;
-        Ok(client.status(StatusRequest {}).await?.raft_term)
-    }
 }
 
 impl Deref for Cluster {
@@ -118,18 +111,5 @@ impl Deref for Cluster {
 impl DerefMut for Cluster {
     fn deref_mut(&mut self) -> &mut Etcd {
         &mut self.etcd
-    }
-}
-
-/// Error context for a run in which etcd elected a leader without an injected fault.
-///
-/// A leader that stalled and was replaced can serve stale linearizable reads (etcd #20418). No gateway can
-/// correct that, so the run is inconclusive.
-#[derive(Debug)]
-pub struct UnplannedElection;
-
-impl fmt::Display for UnplannedElection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the etcd leader stalled and was replaced")
     }
 }

@@ -4,7 +4,7 @@
 #![allow(clippy::print_stdout, reason = "tests report progress")]
 #![allow(missing_docs, reason = "only tests and benchmarks use this crate")]
 
-pub use meridian_testkit::{ports, process, release};
+pub use meridian_testkit::{ports, prerequisite, process, release};
 
 pub mod campaign;
 pub mod client;

@@ -41,6 +41,14 @@ pub struct Operation {
 /// The operations of all clients, by register. Each register is empty at first.
 pub type Histories = BTreeMap<u64, Vec<Operation>>;
 
+/// Builds the checker, and looks for an etcd that is linearizable itself. Returns `false` if the test is skipped.
+pub fn can_check() -> Result<bool> {
+    let etcd = crate::release::Release::linearizable();
+    let file = tempfile::NamedTempFile::new()?;
+    let checked = etcd.and_then(|_| violations(&Histories::new(), file.path()));
+    Ok(crate::prerequisite::require("Go and a recent etcd", checked)?.is_some())
+}
+
 /// Saves the histories in `file` and checks them. Returns a line for each register that is not linearizable
 /// (`Illegal`) or that the checker could not decide (`Unknown`). Blocks the thread.
 pub fn violations(histories: &Histories, file: &Path) -> Result<Vec<String>> {

@@ -11,3 +11,6 @@ pub use hub::{Hub, HubPlan};
 pub use node::{Node, NodePlan};
 pub use process::{LinkStatus, NodeProcess};
 pub use site::{CommandOutput, PreparedSite, Site, SitePlan};
+
+/// Lines of `[link]` for a test that must not mistake a stalled machine for a failed node.
+pub const TOLERANT: &str = "failure_grace = \"5s\"";

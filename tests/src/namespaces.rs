@@ -54,7 +54,7 @@ pub struct VethPair {
 }
 
 impl VethPair {
-    /// Creates both namespaces. Prints the reason and returns `None` if the machine does not permit that.
+    /// Creates both namespaces. Returns `None` if the test is skipped because the machine does not permit that.
     pub fn create() -> Result<Option<Self>> {
         static NEXT_ID: AtomicU16 = AtomicU16::new(0);
         let name = format!(
@@ -66,8 +66,8 @@ impl VethPair {
             near: Namespace::named(&name, "a", Ipv4Addr::new(10, 203, 0, 1)),
             far: Namespace::named(&name, "b", Ipv4Addr::new(10, 203, 0, 2)),
         };
-        if let Err(error) = ip(&["netns", "add", &pair.near.name]) {
-            println!("SKIPPED: network namespaces are not permitted here: {error:#}");
+        let added = ip(&["netns", "add", &pair.near.name]);
+        if crate::prerequisite::require("network namespaces", added)?.is_none() {
             return Ok(None);
         }
         pair.connect()?;

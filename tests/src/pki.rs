@@ -195,6 +195,7 @@ impl Authority {
             key,
             window_bytes: WINDOW_BYTES,
             congestion: Congestion::default(),
+            failure_grace: std::time::Duration::ZERO,
         };
         let found = etcd.range(request::get(KEY)).await?;
         let next = found.header.context("no header")?.revision + 1;

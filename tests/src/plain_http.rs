@@ -43,6 +43,17 @@ pub async fn admin_json(admin: SocketAddr, path: &str) -> Result<Value> {
     admin_get(admin, path).await?.json()
 }
 
+/// Returns the sum of a metric's samples on an admin port. Fails if it has none.
+pub async fn metric(admin: SocketAddr, name: &str) -> Result<f64> {
+    let page = admin_get(admin, "/metrics").await?.body;
+    let lines = str::from_utf8(&page)?.lines();
+    let samples = lines.filter(|line| line.split(['{', ' ']).next() == Some(name));
+    let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    values
+        .reduce(|a, b| a + b)
+        .with_context(|| format!("{name} has no sample"))
+}
+
 async fn admin_get(admin: SocketAddr, path: &str) -> Result<HttpResponse> {
     let response = within(ADMIN_TIMEOUT, path, get(admin, path)).await??;
     ensure!(

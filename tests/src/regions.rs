@@ -45,8 +45,8 @@ pub struct RegionsPlan {
     pub regions: Vec<(String, usize)>,
     /// WAN conditions between each node and each hub, per direction.
     pub conditions: Conditions,
-    /// Overrides `link.window.bytes` on all hubs and nodes.
-    pub window_bytes: Option<u64>,
+    /// Lines added to `[link]` of all hubs and nodes.
+    pub link: String,
     /// Lines added to every node's `[gateway.etcd]`.
     pub etcd: String,
     /// Seed of the WAN emulators.
@@ -66,7 +66,7 @@ impl RegionsPlan {
                 .map(|(name, nodes)| ((*name).to_owned(), *nodes))
                 .collect(),
             conditions: Conditions::half_of(Duration::from_millis(10)),
-            window_bytes: None,
+            link: String::new(),
             etcd: String::new(),
             seed: 1,
         })
@@ -80,9 +80,9 @@ impl RegionsPlan {
         Self { conditions, ..self }
     }
 
-    pub fn window(self, bytes: u64) -> Self {
+    pub fn with_link(self, lines: &str) -> Self {
         Self {
-            window_bytes: Some(bytes),
+            link: lines.to_owned(),
             ..self
         }
     }
@@ -127,7 +127,7 @@ impl Regions {
         for n in 0..plan.hubs {
             let hub = HubPlan {
                 name: format!("hub-{n}"),
-                window_bytes: plan.window_bytes,
+                link: plan.link.clone(),
                 ..HubPlan::new(cluster.endpoints())
             };
             hubs.push(Hub::start(&hub, &authority, dir.path()).await?);
@@ -151,7 +151,7 @@ impl Regions {
         let index = self.nodes.len();
         NodePlan {
             conditions: self.plan.conditions,
-            window_bytes: self.plan.window_bytes,
+            link: self.plan.link.clone(),
             etcd: self.plan.etcd.clone(),
             seed: self.plan.seed.wrapping_add(index as u64 * 1_000),
             ..NodePlan::new(region, &format!("gw-{index}"))
@@ -334,12 +334,6 @@ impl Regions {
         each.fold(<(Volume, Volume)>::default(), |(down, up), (d, u)| {
             (down + d, up + u)
         })
-    }
-
-    /// See [`crate::link::NodeProcess::has_lost_a_hub`].
-    pub fn has_lost_a_hub(&self) -> bool {
-        let mut processes = self.nodes.iter().map(|node| &node.process);
-        processes.any(crate::link::NodeProcess::has_lost_a_hub)
     }
 
     pub fn log_tails(&self) -> String {

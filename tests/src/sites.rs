@@ -55,6 +55,8 @@ pub struct SitesPlan {
     pub members: usize,
     /// WAN conditions between any two regions, per direction.
     pub conditions: Conditions,
+    /// Lines added to `[link]` of all hubs and gateways.
+    pub link: &'static str,
     /// Lines added to `[move]`.
     pub move_lines: String,
     pub access: Access,
@@ -73,6 +75,7 @@ impl SitesPlan {
             conditions: Conditions::half_of(Duration::from_millis(
                 env_number("MERIDIAN_RTT_MS").unwrap_or(0),
             )),
+            link: "",
             move_lines: String::new(),
             two_hubs: &[],
             peer_ports: false,
@@ -122,6 +125,7 @@ impl Sites {
         let site_plan = SitePlan {
             first: REGIONS[0].to_owned(),
             home,
+            link: plan.link,
             move_lines,
             peer_ports: plan.peer_ports,
         };
@@ -129,7 +133,10 @@ impl Sites {
         let mut nodes = Vec::new();
         for region in REGIONS {
             // The sites' emulators already add the WAN conditions.
-            let node = NodePlan::new(region, "gw-0");
+            let node = NodePlan {
+                link: plan.link.to_owned(),
+                ..NodePlan::new(region, "gw-0")
+            };
             let mut node = Node::launch(&node, &hubs, &authority, dir.path())?;
             if plan.access == Access::Users {
                 node.log_in_as_root();
@@ -207,13 +214,6 @@ impl Sites {
             reached.await.with_context(|| self.log_tails())?;
         }
         Ok(())
-    }
-
-    /// See [`NodeProcess::has_lost_a_hub`].
-    pub fn has_lost_a_hub(&self) -> bool {
-        let sites = self.sites.iter().flat_map(Site::processes);
-        let mut processes = sites.chain(self.nodes.iter().map(|node| &node.process));
-        processes.any(NodeProcess::has_lost_a_hub)
     }
 
     pub fn log_tails(&self) -> String {

@@ -10,23 +10,11 @@ use crate::{
     gateway::{Dev, Gateway, GatewayPlan},
     regions::{Regions, RegionsPlan},
     release::Release,
-    wait::retry_if,
     wan::Conditions,
 };
 
 /// Long enough to expose races, and short enough for hundreds of cases.
 const ROUND_TRIP: Duration = Duration::from_millis(6);
-
-/// Whether a call failed because its node dropped a hub after 0.8 s without a response. That is correct
-/// behaviour when the test machine stalls.
-pub fn is_hub_lost(error: &anyhow::Error) -> bool {
-    format!("{error:#}").contains("possibly due to connection lost")
-}
-
-/// Runs a test that starts its own region, and repeats it if [`is_hub_lost`].
-pub async fn retry_if_hub_lost(test: impl AsyncFn() -> Result<()>) -> Result<()> {
-    retry_if(is_hub_lost, test).await
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -112,8 +100,9 @@ impl Target {
                 )
             }
             Kind::Region(release) => {
-                let plan =
-                    RegionsPlan::new(&[("eu", 2)])?.with_wan(Conditions::half_of(ROUND_TRIP));
+                let plan = RegionsPlan::new(&[("eu", 2)])?
+                    .with_wan(Conditions::half_of(ROUND_TRIP))
+                    .with_link(crate::link::TOLERANT);
                 let regions = Regions::start(&RegionsPlan {
                     release,
                     members,

@@ -34,6 +34,9 @@ const PERSISTENT_WATCHER: usize = 2;
 
 #[tokio::test]
 async fn replies_and_events_match_zookeeper() -> Result<()> {
+    if !has_zookeeper()? {
+        return Ok(());
+    }
     let (zookeeper, etcd) = tokio::try_join!(ZooKeeper::start(), start_etcd())?;
     let start = || start_gateway(etcd.endpoint(0), "container_check_interval = \"1h\"");
     let ((one, a), (other, b)) = tokio::try_join!(start(), start())?;
@@ -57,9 +60,10 @@ async fn replies_and_events_match_zookeeper() -> Result<()> {
         failures.iter().for_each(|failure| println!("{failure:#}"));
         ensure!(failures.is_empty(), "{} sequences differ", failures.len());
     }
-    for gateway in [one, other].iter_mut() {
+    for gateway in [one, other] {
+        let name = "meridian_zookeeper_unexpected_writes_total";
         ensure!(
-            !gateway.process().log().contains("unexpected write"),
+            meridian_tests::plain_http::metric(gateway.admin, name).await? == 0.0,
             "the gateways computed different trees"
         );
     }

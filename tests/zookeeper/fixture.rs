@@ -11,7 +11,8 @@ use meridian_gateway_zookeeper::{
 };
 use meridian_testkit::{
     Etcd, Release, ports,
-    process::Process,
+    prerequisite::require,
+    process::{Process, stdout_of},
     wait::{TIMEOUT, eventually, within},
 };
 use meridian_tests::gateway::{Gateway, GatewayPlan};
@@ -21,6 +22,8 @@ use tokio::{
     net::TcpStream,
 };
 
+const JAR: &str = "/usr/share/java/zookeeper.jar";
+
 pub(crate) const SUPERUSER: &str = "super:secret";
 pub(crate) const PERSISTENT: i32 = 0;
 pub(crate) const EPHEMERAL: i32 = 1;
@@ -29,13 +32,15 @@ pub(crate) const SEQUENTIAL: i32 = 2;
 /// Returns a command that runs Java with ZooKeeper's classes. `cargo xtask setup` installs both.
 pub(crate) fn java() -> Command {
     let mut command = Command::new("java");
-    command.args([
-        "-XX:TieredStopAtLevel=1",
-        "-XX:+UseSerialGC",
-        "-cp",
-        "/usr/share/java/zookeeper.jar",
-    ]);
+    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", JAR]);
     command
+}
+
+/// Looks for ZooKeeper and kazoo. Returns `false` if the test is skipped.
+pub(crate) fn has_zookeeper() -> Result<bool> {
+    let kazoo = stdout_of(Command::new("/usr/bin/python3").args(["-c", "import kazoo"]));
+    let found = kazoo.and_then(|_| Ok(fs::metadata(JAR)?));
+    Ok(require("ZooKeeper and kazoo", found)?.is_some())
 }
 
 /// A standalone ZooKeeper server.

@@ -14,6 +14,9 @@ use crate::fixture::*;
 
 #[tokio::test]
 async fn import_keeps_stats_acls_and_sequence_numbers() -> Result<()> {
+    if !has_zookeeper()? {
+        return Ok(());
+    }
     let (zookeeper, etcd) = tokio::try_join!(ZooKeeper::start(), start_etcd())?;
     let (_gateway, address) = start_gateway(etcd.endpoint(0), "").await?;
     let (mut source, mut target) = (connect(zookeeper.address).await?, connect(address).await?);
@@ -115,6 +118,9 @@ print(client.server_version(), client.get("/count")[0], len(client.Queue("/queue
 
 #[tokio::test]
 async fn zkcli_and_kazoo_work_unchanged() -> Result<()> {
+    if !has_zookeeper()? {
+        return Ok(());
+    }
     let etcd = start_etcd().await?;
     let (_gateway, address) = start_gateway(etcd.endpoint(0), "").await?;
     let (address, script) = (address.to_string(), etcd.dir().join("script"));

@@ -23,6 +23,9 @@ use tokio::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recipes_never_have_two_holders_or_a_forgotten_waiter() -> Result<()> {
+    if !crate::fixture::has_zookeeper()? {
+        return Ok(());
+    }
     let conditions = Conditions::half_of(Duration::from_millis(80));
     let move_lines = "max_pause = \"15s\"".to_owned();
     let mut sites = Sites::start(&SitesPlan {

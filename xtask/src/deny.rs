@@ -13,30 +13,22 @@ const VERSION: &str = "0.19.0";
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What to do when the advisory database cannot be downloaded.
-#[derive(Clone, Copy)]
-pub(crate) enum Offline {
-    Fail,
-    SkipAdvisories,
-}
-
-/// Runs cargo-deny with `deny.toml`, installing it first if necessary.
-pub(crate) fn run(workspace: &Workspace, offline: Offline) -> Result<()> {
+/// Runs cargo-deny with `deny.toml`, installing it first if necessary. If the advisory database cannot be
+/// downloaded, `offline` gets the error, and may let the other checks run.
+pub(crate) fn run(
+    workspace: &Workspace,
+    offline: impl FnOnce(anyhow::Error) -> Result<()>,
+) -> Result<()> {
     let program = install(workspace).context("install cargo-deny")?;
     let mut check = workspace.program(&program);
     check.args(["--locked", "check", "licenses", "sources"]);
     let mut fetch = workspace.program(&program);
     let fetched = process::run_within(fetch.args(["fetch", "db"]), FETCH_TIMEOUT, OnTimeout::Kill);
-    match (fetched, offline) {
-        (Ok(()), _) => process::run(check.arg("advisories")),
-        (Err(error), Offline::Fail) => Err(error.context("download the RustSec advisory database")),
-        (Err(_), Offline::SkipAdvisories) => {
-            println!(
-                "deny: advisories NOT CHECKED: the RustSec database is unreachable. Run `cargo xtask deny` on a machine with internet access."
-            );
-            process::run(&mut check)
-        }
+    match fetched {
+        Ok(()) => drop(check.arg("advisories")),
+        Err(error) => offline(error.context("cannot download the RustSec advisory database"))?,
     }
+    process::run(&mut check)
 }
 
 fn install(workspace: &Workspace) -> Result<PathBuf> {
@@ -46,16 +38,7 @@ fn install(workspace: &Workspace) -> Result<PathBuf> {
         return Ok(program);
     }
     // conda-forge has a binary; compiling takes ten minutes on two cores.
-    let mut download = workspace.program("micromamba");
-    download.args([
-        "create",
-        "--quiet",
-        "--yes",
-        "--channel",
-        "conda-forge",
-        "--prefix",
-    ]);
-    if process::output(download.arg(&root).arg(format!("cargo-deny={VERSION}"))).is_err() {
+    if crate::setup::conda_install(&root, &format!("cargo-deny={VERSION}")).is_err() {
         let mut compile = workspace.cargo([
             "install",
             "cargo-deny",

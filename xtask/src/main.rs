@@ -76,7 +76,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Dist(options) => dist::run(&workspace, &options),
         Command::TestDist(options) => dist::test::artifacts(&workspace, &options),
         Command::TestUpgrade(previous) => dist::test::upgrade(&workspace, &previous),
-        Command::Deny => deny::run(&workspace, deny::Offline::Fail),
+        Command::Deny => deny::run(&workspace, Err),
         Command::Tidy => tidy::run(&workspace),
         Command::Bench(options) => bench::run(&workspace, &options),
         Command::Browser(options) => browser::run(&workspace, &options),

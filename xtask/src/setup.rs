@@ -1,12 +1,14 @@
 //! `cargo xtask setup`: installs the programs that tests need. It starts no services.
 //!
-//! Setup fails only if no etcd is available afterwards. Tests that need another missing program are skipped.
+//! In CI, setup fails if a program is missing afterwards. Elsewhere only etcd is required, and tests that need
+//! another missing program are skipped.
 
 mod debian;
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use meridian_testkit::{prerequisite::is_ci, release};
 use tempfile::TempDir;
 
 use crate::{
@@ -15,6 +17,9 @@ use crate::{
 };
 
 const ETCD_VERSION: &str = "3.6.16";
+
+/// The newest release that conda-forge has.
+const CONSUL_VERSION: &str = "1.7.3";
 
 /// Each program and its Go module under `go.etcd.io/etcd`.
 const ETCD_PROGRAMS: [(&str, &str); 3] = [
@@ -86,8 +91,13 @@ const OPTIONAL_TOOLS: &[Tool] = &[
     },
     Tool {
         name: "Python clients",
-        is_installed: has_python_clients,
+        is_installed: |_| release::python_with("etcd3, consul").is_ok(),
         install: install_python_clients,
+    },
+    Tool {
+        name: "Consul (conda-forge)",
+        is_installed: |_| release::consul().is_ok(),
+        install: |tools| conda_install(&tools.join("consul"), &format!("consul={CONSUL_VERSION}")),
     },
 ];
 
@@ -97,7 +107,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let has_etcd = || ETCD_RELEASES.iter().any(|tool| (tool.is_installed)(&tools));
     for tool in &ETCD_RELEASES {
         if !options.required_only || !has_etcd() {
-            tool.ensure_installed(&tools);
+            tool.ensure_installed(&tools)?;
         }
     }
     ensure!(
@@ -107,13 +117,13 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if !options.required_only {
         OPTIONAL_TOOLS
             .iter()
-            .for_each(|tool| tool.ensure_installed(&tools));
+            .try_for_each(|tool| tool.ensure_installed(&tools))?;
     }
     Ok(())
 }
 
 impl Tool {
-    fn ensure_installed(&self, tools: &Path) {
+    fn ensure_installed(&self, tools: &Path) -> Result<()> {
         let name = self.name;
         if !(self.is_installed)(tools) {
             println!("setup: {name}: installing");
@@ -124,9 +134,25 @@ impl Tool {
         if (self.is_installed)(tools) {
             println!("setup: {name}: available");
         } else {
+            ensure!(!is_ci(), "cannot install {name}");
             println!("setup: {name}: NOT AVAILABLE; tests that need it will be skipped");
         }
+        Ok(())
     }
+}
+
+/// Installs a package from conda-forge into `prefix`.
+pub(crate) fn conda_install(prefix: &Path, package: &str) -> Result<()> {
+    let program = process::on_path("micromamba").context("micromamba is not installed")?;
+    let flags = [
+        "create",
+        "--quiet",
+        "--yes",
+        "--channel",
+        "conda-forge",
+        "--prefix",
+    ];
+    execute(Command::new(program).args(flags).arg(prefix).arg(package))
 }
 
 fn has_built_etcd(tools: &Path) -> bool {
@@ -165,11 +191,6 @@ fn build_etcd(tools: &Path) -> Result<()> {
         }
         Ok(())
     })
-}
-
-fn has_python_clients(tools: &Path) -> bool {
-    let mut python = Command::new(tools.join("venv/bin/python"));
-    process::output(python.args(["-c", "import etcd3, consul"])).is_ok()
 }
 
 /// Creates a virtual environment. Use only its `bin/python`: the other scripts in `bin` refer to the temporary

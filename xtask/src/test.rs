@@ -6,7 +6,8 @@
 use std::{
     collections::VecDeque,
     fs,
-    path::PathBuf,
+    io::Write,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::Mutex,
     thread,
@@ -15,6 +16,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use cargo_metadata::Message;
+use meridian_testkit::prerequisite::SKIPPED_FILE_VARIABLE;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::{
@@ -59,7 +61,21 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let started = Instant::now();
+    let (started, skipped) = (Instant::now(), NamedTempFile::new()?);
+    let result = run_stages(workspace, options, &skipped);
+    let skipped = fs::read_to_string(skipped)?;
+    skipped.lines().for_each(|line| println!("SKIPPED {line}"));
+    result?;
+    let (time, count) = (started.elapsed(), skipped.lines().count());
+    println!("all stages passed in {time:.0?}, {count} skipped");
+    Ok(())
+}
+
+/// Lists everything that does not run in `skipped`.
+fn run_stages(workspace: &Workspace, options: &Options, mut skipped: &NamedTempFile) -> Result<()> {
+    if options.quick {
+        writeln!(skipped, "because of --quick: {}", SLOW_SUITES.join(", "))?;
+    }
     stage("fmt", || {
         process::run(&mut workspace.cargo(["fmt", "--all", "--check"]))
             .context("run `cargo fmt --all`")
@@ -72,7 +88,13 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         || stage("build", || build(workspace)),
         || {
             stage("deny", || {
-                deny::run(workspace, deny::Offline::SkipAdvisories)
+                // Advisories change without a change to the code, so they are no prerequisite even in CI.
+                deny::run(workspace, |error| {
+                    Ok(writeln!(
+                        skipped,
+                        "advisories (`cargo xtask deny`): {error}"
+                    )?)
+                })
             })?;
             stage("setup", || setup::run(workspace, &tools))
         },
@@ -80,11 +102,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let mut binaries = test_binaries(workspace)?;
     binaries.retain(|binary| !options.quick || binary.slow_rank.is_none());
     concurrently(
-        || stage("test", || run_tests(workspace, binaries)),
+        || stage("test", || run_tests(workspace, binaries, skipped.path())),
         || lint(workspace),
-    )?;
-    println!("all stages passed in {:.0?}", started.elapsed());
-    Ok(())
+    )
 }
 
 /// Builds all binaries and tests.
@@ -185,7 +205,7 @@ fn test_binaries(workspace: &Workspace) -> Result<Vec<TestBinary>> {
 
 /// Runs all binaries, even after a failure. Two workers start at opposite ends of the list, so that the largest
 /// suites run next to small ones.
-fn run_tests(workspace: &Workspace, binaries: Vec<TestBinary>) -> Result<()> {
+fn run_tests(workspace: &Workspace, binaries: Vec<TestBinary>, skipped: &Path) -> Result<()> {
     let scratch = scratch_dir()?;
     let queue = Mutex::new(VecDeque::from(binaries));
     let worker = |pop: fn(&mut VecDeque<TestBinary>) -> Option<TestBinary>| {
@@ -197,6 +217,7 @@ fn run_tests(workspace: &Workspace, binaries: Vec<TestBinary>) -> Result<()> {
                 .current_dir(&binary.package_dir)
                 .env("CARGO_MANIFEST_DIR", &binary.package_dir)
                 .env("TMPDIR", scratch.path())
+                .env(SKIPPED_FILE_VARIABLE, skipped)
                 .env(BINARY_VARIABLE, workspace.binary("debug", "meridian"));
             if let Err(error) = run_buffered(&binary.name, &mut command, TEST_BINARY_TIMEOUT) {
                 failures.push(format!("{}: {error:#}", binary.name));
@@ -253,6 +274,7 @@ mod tests {
             run_tests(
                 &workspace,
                 programs.iter().enumerate().map(binary).collect(),
+                Path::new("/dev/null"),
             )
         };
         run(&["true", "true"]).unwrap();

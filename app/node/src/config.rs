@@ -126,6 +126,7 @@ pub(super) fn link_config(link: &Link) -> LinkConfig {
         crl,
         identity: FilePair { cert, key },
         congestion,
+        failure_grace,
         window: _,
     } = link;
     LinkConfig {
@@ -134,6 +135,7 @@ pub(super) fn link_config(link: &Link) -> LinkConfig {
         cert: cert.clone(),
         key: key.clone(),
         window_bytes: meridian_delegate::link::WINDOW_BYTES,
+        failure_grace: *failure_grace,
         congestion: match congestion {
             CongestionConf::Cubic => Congestion::Cubic,
             CongestionConf::Bbr => Congestion::Bbr,

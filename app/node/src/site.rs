@@ -87,7 +87,12 @@ pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
             standby_timeout: moving.standby_timeout,
             max_pause: moving.max_pause,
             peer_wait: moving.peer_wait,
-            ..Timeouts::default()
+            ..Timeouts::with_failure_grace(
+                conf.roles
+                    .link()
+                    .map(|link| link.failure_grace)
+                    .unwrap_or_default(),
+            )
         },
         trust,
     }

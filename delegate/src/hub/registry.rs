@@ -97,13 +97,13 @@ struct MirrorReport {
 }
 
 impl Registry {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(failure_grace: Duration) -> Self {
         // Terms start at the Unix time in milliseconds, so they keep increasing across restarts.
         let first_term = std::time::UNIX_EPOCH
             .elapsed()
             .map_or(1, |time| time.as_millis());
         Self {
-            assigner: Assigner::new(Term::new(first_term as u64)),
+            assigner: Assigner::new(Term::new(first_term as u64), failure_grace),
             started: Instant::now(),
             sessions: BTreeMap::new(),
             turned_away: BTreeMap::new(),

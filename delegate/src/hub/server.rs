@@ -83,13 +83,14 @@ impl HubServer {
         local: Arc<LocalNode>,
         state: watch::Receiver<HubState>,
         spool: Arc<Spool>,
+        failure_grace: Duration,
     ) -> Self {
         Self {
             local,
             state,
             stopping: CancellationToken::new(),
             spool,
-            registry: Mutex::new(Registry::new()),
+            registry: Mutex::new(Registry::new(failure_grace)),
             directory: GatewayDirectory::default(),
             siblings: SiblingServer::default(),
             open_calls: OpenCalls::default(),

@@ -22,6 +22,8 @@ pub struct LinkConfig {
     pub window_bytes: u64,
     /// The congestion controller.
     pub congestion: Congestion,
+    /// Added to the timeouts after which a silent or lagging hub or delegate is replaced.
+    pub failure_grace: Duration,
 }
 
 /// A congestion controller.

@@ -80,6 +80,8 @@ pub(crate) type Announcements = Vec<(NodeName, Assignment)>;
 #[derive(Debug)]
 pub(crate) struct Assigner {
     term: Term,
+    /// Added to the timeouts that detect a failed delegate.
+    grace: Duration,
     head: HeadHistory,
     pauses: PauseDetector,
     regions: BTreeMap<String, Region>,
@@ -87,10 +89,11 @@ pub(crate) struct Assigner {
 
 impl Assigner {
     /// `first_term` must be higher than all terms of this hub's earlier runs.
-    pub(crate) fn new(first_term: Term) -> Self {
+    pub(crate) fn new(first_term: Term, grace: Duration) -> Self {
         Self {
             term: first_term,
-            head: HeadHistory::new(LAG_TIMEOUT),
+            grace,
+            head: HeadHistory::new(LAG_TIMEOUT + grace),
             pauses: PauseDetector::default(),
             regions: BTreeMap::new(),
         }
@@ -120,6 +123,7 @@ impl Assigner {
                     relay,
                     position,
                     last_contact: now,
+                    timeout: HEARTBEAT_TIMEOUT + self.grace,
                     complained_at: None,
                     complained_twice: false,
                     is_preferred: false,
@@ -409,6 +413,8 @@ struct NodeEntry {
     relay: Option<String>,
     position: Revision,
     last_contact: Duration,
+    /// How long after `last_contact` the node counts as alive.
+    timeout: Duration,
     complained_at: Option<Duration>,
     complained_twice: bool,
     /// See [`Event::Preferred`].
@@ -417,7 +423,7 @@ struct NodeEntry {
 
 impl NodeEntry {
     fn is_alive(&self, now: Duration) -> bool {
-        now < self.last_contact + HEARTBEAT_TIMEOUT
+        now < self.last_contact + self.timeout
     }
 
     fn complain(&mut self, now: Duration) {

@@ -127,6 +127,8 @@ pub(crate) enum Command {
 #[derive(Debug)]
 pub(crate) struct SourceChooser {
     me: NodeName,
+    /// Added to the timeouts that detect a failed hub or delegate.
+    grace: Duration,
     pauses: PauseDetector,
     hub: Option<HubState>,
     /// The assigned delegate, if it is another node.
@@ -199,16 +201,17 @@ struct StreamState {
 }
 
 impl SourceChooser {
-    pub(crate) fn new(me: NodeName) -> Self {
+    pub(crate) fn new(me: NodeName, grace: Duration) -> Self {
         Self {
             me,
+            grace,
             pauses: PauseDetector::default(),
             hub: None,
             delegate: None,
             has_delegate_link: false,
             stream: StreamState::default(),
             position: Revision::ZERO,
-            head: HeadHistory::new(LAG_TIMEOUT),
+            head: HeadHistory::new(LAG_TIMEOUT + grace),
             assignment: None,
             gossip: None,
             next_complaint: Duration::ZERO,
@@ -488,12 +491,12 @@ impl SourceChooser {
             hub.failures += 1;
             self.stream.end(now, &Source::Hub);
         } else if let Some((Source::Hub, sent)) = self.stream.pending
-            && now >= sent + SUBSCRIBE_TIMEOUT
+            && now >= sent + SUBSCRIBE_TIMEOUT + self.grace
         {
             hub.failures += 1;
             self.stream.pending = None;
         }
-        if now >= hub.last_contact + HUB_TIMEOUT
+        if now >= hub.last_contact + HUB_TIMEOUT + self.grace
             || hub
                 .rejecting_since
                 .is_some_and(|since| now >= since + HUB_BEHIND_TIMEOUT)
@@ -505,10 +508,10 @@ impl SourceChooser {
     }
 
     fn check_delegate(&mut self, now: Duration) {
-        let lags = self.lags(now);
+        let (lags, timeout) = (self.lags(now), DELEGATE_TIMEOUT + self.grace);
         let stream = &mut self.stream;
         // The stream may still come from a former delegate.
-        if stream.is_from_delegate() && now >= stream.last_contact + DELEGATE_TIMEOUT {
+        if stream.is_from_delegate() && now >= stream.last_contact + timeout {
             stream.source = Source::None;
             stream.missing_since = Some(stream.last_contact);
         }
@@ -517,8 +520,8 @@ impl SourceChooser {
         };
         let source = Source::Delegate(delegate.name.clone());
         let is_streaming = stream.source == source;
-        let is_silent = now >= delegate.last_contact + DELEGATE_TIMEOUT;
-        let is_overdue = now >= delegate.waiting_since + DELEGATE_TIMEOUT;
+        let is_silent = now >= delegate.last_contact + timeout;
+        let is_overdue = now >= delegate.waiting_since + timeout;
         let timed_out = match delegate.link {
             LinkState::Connecting | LinkState::Broken { .. } => is_overdue,
             LinkState::Up => is_silent || (!is_streaming && is_overdue),

@@ -114,6 +114,7 @@ impl Driver {
         node: Arc<NodeState>,
         addresses: Vec<String>,
         delegate_term: watch::Sender<Option<Term>>,
+        failure_grace: Duration,
     ) -> Self {
         Self {
             delegate_term,
@@ -122,7 +123,7 @@ impl Driver {
             last_tick: (Instant::now(), Duration::ZERO),
             last_task: TaskId::default(),
             hub_chooser: HubChooser::new(addresses.len()),
-            source_chooser: SourceChooser::new(node.local.me.clone()),
+            source_chooser: SourceChooser::new(node.local.me.clone(), failure_grace),
             node,
             addresses,
             sessions: BTreeMap::new(),

@@ -160,8 +160,8 @@ impl Machine {
         if may_claim && lease.is_released {
             return Some(Command::TakeToken(lease.ticket));
         }
-        let is_overdue =
-            lease.is_idle && now + self.timeouts.election_interval >= vacant_since + self.grace;
+        let due = vacant_since + self.grace + self.timeouts.failure_grace;
+        let is_overdue = lease.is_idle && now + self.timeouts.election_interval >= due;
         let replaces = may_claim && (is_overdue || candidacy.deposes);
         replaces.then(|| Command::Replace(self.claim(fresh_ticket)))
     }

@@ -112,6 +112,7 @@ impl Deployment {
             peer_ports: false,
             first: "us".to_owned(),
             home: String::new(),
+            link: "",
             move_lines: "lease_hold = \"10m\"".to_owned(),
         };
         let mut this = Self {
@@ -198,8 +199,8 @@ impl Deployment {
     /// Checks that every replica and the standby hold the same keys as the home.
     pub(super) async fn check_copies(&self) -> Result<()> {
         for process in self.processes() {
-            let rewinds = process.log().matches("watches_canceled=").count();
-            ensure!(rewinds <= 1, "{} applied a lost tail again", process.name);
+            let rewinds = process.metric("meridian_replica_rollbacks_total").await?;
+            ensure!(rewinds <= 1.0, "{} applied a lost tail again", process.name);
         }
         let (home, standby) = self.roles().await?;
         let home = home.cluster.connect(0)?;

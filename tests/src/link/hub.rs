@@ -23,8 +23,8 @@ pub struct HubPlan {
     /// Lines added to `[home]`.
     pub home_lines: String,
     pub address: IpAddr,
-    /// Overrides `link.window.bytes`.
-    pub window_bytes: Option<u64>,
+    /// Lines added to `[link]`.
+    pub link: String,
 }
 
 impl HubPlan {
@@ -35,7 +35,7 @@ impl HubPlan {
             home,
             home_lines: String::new(),
             address: Ipv4Addr::LOCALHOST.into(),
-            window_bytes: None,
+            link: String::new(),
         }
     }
 
@@ -52,9 +52,7 @@ impl HubPlan {
              [hub]\nlisten = \"{listen}\"\n\n\
              [link]\nca = {ca:?}\ncert = {:?}\nkey = {:?}\n{}\n\
              [admin]\nlisten = \"{admin}\"\n\n[log]\nformat = \"text\"\nlevel = \"info\"\n",
-            own.cert,
-            own.key,
-            window(self.window_bytes),
+            own.cert, own.key, self.link,
         )
     }
 }
@@ -78,10 +76,4 @@ impl Hub {
         process.ready().await?;
         Ok(Self { process, listen })
     }
-}
-
-pub(super) fn window(bytes: Option<u64>) -> String {
-    bytes.map_or_else(String::new, |bytes| {
-        format!("\n[link.window]\nbytes = {bytes}\n")
-    })
 }

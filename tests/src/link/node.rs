@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use super::{hub::window, process::NodeProcess};
+use super::process::NodeProcess;
 use crate::{
     client::Client,
     pki::{Authority, Identity, NodeCertificate},
@@ -22,8 +22,8 @@ pub struct NodePlan {
     pub name: String,
     /// Replaces the certificate that would be issued for this region and name.
     pub identity: Option<Identity>,
-    /// Overrides `link.window.bytes`.
-    pub window_bytes: Option<u64>,
+    /// Lines added to `[link]`.
+    pub link: String,
     /// Lines added to `[gateway.etcd]`.
     pub etcd: String,
     /// Lines added to `[gateway.replica]`.
@@ -42,7 +42,7 @@ impl NodePlan {
             region: region.to_owned(),
             name: name.to_owned(),
             identity: None,
-            window_bytes: None,
+            link: String::new(),
             etcd: String::new(),
             replica: String::new(),
             conditions: Conditions::default(),
@@ -199,7 +199,7 @@ impl NodePlan {
             at.lan,
             own.cert,
             own.key,
-            window(self.window_bytes),
+            self.link,
             at.client,
             self.etcd,
             self.replica,

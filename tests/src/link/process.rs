@@ -88,7 +88,7 @@ impl NodeProcess {
         self.process = None;
     }
 
-    /// Sends SIGSTOP. The sockets stay open, but the process does not respond.
+    /// Stops the process with SIGSTOP. The sockets stay open, but the process does not respond.
     pub fn freeze(&self) -> Result<()> {
         self.process()?.signal(Signal::STOP)
     }
@@ -157,10 +157,9 @@ impl NodeProcess {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// Whether the node dropped a hub after 0.8 s without a response. Without an injected fault, this means
-    /// that the test machine stalled, and that calls in flight failed for a valid reason.
-    pub fn has_lost_a_hub(&self) -> bool {
-        self.log().contains("hub unresponsive")
+    /// Returns the sum of a metric's samples.
+    pub async fn metric(&self, name: &str) -> Result<f64> {
+        plain_http::metric(self.admin, name).await
     }
 
     pub fn log_tail(&self) -> String {

@@ -46,6 +46,8 @@ pub struct SitePlan {
     pub first: String,
     /// Lines added to `[home]`.
     pub home: String,
+    /// Lines added to `[link]`.
+    pub link: &'static str,
     /// Lines added to `[move]`.
     pub move_lines: String,
     /// Whether the mirrors use `[home.peers]`.
@@ -133,7 +135,7 @@ impl Site {
                     let config = format!(
                         "[node]\nname = \"{name}\"\nregion = \"{region}\"\n\n\
                  [home]\nendpoints = {:?}\n{}\n\n[hub]\nlisten = \"{listen}\"\n\n\
-                 [link]\nca = {:?}\ncert = {:?}\nkey = {:?}\n\n\
+                 [link]\nca = {:?}\ncert = {:?}\nkey = {:?}\n{}\n\n\
                  [gateway.etcd]\nlisten = \"{client}\"\n\n\
                  [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{node}\"\n\
                  peer_wait = \"1s\"\n{}\n\n[move.sites]\n{}\n\
@@ -143,6 +145,7 @@ impl Site {
                         authority.file(),
                         identity.cert,
                         identity.key,
+                        plan.link,
                         plan.first,
                         plan.move_lines,
                         sites.collect::<String>(),

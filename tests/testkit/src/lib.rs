@@ -4,6 +4,7 @@
 
 mod etcd;
 pub mod ports;
+pub mod prerequisite;
 pub mod process;
 pub mod release;
 pub mod wait;

@@ -6,7 +6,7 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -61,10 +61,26 @@ impl Process {
         self.child.id()
     }
 
-    /// Sends a signal.
+    /// Sends a signal. After SIGSTOP, blocks until every thread of the process has stopped: until then, the
+    /// others can still serve a request.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill_process(Pid::from_child(&self.child), signal)
-            .with_context(|| format!("cannot signal {}", self.name))
+            .with_context(|| format!("cannot signal {}", self.name))?;
+        let started = Instant::now();
+        while signal == Signal::STOP && self.has_running_thread()? {
+            ensure!(started.elapsed() < TIMEOUT, "{} does not stop", self.name);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
+
+    fn has_running_thread(&self) -> Result<bool> {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.id()))?;
+        // The state follows the thread's name, which is in parentheses. A thread that has ended has no file.
+        let stats =
+            threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+        let mut states = stats.filter_map(|stat| stat.rsplit_once(") ")?.1.chars().next());
+        Ok(states.any(|state| !matches!(state, 'T' | 'Z' | 'X')))
     }
 
     /// Returns the exit status, or `None` while the process runs.

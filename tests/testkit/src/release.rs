@@ -60,6 +60,18 @@ impl Release {
         Ok(&Self::installed()?[0])
     }
 
+    /// Returns the newest release if it keeps reads linearizable after its leader was paused (etcd #20418).
+    pub fn linearizable() -> Result<&'static Self> {
+        let newest = Self::newest()?;
+        let is_fixed = matches!(newest.version, Version(3, 4, 42..) | Version(3, 5, 28..));
+        ensure!(
+            is_fixed || newest.version >= Version(3, 6, 9),
+            "etcd {} can serve stale reads",
+            newest.version
+        );
+        Ok(newest)
+    }
+
     /// Whether this is version `major.minor` or later.
     pub fn since(&self, major: u32, minor: u32) -> bool {
         self.version >= Version(major, minor, 0)
@@ -84,6 +96,20 @@ impl Release {
 /// Returns the directory into which `cargo xtask setup` installs programs.
 pub fn tools_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.meridian/tools")
+}
+
+/// Returns the Consul that `cargo xtask setup` has installed, or else the one on `PATH`. `CONSUL_BIN` overrides both.
+pub fn consul() -> Result<PathBuf> {
+    let installed = Some(tools_dir().join("consul/bin/consul")).filter(|path| path.is_file());
+    let named = env::var_os("CONSUL_BIN").map(PathBuf::from);
+    let program = named.or(installed).unwrap_or_else(|| "consul".into());
+    stdout_of(clean_command(&program).arg("version")).map(|_| program)
+}
+
+/// Returns the Python that `cargo xtask setup` has installed, if it can import `module`.
+pub fn python_with(module: &str) -> Result<PathBuf> {
+    let python = tools_dir().join("venv/bin/python");
+    stdout_of(clean_command(&python).args(["-c", &format!("import {module}")])).map(|_| python)
 }
 
 /// Returns the Go command that downloads, builds and runs the linearizability checker in `tests/porcupine`.

@@ -119,6 +119,8 @@ impl Links {
             key,
             window_bytes: meridian_delegate::link::WINDOW_BYTES,
             congestion: Congestion::Cubic,
+            // No node of this process fails alone, so silence only means that the machine is busy.
+            failure_grace: Duration::from_secs(8),
         };
         Ok((node, link))
     }

@@ -64,7 +64,7 @@ pub(super) struct Site {
     pub(super) region: &'static str,
     dir: PathBuf,
     files: NodeFiles,
-    /// TOML that every site appends to its `[move]` table: more keys, then subtables.
+    /// TOML that every site appends to its `[move]` table: more keys, subtables, and the start of `[link]`.
     shared_toml: String,
     /// The address of the proxy in front of the hub.
     public_address: SocketAddr,
@@ -90,12 +90,17 @@ impl Demo {
     ) -> Result<Self> {
         let links = Links::new(&dir, root.child("links"))?;
         let (mut addresses, mut shared_toml, mut arbiter) = (Vec::new(), String::new(), None);
+        let mut link_toml = "";
         if failover == Failover::Automatic {
             let (address, _) = reserve_tcp(ANY_PORT)?;
             arbiter = Some(start_cluster("arbiter", dir.join("arbiter"), address).await?);
             shared_toml = format!(
                 "durability = \"standby\"\n[move.arbiter]\nendpoints = [\"http://{address}\"]\n"
             );
+        } else {
+            // Nothing fails without notice, so silence only means that the machine is busy.
+            shared_toml += "max_pause = \"30s\"\n";
+            link_toml = "failure_grace = \"8s\"";
         }
         shared_toml += "[move.sites]\n";
         for region in REGIONS {
@@ -103,6 +108,7 @@ impl Demo {
             shared_toml += &format!("{region} = [\"{public_address}\"]\n");
             addresses.push((region, public_address));
         }
+        shared_toml += &format!("[link]\n{link_toml}");
         let mut sites = Vec::new();
         for (region, public_address) in addresses {
             sites.push(Site::new(
@@ -225,9 +231,8 @@ impl Site {
         let text = format!(
             "[node]\nname = \"hub\"\nregion = \"{region}\"\ndrain_timeout = \"1s\"\n\n\
              [home]\nendpoints = [\"http://{cluster_address}\"]\n\n[hub]\nlisten = \"{hub}\"\n\n\
-             [link]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n\
              [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{relay}\"\npeer_wait = \"1s\"\n\n\
-             {shared_toml}\n[gateway.etcd]\nlisten = \"{gateway_address}\"\n\n\
+             {shared_toml}\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n[gateway.etcd]\nlisten = \"{gateway_address}\"\n\n\
              [admin]\nlisten = \"{admin_address}\"\n",
             REGIONS[0],
         );

@@ -18,7 +18,7 @@ fn node(name: &str) -> NodeName {
 
 impl Harness {
     fn new() -> Self {
-        let assigner = Assigner::new(Term::new(10));
+        let assigner = Assigner::new(Term::new(10), Duration::ZERO);
         Self {
             assigner,
             now: Duration::ZERO,

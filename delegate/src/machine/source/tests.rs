@@ -51,7 +51,7 @@ fn describe(command: Command) -> String {
 impl Harness {
     fn new() -> Self {
         Self {
-            chooser: SourceChooser::new(node("m")),
+            chooser: SourceChooser::new(node("m"), Duration::ZERO),
             now: Duration::ZERO,
         }
     }

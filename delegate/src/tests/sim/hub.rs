@@ -45,7 +45,7 @@ impl Hub {
         relay.window.reset_to(position);
         let millis = u64::try_from(now.as_millis()).expect("short");
         Self {
-            assigner: Assigner::new(Term::new(millis + 1)),
+            assigner: Assigner::new(Term::new(millis + 1), Duration::ZERO),
             relay,
             leader: None,
             encoder: Encoder::new(config, GroupId::new(id << 32)),

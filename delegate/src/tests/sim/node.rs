@@ -62,7 +62,7 @@ impl Node {
         window_bytes: usize,
     ) -> Self {
         Self {
-            chooser: SourceChooser::new(name.clone()),
+            chooser: SourceChooser::new(name.clone(), std::time::Duration::ZERO),
             hubs: HubChooser::new(hub_pids.len()),
             relay: Relay::new(window_bytes),
             continuity: None,
