@@ -191,3 +191,49 @@ async fn frontend_behind_a_hub_uses_its_own_user() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn changed_passwords_are_reported_until_their_files_have_them() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let (root, directory) = (enable(&home).await?, tempfile::tempdir()?);
+    let write = |user, password| {
+        let lines = users::login_config(directory.path(), user, password)?;
+        anyhow::Ok(lines.replacen("root", user, 1))
+    };
+    let names = ["node", "consul"];
+    for user in names {
+        users::add(&root, user, "root").await?;
+    }
+    let frontend = write("consul", PASSWORD)? + "\nallow_open = true";
+    let plan = with_home(&home, &write("node", PASSWORD)?);
+    let gateway = ConsulGateway::start(&plan, &frontend).await?;
+    let admin = gateway.gateway.admin;
+    let reports = |rejected: usize, mode: &'static str| {
+        eventually(TIMEOUT, "the status", move || async move {
+            let status = plain_http::admin_json(admin, "/status.json").await?;
+            let problems = status["problems"].as_array().context("problems")?;
+            let is_login = |problem: &Value| problem.to_string().contains("rejects the login");
+            ensure!(
+                problems.len() == rejected && problems.iter().all(is_login),
+                "{status}"
+            );
+            ensure!(status["mode"] == mode, "{status}");
+            Ok(())
+        })
+    };
+    reports(0, "authorizing").await?;
+    for name in names {
+        let request = meridian_etcd_api::etcdserverpb::AuthUserChangePasswordRequest {
+            name: name.to_owned(),
+            password: "another one".to_owned(),
+            ..Default::default()
+        };
+        root.user_change_password(request).await?;
+    }
+    reports(2, "forwarding").await?;
+    for user in names {
+        write(user, "another one")?;
+    }
+    reports(0, "authorizing").await?;
+    wait_until_readable(gateway.consul, "/v1/catalog/nodes").await
+}

@@ -403,11 +403,7 @@ fn a_mirror_is_checked_before_anything_starts() {
     fs::write(&file, config).unwrap();
     let output = meridian().args(["run", "--config"]).arg(&file).output();
     let expected = "mirror.standby.password_file: ";
-    check(
-        &output.unwrap(),
-        2,
-        &[expected, "is empty; write the password of root"],
-    );
+    check(&output.unwrap(), 2, &[expected, "is empty; use a file"]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Converts the configuration into each component's settings, and checks that clients cannot use the node's logins.
 
-use std::{fs, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use meridian_conf::{
@@ -17,13 +17,15 @@ use meridian_revlog::topology::Trust;
 use meridian_runtime::{
     limits::{ClientLimits, Limit, Resource},
     telemetry::Metrics,
-    tls::{
-        Identity, {self},
-    },
+    tls::{self, Identity},
 };
+use parking_lot::Mutex;
 
-/// Maximum size of a password file.
-const PASSWORD_BYTES_MAX: u64 = 4096;
+/// The name of whichever cluster is the home, for [`read_login`].
+pub(super) const THE_HOME: &str = "the home";
+
+/// The logins of this process, each with the name of its cluster. All clients of a cluster share one.
+static LOGINS: Mutex<Vec<(String, Login, Credentials)>> = Mutex::new(Vec::new());
 
 pub(super) fn node_name(conf: &Conf) -> NodeName {
     NodeName {
@@ -36,7 +38,10 @@ pub(super) fn remote_config(cluster: &Cluster) -> Result<RemoteConfig> {
     Ok(RemoteConfig {
         tls: cluster.tls.as_ref().map(remote_tls),
         call_timeout: cluster.call_timeout,
-        credentials: read_login(cluster.login.as_ref())?,
+        credentials: read_login(
+            cluster.login.as_ref(),
+            &format!("etcd at {}", cluster.endpoints[0]),
+        )?,
         ..RemoteConfig::of(cluster.endpoints.iter().map(ToString::to_string))
     })
 }
@@ -178,7 +183,7 @@ pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
 pub fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
     let mirror_login = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
     let node_login = || conf.roles.home().and_then(|home| home.login.as_ref());
-    read_login(mirror_login.or_else(node_login)).context("cannot log in at the home")
+    read_login(mirror_login.or_else(node_login), THE_HOME).context("cannot log in at the home")
 }
 
 /// The etcd login of the Consul frontend. Without `gateway.consul.user`, it uses the login of `[home]`,
@@ -189,7 +194,7 @@ pub(super) fn consul_login(conf: &Conf) -> Result<Option<Credentials>> {
     };
     let node_login = conf.roles.home().and_then(|home| home.login.as_ref());
     let node_login = node_login.filter(|_| !consul.tokens.is_empty());
-    read_login(consul.login.as_ref().or(node_login))
+    read_login(consul.login.as_ref().or(node_login), THE_HOME)
         .context("cannot read the Consul frontend's login")
 }
 
@@ -223,33 +228,45 @@ pub(super) fn certificate_problem(conf: &Conf) -> Option<String> {
     Some(format!("home.tls: {error}"))
 }
 
-pub(super) fn read_login(login: Option<&Login>) -> Result<Option<Credentials>> {
-    login.map(credentials).transpose()
+/// Returns the credentials for `login` at the cluster that messages call `cluster`.
+pub(super) fn read_login(login: Option<&Login>, cluster: &str) -> Result<Option<Credentials>> {
+    let Some(login) = login else { return Ok(None) };
+    let mut logins = LOGINS.lock();
+    if let Some((.., known)) = logins
+        .iter()
+        .find(|(at, known, _)| at == cluster && known == login)
+    {
+        return Ok(Some(known.clone()));
+    }
+    let credentials = Credentials::from_file(&login.user, &login.password_file)?;
+    logins.push((cluster.to_owned(), login.clone(), credentials.clone()));
+    Ok(Some(credentials))
+}
+
+/// One problem for each login whose password etcd rejects.
+pub(super) fn rejected_logins() -> Vec<String> {
+    let logins = LOGINS.lock();
+    let rejected = logins
+        .iter()
+        .filter(|(.., credentials)| credentials.is_rejected());
+    let describe = |(
+        cluster,
+        Login {
+            user,
+            password_file,
+        },
+        _,
+    ): &(String, _, _)| {
+        format!(
+            "{cluster} rejects the login of user {user:?}. Make the password in {} and in etcd the same; no restart is needed",
+            password_file.display()
+        )
+    };
+    rejected.map(describe).collect()
 }
 
 /// Checks the password file of the configuration table `table`.
 pub(super) fn login_problem(table: &str, login: Option<&Login>) -> Option<String> {
-    let error = read_login(login).err()?;
-    Some(format!("{table}.password_file: {error:#}"))
-}
-
-fn credentials(login: &Login) -> Result<Credentials> {
-    let Login {
-        user,
-        password_file,
-    } = login;
-    let shown = password_file.display();
-    let metadata = fs::metadata(password_file).with_context(|| format!("cannot read {shown}"))?;
-    if metadata.len() > PASSWORD_BYTES_MAX {
-        bail!("{shown} is too large for a password file; it must contain only the password");
-    }
-    let text = fs::read_to_string(password_file).with_context(|| format!("cannot read {shown}"))?;
-    let password = text.trim_end_matches(['\r', '\n']);
-    if password.is_empty() {
-        bail!("{shown} is empty; write the password of {user} into it");
-    }
-    Ok(Credentials {
-        user: user.clone(),
-        password: password.to_owned(),
-    })
+    let error = Credentials::from_file(&login?.user, &login?.password_file).err()?;
+    Some(format!("{table}.password_file: {error}"))
 }

@@ -409,7 +409,11 @@ impl GatewayView {
     fn problems(&self) -> Vec<String> {
         let link = self.upstream.status();
         let lacks_hub = link.is_some_and(|link| link.role != LinkRole::Hub && link.hub.is_none());
-        let mut all = status::home_problems(&self.engine, lacks_hub);
+        // Without a login the home seems unavailable, although its etcd is healthy.
+        let mut all = crate::config::rejected_logins();
+        if all.is_empty() || self.engine.has_leader() {
+            all.extend(status::home_problems(&self.engine, lacks_hub));
+        }
         all.extend(
             self.mirror
                 .iter()

@@ -283,6 +283,7 @@ pub async fn start_node(
         engine: EngineConfig {
             credentials: config::read_login(
                 zookeeper::configured(conf).and_then(|conf| conf.login.as_ref()),
+                config::THE_HOME,
             )?
             .or(config::consul_login(conf)?),
             scope: key_scope(conf)?,

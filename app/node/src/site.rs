@@ -12,7 +12,7 @@ use meridian_runtime::TaskGroup;
 use meridian_site::{Clusters, FailoverConfig, Site, SiteConfig, Threads, Timeouts};
 
 use super::{
-    config::{read_login, remote_config},
+    config::{THE_HOME, read_login, remote_config},
     standby::{connect_cluster, connect_with_log},
 };
 
@@ -50,7 +50,7 @@ pub(super) async fn start(
         log,
         authority,
         arbiter: arbiter.map(|arbiter| arbiter.members).unwrap_or_default(),
-        home_login: read_login(home.login.as_ref())?,
+        home_login: read_login(home.login.as_ref(), THE_HOME)?,
     };
     let mut uplink = NodeConfig::uplink_of(&hub);
     let config = match moving {

@@ -74,13 +74,10 @@ pub(super) fn connect_with_log(
         Ok((Cluster::new(home.clone(), credentials), home))
     };
     let connect_member = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
-        let single_member = ClusterConf {
-            endpoints: vec![endpoint.clone()],
-            ..cluster.clone()
-        };
         let (member, _) = connect(RemoteConfig {
+            endpoints: vec![endpoint.to_string()],
             connections: MEMBER_CONNECTIONS,
-            ..remote_config(&single_member)?
+            ..remote_config(cluster)?
         })?;
         let Some(peers) = &cluster.peers else {
             return Ok(member);

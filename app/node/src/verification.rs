@@ -212,10 +212,8 @@ impl Verification {
             let one = |endpoint: &meridian_conf::Endpoint| {
                 let config = RemoteConfig {
                     connections: 1,
-                    ..remote_config(&ClusterConf {
-                        endpoints: vec![endpoint.clone()],
-                        ..conf.clone()
-                    })?
+                    endpoints: vec![endpoint.to_string()],
+                    ..remote_config(conf)?
                 };
                 let home = RemoteHome::connect(config, tasks)?;
                 Ok(Cluster::new(home, self.home_login.clone()))

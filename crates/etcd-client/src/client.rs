@@ -97,7 +97,7 @@ impl NodeClient {
             MetadataMap::new()
         };
         if let Some(login) = &self.login {
-            let log_in = async |call| calls::unary(&self.pool, call, self.call_timeout).await;
+            let log_in = |call| calls::unary(&self.pool, call, self.call_timeout);
             login
                 .add_to(&mut metadata, || self.pool.generation(), log_in)
                 .await?;

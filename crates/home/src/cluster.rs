@@ -3,6 +3,7 @@
 //! A call that is rejected for its token is retried once after a new login. No other call is retried here.
 
 mod auth;
+mod credentials;
 mod lease;
 mod login;
 mod maintenance;
@@ -24,8 +25,9 @@ use crate::{
 };
 
 pub use auth::*;
+pub use credentials::Credentials;
 pub use lease::*;
-pub use login::{Credentials, Login};
+pub use login::Login;
 pub use maintenance::*;
 pub use proposer::{PeerPortError, Proposer, ProposerError, RaftPort};
 pub use read::*;
@@ -67,7 +69,10 @@ impl Cluster {
     /// Creates a client for another cluster with the same credentials.
     pub fn with_home(&self, home: Arc<dyn Home>) -> Self {
         let login = self.login.as_ref();
-        Self::new(home, login.map(|login| login.credentials.clone()))
+        Self::new(
+            home,
+            login.map(|login| login.credentials.for_another_cluster()),
+        )
     }
 
     /// Returns a client whose writes fail as not sent once `deadline` has passed. Raft proposals are not limited.
@@ -171,7 +176,7 @@ impl Cluster {
                 .add_to(
                     &mut metadata,
                     || self.home.generation(),
-                    async |call| self.home.unary(call).await,
+                    |call| self.home.unary(call),
                 )
                 .await?;
         }

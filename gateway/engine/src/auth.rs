@@ -403,5 +403,4 @@ impl Authorizer {
 /// Whether `error` means that the node lacks a login with the role `root`.
 fn is_refusal(error: &CallError) -> bool {
     matches!(error.code, Code::PermissionDenied | Code::Unimplemented)
-        || error.message == EtcdError::AUTH_FAILED.message()
 }

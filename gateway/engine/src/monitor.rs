@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use meridian_home::{EtcdError, Home, ReadIndex};
+use meridian_home::{Home, ReadIndex};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use metrics::counter;
@@ -166,9 +166,10 @@ async fn probe_as_node(engine: &Engine) {
     };
     let observe = |result: &ProbeResult| {
         engine.record_probe(result);
-        let is_conclusive = result.as_ref().err().is_none_or(|error| {
-            error.is_auth_required() || error.message == EtcdError::AUTH_FAILED.message()
-        });
+        let is_conclusive = result
+            .as_ref()
+            .err()
+            .is_none_or(|error| error.is_auth_required());
         if is_conclusive {
             engine.mode.login_accepted.store(result.is_ok(), SeqCst);
         }

@@ -319,10 +319,7 @@ async fn users_roles_and_permissions_that_differ_are_reported() {
     home.etcdctl(&["role", "grant-permission", "app", "readwrite", "/a", "/b"]);
     home.etcdctl(&["user", "add", "ann:secret"]);
     home.etcdctl(&["auth", "enable"]);
-    let root = Credentials {
-        user: "root".to_owned(),
-        password: "secret".to_owned(),
-    };
+    let root = Credentials::new("root", "secret");
     let as_root = connect(RemoteConfig::of(home.endpoints()), Some(root), &home.tasks).await;
     let options = Options::of(Subject::Parity);
     let report = run(&as_root, &pair.standby, &options, &quiet)

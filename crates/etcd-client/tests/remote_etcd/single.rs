@@ -225,10 +225,7 @@ async fn a_compacted_revision_cannot_be_followed() {
 async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     let tasks = TaskGroup::root("user");
     let config = |password: &str| RemoteConfig {
-        credentials: Some(Credentials {
-            user: "root".to_owned(),
-            password: password.to_owned(),
-        }),
+        credentials: Some(Credentials::new("root", password)),
         ..RemoteConfig::of(etcd.endpoints())
     };
     let home = RemoteHome::connect(config("secret"), &tasks).unwrap();
@@ -236,13 +233,7 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     assert!(header.revision >= Revision::new(1));
     let mut snapshot = home.snapshot().await.unwrap();
     assert!(snapshot.pages.next().await.is_none_or(|page| page.is_ok()));
-    let cluster = Cluster::new(
-        home.clone(),
-        Some(Credentials {
-            user: "root".to_owned(),
-            password: "secret".to_owned(),
-        }),
-    );
+    let cluster = Cluster::new(home.clone(), Some(Credentials::new("root", "secret")));
     let mut commits = home.follow(header.revision.next(), None).await.unwrap();
     let before = cluster.read_index().await.unwrap().revision;
     let login = cluster.login_metadata().await.unwrap();
@@ -448,10 +439,7 @@ async fn login_is_repeated_after_the_cluster_was_replaced() {
         home.put("k", "v").await.unwrap();
     }
     enable_auth(&etcd);
-    let credentials = Credentials {
-        user: "root".to_owned(),
-        password: "secret".to_owned(),
-    };
+    let credentials = Credentials::new("root", "secret");
     let cluster = Cluster::new(home.home.clone(), Some(credentials));
     cluster.get(b"k").await.unwrap();
     etcd.kill(0);

@@ -1,33 +1,16 @@
 //! Logs in to etcd and caches the token.
 
-use std::{
-    fmt,
-    sync::atomic::{AtomicBool, Ordering},
-};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use meridian_etcd_api::{EtcdError, Method, etcdserverpb as pb};
+use meridian_etcd_api::EtcdError;
 use tokio::sync::Mutex;
 use tonic::{
     Code,
     metadata::{AsciiMetadataValue, MetadataMap},
 };
 
-use crate::{Call, CallError, Outcome, Reply, call::decode};
-
-/// An etcd user and its password. `Debug` omits the password.
-#[derive(Clone)]
-pub struct Credentials {
-    /// The user's name.
-    pub user: String,
-    /// The user's password.
-    pub password: String,
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Credentials({})", self.user)
-    }
-}
+use super::credentials::Credentials;
+use crate::{Call, CallError, Outcome, Reply};
 
 /// A user's credentials and its current token.
 pub struct Login {
@@ -67,11 +50,11 @@ impl Login {
     ///
     /// A token is used for one [`generation`](crate::Home::generation) only. A rebuilt cluster would not reject
     /// an old token, but block the call until the cluster reaches the raft index in that token.
-    pub async fn add_to(
+    pub async fn add_to<F: Future<Output = Result<Reply, CallError>>>(
         &self,
         metadata: &mut MetadataMap,
         generation: impl Fn() -> u64,
-        unary: impl AsyncFnOnce(Call) -> Result<Reply, CallError>,
+        unary: impl Fn(Call) -> F,
     ) -> Result<(), CallError> {
         let mut token = self.token.lock().await;
         if self.is_stale.swap(false, Ordering::AcqRel) {
@@ -79,19 +62,10 @@ impl Login {
         }
         token.take_if(|(_, issued_in)| *issued_in != generation());
         if token.is_none() {
-            let Credentials {
-                user: name,
-                password,
-            } = self.credentials.clone();
-            let call = Call::encode(
-                Method::AuthAuthenticate,
-                &pb::AuthenticateRequest { name, password },
-            );
-            let response: pb::AuthenticateResponse = match unary(call).await {
-                // Not cached: once authentication is enabled, etcd may run a call without a token as the user in
-                // the client certificate, and no error would trigger a login.
-                Err(error) if error.is(EtcdError::AUTH_NOT_ENABLED) => return Ok(()),
-                reply => decode(reply?.message)?,
+            // "Disabled" is not cached: once authentication is enabled, etcd may run a call without a token as the
+            // user in the client certificate, and no error would trigger a login.
+            let Some(issued) = self.credentials.log_in(unary).await? else {
+                return Ok(());
             };
             let invalid = |_| {
                 CallError::new(
@@ -100,7 +74,7 @@ impl Login {
                     Outcome::Rejected,
                 )
             };
-            *token = Some((response.token.parse().map_err(invalid)?, generation()));
+            *token = Some((issued.parse().map_err(invalid)?, generation()));
         }
         if let Some((token, _)) = &*token {
             metadata.insert("token", token.clone());

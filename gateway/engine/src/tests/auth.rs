@@ -81,10 +81,7 @@ async fn leader_loss_is_detected_with_auth_enabled() {
 }
 
 fn user() -> Option<Credentials> {
-    Some(Credentials {
-        user: "root".into(),
-        password: "secret".into(),
-    })
+    Some(Credentials::new("root", "secret"))
 }
 
 #[tokio::test]

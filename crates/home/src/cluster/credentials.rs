@@ -1,0 +1,277 @@
+//! An etcd user's password, which can change while a node runs.
+
+use std::{
+    fmt, fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use meridian_etcd_api::{EtcdError, Method, etcdserverpb as pb};
+use meridian_runtime::tls::{Reloading, TlsError};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::Code;
+
+use crate::{Call, CallError, Outcome, Reply, call::decode};
+
+const PASSWORD_BYTES_MAX: u64 = 4096;
+
+/// A rejected password is tried again after as long as it has been rejected, within these limits. Each attempt
+/// costs etcd about 100 ms of CPU.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+
+/// How long after it was due again a rejected password that nobody has needed is still reported.
+const REPORT_TIME: Duration = Duration::from_secs(30);
+
+/// An etcd user and its password, for one cluster. `Debug` omits the password.
+///
+/// Clones share what the cluster has accepted and rejected, so that all clients together retry a wrong password
+/// at a low rate. While the cluster rejects a new password, the last one that it accepted stays in use. An operator
+/// can therefore change the file first and etcd later.
+#[derive(Clone)]
+pub struct Credentials {
+    pub(super) user: String,
+    source: Arc<Source>,
+    state: Arc<Mutex<State>>,
+}
+
+enum Source {
+    Fixed(Arc<String>),
+    File(Reloading<String>),
+}
+
+#[derive(Default)]
+struct State {
+    accepted: Option<Arc<String>>,
+    rejected: Option<Rejection>,
+}
+
+struct Rejection {
+    password: Arc<String>,
+    since: Instant,
+    retry_at: Instant,
+}
+
+impl Credentials {
+    /// Credentials with a password that never changes.
+    pub fn new(user: &str, password: &str) -> Self {
+        Self::of(user, Source::Fixed(Arc::new(password.to_owned())))
+    }
+
+    /// Credentials with the password in `file`, which is read again when it changes.
+    ///
+    /// # Errors
+    /// If the file cannot be read, is empty or is too large.
+    pub fn from_file(user: &str, file: &Path) -> Result<Self, TlsError> {
+        let file = PathBuf::from(file);
+        let password = Reloading::new(vec![file.clone()], move || read_password(&file))?;
+        Ok(Self::of(user, Source::File(password)))
+    }
+
+    fn of(user: &str, source: Source) -> Self {
+        Self {
+            user: user.to_owned(),
+            source: Arc::new(source),
+            state: Arc::default(),
+        }
+    }
+
+    /// Returns the same credentials for another cluster.
+    #[must_use]
+    pub(super) fn for_another_cluster(&self) -> Self {
+        Self {
+            state: Arc::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Whether the cluster rejects the current password.
+    pub fn is_rejected(&self) -> bool {
+        let (current, state) = (self.password(), self.state.lock());
+        state.rejected.as_ref().is_some_and(|rejected| {
+            let is_recent = Instant::now() < rejected.retry_at + REPORT_TIME;
+            rejected.password == current && (is_recent || state.accepted.is_some())
+        })
+    }
+
+    /// Logs in through `unary`. Returns the token, or `None` if authentication is disabled.
+    pub(super) async fn log_in<F>(
+        &self,
+        unary: impl Fn(Call) -> F,
+    ) -> Result<Option<String>, CallError>
+    where
+        F: Future<Output = Result<Reply, CallError>>,
+    {
+        while let Some(password) = self.next_attempt() {
+            let request = pb::AuthenticateRequest {
+                name: self.user.clone(),
+                password: password.to_string(),
+            };
+            match unary(Call::encode(Method::AuthAuthenticate, &request)).await {
+                Err(error) if error.is(EtcdError::AUTH_FAILED) => self.note_rejected(password),
+                Err(error) if error.is(EtcdError::AUTH_NOT_ENABLED) => {
+                    *self.state.lock() = State::default();
+                    return Ok(None);
+                }
+                reply => {
+                    let response: pb::AuthenticateResponse = decode(reply?.message)?;
+                    let mut state = self.state.lock();
+                    state
+                        .rejected
+                        .take_if(|rejected| rejected.password == password);
+                    state.accepted = Some(password);
+                    return Ok(Some(response.token));
+                }
+            }
+        }
+        // Not etcd's own error, which a client would blame on its own password.
+        let text = format!(
+            "meridian: etcd rejects the password of the node's user {:?}",
+            self.user
+        );
+        Err(CallError::new(
+            Code::PermissionDenied,
+            text,
+            Outcome::Rejected,
+        ))
+    }
+
+    fn password(&self) -> Arc<String> {
+        match &*self.source {
+            Source::Fixed(password) => password.clone(),
+            Source::File(file) => file.current(),
+        }
+    }
+
+    fn next_attempt(&self) -> Option<Arc<String>> {
+        let (current, state) = (self.password(), &mut *self.state.lock());
+        match &mut state.rejected {
+            Some(rejected) if rejected.password != current => {}
+            Some(rejected) if Instant::now() < rejected.retry_at => return state.accepted.clone(),
+            // Before the response, so that only one client makes this attempt.
+            Some(rejected) => rejected.postpone(),
+            None => {}
+        }
+        Some(current)
+    }
+
+    fn note_rejected(&self, password: Arc<String>) {
+        let (current, state) = (self.password(), &mut *self.state.lock());
+        let was_accepted = state.accepted.take_if(|old| *old == password).is_some();
+        if password != current {
+            // The password has changed in etcd, probably to the current one.
+            state.rejected.take_if(|_| was_accepted);
+            return;
+        }
+        state.rejected.take_if(|old| old.password != password);
+        let rejection = state.rejected.get_or_insert_with(|| {
+            tracing::warn!(
+                user = self.user,
+                "etcd rejected the node's password; correct its password_file"
+            );
+            let now = Instant::now();
+            Rejection {
+                password,
+                since: now,
+                retry_at: now,
+            }
+        });
+        rejection.postpone();
+    }
+}
+
+impl Rejection {
+    fn postpone(&mut self) {
+        self.retry_at =
+            Instant::now() + self.since.elapsed().clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Credentials({})", self.user)
+    }
+}
+
+fn read_password(file: &Path) -> Result<String, TlsError> {
+    const REMEDY: &str = "use a file that contains only the password";
+    let unreadable = |error| TlsError::new(file, format!("cannot read it ({error})"), REMEDY);
+    if fs::metadata(file).map_err(unreadable)?.len() > PASSWORD_BYTES_MAX {
+        return Err(TlsError::new(file, "is too large", REMEDY));
+    }
+    match fs::read_to_string(file)
+        .map_err(unreadable)?
+        .trim_end_matches(['\r', '\n'])
+    {
+        "" => Err(TlsError::new(file, "is empty", REMEDY)),
+        password => Ok(password.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, future::ready};
+
+    use futures_util::future::join_all;
+    use prost::Message;
+
+    use super::*;
+
+    /// Logs in at a cluster that accepts `password`, and counts its rejections.
+    async fn log_in(credentials: &Credentials, password: &str, rejections: &Cell<u32>) -> bool {
+        let etcd = |call: Call| {
+            let request = pb::AuthenticateRequest::decode(call.message).unwrap();
+            let is_right = request.password == password;
+            rejections.set(rejections.get() + u32::from(!is_right));
+            let reply = Reply {
+                message: Default::default(),
+                metadata: Default::default(),
+            };
+            ready(
+                is_right
+                    .then_some(reply)
+                    .ok_or(EtcdError::AUTH_FAILED.into()),
+            )
+        };
+        credentials.log_in(etcd).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn all_clients_together_retry_a_wrong_password_rarely() {
+        let (credentials, rejections) = (Credentials::new("node", "wrong"), Cell::new(0));
+        let clients = vec![credentials.clone(); 20];
+        for _ in 0..600 {
+            join_all(
+                clients
+                    .iter()
+                    .map(|client| log_in(client, "right", &rejections)),
+            )
+            .await;
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+        assert!(credentials.is_rejected());
+        assert!(
+            (8..=13).contains(&rejections.get()),
+            "{rejections:?} in a minute"
+        );
+        tokio::time::advance(RETRY_DELAY_MAX).await;
+        assert!(log_in(&credentials, "wrong", &rejections).await);
+        assert!(!credentials.is_rejected());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_login_fails_if_the_file_changes_before_etcd() {
+        let (old, rejections) = (Credentials::new("node", "old"), Cell::new(0));
+        assert!(log_in(&old, "old", &rejections).await);
+        let new = Credentials {
+            state: old.state,
+            ..Credentials::new("node", "new")
+        };
+        assert!(log_in(&new, "old", &rejections).await);
+        assert!(new.is_rejected());
+        assert!(log_in(&new, "new", &rejections).await);
+        assert!(!new.is_rejected());
+    }
+}
