@@ -542,7 +542,11 @@ impl Gate {
     /// Opens a stream to this hub's own cluster, and releases each of its messages.
     async fn open_stream(&self, permit: Permit, call: StreamCall) -> Result<Replies, CallError> {
         let (method, gate) = (call.method, self.this());
-        let Replies { metadata, messages } = self.etcd.stream(call).await?;
+        let Replies {
+            mut metadata,
+            messages,
+        } = self.etcd.stream(call).await?;
+        permit.cluster.add_epoch(&mut metadata);
         let messages = release_each(permit, messages, move |permit, message, is_first| {
             let gate = gate.clone();
             async move {

@@ -23,4 +23,4 @@ pub use call::{Call, CallError, Outcome, Replies, Reply, ResponseHeader, StreamC
 pub use call_class::{CallClass, Inspection};
 pub use follower::{Anomaly, Follower, Watchdog};
 pub use meridian_etcd_api::{EtcdError, Method, Service};
-pub use virtual_cluster::{EPOCH, VirtualCluster, audit, fuzz_header};
+pub use virtual_cluster::{EPOCH, VirtualCluster, audit, epoch_of, fuzz_header};

@@ -1,7 +1,7 @@
 //! Presents successive home clusters to clients as one cluster.
 //!
-//! Response headers carry the first home's cluster id and a raft term that grows across moves. Unary
-//! responses also carry the metadata [`EPOCH`]. Everything else is passed on unchanged.
+//! Response headers carry the first home's cluster id and a raft term that grows across moves.
+//! Responses also carry the metadata [`EPOCH`]. Everything else is passed on unchanged.
 
 pub mod audit;
 #[cfg(test)]
@@ -17,6 +17,8 @@ use meridian_etcd_api::{
 use meridian_revlog::Epoch;
 use prost::encoding;
 
+use tonic::metadata::MetadataMap;
+
 use crate::{Reply, ResponseHeader};
 
 /// The raft term that clients see is offset by this much per epoch number. A cluster that holds an election
@@ -28,6 +30,17 @@ pub const EPOCH: &str = "meridian-epoch";
 
 const CLUSTER_ID: u32 = 1;
 const RAFT_TERM: u32 = 4;
+
+/// Returns the epoch that a hub has added to a response: the one in which the response's revision was read.
+pub fn epoch_of(metadata: &MetadataMap) -> Option<Epoch> {
+    metadata
+        .get(EPOCH)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
+        .map(Epoch::new)
+}
 
 /// The identity under which a hub presents its cluster. The default, for a home without a topology record,
 /// changes nothing.
@@ -52,10 +65,15 @@ impl VirtualCluster {
     /// Rewrites the header of a unary response, and adds the epoch.
     pub fn rewrite_reply(self, method: Method, mut reply: Reply) -> Reply {
         reply.message = self.rewrite_message(method, reply.message);
-        if self.epoch > Epoch::ZERO {
-            reply.metadata.insert(EPOCH, self.epoch.get().into());
-        }
+        self.add_epoch(&mut reply.metadata);
         reply
+    }
+
+    /// Adds the epoch to the metadata of a response.
+    pub fn add_epoch(self, metadata: &mut MetadataMap) {
+        if self.epoch > Epoch::ZERO {
+            metadata.insert(EPOCH, self.epoch.get().into());
+        }
     }
 
     /// Rewrites the header of an encoded response to `method`.

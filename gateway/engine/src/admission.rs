@@ -10,7 +10,7 @@ use std::{
 
 use meridian_home::{EtcdError, ResponseHeader};
 use meridian_keyspace::{Revision, SharedKeyspace};
-use meridian_revlog::Position;
+use meridian_revlog::{Epoch, Position};
 use meridian_runtime::trace::{Span, SpanKind};
 use tokio::time::{Instant, timeout_at};
 
@@ -66,6 +66,8 @@ pub struct View {
     pub keyspace: Arc<SharedKeyspace>,
     /// The response header, with the replica's revision when the read was admitted.
     pub header: ResponseHeader,
+    /// [`Engine::state_epoch`] at that time.
+    pub epoch: Epoch,
     /// The replica's staleness at that time; `Duration::MAX` if it is unknown.
     pub staleness: Duration,
 }
@@ -185,11 +187,14 @@ impl Engine {
 
     #[inline]
     fn view(&self, reader: Reader, required: Revision) -> Option<View> {
+        // First, so that it is never later than the keyspace.
+        let epoch = self.state_epoch();
         let keyspace = self.is_readable_by(reader).then(|| self.replica())??;
         let header = self.header_at(keyspace.revision());
         (header.revision >= required).then(|| View {
             keyspace,
             header,
+            epoch,
             staleness: self.staleness().unwrap_or(Duration::MAX),
         })
     }

@@ -412,6 +412,13 @@ impl Engine {
         record.as_ref().map_or(Epoch::ZERO, Topology::epoch)
     }
 
+    /// An epoch whose log contains the replica's current state. If it is the same before and after a read, it
+    /// forms a position with the revision of that read.
+    #[inline]
+    pub fn state_epoch(&self) -> Epoch {
+        Epoch::new(self.replica.state_epoch.load(SeqCst))
+    }
+
     /// Subscribes to the last topology record that the replica has applied.
     pub fn topology(&self) -> watch::Receiver<Option<Topology>> {
         self.replica.topology.subscribe()
@@ -442,7 +449,11 @@ impl Engine {
     }
 
     /// Returns the last revision up to `position` that no failover has lost.
+    #[inline]
     pub fn surviving_revision(&self, position: Position) -> Revision {
-        self.replica.epochs.surviving_revision(position)
+        match position.epoch == self.epoch() {
+            true => position.revision,
+            false => self.replica.epochs.surviving_revision(position),
+        }
     }
 }

@@ -39,6 +39,9 @@ pub(crate) struct Replica {
     compacted: AtomicI64,
     pub(crate) freshness: Freshness,
     pub(crate) epochs: EpochHistory,
+    /// An epoch whose log contains the keyspace's current state. It changes after a rollback, and before the
+    /// first revision of the new epoch becomes visible.
+    pub(crate) state_epoch: AtomicU64,
     /// The last topology record in the replica's own log.
     pub(crate) topology: watch::Sender<Option<Topology>>,
     /// Counts how often the home was restored or replaced by another cluster.

@@ -178,6 +178,7 @@ impl Replicator {
         self.rebuild_derived(&keyspace).await?;
         let epoch = self.epoch_of(&keyspace);
         self.discard_if_diverged();
+        self.engine.replica.state_epoch.store(epoch.get(), SeqCst);
         self.install(&keyspace, started, replacements)?;
         let took_ms = started.elapsed().as_millis() as u64;
         tracing::info!(%revision, keys, took_ms, "replica loaded");
@@ -353,9 +354,14 @@ impl Replicator {
             let text = format!("the source sent revision {revision}, which was lost in a failover");
             return Err(unavailable(text));
         }
-        let change = keyspace.apply(commit).expect("revisions are consecutive");
         // Epochs never decrease within one log.
-        if let Some(record) = record.filter(|_| epoch >= current) {
+        let record = record.filter(|_| epoch >= current);
+        if let Some(record) = &record {
+            engine.observe_topology(record);
+            engine.replica.state_epoch.store(epoch.get(), SeqCst);
+        }
+        let change = keyspace.apply(commit).expect("revisions are consecutive");
+        if let Some(record) = record {
             if record.base == revision.get() {
                 engine.watches.dispatcher.lock().begin_epoch(revision);
             }

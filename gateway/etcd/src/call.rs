@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName};
+use http::HeaderMap;
 use meridian_engine::{Engine, Epoch, LostPosition, Position, View, auth::Credential};
 use meridian_etcd_api::{EtcdError, Method};
 use meridian_keyspace::Revision;
@@ -163,22 +163,15 @@ impl Connection {
         Ok(revision)
     }
 
-    /// Raises the floor to the revision of a response. If the floor's revision was lost in a failover,
-    /// the floor stays unchanged until a read has reported the loss to the client.
-    pub(crate) fn raise_floor(&self, revision: Revision) {
+    /// Raises the floor to the position of a response, or to the last revision before it that no failover has lost.
+    /// If the floor itself was lost, it stays unchanged until a read has reported the loss to the client.
+    pub(crate) fn raise_floor(&self, epoch: Epoch, revision: Revision) {
+        let revision = self
+            .engine()
+            .surviving_revision(Position { epoch, revision });
         if self.floor().is_ok_and(|floor| floor < revision) {
             self.floor.fetch_max(revision.get(), Ordering::Relaxed);
         }
-    }
-
-    /// Raises the floor to a revision that the replica had in `epoch`. If a failover has lost that
-    /// revision, it raises the floor only to the last revision that survived.
-    pub(crate) fn raise_floor_from_replica(&self, epoch: Epoch, revision: Revision) {
-        let engine = self.engine();
-        self.raise_floor(match epoch == engine.epoch() {
-            true => revision,
-            false => engine.surviving_revision(Position { epoch, revision }),
-        });
     }
 
     /// Lowers a lost floor to the last revision that survived.
@@ -190,14 +183,6 @@ impl Connection {
                 .compare_exchange(from.get(), to.get(), Ordering::AcqRel, Ordering::Relaxed);
         self.epoch
             .fetch_max(lost.diverged_at.epoch.get(), Ordering::AcqRel);
-    }
-
-    /// Sets the epoch header, unless the home did. `epoch` must have been read before the call
-    /// started, so that a revision is never attributed to a later epoch than its own.
-    pub(crate) fn put_epoch(&self, headers: &mut HeaderMap, name: HeaderName, epoch: Epoch) {
-        if self.engine().epoch() > Epoch::ZERO {
-            headers.entry(name).or_insert_with(|| epoch.get().into());
-        }
     }
 }
 
@@ -294,19 +279,20 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Completes a read of `view` at `revision`. Returns `None` if the replica was rolled back after
-    /// the read was admitted.
+    /// Completes a read of `view` at `revision`. Returns `None` if the replica was rolled back or entered
+    /// another epoch after the read was admitted.
     pub(crate) fn local_reply<B>(
         &self,
         view: &View,
         revision: Revision,
         body: B,
     ) -> Option<Reply<B>> {
-        if revision < view.header.revision {
+        if revision < view.header.revision || view.epoch != self.engine().state_epoch() {
             return None;
         }
-        self.connection.raise_floor(revision);
-        let served_by = ServedBy::Local(Some(view.staleness).filter(|age| *age != Duration::MAX));
+        self.connection.raise_floor(view.epoch, revision);
+        let staleness = Some(view.staleness).filter(|age| *age != Duration::MAX);
+        let served_by = ServedBy::Local(staleness, view.epoch);
         Some(Reply { body, served_by })
     }
 }
@@ -321,8 +307,9 @@ pub(crate) type UnaryResult = Result<Reply, Failure>;
 pub(crate) type StreamResult = Result<Reply<Frames>, Failure>;
 
 impl<B> Reply<B> {
+    /// A reply that has no single position, such as a stream that can outlast an epoch.
     pub(crate) fn local(engine: &Engine, body: B) -> Self {
-        let served_by = ServedBy::Local(engine.staleness());
+        let served_by = ServedBy::Local(engine.staleness(), Epoch::ZERO);
         Self { body, served_by }
     }
 

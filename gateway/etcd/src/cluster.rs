@@ -24,16 +24,14 @@ use prost::Message;
 use crate::{
     call::{Call, Frontend, Peer, Reply, UnaryResult},
     failure::Failure,
-    forward,
-    metadata::ServedBy,
-    wire,
+    forward, wire,
 };
 
 /// Handles `MemberList`. With authentication enabled, the home checks the client's permission.
 pub(crate) async fn member_list(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let served_by = match call.engine().requires_auth() {
         true => forward::unary(call, message).await?.served_by,
-        false => ServedBy::Local(call.engine().staleness()),
+        false => Reply::local(call.engine(), ()).served_by,
     };
     let response = MemberListResponse {
         header: None,

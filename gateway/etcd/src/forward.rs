@@ -2,20 +2,22 @@
 //!
 //! A call is sent at most once, whatever its outcome.
 
-use std::{future::ready, sync::Arc};
+use std::{future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use meridian_engine::Mode;
+use meridian_engine::{Engine, Epoch, Mode, Position};
 use meridian_etcd_api::{
     Latency, Method,
     etcdserverpb::{self, LeaseKeepAliveRequest, LeaseKeepAliveResponse},
     fields::{Fields, Value, header_revision},
 };
 use meridian_home::{self as home, ResponseHeader, StreamCall};
-use meridian_keyspace::LeaseId;
+use meridian_keyspace::{LeaseId, Revision};
 use meridian_runtime::limits::{self, Resource, ResponseKind};
 use prost::Message;
+use tokio::time::Instant;
+use tonic::metadata::MetadataMap;
 
 use crate::{
     body::{Frames, Requests},
@@ -31,6 +33,9 @@ const RENEWALS_MAX: usize = 256;
 
 /// Memory of a renewal in flight.
 const RENEWAL_BYTES: usize = 1024;
+
+/// How long a response from a new home waits for that home's topology record, which the same hub sends.
+const EPOCH_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let reply = call.with_deadline(send(call, message)).await??;
@@ -67,16 +72,45 @@ pub(crate) fn home_call(call: &Call<'_>, message: Bytes) -> home::Call {
 
 /// Converts the home's reply. For a write, it first waits until the replica has applied it.
 pub(crate) async fn finish(call: &Call<'_>, reply: home::Reply) -> Reply {
+    let (engine, epoch) = (
+        call.engine(),
+        epoch_of(call.engine(), &reply.metadata).await,
+    );
     if call.method.is_write()
         && let Some(revision) = header_revision(&reply.message)
     {
-        let deadline = call.options.deadline;
-        call.engine().acknowledge(revision, deadline).await;
+        let revision = engine.surviving_revision(Position { epoch, revision });
+        engine.acknowledge(revision, call.options.deadline).await;
     }
+    // Again, because without a hub the epoch comes from the replica, which may have entered it during that wait.
+    let epoch = epoch_of(engine, &reply.metadata).await;
     Reply {
-        body: frame_response(call.connection, &reply.message),
-        served_by: ServedBy::Home(forwarded_headers(reply.metadata)),
+        body: frame_response(call.connection, epoch, &reply.message),
+        served_by: served_by_home(reply.metadata, Some(epoch)),
     }
+}
+
+/// Returns the epoch of a response that has just arrived from the home. A response without one comes directly
+/// from etcd, whose log the replica follows.
+pub(crate) async fn epoch_of(engine: &Engine, metadata: &MetadataMap) -> Epoch {
+    let Some(epoch) = home::epoch_of(metadata) else {
+        return engine.state_epoch();
+    };
+    if epoch > engine.epoch() {
+        // Until the engine has the record, a connection would attribute the revision to the previous epoch.
+        let (revision, deadline) = (Revision::ZERO, Instant::now() + EPOCH_TIMEOUT);
+        let _ = Box::pin(engine.check_position(Position { epoch, revision }, Some(deadline))).await;
+    }
+    epoch
+}
+
+fn served_by_home(metadata: MetadataMap, epoch: Option<Epoch>) -> ServedBy {
+    let mut headers = forwarded_headers(metadata);
+    match epoch.filter(|epoch| *epoch > Epoch::ZERO) {
+        Some(epoch) => headers.insert(metadata::EPOCH, epoch.get().into()),
+        None => headers.remove(metadata::EPOCH),
+    };
+    ServedBy::Home(headers)
 }
 
 pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult {
@@ -93,13 +127,24 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult 
         requests: requests.scan((), |(), request| ready(request.ok())).boxed(),
     });
     let replies = call.with_deadline(opening).await??;
+    // A move ends all streams but those of keepalives. Without a hub it ends none.
+    let epoch = match method {
+        Method::LeaseKeepAlive => None,
+        Method::Watch | Method::ElectionObserve => home::epoch_of(&replies.metadata),
+        _ => Some(epoch_of(call.engine(), &replies.metadata).await),
+    };
     let connection = Arc::clone(call.connection);
     let frames = replies.messages.map(move |message| {
         let _held_until_the_stream_ends = &charge;
+        let epoch = epoch.unwrap_or_else(|| connection.engine().state_epoch());
         if method != Method::KvRangeStream {
-            return Ok(frame_response(&connection, &message?));
+            return Ok(frame_response(&connection, epoch, &message?));
         }
-        let inner = frame_response(&connection, Fields(&message?).bytes(1).unwrap_or_default());
+        let inner = frame_response(
+            &connection,
+            epoch,
+            Fields(&message?).bytes(1).unwrap_or_default(),
+        );
         Ok(wire::frame_range_chunk(&inner[wire::PREFIX_BYTES..]))
     });
     let frames = match resource {
@@ -109,7 +154,7 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult 
     };
     Ok(Reply {
         body: until_interrupted(call, frames),
-        served_by: ServedBy::Home(forwarded_headers(replies.metadata)),
+        served_by: served_by_home(replies.metadata, epoch),
     })
 }
 
@@ -146,13 +191,15 @@ async fn renew(client: Arc<Connection>, request: Result<Bytes, Failure>) -> Resu
         .charge(Resource::RequestBytes, RENEWAL_BYTES)?;
     let LeaseKeepAliveRequest { id } =
         Message::decode(request?).map_err(Failure::malformed_stream_request)?;
+    // The response has no epoch. With one that is too early, the floor rises less, but never to a lost revision.
+    let epoch = client.engine().state_epoch();
     let renewal = client.engine().keepalives().renew(LeaseId::new(id)).await?;
     let response = LeaseKeepAliveResponse {
         header: None,
         id,
         ttl: renewal.ttl,
     };
-    let header = rewrite_header(&client, renewal.header);
+    let header = rewrite_header(&client, epoch, renewal.header);
     Ok(wire::frame_with_header(&header, &response))
 }
 
@@ -169,20 +216,25 @@ fn until_interrupted(call: &Call<'_>, frames: Frames) -> Frames {
 
 /// Wraps the home's response in a gRPC frame, and puts this gateway's member id and raft term into
 /// its header. This relies on etcd encoding the header as the first field.
-fn frame_response(connection: &Connection, message: &[u8]) -> Bytes {
+fn frame_response(connection: &Connection, epoch: Epoch, message: &[u8]) -> Bytes {
     let mut fields = Fields(message);
     if let Some((1, Value::Bytes(header))) = fields.next()
         && let Ok(header) = etcdserverpb::ResponseHeader::decode(header)
         && header.member_id != 0
     {
         let header = ResponseHeader::from_etcd(Some(header));
-        return ResponseBuilder::from_body(fields.0).finish(&rewrite_header(connection, header));
+        return ResponseBuilder::from_body(fields.0)
+            .finish(&rewrite_header(connection, epoch, header));
     }
     wire::frame_bytes(message)
 }
 
-fn rewrite_header(connection: &Connection, mut header: ResponseHeader) -> ResponseHeader {
-    connection.raise_floor(header.revision);
+fn rewrite_header(
+    connection: &Connection,
+    epoch: Epoch,
+    mut header: ResponseHeader,
+) -> ResponseHeader {
+    connection.raise_floor(epoch, header.revision);
     header.member_id = connection.engine().header().member_id;
     header.raft_term = connection.engine().observe_term(header.raft_term);
     header

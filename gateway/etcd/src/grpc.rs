@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version, header, request::Parts};
+use http::{HeaderMap, HeaderValue, StatusCode, Version, header, request::Parts};
 use hyper::body::Incoming;
 use meridian_etcd_api::{Method, Shape};
 use tonic::Code;
@@ -17,7 +17,6 @@ use crate::{
 };
 
 const GRPC: &str = "application/grpc";
-const EPOCH: HeaderName = HeaderName::from_static("meridian-epoch");
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 
@@ -29,12 +28,10 @@ pub(crate) fn is_grpc(version: Version, headers: &HeaderMap) -> bool {
 }
 
 pub(crate) async fn handle(client: &Arc<Connection>, parts: &Parts, body: Incoming) -> Response {
-    let epoch = client.engine().epoch();
     let mut response = match serve(client, parts, body).await {
         Ok(reply) => {
             let mut response = Response::new(reply.body);
             *response.headers_mut() = reply.served_by.into_headers();
-            client.put_epoch(response.headers_mut(), EPOCH, epoch);
             response
         }
         Err(failure) => trailers_only(failure),

@@ -34,7 +34,6 @@ const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// The prefix of HTTP headers that carry gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
-const EPOCH: HeaderName = HeaderName::from_static("grpc-metadata-meridian-epoch");
 
 pub(crate) async fn handle(client: &Arc<Connection>, parts: &Parts, body: Incoming) -> Response {
     match client.frontend.browsers.check(parts) {
@@ -93,7 +92,7 @@ async fn serve_call(
     body: Incoming,
     dialect: Dialect,
 ) -> Result<Response, Failure> {
-    let (epoch, metadata) = (connection.engine().epoch(), request_metadata(headers));
+    let metadata = request_metadata(headers);
     let mut options = CallOptions::parse(&metadata)?;
     if let Some(timeout) = headers.get("grpc-timeout") {
         let timeout = String::from_utf8_lossy(timeout.as_bytes());
@@ -109,12 +108,10 @@ async fn serve_call(
         headers: &metadata,
     };
     let reader = JsonReader::new(body, method, dialect.for_requests());
-    let mut response = match method.shape() {
-        Shape::Unary => unary(&call, reader).await?,
-        Shape::ServerStream | Shape::Bidi => streaming(&call, reader, dialect).await?,
-    };
-    connection.put_epoch(response.headers_mut(), EPOCH, epoch);
-    Ok(response)
+    match method.shape() {
+        Shape::Unary => unary(&call, reader).await,
+        Shape::ServerStream | Shape::Bidi => streaming(&call, reader, dialect).await,
+    }
 }
 
 async fn unary(call: &Call<'_>, reader: JsonReader) -> Result<Response, Failure> {

@@ -20,6 +20,7 @@ use crate::failure::{Failure, is_hop_by_hop};
 const MIN_REVISION: &str = "meridian-min-revision";
 const MAX_STALENESS: &str = "meridian-max-staleness";
 const SERVED_BY: HeaderName = HeaderName::from_static("meridian-served-by");
+pub(crate) const EPOCH: HeaderName = HeaderName::from_static(meridian_home::EPOCH);
 const STALENESS_MS: HeaderName = HeaderName::from_static("meridian-staleness-ms");
 
 /// The options that a client sets in a call's metadata.
@@ -147,24 +148,27 @@ pub(crate) fn to_home(headers: &HeaderMap) -> MetadataMap {
 /// Where a response came from.
 #[derive(Debug)]
 pub(crate) enum ServedBy {
-    /// This gateway, with the replica's staleness if it is known.
-    Local(Option<Duration>),
+    /// This gateway, with the replica's staleness if it is known, and the epoch of the response's revision or zero.
+    Local(Option<Duration>, Epoch),
     /// The home, with its response metadata.
     Home(HeaderMap),
 }
 
 impl ServedBy {
     pub(crate) fn is_local(&self) -> bool {
-        matches!(self, Self::Local(_))
+        matches!(self, Self::Local(..))
     }
 
     pub(crate) fn into_headers(self) -> HeaderMap {
         match self {
-            Self::Local(staleness) => {
+            Self::Local(staleness, epoch) => {
                 let mut headers = HeaderMap::with_capacity(3);
                 headers.insert(SERVED_BY, HeaderValue::from_static("local"));
                 if let Some(age) = staleness {
                     headers.insert(STALENESS_MS, staleness_ms(age));
+                }
+                if epoch > Epoch::ZERO {
+                    headers.insert(EPOCH, epoch.get().into());
                 }
                 headers
             }

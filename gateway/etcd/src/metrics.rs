@@ -129,7 +129,7 @@ impl FrontendMetrics {
             Err(failure) => call.fail(failure.code),
         }
         let total = match result {
-            Ok(ServedBy::Local(_)) => &self.totals.reads_local,
+            Ok(ServedBy::Local(..)) => &self.totals.reads_local,
             Ok(ServedBy::Home(_)) if call.method.is_repeatable() => &self.totals.reads_home,
             Ok(ServedBy::Home(_)) => &self.totals.writes,
             Err(_) => &self.totals.failures,

@@ -1,9 +1,16 @@
 //! What clients see of a failover.
 
 use meridian_engine::{Engine, Epoch, EpochBase};
-use meridian_etcd_api::etcdserverpb::{RangeResponse, WatchCreateRequest, kv_client::KvClient};
+use meridian_etcd_api::{
+    Method,
+    etcdserverpb::{
+        RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest,
+        kv_client::KvClient, request_op::Request,
+    },
+};
 use meridian_keyspace::{Record, Revision, record::Fields};
 use meridian_runtime::limits::Limiter;
+use prost::Message;
 use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{
@@ -87,6 +94,59 @@ async fn responses_carry_a_nonzero_epoch() {
         let response = read(&mut kv, None, serializable).await.unwrap();
         assert_eq!(response.metadata().get("meridian-epoch").unwrap(), "1");
     }
+    gateway.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_that_spans_a_failover_has_the_position_that_it_read() {
+    let gateway = start_in_epoch_one().await;
+    let mut kv = gateway.kv().await;
+    let lost = gateway.upstream.put("foo", "lost".to_owned()).await.get();
+    // Each call has reached the gateway in epoch 1, and gets its message in epoch 2.
+    let range = RangeRequest {
+        range_end: "fop".into(),
+        ..get("foo")
+    };
+    let op = RequestOp {
+        request: Some(Request::RequestRange(get("foo"))),
+    };
+    let txn = TxnRequest {
+        success: vec![op],
+        ..Default::default()
+    };
+    let calls = [
+        (Method::KvRange, get("foo").encode_to_vec()),
+        (Method::KvRange, range.encode_to_vec()),
+        (Method::KvRangeStream, range.encode_to_vec()),
+        (Method::KvTxn, txn.encode_to_vec()),
+        (Method::KvDeleteRange, get("absent").encode_to_vec()),
+    ];
+    let tcp = tokio::net::TcpStream::connect(gateway.address)
+        .await
+        .unwrap();
+    let (mut client, connection) = h2::client::handshake(tcp).await.unwrap();
+    tokio::spawn(connection);
+    let mut open = |method: Method| {
+        let request = http::Request::post(format!("http://gateway{}", method.path()));
+        let request = request.header("content-type", "application/grpc").body(());
+        client.send_request(request.unwrap(), false).unwrap()
+    };
+    let calls = calls.map(|(method, message)| (method, message, open(method)));
+    // This response shows that the gateway has started the calls before it.
+    let (watch, _requests) = open(Method::Watch);
+    let watch = with_timeout(watch).await.unwrap();
+    assert_eq!(watch.headers().get("meridian-epoch"), None);
+    let now = fail_over(&gateway, lost).await;
+    for (method, message, (response, mut requests)) in calls {
+        requests
+            .send_data(crate::wire::frame_bytes(&message), true)
+            .unwrap();
+        let response = with_timeout(response).await.unwrap();
+        assert_eq!(response.headers()["meridian-epoch"], "2", "{method:?}");
+    }
+    read(&mut kv, Some(&format!("2:{now}")), false)
+        .await
+        .unwrap();
     gateway.stop().await;
 }
 
@@ -179,9 +239,9 @@ async fn lost_revision_sent_after_a_failover_does_not_become_the_floor() {
     let lost = gateway.upstream.put("foo", "lost".to_owned()).await;
     let (epoch, base) = (Epoch::new(2), lost);
     gateway.engine.observe_epochs([EpochBase { epoch, base }]);
-    connection.raise_floor_from_replica(Epoch::new(1), lost);
+    connection.raise_floor(Epoch::new(1), lost);
     assert_eq!(connection.floor(), Ok(base.previous()));
-    connection.raise_floor_from_replica(epoch, base);
+    connection.raise_floor(epoch, base);
     assert_eq!(connection.floor(), Ok(base));
     gateway.stop().await;
 }

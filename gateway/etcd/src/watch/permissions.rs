@@ -136,9 +136,9 @@ impl WatchAuthorizer {
                 deadline: Some(Instant::now() + CHECK_TIMEOUT),
                 ..HomeCall::new(Method::KvTxn, message.clone())
             };
-            let epoch = self.engine.epoch();
             match self.engine.home().unary(call).await {
                 Ok(reply) => {
+                    let epoch = crate::forward::epoch_of(&self.engine, &reply.metadata).await;
                     let revision = header_revision(&reply.message).unwrap_or_default();
                     return Ok(Verdict::AllowedAt(Position { epoch, revision }));
                 }

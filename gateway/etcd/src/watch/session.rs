@@ -140,8 +140,7 @@ impl Session {
                 (header.revision, encoded) = (revision, None);
             }
             let encoded = encoded.get_or_insert_with(|| {
-                self.connection
-                    .raise_floor_from_replica(self.epoch, revision);
+                self.connection.raise_floor(self.epoch, revision);
                 EncodedHeader::new(&header)
             });
             events += encode(&mut out, encoded, delivery);
