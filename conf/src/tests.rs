@@ -321,27 +321,6 @@ fn syntax_errors_have_a_line_and_column() {
     assert_eq!(error.unwrap_err().to_string(), "t:3:1: duplicate key");
 }
 
-/// The files are the previous release's `config check` output for its examples, so they include its defaults.
-#[test]
-fn configurations_of_the_previous_release_are_valid() {
-    let files = Vec::from_iter(
-        fs::read_dir("../tests/previous-release/conf")
-            .unwrap()
-            .flatten(),
-    );
-    assert!(!files.is_empty());
-    for file in files {
-        let result = read(
-            &[],
-            &fs::read_to_string(file.path())
-                .unwrap()
-                .replace("\"FILE\"", "FILE"),
-            &[],
-        );
-        assert_eq!(result.err(), None, "{file:?}");
-    }
-}
-
 #[test]
 fn packaged_configuration_is_valid() {
     load(Path::new("../deploy/package/meridian.toml")).unwrap();

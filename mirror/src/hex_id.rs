@@ -13,14 +13,10 @@ pub(crate) fn serialize<S: Serializer>(
     serializer.collect_str(&format_args!("{id:x}"))
 }
 
-/// Reads a lease id. Also accepts a number, which earlier releases wrote.
+/// Reads a lease id.
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
-    match serde_json::Value::deserialize(deserializer)? {
-        serde_json::Value::String(text) => u64::from_str_radix(&text, 16)
-            .map(u64::cast_signed)
-            .map_err(Error::custom),
-        other => i64::deserialize(other).map_err(Error::custom),
-    }
+    let id = u64::from_str_radix(&String::deserialize(deserializer)?, 16);
+    id.map(u64::cast_signed).map_err(Error::custom)
 }
 
 /// Formats a digest.

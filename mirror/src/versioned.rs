@@ -12,14 +12,12 @@ pub fn encode(contents: &impl Serialize) -> Result<String, Error> {
     Ok(format!("{document:#}\n"))
 }
 
-/// Rejects other versions. Release 0.1 wrote version 1 without the field.
+/// Rejects other versions.
 pub fn decode<T: DeserializeOwned>(reader: impl std::io::Read) -> Result<T, Error> {
     let document: Value = serde_json::from_reader(reader)?;
-    match document.get("v") {
-        Some(version) if *version != VERSION => {
-            Err(Error::custom(format!("unsupported version {version}")))
-        }
-        _ => serde_json::from_value(document),
+    match &document["v"] {
+        version if *version == VERSION => serde_json::from_value(document),
+        version => Err(Error::custom(format!("unsupported version {version}"))),
     }
 }
 
@@ -28,10 +26,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_the_previous_release_load_and_unknown_versions_do_not() {
+    fn only_the_current_version_loads() {
         let loads = |text: &str| decode::<Value>(text.as_bytes()).is_ok();
         let current = encode(&serde_json::json!({ "revision": 7 })).unwrap();
-        assert!(loads(&current) && loads(r#"{"revision": 7}"#));
+        assert!(loads(&current) && !loads(r#"{"revision": 7}"#));
         assert!(!loads(&current.replace('1', "2")));
     }
 }

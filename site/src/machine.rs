@@ -123,7 +123,6 @@ pub enum Stage {
     #[default]
     Reading,
     /// Querying the other sites for a newer epoch before leading.
-    #[serde(rename = "asking")]
     QueryingPeers,
     /// Writing the record.
     Writing,
@@ -132,12 +131,10 @@ pub enum Stage {
     /// Writes are paused for a switchover.
     Draining,
     /// Stopping the mirror in order to take over.
-    #[serde(rename = "taking")]
     TakingOver,
     /// Restoring leases and saving the epoch before leading.
     Promoting,
     /// Demoted, and waiting for writes that are still in flight.
-    #[serde(rename = "leaving")]
     SteppingDown,
     /// Serving as a standby.
     Following,

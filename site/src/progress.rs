@@ -47,19 +47,16 @@ pub enum MoveStep {
     /// Waiting for the target to catch up.
     Mirror,
     /// Handing over to the target.
-    #[serde(rename = "hand")]
     HandOver,
     /// Claiming the next epoch at the arbiter.
     Claim,
     /// Stopping the mirror.
     Stop,
     /// Writing the record of the new epoch.
-    #[serde(rename = "take")]
     TakeOver,
     /// Restoring the leases' original TTLs.
     Promote,
     /// Rolling back.
-    #[serde(rename = "undo")]
     Rollback,
 }
 
@@ -89,7 +86,6 @@ pub enum Progress {
         /// Advice for the operator.
         what_to_do: String,
         /// Time since the request.
-        #[serde(default)]
         elapsed_ms: u64,
     },
 }

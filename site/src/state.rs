@@ -29,11 +29,14 @@ pub(crate) struct Contents {
     /// That epoch's record, in case it is deleted from etcd.
     pub(crate) record: Option<Topology>,
     /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
+    #[serde(alias = "no_copy")]
     pub(crate) mismatch: Option<String>,
     /// The TTLs, by lease id, of long leases that this cluster granted while it was the home. These TTLs
     /// exceed `lease_hold` but do not include it, so a promotion must not subtract it.
+    #[serde(alias = "unheld")]
     pub(crate) leases_without_hold: BTreeMap<i64, i64>,
     /// The last epoch in which this site finished a promotion.
+    #[serde(alias = "promoted")]
     pub(crate) promoted_epoch: u64,
 }
 
@@ -219,7 +222,11 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Contents, StateError> {
     let contents: Contents =
         serde_json::from_slice(bytes).map_err(|e| unreadable(e.to_string()))?;
     match contents.v {
-        VERSION => Ok(contents),
+        // Version 1 differs only in the names that the fields have as aliases.
+        1..=VERSION => Ok(Contents {
+            v: VERSION,
+            ..contents
+        }),
         other => Err(unreadable(format!("unsupported version {other}"))),
     }
 }
@@ -292,7 +299,6 @@ mod tests {
         assert!(!dir.path().join("deep/er/site.json.new").exists());
     }
 
-    /// The previous release rejects unknown fields, so a new field would prevent a downgrade.
     #[test]
 
     fn unreadable_file_is_an_error() {

@@ -77,13 +77,8 @@ move = { first = "us", state_dir = "/var/lib/meridian", sites = { us = "127.0.0.
 EOF
 cp $config edited.toml
 echo '127.0.0.1 localhost' >root/etc/hosts
-# Release 0.1 does not notify systemd.
-mkdir root/etc/systemd/system/meridian.service.d
-printf '[Service]\nType=exec\n' >root/etc/systemd/system/meridian.service.d/type.conf
-inside systemctl daemon-reload
 inside systemctl start meridian
 eventually etcdctl --endpoints 127.0.0.1:12379 put greeting again
-rm -r root/etc/systemd/system/meridian.service.d
 
 step "an upgrade from $(running_version) keeps the process, the configuration and the state"
 pid=$(property MainPID)

@@ -114,7 +114,7 @@ async fn forge_promotion(sites: &Sites, home: &Client, region: &str) -> Result<(
     let cluster_id = leased.header.context("a header")?.cluster_id;
     let intent = json!({"cluster_id": cluster_id, "hold_s": 1, "stage": "granting"});
     let id = format!("{:x}", leased.kvs[0].lease);
-    let record = json!({"leases": [{"id": id, "ttl": 5, "here": 3600, "keys": []}]});
+    let record = json!({"leases": [{"id": id, "ttl": 5, "standby_ttl": 3600, "keys": []}]});
     home.put(request::put(PROMOTION, intent.to_string()))
         .await?;
     home.put(request::put(PROMOTION_RECORD, record.to_string()))
@@ -133,7 +133,7 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     let _permit = permit().await;
     let mut sites = start().await?;
     let (us, eu) = (etcd(&sites, "us")?, etcd(&sites, "eu")?);
-    let handed = json!({"handed": {"to": "eu", "id": "x"}});
+    let handed = json!({"handed_over": {"to": "eu", "id": "x"}});
     let values = [
         Bytes::new(),
         vec![b'['; 100_000].into(),
@@ -279,7 +279,7 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
     let refused = repair(&sites, "eu", "eu").await.unwrap_err().to_string();
     ensure!(refused.contains("Stop the hub"), "{refused}");
 
-    // What an attack on an earlier release leaves: no signature, and a forged epoch everywhere.
+    // What an attack can leave: no signature, and a forged epoch everywhere.
     let mut unsigned = signed_record(&eu).await?;
     unsigned["signature"].take();
     let absurd = forged(u64::MAX, &json!("open"));

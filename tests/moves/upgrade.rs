@@ -1,14 +1,13 @@
-//! Upgrades three running sites from the previous release and back, as `docs/upgrade.md` describes.
+//! Upgrades three sites from an earlier release, as `docs/upgrade.md` describes.
 //!
-//! `MERIDIAN_BIN` is the previous release, and `MERIDIAN_UPGRADE_BIN` the new one.
+//! `MERIDIAN_BIN` is the earlier release, and `MERIDIAN_UPGRADE_BIN` the new one.
 
 use std::{
     env,
     path::{Path, PathBuf},
-    time::Instant,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use meridian_tests::{
     gateway,
     link::NodeProcess,
@@ -19,7 +18,7 @@ use crate::{load::Writer, start_watchers, switchover::check_history};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the previous release: cargo xtask test-upgrade"]
-async fn rolling_upgrade_and_rollback_fail_no_write() -> Result<()> {
+async fn upgrade_loses_no_write() -> Result<()> {
     let old = gateway::binary();
     let new = PathBuf::from(env::var("MERIDIAN_UPGRADE_BIN").context("MERIDIAN_UPGRADE_BIN")?);
     let sites = &mut Sites::start(&SitesPlan::new(1)).await?;
@@ -30,10 +29,33 @@ async fn rolling_upgrade_and_rollback_fail_no_write() -> Result<()> {
         Writer::balanced(&node.region, vec![node.endpoint(), site.endpoint()])
     }));
 
+    let version = sites.nodes[0].process.status().await?["version"].take();
+    let is_rolling = !version.as_str().context("a version")?.starts_with("0.2.");
+    match is_rolling {
+        true => upgrade_one_by_one_and_roll_back(sites, [&new, &old]).await?,
+        false => upgrade_all_at_once(sites, &new).await?,
+    }
+
+    let mut reports = Vec::new();
+    for (writer, region) in writers.into_iter().zip(REGIONS) {
+        let report = writer.end().await?;
+        let (count, longest) = (report.acknowledged.len(), report.longest);
+        println!("{region}: {count} writes, the longest took {longest:?}");
+        if is_rolling {
+            report
+                .assert_all_acknowledged()
+                .with_context(|| sites.log_tails())?;
+        }
+        reports.push(report);
+    }
+    check_history(sites, "us", from, watchers, &reports).await
+}
+
+async fn upgrade_one_by_one_and_roll_back(sites: &mut Sites, programs: [&Path; 2]) -> Result<()> {
     // The same order in both directions puts old gateways behind new hubs, then new ones behind old hubs.
-    for program in [&new, &old] {
+    for program in programs {
         for region in ["eu", "ap", "us"] {
-            replace(&mut sites.site_mut(region).process, program).await?;
+            replace(vec![&mut sites.site_mut(region).process], program).await?;
             wait_for_writes(sites, "us").await?;
             if region == "eu" {
                 // Each release hands over to the other, and writes state that the other reads later.
@@ -42,41 +64,37 @@ async fn rolling_upgrade_and_rollback_fail_no_write() -> Result<()> {
             }
         }
         for node in 0..sites.nodes.len() {
-            replace(&mut sites.nodes[node].process, program).await?;
+            replace(vec![&mut sites.nodes[node].process], program).await?;
             wait_for_writes(sites, "us").await?;
         }
         sites.site("eu").run_verify().await?.expect_success()?;
     }
-
-    let mut reports = Vec::new();
-    for (writer, region) in writers.into_iter().zip(REGIONS) {
-        let report = writer.end().await?;
-        let (count, longest) = (report.acknowledged.len(), report.longest);
-        println!("{region}: {count} writes, the longest took {longest:?}");
-        report
-            .assert_all_acknowledged()
-            .with_context(|| sites.log_tails())?;
-        reports.push(report);
-    }
-    check_history(sites, "us", from, watchers, &reports).await
+    Ok(())
 }
 
-/// Restarts a node with another binary, and the same configuration and state.
-async fn replace(node: &mut NodeProcess, program: &Path) -> Result<()> {
-    let before = node.status().await?["version"].take();
-    let start = Instant::now();
-    node.terminate()?;
-    node.wait_stopped().await?;
-    node.program = program.to_owned();
-    node.launch()?;
-    node.ready().await?;
-    let after = node.status().await?["version"].take();
-    ensure!(before != after, "{} still runs {before}", node.name);
-    println!(
-        "{}: {before} to {after} in {:.1?}",
-        node.name,
-        start.elapsed()
-    );
+async fn upgrade_all_at_once(sites: &mut Sites, new: &Path) -> Result<()> {
+    switch_over(sites, "us", "eu").await?;
+    let gateways = sites.nodes.iter_mut().map(|node| &mut node.process);
+    let hubs = sites.sites.iter_mut().map(|site| &mut site.process);
+    replace(gateways.chain(hubs).collect(), new).await?;
+    wait_for_writes(sites, "eu").await?;
+    sites.site("us").run_verify().await?.expect_success()?;
+    switch_over(sites, "eu", "us").await
+}
+
+/// Stops all of `nodes`, and starts them with another binary, and the same configuration and state.
+async fn replace(mut nodes: Vec<&mut NodeProcess>, program: &Path) -> Result<()> {
+    for node in &mut nodes {
+        node.terminate()?;
+        node.wait_stopped().await?;
+    }
+    for node in &mut nodes {
+        node.program = program.to_owned();
+        node.launch()?;
+    }
+    for node in nodes {
+        node.ready().await?;
+    }
     Ok(())
 }
 

@@ -42,7 +42,7 @@ enum Command {
     Dist(dist::Options),
     /// Install and run what `dist` has built. Needs root.
     TestDist(dist::test::DistOptions),
-    /// Upgrade three running regions from the previous release and roll back, while clients write.
+    /// Upgrade three regions from an earlier release, while clients write.
     TestUpgrade(dist::test::PreviousRelease),
     /// Check dependencies between components, import cycles and source conventions.
     Tidy,

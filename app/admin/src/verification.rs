@@ -41,8 +41,8 @@ mod tests {
     #[test]
     fn progress_lines_keep_their_wire_format() {
         for json in [
-            r#"{"line":"begun","home":9,"standby":8,"keys":7}"#,
-            r#"{"line":"begins_again","place":"standby","revision":8}"#,
+            r#"{"line":"started","home":9,"standby":8,"keys":7}"#,
+            r#"{"line":"restarted","side":"standby","revision":8}"#,
             r#"{"line":"hash","step":"compacting"}"#,
         ] {
             let line: Line = serde_json::from_str(json).unwrap();

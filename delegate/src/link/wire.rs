@@ -595,7 +595,7 @@ pub struct HomeDescription {
     pub version: Option<String>,
     #[prost(message, repeated, tag = "4")]
     pub endpoints: Vec<HomeEndpoint>,
-    /// The hub's `Home::generation`. Zero if the hub runs release 0.1.
+    /// The hub's `Home::generation`.
     #[prost(uint64, tag = "5")]
     pub generation: u64,
 }

@@ -329,30 +329,13 @@ fn failed_node_checks(store: &Store) -> Vec<Arc<Check>> {
         None => gateways.settled && gateways.count_on_node(&check.record.node) == 0,
     };
     store.read_local_region(|region| {
-        let checks = region
-            .nodes
-            .values()
-            .filter_map(|entry| serf_health(entry).or_else(|| abandoned_node_check(entry)));
+        let checks = region.nodes.values().filter_map(|entry| serf_health(entry));
         checks.filter(is_down).cloned().collect()
     })
 }
 
-/// Earlier releases used a single node per region. Returns the `serfHealth` of such a node, once all its
-/// agent checks are critical.
-fn abandoned_node_check(entry: &NodeEntry) -> Option<&Arc<Check>> {
-    // Skip real Consul servers that were copied into the catalog: their service has more than one metadata key.
-    entry
-        .service(CONSUL)
-        .filter(|service| is_consul(service) && service.record.meta.len() == 1)?;
-    let alive = entry.checks().any(|check| {
-        check.record.origin == Origin::Agent && check.record.status != Status::Critical
-    });
-    entry.stored_check(SERF_HEALTH).filter(|_| !alive)
-}
-
 async fn fail_or_remove_node(store: &Store, check: &Check, down_for: Duration) -> Result<()> {
-    // A node from an earlier release is kept for `REAP_DELAY`, because sessions may still depend on it.
-    let remove = check.record.status == Status::Critical || check.record.origin != Origin::Agent;
+    let remove = check.record.status == Status::Critical;
     let limit = if remove { REAP_DELAY } else { RESTART_GRACE };
     if down_for < limit {
         return Ok(());

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::error::{BootstrapError, Result, io_error};
 use crate::retry::Retry;
 
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 /// How long to wait for the lock. The restore process of a killed run may still hold it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +28,6 @@ pub(super) enum Phase {
     #[default]
     Downloading,
     /// The checksum is verified, but the leases may not have the hold yet.
-    #[serde(rename = "whole")]
     Downloaded,
     Ready,
 }
@@ -45,15 +44,11 @@ pub(super) struct State {
     pub(super) cluster_id: u64,
     /// The home's epoch when the snapshot was taken. The cluster id does not change when the home
     /// moves.
-    #[serde(default)]
     pub(super) epoch: Option<u64>,
     /// Whether the run that fetched the snapshot completed.
-    #[serde(default)]
     pub(super) is_complete: bool,
-    #[serde(rename = "begun_unix")]
     pub(super) started_unix: u64,
     /// Temporary directories to remove.
-    #[serde(rename = "restoring")]
     pub(super) temporary_dirs: Vec<PathBuf>,
     /// The data directories created so far.
     pub(super) restored: BTreeMap<PathBuf, RestoredDir>,
@@ -75,9 +70,7 @@ impl State {
 #[derive(Serialize, Deserialize)]
 pub(super) struct RestoredDir {
     /// Identifies the snapshot, the member and the cluster.
-    #[serde(rename = "of")]
     pub(super) origin: String,
-    #[serde(rename = "left")]
     files: BTreeMap<PathBuf, FileStamp>,
 }
 

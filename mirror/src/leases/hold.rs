@@ -85,12 +85,9 @@ pub async fn current_hold(standby: &Cluster) -> Result<Option<Hold>, CallError> 
     read_marker(standby, MARKER).await
 }
 
-/// Returns the hold of a cluster's logical mirrors. Early releases used [`MARKER`] for it.
+/// Returns the hold of a cluster's logical mirrors.
 pub(crate) async fn current_logical_hold(cluster: &Cluster) -> Result<Option<Hold>, CallError> {
-    match read_marker(cluster, LOGICAL_MARKER).await? {
-        Some(hold) => Ok(Some(hold)),
-        None => current_hold(cluster).await,
-    }
+    read_marker(cluster, LOGICAL_MARKER).await
 }
 
 /// Revokes a marker lease that a client granted at the home. If that cluster later became a standby,

@@ -31,9 +31,8 @@ use tonic::Code;
 
 use super::{
     hold::{
-        Hold, LOGICAL_MARKER, MARKER, OVERRIDE_BASE_S, OVERRIDE_MAX_S, current_hold,
-        hold_of_marker, is_promoted, marker_ttl, original_ttl, override_id, override_ttl,
-        read_marker, standby_ttl,
+        Hold, LOGICAL_MARKER, MARKER, OVERRIDE_BASE_S, OVERRIDE_MAX_S, hold_of_marker, is_promoted,
+        marker_ttl, original_ttl, override_id, override_ttl, read_marker, standby_ttl,
     },
     renew::{RENEW_BATCH, renew_batch},
     table::{LeaseTable, renew_interval},
@@ -302,11 +301,7 @@ impl LeaseKeeper {
         if self.access() != Access::Checked {
             return Err(unavailable("the standby has not been checked yet"));
         }
-        let legacy = match self.logical_name {
-            None => None,
-            Some(_) => current_hold(&self.standby).await?,
-        };
-        let (marker, hold) = (self.marker(), legacy.unwrap_or(self.configured_hold));
+        let (marker, hold) = (self.marker(), self.configured_hold);
         match self.standby.lease_grant(marker, marker_ttl(hold)).await {
             // Another mirror was first, or an earlier response was lost.
             Err(error) if is_lease_id_taken(&error) => {

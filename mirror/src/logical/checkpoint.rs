@@ -44,7 +44,7 @@ pub struct Checkpoint {
     pub targets: Vec<String>,
     /// The home's cluster id, hexadecimal.
     pub home_cluster: String,
-    /// The epoch of `home_revision`, or zero if the home has never moved. Old releases omit it.
+    /// The epoch of `home_revision`, or zero if the home has never moved. `None` during the first copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
     /// A digest of the changes in `home_revision`, to detect that the home was restored from a backup.
@@ -57,7 +57,7 @@ pub struct Checkpoint {
     /// A random id of the mirror process that wrote this.
     pub writer: String,
     /// Counts that writer's transactions.
-    #[serde(rename = "fold")]
+    #[serde(default)]
     pub sequence: u64,
     /// When the write started, in Unix seconds.
     pub at_unix: u64,
@@ -107,8 +107,6 @@ impl Checkpoint {
     pub(super) fn copy_reason(&self, max_age: Duration) -> Option<&'static str> {
         if self.phase == Phase::Copying {
             Some("no copy has completed")
-        } else if self.epoch.is_none() {
-            Some("the checkpoint has no epoch")
         } else if unix_secs().saturating_sub(self.at_unix) > max_age.as_secs() {
             Some("the outage was longer than lease_hold, so keys may have expired")
         } else {
@@ -146,19 +144,15 @@ mod tests {
     use super::*;
     use crate::testing::{parse_commit, put_record};
 
-    const FIRST_RELEASE: &str = r#"{"format":1,"home_revision":41,"part":3,"standby_revision":17,"keys":9,"phase":"following","rules":["a/ -> b/","not a/x/"],"targets":["b/"],"home_cluster":"cdf818194e3a8c32","writer":"w1","fold":5,"at_unix":1700000000}"#;
-
-    const CURRENT: &str = r#"{"format":1,"home_revision":41,"part":3,"standby_revision":17,"keys":9,"phase":"following","rules":["a/ -> b/","not a/x/"],"targets":["b/"],"home_cluster":"cdf818194e3a8c32","epoch":2,"commit":"0123456789abcdef","lost":"is at revision 7, and 41 was copied","writer":"w1","fold":5,"at_unix":1700000000}"#;
+    const CURRENT: &str = r#"{"format":1,"home_revision":41,"part":3,"standby_revision":17,"keys":9,"phase":"following","rules":["a/ -> b/","not a/x/"],"targets":["b/"],"home_cluster":"cdf818194e3a8c32","epoch":2,"commit":"0123456789abcdef","lost":"is at revision 7, and 41 was copied","writer":"w1","sequence":5,"at_unix":1700000000}"#;
 
     fn parse(json: &str) -> Result<Checkpoint, CheckpointError> {
         Checkpoint::read(&put_record("k", json.as_bytes(), 2))
     }
 
     #[test]
-    fn released_formats_round_trip() {
-        for json in [FIRST_RELEASE, CURRENT] {
-            assert_eq!(parse(json).unwrap().encode(), json.as_bytes());
-        }
+    fn format_round_trips() {
+        assert_eq!(parse(CURRENT).unwrap().encode(), CURRENT.as_bytes());
     }
 
     #[test]
@@ -170,11 +164,10 @@ mod tests {
     }
 
     #[test]
-    fn old_checkpoint_or_one_without_an_epoch_needs_a_copy() {
+    fn old_checkpoint_needs_a_copy() {
         let needs_copy = |json, max_age| parse(json).unwrap().copy_reason(max_age).is_some();
         assert!(!needs_copy(CURRENT, Duration::MAX));
         assert!(needs_copy(CURRENT, Duration::from_secs(3600)));
-        assert!(needs_copy(FIRST_RELEASE, Duration::MAX));
     }
 
     #[test]

@@ -407,12 +407,7 @@ impl Context {
     /// Returns whether a later epoch starts at or below the checkpoint's revision. The first epoch does
     /// not count, because it starts without a move.
     async fn had_failover(&self, checkpoint: &Checkpoint) -> Result<bool, Stop> {
-        let epoch = match (checkpoint.epoch, checkpoint.phase) {
-            (Some(epoch), _) => epoch,
-            // The first copy was incomplete, so there is nothing to protect.
-            (None, Phase::Copying) => 0,
-            (None, Phase::Following) => return Ok(false),
-        };
+        let epoch = checkpoint.epoch.unwrap_or(0);
         let (_, found) = self
             .source
             .home

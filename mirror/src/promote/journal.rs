@@ -29,7 +29,7 @@ pub(super) struct DetachedLease {
     /// The original TTL in seconds.
     pub(super) ttl: i64,
     /// The TTL on the standby, if that is not `ttl` plus the hold.
-    #[serde(rename = "here", default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) standby_ttl: Option<i64>,
     #[serde(serialize_with = "write_keys", deserialize_with = "read_keys")]
     keys: Vec<Vec<u8>>,

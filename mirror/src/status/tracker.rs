@@ -102,7 +102,6 @@ pub struct VerifySummary {
     /// The number of keys that differ.
     pub differences: u64,
     /// The conclusion.
-    #[serde(default)]
     pub verdict: VerifyVerdict,
     /// A one-line description.
     pub result: String,
@@ -156,12 +155,10 @@ pub struct MirrorStatus {
     /// Pipelined transactions that arrived out of order and changed nothing. Normal under load.
     pub refused: u64,
     /// Revisions sent as raft proposals to the standby's peer ports.
-    #[serde(default, alias = "in_rows")]
     pub proposals: u64,
     /// The last verification.
     pub last_verify: Option<VerifySummary>,
     /// The home's compactions.
-    #[serde(rename = "hold")]
     pub compaction: CompactionStatus,
 }
 

@@ -28,10 +28,8 @@ pub enum AuthComparison {
         drift: Vec<String>,
     },
     /// One cluster could not be read.
-    #[serde(rename = "unread")]
     Unreadable {
         /// That cluster.
-        #[serde(rename = "place")]
         side: Side,
         /// The error and its fix.
         reason: String,

@@ -47,7 +47,6 @@ pub struct HashMembers {
 pub enum HashComparison {
     /// It was not requested.
     #[default]
-    #[serde(rename = "not_asked")]
     NotRequested,
     /// It could not be completed.
     Failed {
@@ -68,7 +67,6 @@ pub struct HashReport {
     /// The hashes, the home's first.
     pub members: Vec<MemberHash>,
     /// The endpoint and error of each member that returned no hash.
-    #[serde(rename = "silent")]
     pub unreachable: Vec<String>,
     /// The size of the home cluster.
     pub home_members: u64,
@@ -84,7 +82,6 @@ pub struct HashReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberHash {
     /// The member's cluster.
-    #[serde(rename = "place")]
     pub side: Side,
     /// Its id, hexadecimal.
     pub member: String,

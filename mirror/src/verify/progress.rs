@@ -18,7 +18,6 @@ use crate::{
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Progress {
     /// The comparison started at these revisions. `keys` is the expected total, if known.
-    #[serde(rename = "begun")]
     Started {
         home: i64,
         standby: i64,
@@ -27,12 +26,7 @@ pub enum Progress {
     /// The totals so far.
     Compared { keys: u64, differences: u64 },
     /// A cluster compacted the revision being read, so the comparison starts over.
-    #[serde(rename = "begins_again")]
-    Restarted {
-        #[serde(rename = "place")]
-        side: Side,
-        revision: i64,
-    },
+    Restarted { side: Side, revision: i64 },
     /// A step of the `HashKV` comparison.
     Hash { step: String },
 }

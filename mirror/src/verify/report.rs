@@ -39,7 +39,6 @@ pub struct Report {
     /// The comparison of etcd's own hashes.
     pub hashkv: HashComparison,
     /// How often a compaction forced the verification to start over.
-    #[serde(rename = "began_again")]
     pub restarts: u32,
     /// The duration.
     pub seconds: f64,

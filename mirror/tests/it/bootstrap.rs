@@ -429,7 +429,7 @@ async fn next_run_resumes_unless_the_download_was_idle_or_the_home_has_moved() {
             _ => {
                 let mut json: serde_json::Value =
                     serde_json::from_slice(&fs::read(&state).unwrap()).unwrap();
-                json["begun_unix"] = 1.into();
+                json["started_unix"] = 1.into();
                 fs::write(&state, json.to_string()).unwrap();
             }
         }

@@ -346,7 +346,7 @@ async fn copy(standby: &TestCluster, home: Revision, phase: &str, ops: Vec<Write
     let after = standby.get(&checkpoint).await.unwrap().1;
     let value = format!(
         r#"{{"format":1,"home_revision":{home},"part":0,"standby_revision":1,"keys":3,
-        "phase":"{phase}","rules":[],"targets":[],"home_cluster":"1","writer":"w","fold":1,
+        "phase":"{phase}","rules":[],"targets":[],"home_cluster":"1","writer":"w","sequence":1,
         "at_unix":1}}"#
     );
     let request = CheckpointedWrite {

@@ -14,7 +14,6 @@ use serde_json::Value;
 use super::process::NodeProcess;
 use crate::{
     cluster::Cluster,
-    gateway::binary,
     pki::{Authority, NodeCertificate},
     plain_http, ports,
     process::clean_command,
@@ -243,7 +242,7 @@ impl Site {
     }
 
     fn command(&self, args: &[&str]) -> tokio::process::Command {
-        let mut command = tokio::process::Command::from(clean_command(&binary()));
+        let mut command = tokio::process::Command::from(clean_command(&self.process.program));
         command
             .args(args)
             .arg("--admin")

@@ -10,8 +10,8 @@ use anyhow::{Context, Result, ensure};
 use super::release::{VERSION, output_dir};
 use crate::{process, test, workspace::Workspace};
 
-/// The commit of release 0.1.0.
-const PREVIOUS_RELEASE: &str = "3c2a222254e577d904de88c0a8b72dad4a80742c";
+/// The commit of release 0.2.0.
+const PREVIOUS_RELEASE: &str = "3ec1b22bcf27e59e6f70bf3869c4fe2dc119c925";
 
 /// The scripts in `tests/deploy`.
 const SUITES: [&str; 6] = ["deb", "rpm", "image", "chart", "kubernetes", "patroni"];
@@ -27,7 +27,7 @@ pub(crate) struct DistOptions {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PreviousRelease {
-    /// The binary of the previous release. By default it is built from git.
+    /// The binary of any earlier release or commit. By default the previous release is built from git.
     #[arg(long, value_name = "FILE")]
     previous: Option<PathBuf>,
 }

@@ -40,7 +40,7 @@ pub struct EpochEntry {
 
 /// The progress of a switchover.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum Phase {
     /// No switchover is in progress.
     Open,
@@ -52,7 +52,6 @@ pub enum Phase {
         id: String,
     },
     /// The old home has handed over to the target. The switchover cannot be rolled back.
-    #[serde(rename = "handed")]
     HandedOver {
         /// The target region.
         to: String,
@@ -65,7 +64,6 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Topology {
     /// The version of the record's format.
-    #[serde(default = "version")]
     pub v: u32,
     /// Starts at 1 and increases with each move. No two moves get the same number.
     pub epoch: u64,
@@ -86,7 +84,7 @@ pub struct Topology {
     pub sites: BTreeMap<String, Vec<String>>,
     /// All current and former sites. A region's index is its slot for failover epochs. An empty list stands for
     /// the keys of `sites`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty", rename = "places")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub site_slots: Vec<String>,
     /// The signature of the home's hub. Records that are derived from this one do not inherit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -160,10 +158,6 @@ pub enum TopologyError {
     /// Its fields are inconsistent.
     #[error("{0}")]
     Invalid(&'static str),
-}
-
-const fn version() -> u32 {
-    VERSION
 }
 
 impl Topology {
@@ -447,7 +441,6 @@ mod tests {
         let sites = BTreeMap::from([("us".to_owned(), vec!["us:7470".to_owned()])]);
         let first = Topology::first("us", Revision::new(10), 7, sites);
         let mut second = first.successor("ap", Revision::new(50), true);
-        // Earlier releases numbered epochs this way.
         (second.epoch, second.succession[1].epoch) = (3, 3);
         second.with_phase(Phase::Fenced {
             to: "us".to_owned(),

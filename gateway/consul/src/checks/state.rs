@@ -78,8 +78,7 @@ pub(super) struct CheckState {
     grace: Duration,
     /// For `serfHealth`: whether the machine has ever answered this gateway.
     pub(super) has_answered: bool,
-    /// Whether the check's node lacks a `serfHealth` check created by a gateway. Earlier releases created such nodes,
-    /// one per region. Any gateway may take over their checks.
+    /// Whether the check's node lacks a `serfHealth` check created by a gateway. Any gateway may take over such a check.
     pub(super) node_has_no_agent: bool,
     write_budget: WriteBudget,
     critical_since: Option<Instant>,
