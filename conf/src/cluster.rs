@@ -1,11 +1,11 @@
 //! Connection settings of an etcd cluster: `[home]`, `[mirror.standby]` and `[move.arbiter]`.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
 
 use crate::{
     address::{Endpoint, Scheme},
     section::{Section, tables},
-    values::{endpoint, file, list, string_if, timeout},
+    values::{endpoint, file, list, string_if},
 };
 
 tables! {
@@ -13,15 +13,12 @@ tables! {
     pub struct Cluster checked by check {
         /// Client URLs, one for each member.
         endpoints: Vec<Endpoint> = required(list(endpoint())),
-        /// Timeout of requests whose client set no deadline.
-        call_timeout: Duration = or("10s", timeout()),
         /// The node's own credentials. They are never used for an etcd client's requests.
         login: Option<Login> = all_or_none(Login::read),
         /// TLS settings for `https` endpoints.
         tls: Option<ClientTls> = optional_table(ClientTls::read),
-        /// The members' peer ports, which make mirroring into this cluster several times faster.
-        /// WARNING: access to them gives full control of the cluster.
-        peers: Option<Peers> = optional_table(Peers::read),
+        /// The members' peer ports. The arbiter has none.
+        peers: Option<Peers> = flatten(read_peers),
     }
 
     /// The peer ports of a cluster.
@@ -55,6 +52,15 @@ tables! {
         /// Private key (PEM) of `cert`.
         key: PathBuf = required(file()),
     }
+}
+
+fn read_peers(section: &mut Section<'_>) -> Option<Option<Peers>> {
+    if section.path("peers") == "move.arbiter.peers" {
+        return Some(None);
+    }
+    let doc = "The members' peer ports, which make mirroring into this cluster several times faster. \
+               WARNING: access to them gives full control of the cluster.";
+    section.key("peers", doc).optional_table(Peers::read)
 }
 
 impl Cluster {

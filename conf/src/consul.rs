@@ -55,8 +55,6 @@ tables! {
         agent: Option<String> = optional(name()),
         /// The address of that catalog node. Defaults to the address of the HTTP API.
         address: Option<String> = optional(string_if("an IP address or host name", is_host)),
-        /// The id of that catalog node. By default it is derived from the region and the name.
-        node_id: Option<String> = optional(string("a UUID", uuid)),
         /// The metadata of that catalog node, for filters and prepared queries.
         node_meta: Vec<NodeMeta> = or_empty(list(string("NAME:VALUE", meta_entry))),
         /// Node names of client machines. Other machines are named after their address.
@@ -261,11 +259,6 @@ fn is_kv_prefix(text: &str) -> bool {
 
 fn is_host(text: &str) -> bool {
     !text.is_empty() && !text.contains(['/', ' '])
-}
-
-fn uuid(text: &str) -> Option<String> {
-    let is_hex = text.chars().all(|c| c == '-' || c.is_ascii_hexdigit());
-    (is_hex && text.split('-').map(str::len).eq([8, 4, 4, 4, 12])).then(|| text.to_lowercase())
 }
 
 fn networks() -> Parser<Vec<IpNet>> {

@@ -59,8 +59,6 @@ tables! {
         history_bytes: u64 = or(256 * MIB, number(2 * MIB..=1024 * GIB)),
         /// Maximum number of revisions in the history.
         history_revisions: u64 = or(1_000_000, number(1..=1_000_000_000)),
-        /// How often an idle gateway polls the home's revision. Behind a hub, a region shares one poll.
-        probe_interval: Duration = or("100ms", timeout()),
         /// `/readyz` fails if the replica is staler than this.
         ready_staleness: Duration = or("10s", timeout()),
     }

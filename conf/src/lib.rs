@@ -6,7 +6,6 @@
 //! Every key is declared once, in a `tables!` block. That declaration provides the struct field, the
 //! parser, the output of `meridian config check` and `docs/reference/configuration.md`.
 
-mod address;
 mod cluster;
 mod consul;
 mod gateway;
@@ -18,12 +17,13 @@ mod section;
 mod values;
 mod zookeeper;
 
-pub use address::{AddressError, Endpoint, HostPort, Scheme};
 pub use cluster::*;
 pub use consul::*;
 pub use gateway::*;
 pub use link::*;
 pub use listener::*;
+use meridian_runtime::address;
+pub use meridian_runtime::address::{AddressError, Endpoint, HostPort, Scheme};
 pub use mirror::*;
 pub use node::*;
 pub use section::Environment;

@@ -62,15 +62,9 @@ pub enum Congestion {
     Cubic,
     /// BBR, which keeps its rate despite random packet loss.
     Bbr,
-    /// NewReno, which is slow on long paths.
-    NewReno,
 }
 
-const CONGESTION: &[(&str, Congestion)] = &[
-    ("cubic", Congestion::Cubic),
-    ("bbr", Congestion::Bbr),
-    ("newreno", Congestion::NewReno),
-];
+const CONGESTION: &[(&str, Congestion)] = &[("cubic", Congestion::Cubic), ("bbr", Congestion::Bbr)];
 
 impl Uplink {
     fn check(&self, section: &mut Section<'_>) {

@@ -181,13 +181,6 @@ impl Move {
                 "has fewer than two sites; list each as REGION = [\"HOST:PORT\"]",
             );
         }
-        if self
-            .arbiter
-            .as_ref()
-            .is_some_and(|arbiter| arbiter.peers.is_some())
-        {
-            section.report("arbiter.peers", "has no effect; remove it");
-        }
         if !self.sites.contains_key(&self.first) {
             section.report("first", "is not a site; use a region from [move.sites]");
         }

@@ -38,6 +38,23 @@ macro_rules! tables {
 }
 pub(crate) use tables;
 
+/// The keys that earlier releases had, and what applies instead.
+pub(crate) const REMOVED: [(&str, &str); 6] = [
+    ("home.call_timeout", CALL_TIMEOUT),
+    ("mirror.standby.call_timeout", CALL_TIMEOUT),
+    ("move.arbiter.call_timeout", CALL_TIMEOUT),
+    ("move.arbiter.peers", "Nothing is mirrored into the arbiter"),
+    (
+        "gateway.consul.node_id",
+        "The id is derived from node.region and gateway.consul.agent",
+    ),
+    (
+        "gateway.replica.probe_interval",
+        "An idle gateway polls the home every 100 ms",
+    ),
+];
+const CALL_TIMEOUT: &str = "A request times out after 10 s, unless its client sets a deadline";
+
 /// The inputs of a configuration other than its file.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
@@ -142,6 +159,11 @@ impl Reader {
         };
         let value = read(&mut section);
         for key in section.unread_keys() {
+            if let Some((_, instead)) = REMOVED.iter().find(|(path, _)| *path == section.path(&key))
+            {
+                section.report(&key, format!("no longer exists; remove it. {instead}"));
+                continue;
+            }
             let fix = match suggest(&key, &section.known) {
                 Some(known) => format!("did you mean {known}?"),
                 None => format!("expected one of {}", section.known.join(", ")),
@@ -218,7 +240,7 @@ impl<'r> Section<'r> {
         self.reader.problems.push(line);
     }
 
-    fn path(&self, key: &str) -> String {
+    pub(crate) fn path(&self, key: &str) -> String {
         match self.reader.tables[self.index].path.as_str() {
             "" => key.to_owned(),
             table => format!("{table}.{key}"),

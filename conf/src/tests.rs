@@ -172,9 +172,11 @@ fn client_certificates_are_required_by_default_except_on_the_admin_port() {
 
 #[test]
 fn consul_keys_are_validated() {
-    check(GATEWAY, "gateway.consul",
+    check(
+        GATEWAY,
+        "gateway.consul",
         "http = '10.0.0.1:1', allow_plaintext = true, allow_open = true, kv_prefix = 'consul/'
-        node_id = '5F0D9D6C-7F3B-4D4E-9D5A-0B8A5F6C1E22', node_meta = 'at:10:15', zone.service_ttl = '*=1s'
+        node_meta = 'at:10:15', zone.service_ttl = '*=1s'
         client_nodes = 'db=10.0.0.5', trusted_proxies = ['10.0.9.1', '10.1.0.0/16']
         http = '10.0.0.1:1', allow_plaintext = true => http: 10.0.0.1:1 is reachable
         http = '0.0.0.0:1', allow_open = true => advertise: is missing
@@ -186,11 +188,12 @@ fn consul_keys_are_validated() {
         kv_prefix = 'mer' => kv_prefix:
         kv_prefix = 'meridian/v1/consul/' => kv_prefix:
         domain = 'a..b' => domain:
-        node_id = '7' => node_id:
+        node_id = '7' => node_id: no longer exists; remove it. The id is derived
         node_meta = 'zone' => node_meta[0]:
         client_nodes = 'a b' => client_nodes[0]:
         checks.allow_networks = 'a b' => checks.allow_networks[0]:
-        checks.allow_methods = 'a b' => checks.allow_methods[0]:");
+        checks.allow_methods = 'a b' => checks.allow_methods[0]:",
+    );
 }
 
 #[test]
@@ -346,5 +349,19 @@ fn examples_are_valid() {
         let copy = dir.join(example.file_name());
         fs::copy(example.path(), &copy).unwrap();
         assert_round_trip(&load(&copy).unwrap());
+    }
+}
+
+#[test]
+fn removed_keys_are_reported_as_such() {
+    for (path, instead) in section::REMOVED {
+        let base = match path.split('.').next() {
+            Some("mirror") => MIRROR,
+            Some("move") => SITE,
+            _ => GATEWAY,
+        };
+        let problems = read(base, &format!("{path} = 1"), &[]).unwrap_err();
+        let expected = format!("{path}: no longer exists; remove it. {instead}");
+        assert!(problems.contains(&expected), "{problems:?}");
     }
 }

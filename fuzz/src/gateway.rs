@@ -277,7 +277,6 @@ fn consul_settings() -> consul::Settings {
         tokens: Vec::new(),
         agent: "gateway".to_owned(),
         address: "127.0.0.1".to_owned(),
-        node_id: None,
         node_meta: Default::default(),
         advertise: "127.0.0.1:8500".to_owned(),
         client_nodes: Default::default(),

@@ -122,8 +122,8 @@ fn config_check_output_round_trips() -> Result<()> {
         "listen = \"127.0.0.1:12379\"",
         // Defaults are printed too.
         "progress_notify_interval = \"10m\"",
-        "probe_interval = \"100ms\"",
-        "call_timeout = \"10s\"",
+        "ready_staleness = \"10s\"",
+        "drain_timeout = \"10s\"",
     ] {
         ensure!(text.contains(expected), "no {expected} in\n{text}");
     }

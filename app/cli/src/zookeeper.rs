@@ -170,12 +170,10 @@ impl Import {
                 .map(|(cert, key)| tls::Identity { cert, key });
             let mut config = Arc::unwrap_or_clone(tls::client_config(ca, identity)?.current());
             config.alpn_protocols.clear();
-            let host = address
-                .rsplit_once(':')
-                .map_or(address, |(host, _)| host)
-                .trim_matches(['[', ']']);
+            let server: meridian_conf::HostPort =
+                address.parse().with_context(|| format!("{address:?}"))?;
             let handshake = tokio_rustls::TlsConnector::from(Arc::new(config))
-                .connect(host.to_owned().try_into()?, stream);
+                .connect(server.host().to_owned().try_into()?, stream);
             stream = Box::new(timeout(CONNECT_TIMEOUT, handshake).await??);
         }
         let mut client = Client::connect(

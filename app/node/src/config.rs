@@ -37,7 +37,6 @@ pub(super) fn node_name(conf: &Conf) -> NodeName {
 pub(super) fn remote_config(cluster: &Cluster) -> Result<RemoteConfig> {
     Ok(RemoteConfig {
         tls: cluster.tls.as_ref().map(remote_tls),
-        call_timeout: cluster.call_timeout,
         credentials: read_login(
             cluster.login.as_ref(),
             &format!("etcd at {}", cluster.endpoints[0]),
@@ -102,7 +101,6 @@ pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
     let Replica {
         history_bytes,
         history_revisions,
-        probe_interval,
         ready_staleness: _,
     } = gateway.replica;
     EngineConfig {
@@ -110,7 +108,6 @@ pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
             bytes: to_usize(history_bytes),
             revisions: to_usize(history_revisions),
         },
-        probe_interval,
         auth: AuthConfig {
             max_age: gateway.auth.max_age,
             client_cert_auth: gateway.auth.client_cert_auth,
@@ -144,7 +141,6 @@ pub(super) fn link_config(link: &Link) -> LinkConfig {
         congestion: match congestion {
             CongestionConf::Cubic => Congestion::Cubic,
             CongestionConf::Bbr => Congestion::Bbr,
-            CongestionConf::NewReno => Congestion::NewReno,
         },
     }
 }

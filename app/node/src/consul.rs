@@ -92,7 +92,6 @@ impl ConsulPlan {
             tokens,
             agent,
             address,
-            node_id,
             node_meta,
             client_nodes,
             trusted_proxies,
@@ -126,7 +125,6 @@ impl ConsulPlan {
             address: address
                 .clone()
                 .unwrap_or_else(|| advertise.ip().to_string()),
-            node_id: node_id.clone(),
             node_meta: node_meta
                 .iter()
                 .map(|meta| (meta.name.clone(), meta.value.clone()))
@@ -180,7 +178,6 @@ impl ConsulPlan {
             allow_open: !http.ip().is_loopback(),
             agent: None,
             address: None,
-            node_id: None,
             node_meta: Vec::new(),
             client_nodes: Vec::new(),
             trusted_proxies: Vec::new(),

@@ -43,7 +43,6 @@ pub use crate::transport::{
     dial::{RemoteConfigError, RemoteTls},
     pause::SEND_DELAY_MAX,
     peer_port::PeerPort,
-    url::{EndpointUrl, Scheme, UrlError},
 };
 use crate::{
     policy::PolicyCache,

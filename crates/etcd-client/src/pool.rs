@@ -20,10 +20,7 @@ use tokio::{
 use super::version::{
     Version, {self},
 };
-use crate::transport::{
-    dial::{Connection, Dialer},
-    url::EndpointUrl,
-};
+use crate::transport::dial::{Connection, Dialer};
 
 pub(super) struct Pool {
     endpoints: Vec<Arc<Endpoint>>,
@@ -210,7 +207,7 @@ impl Endpoint {
         }
     }
 
-    pub(super) fn url(&self) -> &EndpointUrl {
+    pub(super) fn url(&self) -> &meridian_runtime::address::Endpoint {
         &self.dialer.url
     }
 

@@ -399,7 +399,7 @@ async fn invalid_endpoints_are_rejected() {
         .unwrap();
     assert!(
         bare.to_string()
-            .contains("write it as http://127.0.0.1:2379")
+            .contains("write it like http://127.0.0.1:2379")
     );
     assert!(tasks.stop(TIMEOUT).await.is_clean());
 }

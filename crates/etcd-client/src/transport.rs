@@ -5,4 +5,3 @@ pub(crate) mod grpc;
 pub(crate) mod pause;
 pub(crate) mod peer_port;
 pub(crate) mod timeouts;
-pub(crate) mod url;

@@ -2,6 +2,7 @@
 //! metrics and traces.
 
 pub mod accept;
+pub mod address;
 mod backoff;
 pub mod browser;
 mod clock;

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use quinn::{
     AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt,
-    congestion::{BbrConfig, ControllerFactory, CubicConfig, NewRenoConfig},
+    congestion::{BbrConfig, ControllerFactory, CubicConfig},
 };
 
 /// Certificates and transport settings for a node's links.
@@ -34,8 +34,6 @@ pub enum Congestion {
     Cubic,
     /// BBR, which keeps its rate on lossy paths.
     Bbr,
-    /// NewReno, as in RFC 9002.
-    NewReno,
 }
 
 /// The default stream window: 1 Gbit/s × 250 ms.
@@ -105,11 +103,6 @@ fn controller(congestion: Congestion) -> Arc<dyn ControllerFactory + Send + Sync
         }
         Congestion::Bbr => {
             let mut config = BbrConfig::default();
-            config.initial_window(INITIAL_WINDOW_BYTES);
-            Arc::new(config)
-        }
-        Congestion::NewReno => {
-            let mut config = NewRenoConfig::default();
             config.initial_window(INITIAL_WINDOW_BYTES);
             Arc::new(config)
         }

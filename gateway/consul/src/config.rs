@@ -25,8 +25,6 @@ pub struct Settings {
     pub agent: String,
     /// The address of that node.
     pub address: String,
-    /// The id of that node. By default it is derived from region and name.
-    pub node_id: Option<String>,
     /// Additional metadata of that node.
     pub node_meta: BTreeMap<String, String>,
     /// Where other machines reach the HTTP port.

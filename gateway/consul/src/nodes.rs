@@ -150,11 +150,8 @@ impl Agent {
         }
     }
 
-    /// The node's id: as configured, or derived from region and name.
+    /// The node's id, which is derived from region and name.
     pub(crate) fn id(&self, store: &Store) -> String {
-        if let Some(id) = store.config.node_id.as_ref().filter(|_| self.is_own) {
-            return id.clone();
-        }
         let name = [&store.region, "\0", &self.name].concat();
         let half = |salt: &str| u128::from(fnv1a([salt, &name].concat().as_bytes()));
         uuid((half("node") << 64) | half("id"))

@@ -6,10 +6,7 @@
 //! Clients also expect the leader to be a listed member. So one gateway is the nominal leader: the
 //! target of the last `MoveLeader`, or else the one with the lowest id. It has no special duties.
 
-use std::net::IpAddr;
-
 use bytes::Bytes;
-use http::Uri;
 use meridian_engine::member_id_of;
 use meridian_etcd_api::{
     EtcdError, Method,
@@ -19,6 +16,7 @@ use meridian_etcd_api::{
     },
 };
 use meridian_keyspace::Revision;
+use meridian_runtime::address::Endpoint;
 use prost::Message;
 
 use crate::{
@@ -73,12 +71,11 @@ fn gateways(frontend: &Frontend) -> Vec<Member> {
 /// Whether a client of `own` can use `url` instead: it must not lose TLS, and a client on another
 /// machine cannot reach a loopback address.
 fn can_replace(url: &str, own: &str) -> bool {
-    let (Ok(url), Ok(own)) = (url.parse::<Uri>(), own.parse::<Uri>()) else {
+    let (Ok(url), Ok(own)) = (url.parse::<Endpoint>(), own.parse::<Endpoint>()) else {
         return false;
     };
-    let is_loopback = |url: &Uri| {
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-        host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    let is_loopback = |url: &Endpoint| {
+        url.host() == "localhost" || url.address().ip().is_some_and(|ip| ip.is_loopback())
     };
     url.scheme() == own.scheme() && (!is_loopback(&url) || is_loopback(&own))
 }

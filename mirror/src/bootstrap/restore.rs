@@ -6,11 +6,12 @@
 use std::{
     collections::HashSet,
     fs,
-    net::IpAddr,
     path::{Path, PathBuf},
     str::FromStr,
     time::Duration,
 };
+
+use meridian_runtime::address::{Endpoint, is_word};
 
 use super::{
     download::Progress,
@@ -77,15 +78,9 @@ impl FromStr for Member {
 
     fn from_str(text: &str) -> Result<Self, MemberError> {
         let parsed = text.split_once('=').filter(|(name, url)| {
-            let host = url
-                .strip_prefix("http://")
-                .or_else(|| url.strip_prefix("https://"));
-            let port = host.and_then(|host| host.rsplit_once(':'));
-            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-            !name.is_empty()
-                && name.chars().all(is_allowed)
+            is_word(name, "-_.")
                 && !name.trim_matches('.').is_empty()
-                && port.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+                && url.parse::<Endpoint>().is_ok()
         });
         let (name, url) = parsed.ok_or_else(|| MemberError::Malformed(text.to_owned()))?;
         Ok(Self {
@@ -202,7 +197,9 @@ impl BootstrapOptions {
         let client = if self.client_urls.len() == self.members.len() {
             self.client_urls[index].clone()
         } else {
-            format!("{}:2379", peer.rsplit_once(':').unwrap_or_default().0)
+            let default =
+                |url: Endpoint| format!("{}://{}", url.scheme(), url.address().with_port(2379));
+            peer.parse().map(default).unwrap_or_default()
         };
         let mut words = vec!["etcd".to_owned()];
         for (flag, value) in [
@@ -333,17 +330,11 @@ pub fn shell_command(words: &[String]) -> String {
 
 /// etcd can listen only on IP addresses and `localhost`.
 fn listen_url(url: &str) -> String {
-    let parts = url.split_once("://").and_then(|(scheme, authority)| {
-        let (host, port) = authority.rsplit_once(':')?;
-        Some((scheme, host, port))
-    });
-    let Some((scheme, host, port)) = parts else {
-        return url.to_owned();
-    };
-    let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    match is_address || host == "localhost" {
-        true => url.to_owned(),
-        false => format!("{scheme}://0.0.0.0:{port}"),
+    match url.parse::<Endpoint>() {
+        Ok(named) if named.address().ip().is_none() && named.host() != "localhost" => {
+            format!("{}://0.0.0.0:{}", named.scheme(), named.port())
+        }
+        _ => url.to_owned(),
     }
 }
 

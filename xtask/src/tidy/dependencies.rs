@@ -13,7 +13,7 @@ const TOP_LEVEL: &[&str] = &["cli", "node", "tests", "fuzz", "bench"];
 
 /// Each component and the components that it may depend on. See ARCHITECTURE.md.
 const COMPONENTS: &[(&str, &str)] = &[
-    ("conf", ""),
+    ("conf", "runtime"),
     ("keyspace", ""),
     ("runtime", ""),
     ("testkit", ""),

@@ -1,6 +1,6 @@
 //! Describes the regions, their nodes and links, and the moves between them.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
 use meridian_site::{MoveKind, Progress};
 
@@ -203,18 +203,19 @@ fn node(installation: &InstallationState<'_>, node: &ObservedNode) -> Node {
 ///
 /// The host comes from the signed topology record, so a report cannot send operators to another machine.
 fn page_url(node: &ObservedNode) -> Option<String> {
-    let (host, _) = node
+    let hub: meridian_conf::HostPort = node
         .address
         .as_ref()
         .filter(|_| node.is_hub())?
-        .rsplit_once(':')?;
+        .parse()
+        .ok()?;
     let overview = &node.report.overview;
     let (admin, scheme) = (
         overview.admin?,
         if overview.admin_tls { "https" } else { "http" },
     );
-    let is_reachable = !admin.ip().is_loopback() || host.parse::<IpAddr>() == Ok(admin.ip());
-    is_reachable.then(|| format!("{scheme}://{host}:{}/", admin.port()))
+    let is_reachable = !admin.ip().is_loopback() || hub.ip() == Some(admin.ip());
+    is_reachable.then(|| format!("{scheme}://{}/", hub.with_port(admin.port())))
 }
 
 /// Lists past moves, the newest first. Completed moves come from the topology record. The hubs' journals add

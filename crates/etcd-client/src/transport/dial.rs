@@ -4,7 +4,10 @@ use std::{io, path::PathBuf, sync::Arc};
 
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use meridian_runtime::tls::{self, Identity, ReloadableClient, TlsError};
+use meridian_runtime::{
+    address::{AddressError, Endpoint, Scheme},
+    tls::{self, Identity, ReloadableClient, TlsError},
+};
 use rustls_pki_types::ServerName;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -14,7 +17,6 @@ use super::{
     grpc::{Channel, Client},
     pause::{GuardedSocket, PauseGuard},
     timeouts::{DIAL_TIMEOUT, PING_INTERVAL, PING_TIMEOUT},
-    url::{EndpointUrl, Scheme, UrlError},
 };
 
 /// Covers the bandwidth-delay product of 1 Gbit/s at 120 ms.
@@ -45,11 +47,11 @@ pub enum RemoteConfigError {
     #[error("no endpoints are configured; set at least one, such as http://127.0.0.1:2379")]
     NoEndpoints,
     /// An endpoint is not a valid URL.
-    #[error(transparent)]
-    Url(#[from] UrlError),
+    #[error("endpoint {0:?} {1}; write it like http://127.0.0.1:2379")]
+    Url(String, AddressError),
     /// An `https` endpoint's host cannot appear in a certificate.
     #[error("endpoint {0}: its host is neither a DNS name nor an address")]
-    ServerName(EndpointUrl),
+    ServerName(Endpoint),
     /// A certificate or key cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -69,7 +71,7 @@ pub(crate) enum DialError {
 
 #[derive(Clone)]
 pub(crate) struct Dialer {
-    pub(crate) url: EndpointUrl,
+    pub(crate) url: Endpoint,
     /// The receive window of each stream.
     pub(crate) stream_window: u32,
     tls: Option<(Arc<ReloadableClient>, ServerName<'static>)>,
@@ -99,22 +101,25 @@ pub(crate) fn dialers(
     if endpoints.is_empty() {
         return Err(RemoteConfigError::NoEndpoints);
     }
-    let urls = endpoints.iter().map(|text| text.parse());
-    let urls = urls.collect::<Result<Vec<EndpointUrl>, UrlError>>()?;
+    let urls = endpoints.iter().map(|text| {
+        text.parse()
+            .map_err(|error| RemoteConfigError::Url(text.clone(), error))
+    });
+    let urls = urls.collect::<Result<Vec<Endpoint>, _>>()?;
     let RemoteTls { ca, identity } = files.unwrap_or_default();
     let load = if forwards_clients {
         tls::anonymous_client_config
     } else {
         tls::client_config
     };
-    let is_https = |url: &EndpointUrl| url.scheme() == Scheme::Https;
+    let is_https = |url: &Endpoint| url.scheme() == Scheme::Https;
     let config = urls
         .iter()
         .any(is_https)
         .then(|| load(ca.as_deref(), identity))
         .transpose()?
         .map(Arc::new);
-    let dialer = |url: EndpointUrl| {
+    let dialer = |url: Endpoint| {
         let name = is_https(&url)
             .then(|| ServerName::try_from(url.host().to_owned()))
             .transpose();
@@ -154,7 +159,12 @@ impl Dialer {
             .await
             .map_err(DialError::Http2)?;
         let channel = Channel::new(sender);
-        let client = channel.clone().into_client(self.url.origin());
+        let origin = self
+            .url
+            .to_string()
+            .parse()
+            .expect("an endpoint is a valid URI");
+        let client = channel.clone().into_client(origin);
         Ok((
             Connection {
                 client,

@@ -88,7 +88,7 @@ impl RaftPort for PeerPort {
             entries: data.into_iter().map(|data| Entry { data }).collect(),
         };
         let request = Request::post(PATH)
-            .header(header::HOST, self.dialer.url.authority())
+            .header(header::HOST, self.dialer.url.address().to_string())
             .header(header::CONTENT_TYPE, "application/protobuf")
             .header(CLUSTER_ID, format!("{:x}", member.cluster_id))
             .header(VERSION.0, VERSION.1)

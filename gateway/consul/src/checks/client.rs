@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use meridian_runtime::tls;
+use meridian_runtime::{address::HostPort, tls};
 use rustls::{
     ClientConfig, DigitallySignedStruct, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -35,8 +35,10 @@ pub(super) async fn connect(
     };
     let mut config = tls_config(definition.tls_skip_verify)?;
     config.alpn_protocols = alpn.iter().map(|&protocol| protocol.into()).collect();
-    let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
-    let name = or_default(&definition.tls_server_name, host.trim_matches(['[', ']']));
+    let address: HostPort = target
+        .parse()
+        .map_err(|error| format!("{target:?} {error}"))?;
+    let name = or_default(&definition.tls_server_name, address.host());
     let name = ServerName::try_from(name.to_owned())
         .map_err(|_| format!("invalid server name {name:?}"))?;
     let stream = TlsConnector::from(Arc::new(config))

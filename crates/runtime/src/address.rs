@@ -1,6 +1,10 @@
 //! Network addresses that may contain host names. Names are not resolved here.
 
-use std::{fmt, net::Ipv6Addr, str::FromStr};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv6Addr},
+    str::FromStr,
+};
 
 /// An invalid address. The message omits the address, so callers prepend it: `"etcd:2379" has no scheme`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,6 +25,20 @@ impl HostPort {
     /// Returns the lowercase name or IP address. IPv6 addresses have no brackets.
     pub fn host(&self) -> &str {
         &self.host
+    }
+
+    /// Returns the host if it is an IP address.
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.host.parse().ok()
+    }
+
+    /// Returns the same host with another port.
+    #[must_use]
+    pub fn with_port(&self, port: u16) -> Self {
+        Self {
+            port,
+            ..self.clone()
+        }
     }
 
     /// Returns the port, which is never 0.
@@ -125,15 +143,21 @@ impl FromStr for Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.scheme {
-            Scheme::Http => write!(f, "http://{}", self.address),
-            Scheme::Https => write!(f, "https://{}", self.address),
-        }
+        write!(f, "{}://{}", self.scheme, self.address)
+    }
+}
+
+impl fmt::Display for Scheme {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Http => "http",
+            Self::Https => "https",
+        })
     }
 }
 
 /// Returns whether `text` is non-empty and has only ASCII letters, digits and `punctuation`.
-pub(crate) fn is_word(text: &str, punctuation: &str) -> bool {
+pub fn is_word(text: &str, punctuation: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
     !text.is_empty() && text.chars().all(is_allowed)
 }
