@@ -10,7 +10,10 @@ use meridian_home::{
 use meridian_revlog::{Epoch, topology::Phase};
 use metrics::gauge;
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use crate::{machine::Role, metrics::HUB_SERVING};
 
@@ -155,6 +158,8 @@ pub(crate) struct Publisher {
     facts: Mutex<(Facts, u64)>,
     state: watch::Sender<HubState>,
     connections: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// Wakes the task that compares the cluster's history with the standbys'.
+    pub(crate) history_in_doubt: Notify,
 }
 
 impl Publisher {
@@ -165,6 +170,7 @@ impl Publisher {
             facts: Mutex::default(),
             state: watch::Sender::default(),
             connections: Box::new(connections),
+            history_in_doubt: Notify::new(),
         })
     }
 

@@ -114,6 +114,8 @@ pub(crate) struct Context {
     pub(crate) copy_tasks: TaskGroup,
     pub(crate) history: Mutex<Findings>,
     pub(crate) stored: Mutex<Stored>,
+    /// Wakes the task that reads `stored` from the cluster.
+    pub(crate) position_requests: Notify,
     /// The epoch whose first record this tenure has written.
     pub(crate) started_epoch: Mutex<Option<Epoch>>,
     pub(crate) state: StateFile,

@@ -324,7 +324,7 @@ impl Gate {
         if let Some(failure) =
             request
                 .checks
-                .first_failure(validity, self.authority.connections(), Instant::now())
+                .first_failure(validity, &self.authority, Instant::now())
         {
             return Err(Obstacle::Validity(failure));
         }

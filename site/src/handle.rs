@@ -171,6 +171,7 @@ impl SiteHandle {
             health: Mutex::default(),
             history: Mutex::default(),
             stored: Mutex::default(),
+            position_requests: Notify::new(),
             started_epoch: Mutex::default(),
             disk_check: state::DiskSlot::default(),
             home_auth: Mutex::default(),

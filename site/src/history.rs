@@ -28,8 +28,11 @@ use crate::{
     trail::{TAIL_COMMITS, Tail, Trail, checksum},
 };
 
-/// How soon a new connection to etcd is noticed. Responses are held meanwhile.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often a comparison that has not passed is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How soon a new connection to etcd is noticed if no call is waiting for that.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often a standby reads its position while no mirror provides it.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,7 +88,7 @@ async fn check_home(cx: &Context, epoch: Epoch) {
     let is_enforced = standbys.exist() && (failover.is_synchronous() || failover.has_arbiter);
     // No standby can be ahead in an epoch that this hub has only just started.
     let mut doubt = (is_enforced && *cx.started_epoch.lock() != Some(epoch)).then(Instant::now);
-    let mut changes = standbys.changes();
+
     loop {
         let connections = cx.parts.authority.connections();
         match check_own_log(cx, connections).await {
@@ -101,7 +104,7 @@ async fn check_home(cx: &Context, epoch: Epoch) {
                 continue;
             }
             Err(_) => {
-                sleep(POLL_INTERVAL).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
         }
@@ -153,10 +156,17 @@ async fn check_home(cx: &Context, epoch: Epoch) {
                 .problems()
                 .for_each(|problem| tracing::error!("{problem}"));
         }
-        // Positions arrive with every write. They need this task only while one is in doubt.
-        match doubt.is_some() || is_pending {
-            true => drop(timeout(POLL_INTERVAL, changes.changed()).await),
-            false => sleep(POLL_INTERVAL).await,
+        match (doubt, is_pending) {
+            (None, false) => drop(
+                timeout(
+                    IDLE_INTERVAL,
+                    cx.parts.authority.history_in_doubt.notified(),
+                )
+                .await,
+            ),
+            // Every waiting call would wake this task.
+            (Some(_), false) => sleep(RETRY_DELAY).await,
+            (_, true) => sleep(RETRY_DELAY / 10).await,
         }
     }
 }
@@ -224,6 +234,17 @@ pub(crate) struct Stored {
     read: (Epoch, Tail),
 }
 
+impl Stored {
+    /// Without a mirror, a change means that the cluster may have been rebuilt.
+    fn set_read(&mut self, read: (Epoch, Tail), lacks_mirror: bool) {
+        if lacks_mirror && self.read != read {
+            self.trail = Trail::default();
+        }
+        self.trail.add_tail(&read.1);
+        self.read = read;
+    }
+}
+
 /// The home's log, for the mirror. It notes the checksum of each commit that the standby has not stored yet.
 pub(crate) struct ChecksumLog {
     pub(crate) log: Arc<dyn Log>,
@@ -258,6 +279,9 @@ pub(crate) fn position(cx: &Context) -> StandbyPosition {
     let stored = &mut *cx.stored.lock();
 
     let is_mirrored = mirrored.revision > Revision::ZERO && has_tail(stored, mirrored.revision);
+    if !is_mirrored && mirrored.revision > Revision::ZERO {
+        cx.position_requests.notify_one();
+    }
     let (epoch, tail) = match is_mirrored {
         true => (mirrored.epoch, stored.trail.tail(mirrored.revision)),
         false => stored.read.clone(),
@@ -281,33 +305,23 @@ fn has_tail(stored: &Stored, revision: Revision) -> bool {
 
 /// Reads a standby's position from its cluster whenever the mirror's log does not provide it. Never returns.
 pub(crate) async fn track_position(cx: Arc<Context>) {
-    let mut last_read: Option<Instant> = None;
     loop {
-        sleep(POLL_INTERVAL).await;
         let mirrored = cx.mirror_position();
-        let is_due = match mirrored.revision {
-            Revision::ZERO => last_read.is_none_or(|at| at.elapsed() >= READ_INTERVAL),
-            revision => !has_tail(&cx.stored.lock(), revision),
-        };
-        if !is_due
-            || cx.tenure.read(|tenure| {
-                matches!(
-                    tenure.role,
-                    Role::Alone | Role::Leading(_) | Role::Paused(_)
-                )
-            })
+        let is_known =
+            mirrored.revision > Revision::ZERO && has_tail(&cx.stored.lock(), mirrored.revision);
+        if !is_known
+            && cx
+                .tenure
+                .read(|tenure| matches!(tenure.role, Role::Standby(_) | Role::Unknown))
         {
-            continue;
+            let read = read_position(&cx, mirrored).await.unwrap_or_default();
+            cx.stored
+                .lock()
+                .set_read(read, mirrored.revision == Revision::ZERO);
+            cx.parts.node.mirror_advanced();
+            sleep(RETRY_DELAY).await;
         }
-        last_read = Some(Instant::now());
-        let read = read_position(&cx, mirrored).await.unwrap_or_default();
-        let stored = &mut *cx.stored.lock();
-        if mirrored.revision == Revision::ZERO && stored.read != read {
-            stored.trail = Trail::default();
-        }
-        stored.trail.add_tail(&read.1);
-        stored.read = read;
-        cx.parts.node.mirror_advanced();
+        let _ = timeout(READ_INTERVAL, cx.position_requests.notified()).await;
     }
 }
 

@@ -225,6 +225,7 @@ impl Standbys {
             .reports
             .remove(region)
             .filter(|old| old.epoch == at.epoch);
+        let before = previous.as_ref().map(|old| old.comparison);
         let mut report = Report {
             epoch: at.epoch,
             tail: Tail {
@@ -258,6 +259,9 @@ impl Standbys {
                     report.settle(is_consistent);
                 }
             }
+        }
+        if before != Some(report.comparison) {
+            self.authority.history_in_doubt.notify_one();
         }
         state.reports.insert(region.to_owned(), report);
         self.advance(state);

@@ -286,7 +286,7 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
     sites.nodes.iter_mut().for_each(|node| node.process.kill());
     for region in REGIONS {
         sites.site_mut(region).process.kill();
-        let state = json!({"v": 1, "epoch": u64::MAX, "record": absurd});
+        let state = json!({"v": 2, "epoch": u64::MAX, "record": absurd, "leases_without_hold": {}, "promoted_epoch": 0});
         fs::write(state_file(&sites, region), state.to_string())?;
     }
     fs::write(state_file(&sites, "ap"), "{")?;

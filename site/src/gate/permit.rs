@@ -51,10 +51,11 @@ impl Checks {
     pub(crate) fn first_failure(
         self,
         validity: Validity,
-        connections: u64,
+        authority: &Publisher,
         at: Instant,
     ) -> Option<Failure> {
-        if (self.election || self.lease) && !validity.history.holds(connections) {
+        if (self.election || self.lease) && !validity.history.holds(authority.connections()) {
+            authority.history_in_doubt.notify_one();
             Some(Failure::History)
         } else if self.lease && !validity.lease.covers(at) {
             Some(Failure::Lease)
@@ -127,7 +128,7 @@ impl Permit {
     }
 
     fn failure_in(&self, state: &HubState, checks: Checks, at: Instant) -> Option<Failure> {
-        checks.first_failure(state.authority.validity(), self.authority.connections(), at)
+        checks.first_failure(state.authority.validity(), &self.authority, at)
     }
 
     /// Waits until the hub's authority is known to cover the instant `at`. A later renewal proves that too, so a
