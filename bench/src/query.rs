@@ -17,12 +17,11 @@ use hickory_proto::{
     rr::RecordType,
 };
 use http::{Request, Response};
-use http_body_util::BodyExt;
-use hyper::client::conn::http1;
+use meridian_runtime::http_client;
 use meridian_testkit::{ports, process::Process};
 use serde::Serialize;
 use serde_json::{Value, json};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::UdpSocket;
 
 use crate::{
     load::{Schedule, Throughput},
@@ -400,15 +399,11 @@ async fn start_consul(launcher: &Launcher, program: &Path) -> Result<Agent> {
 }
 
 /// A persistent HTTP/1.1 connection.
-struct HttpClient(http1::SendRequest<String>);
+struct HttpClient(http_client::HttpClient);
 
 impl HttpClient {
     async fn connect(address: SocketAddr) -> Result<Self> {
-        let socket = TcpStream::connect(address).await?;
-        socket.set_nodelay(true)?;
-        let (sender, connection) = http1::handshake(hyper_util::rt::TokioIo::new(socket)).await?;
-        tokio::spawn(connection);
-        Ok(Self(sender))
+        Ok(Self(meridian_tests::plain_http::connect(address).await?))
     }
 
     /// Sends a request. Any status other than 200 is an error.
@@ -422,13 +417,9 @@ impl HttpClient {
             .method(method)
             .uri(path)
             .header("host", "localhost");
-        self.0.ready().await?;
-        let (head, body) = self
-            .0
-            .send_request(request.body(body.to_string())?)
-            .await?
-            .into_parts();
-        let body = body.collect().await?.to_bytes();
+        let response = self.0.send(request.body(body.to_string().into())?).await?;
+        let (head, body) = response.into_parts();
+        let body = http_client::read_body(body, usize::MAX).await?;
         ensure!(
             head.status == 200,
             "{method} {path} returned {}: {body:?}",

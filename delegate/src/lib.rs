@@ -46,7 +46,8 @@ mod tests;
 pub use host::{Components, Host};
 pub use hub::{Hub, HubConfig, HubSource, Reach, SPOOL_DIR, Sibling};
 pub use link::{
-    Congestion, Endpoint, Link, LinkConfig, OpenError, StreamKind, wire::StandbyPosition,
+    Congestion, Endpoint, Link, LinkConfig, OpenError, StreamKind, wire::GatewayAddress,
+    wire::StandbyPosition,
 };
 pub use metrics::METRICS;
 pub use name::NodeName;

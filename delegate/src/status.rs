@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use prost::Message;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     link::{Link, SendStream, StreamError, StreamKind},
@@ -15,7 +15,7 @@ use crate::{
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1250);
 
 /// A process's role in distributing the log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LinkRole {
     /// Reads the log from the home and serves all regions.
@@ -28,7 +28,8 @@ pub enum LinkRole {
 }
 
 /// The state of a process's links and log window.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 #[allow(missing_docs, reason = "documented only where the name is not enough")]
 pub struct LinkStatus {
     pub role: LinkRole,
@@ -66,7 +67,7 @@ pub struct LinkStatus {
     pub peers: Vec<PeerStatus>,
     /// A hub's role: `leading`, `paused`, `standby`, `superseded`, `waiting` (not elected) or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub hub_role: Option<&'static str>,
+    pub hub_role: Option<String>,
     /// The nodes that are connected to this hub, by region. `None` if this process is not a hub.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub regions: Option<Vec<RegionStatus>>,
@@ -80,7 +81,7 @@ impl LinkStatus {
 }
 
 /// QUIC's statistics for one link.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "documented only where the name is not enough")]
 pub struct PeerStatus {
     /// The peer, as `region/name`.
@@ -99,7 +100,7 @@ pub struct PeerStatus {
 }
 
 /// A region as seen by its hub.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are enough")]
 pub struct RegionStatus {
     pub region: String,
@@ -109,7 +110,7 @@ pub struct RegionStatus {
 }
 
 /// A node as seen by its hub.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MemberStatus {
     /// The node's name within its region.
     pub name: String,
@@ -121,7 +122,7 @@ pub struct MemberStatus {
 }
 
 /// A snapshot that is being received.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "documented only where the name is not enough")]
 pub struct SnapshotProgress {
     pub revision: i64,

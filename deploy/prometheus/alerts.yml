@@ -59,6 +59,23 @@ groups:
 
   - name: meridian-failover
     rules:
+      - alert: MeridianFailoverHappened
+        expr: max by (installation, region) (increase(meridian_failovers_total[30m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The home has failed over to {{ $labels.region }}"
+          runbook_url: docs/runbook.md#meridianfailoverhappened
+
+      - alert: MeridianDirectWrites
+        expr: meridian_direct_writes > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Clients bypass Meridian and write directly to the etcd of {{ $labels.region }}"
+          runbook_url: docs/runbook.md#meridiandirectwrites
+
       - alert: MeridianNoUsableStandby
         expr: |
           count by (installation) (meridian_failover_loss_seconds)
@@ -67,7 +84,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No standby is within 30 seconds of the home"
+          summary: "No standby can take over with less than 30 seconds of loss"
           runbook_url: docs/runbook.md#meridiannousablestandby
 
       - alert: MeridianStandbyBehind
@@ -76,7 +93,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The standby in {{ $labels.region }} may lack more than 30 seconds of writes"
+          summary: "The standby in {{ $labels.region }} cannot take over, or may lack more than 30 seconds of writes"
           runbook_url: docs/runbook.md#meridianstandbybehind
 
       - alert: MeridianMirrorStopped

@@ -226,11 +226,12 @@ impl Gateway {
         let config = consul::FrontendConfig {
             limiter,
             listener: TcpListener::bind("127.0.0.1:0").await?,
+            dns: None,
             settings: consul_settings(),
             rtt: Arc::new(NoRttSource),
         };
         let consul_frontend = consul::serve(config, engine, catalog.clone(), regions, &tasks)?;
-        let consul = consul_frontend.listen();
+        let consul = meridian_engine::Frontend::status(&consul_frontend).ports["http"];
         for seed in [
             &include_bytes!("../corpus/consul-http/catalog-register")[..],
             include_bytes!("../corpus/consul-http/query-create"),

@@ -24,6 +24,10 @@ pub(crate) const LOG_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) const REBUILD_ADVICE: &str = "Rebuild the standby with `meridian mirror bootstrap`";
 
+/// For a standby that has revisions which the home lacks.
+pub(crate) const SAVE_ADVICE: &str = "If the home was restored or has lost writes, this standby has their only copy. \
+    Save a snapshot of it before `meridian mirror bootstrap` replaces it";
+
 /// The cluster that a mirror reads from.
 #[derive(Clone)]
 pub struct Source {

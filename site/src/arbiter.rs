@@ -50,6 +50,8 @@ pub struct FailoverStatus {
     /// On a standby, whether the home has renewed its lease at the arbiter within one lease. It is then running,
     /// even if this site cannot reach it.
     pub home_renews: bool,
+    /// The configured length of the home's lease.
+    pub home_lease_seconds: f64,
     /// Time left on this site's lease. `None` on a standby, and without an arbiter.
     pub lease_seconds: Option<f64>,
     /// Whether this site is the home and acknowledges synchronous writes without a standby.
@@ -404,6 +406,7 @@ impl ArbiterClient {
             home_renews: automatic && machine.home_renews(Instant::now()),
             lease_seconds: (automatic && machine.home_epoch().is_some())
                 .then_some(rest.as_secs_f64()),
+            home_lease_seconds: self.lease().as_secs_f64(),
             waits_for_standby: !self.config.continue_without_standby,
             without_standby: needs_no_standby(&machine.policy()),
         }

@@ -8,7 +8,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     arbiter::Claim,
-    checks,
     context::{Context, Input},
     machine::Event,
     peers,
@@ -65,7 +64,7 @@ async fn fail_over_when_due(cx: &Context) {
 
 async fn fail_over(cx: &Context) -> Result<(), Refusal> {
     let (mut report, _) = Move::new(MoveKind::Failover, &cx.parts.config.region);
-    let revision = checks::automatic_failover(cx).await?;
+    let revision = crate::takeover::check_automatic(cx).await?;
     report.report_claim("automatic failover: the home's lease has expired");
     claim(cx, &mut report, Claim::Automatic(revision)).await?;
     report.start_timers(Duration::ZERO);

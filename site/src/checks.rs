@@ -13,18 +13,19 @@ use meridian_revlog::topology::{Phase, Topology};
 use tokio::time::timeout;
 
 use crate::{
-    context::{Context, DriverState},
+    context::Context,
     lockout::{
         DIRECT_ROLE, {self},
     },
     loss::{AcceptedLoss, PossibleLoss},
     machine::{Role, Stage},
     monitor, peers,
-    progress::{Move, Refusal, refuse},
+    progress::{Move, RETRY_LATER, Refusal, refuse},
     promotion_cost,
     record::{
         with_timeout, {self},
     },
+    takeover,
 };
 
 /// How long a failover waits for the home to confirm that it has a quorum.
@@ -40,21 +41,10 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Revisions that a mirror reliably replays per second: a third of the rate measured without pipelining.
 const CATCH_UP_PER_SECOND: u64 = 500;
 
+const DIRECT_WRITES_INTERVAL: Duration = Duration::from_secs(1);
+
 const KEYS_SHOWN: usize = 5;
 const CONCURRENCY: usize = 32;
-
-const RETRY_LATER: &str = "Check `meridian status`, then retry";
-const USE_OTHER_SITE: &str =
-    "Fail over to another site or recover the home. Then run `meridian move rebuild` here";
-
-impl From<CallError> for Refusal {
-    fn from(error: CallError) -> Self {
-        Self {
-            reason: record::etcd_problem(error),
-            fix: RETRY_LATER.to_owned(),
-        }
-    }
-}
 
 /// Checks a switchover from this site, and sets `report.cost`.
 pub(crate) async fn switchover(
@@ -92,10 +82,7 @@ pub(crate) async fn switchover(
     ));
     report.add_check(check_direct_writes(cx, record.base, allow_direct_writes).await?);
 
-    let (target, auth) = tokio::join!(
-        peers::health(&cx.parts.hub, to),
-        monitor::auth_enabled(&cx.local.cluster)
-    );
+    let (target, auth) = tokio::join!(peers::health(&cx.parts.hub, to), monitor::check_auth(cx));
     home.auth = auth;
     if let Some(target) = target.filter(|target| !target.members.is_empty()) {
         for line in target.describe(to, home.oldest_member()) {
@@ -183,21 +170,43 @@ async fn check_promotion_time(
     Ok(())
 }
 
-/// Looks for clients that bypass the hub, which a switchover can neither pause nor redirect. Revisions
+/// Counts the direct writes for the site's status while it is the home. Never returns.
+pub(crate) async fn count_direct_writes(cx: std::sync::Arc<Context>) {
+    loop {
+        let count = match cx.role() {
+            Role::Leading(record) => find_direct_writes(&cx, record.base).await.len(),
+            _ => 0,
+        };
+        cx.observed.lock().direct_writes = count;
+        tokio::time::sleep(DIRECT_WRITES_INTERVAL).await;
+    }
+}
+
+/// Looks for clients that bypass the hub, which a move can neither pause nor redirect. Revisions
 /// before the epoch's `base` are ignored, because they may have been mirrored from another home.
-pub(crate) async fn check_direct_writes(
-    cx: &Context,
-    base: i64,
-    is_allowed: bool,
-) -> Result<String, Refusal> {
+async fn find_direct_writes(cx: &Context, base: i64) -> Vec<DirectWrite> {
     let mut writes = cx.parts.audit.report().await;
     writes.retain(|write| write.revision.get() >= base);
-    let writes: Vec<DirectWrite> = stream::iter(writes)
-        .map(|write| skip_lease_expiry(&cx.local.cluster, write))
+    let known = &cx.observed.lock().deletes.clone();
+    let deletes = Vec::from_iter(writes.iter().filter(|write| write.is_delete).cloned());
+    let deletes: std::collections::BTreeMap<Revision, bool> = stream::iter(deletes)
+        .map(|write| async move {
+            let is_by_client = match known.get(&write.revision) {
+                Some(is_by_client) => *is_by_client,
+                None => had_no_lease(&cx.copy.cluster, &write).await,
+            };
+            (write.revision, is_by_client)
+        })
         .buffered(CONCURRENCY)
-        .filter_map(std::future::ready)
         .collect()
         .await;
+    writes.retain(|write| deletes.get(&write.revision) != Some(&false));
+    cx.observed.lock().deletes = deletes;
+    writes
+}
+
+async fn check_direct_writes(cx: &Context, base: i64, is_allowed: bool) -> Result<String, Refusal> {
+    let writes = find_direct_writes(cx, base).await;
     let (region, minutes) = (&cx.parts.config.region, DIRECT_WRITE_WINDOW.as_secs() / 60);
     let Some(last) = writes.last() else {
         return Ok(format!(
@@ -235,19 +244,18 @@ pub(crate) async fn check_direct_writes(
     }
 }
 
-/// Returns `None` for a delete that may be a lease expiry. A delete is kept only if etcd confirms that its
-/// key had no lease.
-async fn skip_lease_expiry(cluster: &Cluster, write: DirectWrite) -> Option<DirectWrite> {
-    if !write.is_delete {
-        return Some(write);
-    }
+/// Whether etcd confirms that a deleted key had no lease, so that the delete was not an expiry.
+async fn had_no_lease(cluster: &Cluster, write: &DirectWrite) -> bool {
     let before = RangeRead {
         at: Some(write.revision.previous()),
         ..RangeRead::of(KeyRange::from_wire(&write.key, &[]))
     };
-    let page = with_timeout(cluster.range(before)).await.ok()?;
-    let lease = page.records.first()?.fields().lease;
-    lease.is_none().then_some(write)
+    let page = with_timeout(cluster.range(before)).await;
+    page.is_ok_and(|page| {
+        page.records
+            .first()
+            .is_some_and(|record| record.fields().lease.is_none())
+    })
 }
 
 /// Checks a failover to this site.
@@ -258,15 +266,16 @@ pub(crate) async fn failover(
     force: bool,
     dry_run: bool,
 ) -> Result<(), Refusal> {
-    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.parts.config.region);
-    let local = standby_record(cx, &driver_state).await?;
-    check_is_copy(cx).await?;
+    let region = &cx.parts.config.region;
+    let (local, _) = takeover::check(cx, force).await?;
     let role = cx.role();
     let newest = role.record().unwrap_or(&local);
     let (home, epoch) = (&newest.home, cx.arbiter.highest_epoch().max(newest.epoch));
     report.add_check(format!("{region} is a standby of {home} (epoch {epoch})"));
-    let health = monitor::check_certificate_now(cx);
-    health.check_writable(region)?;
+    let health = cx.health();
+    if health.is_different() {
+        report.add_check(format!("warning: {}", health.describe_verification(region)));
+    }
     if let Some(error) = cx.arbiter.error() {
         return refuse(
             format!("the arbiter is unavailable ({error})"),
@@ -279,6 +288,12 @@ pub(crate) async fn failover(
             Some(age) => format!("{home} does not respond; last response {age:.1?} ago"),
             None => format!("{home} does not respond"),
         });
+        if cx.arbiter.status().home_renews {
+            report.add_check(format!(
+                "warning: {home} has renewed its lease at the arbiter in the last {:.0?}, so it may still accept writes",
+                cx.arbiter.lease()
+            ));
+        }
     }
     // Only a dry run queries the members' health. A real failover has no time to wait for members that are down.
     if dry_run {
@@ -329,37 +344,6 @@ pub(crate) async fn failover(
     Ok(())
 }
 
-/// Checks a failover that no operator has requested. Returns the revision of this site's cluster.
-pub(crate) async fn automatic_failover(cx: &Context) -> Result<Revision, Refusal> {
-    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.parts.config.region);
-    standby_record(cx, &driver_state).await?;
-    check_is_copy(cx).await?;
-    monitor::check_certificate_now(cx).check_writable(region)?;
-    let has_contact = possible_loss(cx)
-        .no_contact_for
-        .is_some_and(|age| age < cx.arbiter.lease() / 2);
-    if has_contact && !cx.arbiter.receives_heartbeats() {
-        return refuse(
-            "the home responds, but does not use the arbiter",
-            "Configure [move.arbiter] at all sites or at none",
-        );
-    }
-    let (required, needs_auth) = cx.arbiter.successor_requirements();
-    if needs_auth && monitor::auth_enabled(&cx.local.cluster).await != Some(true) {
-        return refuse(
-            format!("the home's etcd has authentication enabled, but {region}'s does not"),
-            "Create the home's users and roles there, then run `etcdctl auth enable`",
-        );
-    }
-    let revision = record::revision(&cx.local.cluster).await?;
-    if revision < required {
-        return not_a_copy(&format!(
-            "it went back from revision {required} to {revision}"
-        ));
-    }
-    Ok(revision)
-}
-
 fn possible_loss(cx: &Context) -> PossibleLoss {
     let status = cx.mirror_status().filter(|status| status.home_revision > 0);
     PossibleLoss {
@@ -376,56 +360,4 @@ async fn home_responds(cx: &Context) -> bool {
     }
     let response = timeout(HOME_PROBE_TIMEOUT, cx.parts.source().home.read_index()).await;
     response.is_ok_and(|response| response.err().is_none_or(|error| error.is_auth_required()))
-}
-
-async fn standby_record(cx: &Context, driver_state: &DriverState) -> Result<Topology, Refusal> {
-    if let Some(divergence) = cx.divergence() {
-        let reason = format!("this site's etcd diverged at revision {}", divergence.base);
-        return refuse(reason, USE_OTHER_SITE);
-    }
-    match driver_state.stage {
-        Stage::Following => {}
-        Stage::Leading | Stage::Draining | Stage::Writing | Stage::Promoting => {
-            return refuse(
-                "this site is already the home, or is becoming it",
-                "Check `meridian status`",
-            );
-        }
-        Stage::Reading | Stage::QueryingPeers | Stage::TakingOver | Stage::SteppingDown => {
-            return refuse("this site's role is not determined yet", RETRY_LATER);
-        }
-    }
-    let cluster = &cx.local.cluster;
-    match (&driver_state.record, cx.role().record()) {
-        (Some(record), _) => Ok(record.clone()),
-        // The record may be deleted, forged, or signed with a certificate that has been revoked. The
-        // cluster is still a copy if a mirror has brought it into the newest epoch.
-        (None, Some(newest))
-            if cx.position() > Revision::ZERO
-                || (record::is_standby(cluster).await?
-                    && record::revision(cluster).await?.get() >= newest.base) =>
-        {
-            Ok(newest.clone())
-        }
-        (None, _) => not_a_copy("it has no topology record"),
-    }
-}
-
-/// Checks that this cluster's history is a prefix of the home's. Otherwise the loss cannot be determined.
-async fn check_is_copy(cx: &Context) -> Result<(), Refusal> {
-    if let Some(reason) = cx.mismatch() {
-        return not_a_copy(&reason);
-    }
-    // A zero position means that the mirror has not checked this cluster since the process started.
-    if cx.position() == Revision::ZERO
-        && let Some(mirrored) = cx.read_local().await?.direct_writes_after()
-    {
-        return not_a_copy(&format!("a client wrote to it after revision {mirrored}"));
-    }
-    Ok(())
-}
-
-fn not_a_copy<T>(reason: &str) -> Result<T, Refusal> {
-    let reason = format!("this site's etcd is not a copy of the home: {reason}");
-    refuse(reason, USE_OTHER_SITE)
 }

@@ -87,6 +87,7 @@ pub(crate) enum DrainEvent {
 #[derive(Clone, Default)]
 pub(crate) struct DriverState {
     pub(crate) stage: Stage,
+    pub(crate) stage_since: Option<tokio::time::Instant>,
     pub(crate) epoch: u64,
     pub(crate) record: Option<Topology>,
 
@@ -101,6 +102,16 @@ pub(crate) struct MirrorState {
     pub(crate) leases: Option<LeaseWriter>,
     pub(crate) divergence: Option<Divergence>,
     pub(crate) problem: Option<String>,
+}
+
+/// The last results of the checks before a move, which also run in the background.
+#[derive(Default)]
+pub(crate) struct Observed {
+    /// `None` unless the site is a standby.
+    pub(crate) takeover: Option<crate::takeover::Inspection>,
+    pub(crate) direct_writes: usize,
+    /// For each recent delete that bypassed the hub, whether a client made it. Otherwise a lease has expired.
+    pub(crate) deletes: std::collections::BTreeMap<Revision, bool>,
 }
 
 pub(crate) struct Context {
@@ -131,6 +142,7 @@ pub(crate) struct Context {
     pub(crate) driver_state: Mutex<DriverState>,
     pub(crate) mirror: Mutex<MirrorState>,
     pub(crate) health: Mutex<SiteHealth>,
+    pub(crate) observed: Mutex<Observed>,
     /// Whether the home had authentication enabled when it last responded.
     pub(crate) home_auth: Mutex<Option<bool>>,
 }
@@ -169,6 +181,14 @@ impl Context {
         self.copy_tasks
             .spawn(name, async { task.await.unwrap_or(()) });
         token
+    }
+
+    /// Returns the last observed health of the site's cluster.
+    pub(crate) fn health(&self) -> SiteHealth {
+        SiteHealth {
+            verified: self.verification.last(),
+            ..self.health.lock().clone()
+        }
     }
 
     pub(crate) fn tracker(&self) -> Option<StatusTracker> {

@@ -434,8 +434,12 @@ impl Driver {
                 tracing::warn!("{text}");
             }
         }
+        let stage_since = driver_state
+            .stage_since
+            .filter(|_| driver_state.stage == stage);
         *driver_state = DriverState {
             stage,
+            stage_since: stage_since.or_else(|| Some(tokio::time::Instant::now())),
             epoch,
             record: self.machine.record().cloned(),
 

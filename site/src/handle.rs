@@ -6,38 +6,31 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_delegate::StandbyPosition;
 use meridian_home::{authority::Deadline, cluster::Cluster};
-use meridian_keyspace::Revision;
-use meridian_mirror::{
-    Source, Standby, leases,
-    status::{MirrorStatus, Mode, State, StatusTracker},
-};
-use meridian_revlog::topology::Topology;
+use meridian_mirror::{Source, Standby, leases, status::StatusTracker};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, mpsc, watch},
     time::sleep_until,
 };
 
 use crate::{
-    arbiter::{self, FailoverStatus},
+    arbiter::{self},
     authority::TenureHandle,
     automatic, checks,
-    context::{Context, Divergence, DriverState, Input},
-    driver,
-    health::SiteHealth,
-    history, lockout,
+    context::{Context, DriverState, Input},
+    driver, history, lockout,
     loss::AcceptedLoss,
     lost::{LostTail, history::LostTailError},
     machine::Stage,
     monitor,
     parts::Parts,
     peers::{self, Request},
-    progress::{Move, MoveKind, MoveStatus, Progress, Refusal},
+    progress::{Move, MoveKind, Progress, Refusal},
     record,
     state::{self, StateError},
-    verification, worker,
+    status::SiteStatus,
+    takeover, verification, worker,
 };
 
 const INPUTS_MAX: usize = 64;
@@ -58,69 +51,9 @@ pub enum MoveRequest {
     Failover {
         /// How much may be lost.
         accept_loss: Option<AcceptedLoss>,
-        /// Proceed although the home responds.
+        /// Proceed although the home responds, or a verification has found differences.
         force: bool,
     },
-}
-
-/// The contents of `/move.json`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct SiteStatus {
-    /// The site's region.
-    pub region: String,
-    /// What it is doing.
-    pub stage: Stage,
-    /// The home region, if known.
-    pub home: Option<String>,
-    /// The highest epoch seen.
-    pub epoch: u64,
-    /// The record in the site's own cluster.
-    pub record: Option<Topology>,
-    /// The revision up to which the standby equals the home. Zero if unknown, and on the home.
-    pub position: i64,
-    /// The lag in revisions, while the home responds.
-    pub lag: Option<u64>,
-    /// Time since the standby was last known to be up to date.
-    pub incomplete_seconds: Option<f64>,
-    /// The mirror, if one is running.
-    pub mirror: Option<MirrorStatus>,
-    /// Set if the cluster has diverged and must be rebuilt.
-    pub divergence: Option<Divergence>,
-    /// The current or last move of this process.
-    pub moving: Option<MoveStatus>,
-    /// Automatic failover and synchronous mode.
-    pub failover: FailoverStatus,
-    /// What currently blocks the site.
-    pub problem: Option<String>,
-}
-
-/// What the elected hub reports about its site. The site's other hubs show the same.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct SiteReport {
-    /// The site's role and position.
-    pub status: SiteStatus,
-    /// The state of the site's cluster as a standby, even while no mirror runs. `None` on the home.
-    pub standby: Option<MirrorStatus>,
-    /// What is wrong with the site, apart from the state of its mirror.
-    pub problems: Vec<String>,
-}
-
-impl SiteReport {
-    /// The report of a site without a responding elected hub.
-    pub(crate) fn undetermined(parts: &Parts, problem: String) -> Self {
-        let newest = parts.host.topology().clone();
-        let status = SiteStatus {
-            region: parts.config.region.clone(),
-            epoch: newest.as_ref().map_or(0, |record| record.epoch),
-            home: newest.map(|record| record.home),
-            problem: Some(problem),
-            ..SiteStatus::default()
-        };
-        Self {
-            status,
-            ..Self::default()
-        }
-    }
 }
 
 /// The driver of a site, on its elected hub.
@@ -169,6 +102,7 @@ impl SiteHandle {
             }),
             mirror: Mutex::default(),
             health: Mutex::default(),
+            observed: Mutex::default(),
             history: Mutex::default(),
             stored: Mutex::default(),
             position_requests: Notify::new(),
@@ -196,6 +130,16 @@ impl SiteHandle {
                 async move { shared.lockout.run().await }.boxed(),
             ),
             ("arbiter", &cx.tasks, automatic::run(cx.clone()).boxed()),
+            (
+                "takeover",
+                &cx.copy_tasks,
+                takeover::monitor(cx.clone()).boxed(),
+            ),
+            (
+                "direct-writes",
+                &cx.copy_tasks,
+                checks::count_direct_writes(cx.clone()).boxed(),
+            ),
             ("driver", &cx.tasks, driver.run(receiver).boxed()),
             ("history", &cx.copy_tasks, history::run(cx.clone()).boxed()),
             (
@@ -293,7 +237,7 @@ impl SiteHandle {
                     .await
                     .then(|| peers::encode(&()))
             }
-            Request::Health => Some(peers::encode(&self.health())),
+            Request::Health => Some(peers::encode(&cx.health())),
         }
     }
 
@@ -316,14 +260,6 @@ impl SiteHandle {
         self.cx.tenure.is_exclusive()
     }
 
-    /// Returns the last observed health of the site's cluster.
-    pub fn health(&self) -> SiteHealth {
-        SiteHealth {
-            verified: self.cx.verification.last(),
-            ..self.cx.health.lock().clone()
-        }
-    }
-
     /// Returns the two sides of a verification and the tracker for its result, if a mirror is running.
     pub fn verification_inputs(&self) -> Option<(Source, Standby, StatusTracker)> {
         self.cx.tracker()?;
@@ -333,92 +269,6 @@ impl SiteHandle {
 
     /// Returns the site's status, without I/O.
     pub fn status(&self) -> SiteStatus {
-        let cx = &self.cx;
-        let driver_state = cx.driver_state.lock().clone();
-        let problem = driver_state.problem.or(cx.mirror.lock().problem.clone());
-        let incomplete_for = cx.tracker().and_then(|mirror| mirror.incomplete_for());
-        SiteStatus {
-            region: cx.parts.config.region.clone(),
-            stage: driver_state.stage,
-            home: cx.role().record().map(|record| record.home.clone()),
-            epoch: driver_state.epoch,
-            record: driver_state.record,
-            position: cx.position().get(),
-            lag: cx.lag(),
-            incomplete_seconds: incomplete_for.map(|time| time.as_secs_f64()),
-            mirror: cx.mirror_status().map(|mirror| MirrorStatus {
-                last_verify: cx.verification.last(),
-                ..mirror
-            }),
-            divergence: cx.divergence(),
-            moving: driver_state.last_move,
-            failover: cx.arbiter.status(),
-            problem: problem.or(cx.lockout.problem()),
-        }
-    }
-
-    /// Returns the site's status with its problems, without I/O.
-    pub fn report(&self) -> SiteReport {
-        let status = self.status();
-        SiteReport {
-            standby: self.standby_status(&status),
-            problems: self.problems(&status),
-            status,
-        }
-    }
-
-    fn standby_status(&self, site: &SiteStatus) -> Option<MirrorStatus> {
-        if site.home.as_ref() == Some(&site.region) || self.cx.parts.config.is_alone() {
-            return None;
-        }
-        let mut status = site.mirror.clone().unwrap_or_else(|| MirrorStatus {
-            last_verify: self.cx.verification.last(),
-            ..StatusTracker::new(&self.cx.parts.config.name, Mode::Parity).status()
-        });
-        if let Some(diverged) = site.divergence {
-            status.state = State::Diverged;
-            status.reason = diverged.to_string();
-            status.mirrored_revision = diverged.base - 1;
-            status.standby_revision = diverged.last;
-        } else if let Some(reason) = self.cx.mismatch()
-            && !status.state.needs_operator()
-        {
-            // Found before a restart; the mirror cannot check it again while the home is down.
-            status.state = State::Diverged;
-            status.reason = reason;
-        }
-        Some(status)
-    }
-
-    fn problems(&self, site: &SiteStatus) -> Vec<String> {
-        let mut problems = Vec::from_iter(site.problem.clone());
-        problems.extend(self.cx.history.lock().problems());
-        problems.extend(self.cx.failover_problem.lock().clone());
-        problems.extend(self.cx.arbiter.problems());
-        let is_outdated = site
-            .record
-            .as_ref()
-            .is_none_or(|record| record.epoch < site.epoch);
-        if is_outdated && site.stage == Stage::Following && site.home.as_ref() == Some(&site.region)
-        {
-            problems.push(
-                "this site should be the home, but its etcd is older than its last move. Restore a newer backup, or \
-                 run `meridian move failover` at another site".to_owned(),
-            );
-        }
-        if site.stage != Stage::Leading {
-            return problems;
-        }
-        for region in self.cx.parts.config.others() {
-            let problem = match self.cx.parts.standbys.position(region) {
-                None => "is not connected",
-                Some(Revision::ZERO) => "has no usable copy",
-                Some(_) => continue,
-            };
-            problems.push(format!(
-                "standby site {region} {problem}: run `meridian status` on its hub"
-            ));
-        }
-        problems
+        SiteStatus::of(&self.cx)
     }
 }

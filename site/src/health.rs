@@ -22,7 +22,7 @@ pub struct SiteHealth {
     pub(crate) members: Vec<Result<MemberHealth, String>>,
     pub(crate) verified: Option<VerifySummary>,
     /// Whether authentication is enabled, if known.
-    pub auth: Option<bool>,
+    pub(crate) auth: Option<bool>,
     /// The measured time to restore one lease.
     pub(crate) per_lease: Option<Duration>,
     /// Why the site cannot write its state file.
@@ -104,11 +104,7 @@ impl SiteHealth {
             return refuse(problem, FREE_SPACE);
         }
         self.check_writable(region)?;
-        if self
-            .verified
-            .as_ref()
-            .is_some_and(VerifySummary::is_different)
-        {
+        if self.is_different() {
             return refuse(
                 self.describe_verification(region),
                 "Verify it again. If it still differs, run `meridian move rebuild`",
@@ -123,18 +119,45 @@ impl SiteHealth {
         }
     }
 
-    /// Returns why the site could not accept writes as the home.
-    pub fn takeover_problem(&self, region: &str) -> Option<String> {
-        let (up, all) = (self.responding().count(), self.members.len());
-        if up * 2 <= all {
-            return Some(format!("{up} of {all} members of {region}'s etcd respond"));
+    /// Checks that a member has reported a leader.
+    pub(crate) fn check_leader(&self, region: &str) -> Result<(), Refusal> {
+        match self.has_leader() {
+            true => Ok(()),
+            false => refuse(
+                format!("{region}'s etcd is down or has no leader"),
+                "Restore its quorum",
+            ),
         }
-        if !self.has_leader() {
-            return Some(format!("{region}'s etcd has no leader"));
-        }
+    }
+
+    /// Whether the last verification found differences.
+    pub(crate) fn is_different(&self) -> bool {
+        self.verified
+            .as_ref()
+            .is_some_and(VerifySummary::is_different)
+    }
+
+    /// Returns why a switchover from `home` to this site would be refused.
+    pub fn switchover_problem(&self, region: &str, home: &Self) -> Option<String> {
+        self.check_target(region, home)
+            .err()
+            .map(|refusal| refusal.reason)
+    }
+
+    /// Returns why the site cannot store a write or a topology record.
+    pub fn write_problem(&self, region: &str) -> Option<String> {
         self.check_writable(region)
             .err()
-            .map(|refused| refused.reason)
+            .map(|refusal| refusal.reason)
+    }
+
+    /// Returns a warning if a member is close to its quota, or would be with the data of `home`.
+    pub(crate) fn quota_warning(
+        &self,
+        region: &str,
+        home: Option<&MemberHealth>,
+    ) -> Option<String> {
+        self.space_problem(region, home, QUOTA_WARNING_PERCENT)
     }
 
     /// Checks that the site can sign and store what a move writes.
@@ -179,7 +202,7 @@ impl SiteHealth {
         let warnings = errors
             .map(|error| format!("a member of {region}'s etcd: {error}"))
             .chain(self.version_problem(region, home))
-            .chain(self.space_problem(region, home, QUOTA_WARNING_PERCENT))
+            .chain(self.quota_warning(region, home))
             .map(|warning| format!("warning: {warning}"));
         let mut lines = Vec::from_iter(summary.into_iter().chain(warnings));
         lines.dedup();

@@ -6,7 +6,8 @@
 //!
 //! `supervisor` runs the election, and starts a `driver` for as long as this hub is elected. The driver performs
 //! the role machine's commands. `worker` runs the mirror on a standby and the promotion on a new home. `monitor`
-//! observes etcd and the other sites. A move passes `checks` before the driver starts it.
+//! observes etcd and the other sites. A move passes `checks` before the driver starts it. `takeover` has the checks of a
+//! standby, which `status` reports too.
 //!
 //! A switchover writes two topology records at the old home. The *fence* pauses writes and can be rolled
 //! back. The *hand-over* names the new home and is final. See `docs/decisions/`, from 0010 on.
@@ -43,7 +44,9 @@ mod siblings;
 mod site;
 mod standbys;
 mod state;
+mod status;
 mod supervisor;
+mod takeover;
 mod trail;
 mod verification;
 mod worker;
@@ -51,7 +54,7 @@ mod worker;
 pub use arbiter::FailoverStatus;
 pub use config::{FailoverConfig, SiteConfig, Timeouts};
 pub use context::Divergence;
-pub use handle::{MoveRequest, SiteHandle, SiteReport, SiteStatus};
+pub use handle::{MoveRequest, SiteHandle};
 pub use health::SiteHealth;
 pub use lockout::DIRECT_ROLE;
 pub use loss::AcceptedLoss;
@@ -64,6 +67,7 @@ pub use metrics::METRICS;
 pub use parts::{Clusters, Threads};
 pub use progress::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord, TAKEOVER_TIMEOUT};
 pub use repair::{Repair, RepairError};
-pub use siblings::ElectionStatus;
 pub use site::{CommandHandler, Site, StartError};
 pub use state::StateError;
+pub use status::{ElectionRole, ElectionStatus, RecordStatus, SiteStatus};
+pub use takeover::Takeover;

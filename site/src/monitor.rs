@@ -123,7 +123,7 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
     });
     let members = join_all(cx.local.members.iter().map(member_health));
     let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
-    check_certificate_now(cx);
+    check_certificate(cx);
     let mut health = cx.health.lock();
     health.set_members(members);
     health.disk_problem = match disk {
@@ -134,7 +134,7 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
 }
 
 /// Checks the hub's certificate now. Unlike [`refresh`], it does not wait for the members or the disk.
-pub(crate) fn check_certificate_now(cx: &Context) -> SiteHealth {
+pub(crate) fn check_certificate(cx: &Context) {
     let mut trial = cx.role().record().cloned();
     if let Some(trial) = &mut trial {
         trial.home.clone_from(&cx.parts.config.region);
@@ -146,9 +146,7 @@ pub(crate) fn check_certificate_now(cx: &Context) -> SiteHealth {
             .sign(trial, KeyVersion::default())
             .err()
     });
-    let mut health = cx.health.lock();
-    health.signing_problem = rejection.map(|reason| reason.to_string());
-    health.clone()
+    cx.health.lock().signing_problem = rejection.map(|reason| reason.to_string());
 }
 
 fn check_disk(dir: &Path) -> std::io::Result<()> {
@@ -176,9 +174,7 @@ pub(crate) async fn member_health(member: &Cluster) -> Result<MemberHealth, Stri
 
 async fn poll_auth(cx: &Context) {
     loop {
-        let local = auth_enabled(&cx.local.cluster).await;
-        cx.health.lock().auth = local;
-        cx.arbiter.set_auth(local);
+        check_auth(cx).await;
         if cx.lag().is_some()
             && let Some(enabled) = auth_enabled(&cx.parts.source().home).await
         {
@@ -196,7 +192,15 @@ async fn poll_auth(cx: &Context) {
     }
 }
 
-pub(crate) async fn auth_enabled(cluster: &Cluster) -> Option<bool> {
+/// Checks now whether the site's cluster has authentication enabled.
+pub(crate) async fn check_auth(cx: &Context) -> Option<bool> {
+    let enabled = auth_enabled(&cx.local.cluster).await;
+    cx.health.lock().auth = enabled;
+    cx.arbiter.set_auth(enabled);
+    enabled
+}
+
+async fn auth_enabled(cluster: &Cluster) -> Option<bool> {
     let enabled = timeout(PROBE_TIMEOUT, cluster.home().auth_enabled()).await;
     enabled.ok()?.ok()
 }

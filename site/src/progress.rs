@@ -125,6 +125,17 @@ pub(crate) struct Refusal {
     pub(crate) fix: String,
 }
 
+pub(crate) const RETRY_LATER: &str = "Check `meridian status`, then retry";
+
+impl From<meridian_home::CallError> for Refusal {
+    fn from(error: meridian_home::CallError) -> Self {
+        Self {
+            reason: crate::record::etcd_problem(error),
+            fix: RETRY_LATER.to_owned(),
+        }
+    }
+}
+
 pub(crate) fn refuse<T>(reason: impl Into<String>, fix: impl Into<String>) -> Result<T, Refusal> {
     let (reason, fix) = (reason.into(), fix.into());
     Err(Refusal { reason, fix })

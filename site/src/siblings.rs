@@ -17,9 +17,10 @@ use tokio::{
 };
 
 use crate::{
-    handle::{SiteHandle, SiteReport},
+    handle::SiteHandle,
     parts::Parts,
     shared_state::{StateCopy, StateDir},
+    status::{ElectionRole, ElectionStatus, SiteStatus},
 };
 
 /// How long a hub or etcd member of the same site may take to respond.
@@ -33,17 +34,6 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const RECORDED_ADDRESSES_MAX: usize = 8;
 
 pub(crate) const REPORTS_REQUEST: &str = "reports";
-
-/// The `election` object of `/status.json` and `/move.json`.
-#[derive(Clone, Debug, Serialize)]
-pub struct ElectionStatus {
-    /// `elected` or `waiting`.
-    pub role: &'static str,
-    /// The name of the elected hub, if it responds.
-    pub elected: Option<String>,
-    /// The site's hubs that respond, including this one.
-    pub hubs: BTreeSet<String>,
-}
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 struct HubState {
@@ -61,7 +51,7 @@ struct HubState {
 struct Report {
     hub: HubState,
     /// Present while the hub is elected.
-    site: Option<SiteReport>,
+    site: Option<SiteStatus>,
     reach: Reach,
     /// A copy of the elected hub's state directory, sent when the directory has changed.
     state: Option<StateCopy>,
@@ -182,7 +172,7 @@ impl Siblings {
     }
 
     /// The elected hub, if that is another one and it responds.
-    pub(crate) fn elected(&self) -> Option<(Sibling, SiteReport)> {
+    pub(crate) fn elected(&self) -> Option<(Sibling, SiteStatus)> {
         self.responding(|sibling, report| Some((sibling.clone(), report.site.clone()?)))
             .pop()
     }
@@ -197,15 +187,16 @@ impl Siblings {
     pub(crate) fn status(&self) -> ElectionStatus {
         let name = &self.parts.config.name;
         let (role, elected) = match self.driver().is_some() {
-            true => ("elected", Some(name.clone())),
+            true => (ElectionRole::Elected, Some(name.clone())),
             false => (
-                "waiting",
+                ElectionRole::Waiting,
                 self.elected().map(|(hub, _)| hub.name().name.clone()),
             ),
         };
         let others = self.responding(|sibling, _| Some(sibling.name().name.clone()));
         ElectionStatus {
             role,
+            is_exclusive: self.driver().is_some_and(|driver| driver.is_exclusive()),
             elected,
             hubs: others.into_iter().chain([name.clone()]).collect(),
         }
@@ -381,7 +372,7 @@ impl Reporter {
                 self.last = Some((Instant::now(), (hub, is_elected)));
                 let report = Report {
                     hub,
-                    site: driver.map(|driver| driver.report()),
+                    site: driver.map(|driver| driver.status()),
                     reach: parts.hub.reach(),
                     state,
                 };

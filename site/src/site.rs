@@ -13,7 +13,7 @@ use futures_util::{StreamExt, stream, stream::BoxStream};
 use meridian_delegate::{
     Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, OpenError, SiteService, StandbyPosition,
 };
-use meridian_home::{Home, HomeStatus, authority::Authority};
+use meridian_home::{Home, authority::Authority};
 use meridian_revlog::{Epoch, Log, topology::KEY};
 use meridian_runtime::TaskGroup;
 use tokio::{
@@ -23,12 +23,13 @@ use tokio::{
 
 use crate::{
     config::SiteConfig,
-    handle::{SiteHandle, SiteReport},
+    handle::SiteHandle,
     log::SiteLog,
     parts::{Clusters, Parts, Threads},
     shared_state::StateDir,
-    siblings::{self, ElectionStatus, Siblings},
+    siblings::{self, Siblings},
     state::StateError,
+    status::SiteStatus,
     supervisor::Supervisor,
 };
 
@@ -191,14 +192,13 @@ impl Site {
             self.parts.node.status()
         };
         LinkStatus {
-            hub_role: self.parts.authority.read(|facts| facts.label()),
+            hub_role: self
+                .parts
+                .authority
+                .read(|facts| facts.label())
+                .map(str::to_owned),
             ..status
         }
-    }
-
-    /// The members of the site's own cluster, while it is not the home.
-    pub fn standby_members(&self) -> Option<HomeStatus> {
-        (!self.is_home()).then(|| self.parts.clusters.clients.describe())
     }
 
     /// The driver, which runs the mirror and performs moves. `None` unless this hub is elected.
@@ -207,24 +207,31 @@ impl Site {
     }
 
     /// The state of the site as its elected hub reports it, or as far as this hub knows it if none responds.
-    pub fn report(&self) -> SiteReport {
-        let own = self.driver().map(|driver| driver.report());
-        let mut report = own
+    pub fn status(&self) -> SiteStatus {
+        let own = self.driver().map(|driver| driver.status());
+        let mut status = own
             .or_else(|| Some(self.siblings.elected()?.1))
-            .unwrap_or_else(|| SiteReport::undetermined(&self.parts, self.why_undetermined()));
-        report.problems.extend(self.siblings.problems());
-        report
+            .unwrap_or_else(|| {
+                let (newest, config) = (self.parts.host.topology().clone(), self.config());
+                SiteStatus {
+                    region: config.region.clone(),
+                    is_alone: config.is_alone(),
+                    epoch: newest.as_ref().map_or(0, |record| record.epoch),
+                    home: newest.map(|record| record.home),
+                    problem: Some(self.why_undetermined()),
+                    ..SiteStatus::default()
+                }
+            });
+        status.problems.extend(self.siblings.problems());
+        status.election = self.siblings.status();
+        status.etcd = self.parts.clusters.clients.describe();
+        status
     }
 
     /// Why no driver may be running.
     pub fn why_undetermined(&self) -> String {
         let problem = self.siblings.election_problem.lock().clone();
         problem.unwrap_or("no elected hub of this site responds".to_owned())
-    }
-
-    /// This hub's view of the election.
-    pub fn election(&self) -> ElectionStatus {
-        self.siblings.status()
     }
 
     /// Lets the site's other hubs run commands on this one. Later calls are ignored.

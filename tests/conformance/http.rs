@@ -170,24 +170,11 @@ async fn locks_and_elections(ctx: CaseContext) -> Result<()> {
 }
 
 async fn one_connection_serves_many_calls(ctx: CaseContext) -> Result<()> {
-    use http_body_util::BodyExt;
     let address = ctx.target.address();
-    let socket = tokio::net::TcpStream::connect(address).await?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(socket)).await?;
-    let connection = tokio::spawn(connection);
+    let mut client = plain_http::connect(address).await?;
     for path in ["/version", "/health", "/nothing", "/version"] {
-        let response = sender
-            .send_request(plain_http::request(
-                address,
-                Method::GET,
-                path,
-                Default::default(),
-            )?)
-            .await?;
-        response.into_body().collect().await?;
-        sender.ready().await?;
+        let request = plain_http::request(address, Method::GET, path, Default::default())?;
+        plain_http::send(&mut client, request).await?;
     }
-    connection.abort();
     Ok(())
 }

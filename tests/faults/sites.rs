@@ -4,6 +4,7 @@
 
 mod clients;
 mod fault;
+mod verdict;
 
 use std::{
     process::Stdio,
@@ -78,6 +79,11 @@ async fn synchronous_sites_survive_every_fault() -> Result<()> {
         "seed {} found violations",
         campaign.seed
     );
+    // Each round has checked that no acknowledged write was lost.
+    ensure!(
+        (run.summary.lossless_promises > 0) == (durability == "standby"),
+        "the verdict's promises do not match the durability"
+    );
     for label in [
         "etcd registers, completed",
         "Consul registers, completed",
@@ -102,8 +108,8 @@ struct Summary {
     operations: Counts,
     faults: Counts,
     switchovers: usize,
-    /// Faults after which no standby could take over, because none was in sync.
-    unprotected: usize,
+    /// Rounds before which the verdict promised to lose no write.
+    lossless_promises: usize,
     violations: Vec<String>,
 }
 
@@ -178,6 +184,8 @@ impl Run {
         ));
         let clients = Clients::start(&self.sites, home, round, &mut self.rng).await?;
         self.hold(1_500).await;
+        let is_lossless = verdict::wait_for_promise(&self.sites, fault.other_regions()[0]).await?;
+        self.summary.lossless_promises += usize::from(is_lossless);
         let mut switchover = None;
         if schedule == Schedule::DuringSwitchover {
             let args = switchover_args(self.random_standby());
@@ -240,34 +248,35 @@ impl Run {
             .await
     }
 
-    /// Checks that the unaffected regions write again while the fault lasts.
+    /// Checks the verdict's promise: while the fault lasts, the unaffected regions write again without an operator.
     async fn wait_for_writes(&mut self, fault: Fault) -> Result<()> {
-        let others = fault.other_regions();
+        let (sites, others, mut advice) = (&self.sites, fault.other_regions(), None);
         // Some faults take effect late, such as a full disk or a lease that can no longer be renewed.
-        self.hold(HOLD_MS_MAX).await;
-        for region in others {
-            if let Err(error) = self.sites.write(region, "probe", "x").await {
-                let status = self
-                    .sites
-                    .status(region)
-                    .await
-                    .map(|(_, status)| status)
-                    .unwrap_or_default();
-                // On a stalled machine, the home may have dropped its standby just before the fault.
-                let failover = &status["failover"];
-                if status["home"] == REGIONS[fault.region]
-                    && failover["arbiter_reachable"] == true
-                    && failover["in_sync"].is_null()
-                {
-                    self.log("  no failover: no standby was in sync");
-                    self.summary.unprotected += 1;
-                } else {
-                    self.report(&format!(
-                        "no recovery during the fault: {error:#}: {status}"
-                    ));
-                }
-                break;
+        let delay = Duration::from_millis(self.rng.u64(HOLD_MS_MAX / 10..HOLD_MS_MAX));
+        let recovery = async {
+            sleep(delay).await;
+            for region in others {
+                sites.write(region, "probe", "x").await?;
+                verdict::wait_until_lasting(sites, region).await?;
             }
+            anyhow::Ok(())
+        };
+        let result = tokio::select! {
+            result = recovery => result,
+            never = verdict::watch_advice(sites, others, &mut advice) => match never {},
+        };
+        match (result, advice) {
+            (Err(error), _) => {
+                let status = self.sites.status(others[0]).await.map(|(_, status)| status);
+                self.report(&format!(
+                    "no recovery during the fault: {error:#}: {}",
+                    status.unwrap_or_default()
+                ));
+            }
+            (Ok(()), Some(verdict)) => {
+                self.report(&format!("a needless failover was advised: {verdict}"))
+            }
+            (Ok(()), None) => {}
         }
         self.hold(1_000).await;
         Ok(())
@@ -352,7 +361,7 @@ impl Run {
             "automatic failovers: {}",
             self.roles.epoch / EPOCHS_PER_FAILOVER
         );
-        println!("outages without a standby in sync: {}", summary.unprotected);
+        println!("promises to lose no write: {}", summary.lossless_promises);
         println!("switchovers between faults: {}", summary.switchovers);
         println!("rebuilt sites: {}", self.sites.rebuilds);
         println!("violations: {}", summary.violations.len());

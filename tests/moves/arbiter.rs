@@ -255,7 +255,12 @@ async fn standby_that_cannot_sign_does_not_depose_a_stalled_home() -> Result<()>
             poll("the standby reports its certificate", || async {
                 let status =
                     plain_http::admin_json(sites.admin(in_sync, HUB), "/status.json").await?;
-                ensure!(status["fitness"]["signing_problem"].is_string(), "{status}");
+                ensure!(
+                    status["takeover"]["obstacle"]
+                        .to_string()
+                        .contains("cannot sign"),
+                    "{status}"
+                );
                 Ok(())
             })
             .await?;

@@ -55,7 +55,11 @@ async fn run(scenario: &Scenario, journal: &Journal) -> Result<()> {
         journal.note(format!("{step:?}"));
         deployment.perform(*step, journal).await?;
     }
-    deployment.wait_healthy().await?;
+    // The home reports a direct write for five minutes.
+    let is_bypassed = scenario
+        .steps
+        .contains(&steps::Step::WriteDirectly(faults::Target::Home));
+    deployment.wait_healthy(is_bypassed).await?;
     journal.note("no node reports a problem".to_owned());
     observer.finish(&deployment, scenario.loses_writes).await?;
     deployment.check_copies().await

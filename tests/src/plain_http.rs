@@ -1,15 +1,14 @@
-//! A minimal HTTP/1.1 client that opens one connection per request.
+//! HTTP requests without TLS.
 
 use std::{net::SocketAddr, time::Duration};
 
-use anyhow::{Context, Result, bail, ensure};
-use bytes::{Bytes, BytesMut};
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
 use http::{HeaderMap, Method, Request, StatusCode, header};
-use http_body_util::{BodyExt, Full};
-use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
+use meridian_runtime::http_client::{BodyLines, HttpClient, read_body};
 use serde_json::Value;
-use tokio::{net::TcpStream, task::JoinHandle};
+use tokio::net::TcpStream;
 
 use crate::{stream::RESPONSE_TIMEOUT, wait::within};
 
@@ -87,89 +86,56 @@ pub fn request(
 }
 
 pub async fn call(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<HttpResponse> {
-    let work = async {
-        let (response, connection) = start(address, request).await?;
-        let (parts, body) = response.into_parts();
-        let body = body.collect().await.context("read the body")?.to_bytes();
-        connection.abort();
-        Ok(HttpResponse {
-            status: parts.status,
-            headers: parts.headers,
-            body,
-        })
-    };
+    let work = async { send(&mut connect(address).await?, request).await };
     within(RESPONSE_TIMEOUT, "an HTTP response", work).await?
 }
 
-type Started = (http::Response<Incoming>, JoinHandle<()>);
-
-async fn start(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<Started> {
+/// Opens a connection that can carry several requests.
+pub async fn connect(address: SocketAddr) -> Result<HttpClient> {
     let socket = TcpStream::connect(address).await.context("connect")?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(socket))
+    socket.set_nodelay(true)?;
+    Ok(HttpClient::new(socket).await?)
+}
+
+pub async fn send(client: &mut HttpClient, request: Request<Full<Bytes>>) -> Result<HttpResponse> {
+    let (parts, body) = client
+        .send(request)
         .await
-        .context("HTTP handshake")?;
-    let connection = tokio::spawn(async move { drop(connection.await) });
-    let response = sender
-        .send_request(request)
-        .await
-        .context("send the request")?;
-    Ok((response, connection))
+        .context("send the request")?
+        .into_parts();
+    Ok(HttpResponse {
+        status: parts.status,
+        headers: parts.headers,
+        body: read_body(body, usize::MAX).await.context("read the body")?,
+    })
 }
 
 /// A streaming response with one JSON value per line.
 #[derive(Debug)]
 pub struct JsonLines {
     pub status: StatusCode,
-    body: Incoming,
-    buffer: BytesMut,
-    connection: JoinHandle<()>,
+    lines: BodyLines,
+    _client: HttpClient,
 }
 
 impl JsonLines {
     pub async fn post(address: SocketAddr, path: &str, body: &str) -> Result<Self> {
-        let request = request(
-            address,
-            Method::POST,
-            path,
-            Bytes::copy_from_slice(body.as_bytes()),
-        )?;
-        let (response, connection) = within(
-            RESPONSE_TIMEOUT,
-            "a response begins",
-            start(address, request),
-        )
-        .await??;
-        let (parts, body) = response.into_parts();
+        let request = request(address, Method::POST, path, body.to_owned().into())?;
+        let mut client = connect(address).await?;
+        let response =
+            within(RESPONSE_TIMEOUT, "a response begins", client.send(request)).await??;
         Ok(Self {
-            status: parts.status,
-            body,
-            buffer: BytesMut::new(),
-            connection,
+            status: response.status(),
+            lines: BodyLines::new(response.into_body(), usize::MAX),
+            _client: client,
         })
     }
 
     pub async fn next(&mut self) -> Result<Value> {
-        loop {
-            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
-                let line = self.buffer.split_to(end + 1);
-                return serde_json::from_slice(&line)
-                    .with_context(|| format!("invalid JSON: {line:?}"));
-            }
-            let frame = within(RESPONSE_TIMEOUT, "the next line", self.body.frame()).await?;
-            match frame {
-                Some(Ok(frame)) => self
-                    .buffer
-                    .extend_from_slice(frame.data_ref().unwrap_or(&Bytes::new())),
-                Some(Err(error)) => bail!("cannot read the response: {error}"),
-                None if self.buffer.is_empty() => bail!("the response ended"),
-                None => self.buffer.extend_from_slice(b"\n"),
-            }
-        }
-    }
-}
-
-impl Drop for JsonLines {
-    fn drop(&mut self) {
-        self.connection.abort();
+        let line = within(RESPONSE_TIMEOUT, "the next line", self.lines.next()).await?;
+        let line = line
+            .context("cannot read the response")?
+            .context("the response ended")?;
+        serde_json::from_str(&line).with_context(|| format!("invalid JSON: {line:?}"))
     }
 }

@@ -78,13 +78,14 @@ function showVerdict({ level, title, detail }, facts = []) {
     h(`div.${level}`, h("dt", label), h("dd", h("strong", value), h("small.muted", detail)))));
 }
 
-function findingItem({ level, text, nodes, command: line, run_on, help }) {
+function findingItem({ level, text, nodes, fix, command: line, run_on, help }) {
   const names = nodes.slice(0, 3).join(", ") + (nodes.length > 3 ? ` and ${nodes.length - 3} more` : "");
-  const href = `docs/${help.file}#:~:text=${encodeURIComponent(`# ${help.section}`)}`;
+  const [file, section] = (help ?? "operations.md#Find what to fix").split("#");
+  const href = `docs/${file}#:~:text=${encodeURIComponent(`# ${section}`)}`;
   return h("li",
     h(`p.status.${level}`, { title: level }, names && h("strong", `${names}: `), withCode(text)),
-    h("div.row", run_on && h("small.muted", `On ${run_on}`), line && command(line),
-      h("a", { href, target: "_blank", rel: "noopener", "aria-label": `Help: ${help.section}` }, "Help")));
+    h("div.row", fix && h("small", withCode(fix)), run_on && h("small.muted", `On ${run_on}`), line && command(line),
+      h("a", { href, target: "_blank", rel: "noopener", "aria-label": `Help: ${section}` }, "Help")));
 }
 
 function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, nodes }) {
@@ -113,11 +114,11 @@ function linkLabel({ level, rtt_ms, bytes_per_second }) {
 }
 
 function render() {
-  const { verdict, facts, attention, regions, moves } = overview;
+  const { verdict, key_figures, attention, regions, moves } = overview;
   $("content").hidden = false;
   $("content").className = "";
   fill($("observer"), `Seen from ${overview.node} at ${clock(overview.generated_unix)}`);
-  showVerdict(verdict, facts);
+  showVerdict(verdict, key_figures);
   fill($("attention"), attention.length > 0 && [h("h2", "Needs attention"), h("ul.card", attention.map(findingItem))]);
   fill($("regions"),
     regions.filter((region) => !region.link).map(regionCard),

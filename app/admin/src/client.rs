@@ -5,27 +5,22 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     str::FromStr,
-    sync::Arc,
     time::Duration,
 };
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use bytes::Bytes;
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use http::{Method, Request, StatusCode, header};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use hyper::body::Incoming;
 use meridian_conf::{Admin, AdminAddress, Endpoint, HostPort, Scheme};
+use meridian_runtime::http_client::{self, BodyLines, HttpClient};
 use meridian_runtime::tls::{
     Identity, {self},
 };
-use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UnixStream, lookup_host},
 };
-use tokio_rustls::TlsConnector;
 
 use crate::server::{local, read_tokens};
 
@@ -37,7 +32,7 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// The admin port did not respond in time. The node may still be running.
 #[derive(Debug, thiserror::Error)]
 #[error("no response within {} s", TIMEOUT.as_secs())]
-pub struct TimedOut;
+struct TimedOut;
 
 /// The node may be running, but the credentials or TLS settings are missing or wrong.
 #[derive(Debug, thiserror::Error)]
@@ -45,11 +40,14 @@ pub struct TimedOut;
     "access failed (run this on the node's machine as the node's user, or check --admin-ca and \
      --admin-token-file or --admin-cert)"
 )]
-pub struct Denied;
+struct Denied;
 
 /// Returns the document at `path`.
 pub async fn get(admin: &AdminClient, path: &str) -> Result<String> {
-    let request = async { exchange(admin.connect().await?, Method::GET, path, read_text).await };
+    let request = async {
+        let (_client, body) = exchange(admin.connect().await?, Method::GET, path).await?;
+        read_text(body).await
+    };
     let response = tokio::time::timeout(TIMEOUT, request).await;
     response
         .unwrap_or_else(|_| Err(TimedOut.into()))
@@ -60,6 +58,16 @@ pub async fn get(admin: &AdminClient, path: &str) -> Result<String> {
             };
             error.context(format!("cannot query {admin}{hint}"))
         })
+}
+
+/// Returns the JSON document at `path`, with all its strings safe to display.
+pub async fn get_json<T: serde::de::DeserializeOwned>(
+    admin: &AdminClient,
+    path: &str,
+) -> Result<T> {
+    crate::printable::parse_printable(&get(admin, path).await?).with_context(|| {
+        format!("{admin} sent an invalid {path}; check that it runs the same release")
+    })
 }
 
 /// Starts the action at `path` and passes each line of its output to `each`.
@@ -73,44 +81,24 @@ pub async fn stream_lines(
     let channel = channel
         .unwrap_or_else(|_| Err(TimedOut.into()))
         .with_context(context)?;
-    let read = |mut body: Incoming| async move {
-        let mut buffer = Vec::new();
-        while let Some(frame) = body.frame().await {
-            if let Ok(bytes) = frame.context("the node closed the connection")?.into_data() {
-                buffer.extend_from_slice(&bytes);
-                take_lines(&mut buffer, each)?;
-            }
-        }
-        Ok(())
-    };
-    exchange(channel, Method::POST, path, read)
+    let (_client, body) = exchange(channel, Method::POST, path)
         .await
-        .with_context(context)
-}
-
-/// Passes on the complete lines and removes them from the buffer.
-fn take_lines(
-    buffer: &mut Vec<u8>,
-    each: &mut (dyn FnMut(&str) -> Result<()> + Send),
-) -> Result<()> {
-    while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-        let line: Vec<u8> = buffer.drain(..=end).collect();
-        each(std::str::from_utf8(&line[..end]).context("the response is not text")?)?;
-    }
-    if buffer.len() > RESPONSE_BYTES_MAX {
-        bail!("a line of the response is longer than {RESPONSE_BYTES_MAX} bytes");
+        .with_context(context)?;
+    let mut lines = BodyLines::new(body, RESPONSE_BYTES_MAX);
+    while let Some(line) = lines
+        .next()
+        .await
+        .context("cannot read the response")
+        .with_context(context)?
+    {
+        each(&line)?;
     }
     Ok(())
 }
 
-/// Sends one request and passes the body of a successful response to `read`.
-async fn exchange<T, F: Future<Output = Result<T>>>(
-    channel: Channel,
-    method: Method,
-    path: &str,
-    read: impl FnOnce(Incoming) -> F,
-) -> Result<T> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(channel.stream)).await?;
+/// Sends one request. Returns the body of a successful response, and the connection that it needs.
+async fn exchange(channel: Channel, method: Method, path: &str) -> Result<(HttpClient, Incoming)> {
+    let mut client = HttpClient::new(channel.stream).await?;
     let mut request = Request::builder()
         .method(method)
         .uri(path)
@@ -118,37 +106,31 @@ async fn exchange<T, F: Future<Output = Result<T>>>(
     if let Some(token) = channel.token {
         request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
     }
-    let request = request.body(Empty::<Bytes>::new())?;
-    let exchange = async {
-        // In TLS 1.3 the rejection of a client certificate arrives here, after the handshake.
-        let response = sender.send_request(request).await.context(NoResponse)?;
-        let status = response.status();
-        if status == StatusCode::OK {
-            return read(response.into_body()).await;
-        }
-        let reason = read_text(response.into_body()).await?;
-        let error = anyhow!("{} ({status})", reason.trim_end());
-        Err(match status {
-            StatusCode::UNAUTHORIZED => error.context(Denied),
-            StatusCode::METHOD_NOT_ALLOWED => error.context(
-                "this node does not support the command (point --admin at a site's hub, or for \
-                 `mirror verify` at the node that runs the mirror)",
-            ),
-            _ => error,
-        })
-    };
-    tokio::select! {
-        result = exchange => result,
-        Err(error) = connection => Err(error).context(NoResponse),
+    // In TLS 1.3 the rejection of a client certificate arrives here, after the handshake.
+    let response = client
+        .send(request.body(Default::default())?)
+        .await
+        .context(NoResponse)?;
+    let status = response.status();
+    if status == StatusCode::OK {
+        return Ok((client, response.into_body()));
     }
+    let reason = read_text(response.into_body()).await?;
+    let error = anyhow!("{} ({status})", reason.trim_end());
+    Err(match status {
+        StatusCode::UNAUTHORIZED => error.context(Denied),
+        StatusCode::METHOD_NOT_ALLOWED => error.context(
+            "this node does not support the command (point --admin at a site's hub, or for \
+             `mirror verify` at the node that runs the mirror)",
+        ),
+        _ => error,
+    })
 }
 
 async fn read_text(body: Incoming) -> Result<String> {
-    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-    let body = body
-        .map_err(|error| anyhow!(error))
-        .context("cannot read the response")?;
-    String::from_utf8(body.to_bytes().into()).context("the response is not text")
+    let body = http_client::read_body(body, RESPONSE_BYTES_MAX).await;
+    String::from_utf8(body.context("cannot read the response")?.into())
+        .context("the response is not text")
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -160,7 +142,8 @@ pub fn is_inconclusive(error: &anyhow::Error) -> bool {
     error.is::<TimedOut>() || error.is::<Denied>() || error.is::<NoResponse>()
 }
 
-// The address of an admin port and the credentials for it.
+// The address of an admin port and the credentials for it. A doc comment would appear in `--help`.
+#[allow(missing_docs, reason = "see above")]
 #[derive(Args, Clone, Debug, Default)]
 pub struct AdminClient {
     /// Admin port of the node: HOST:PORT, a URL or unix:PATH. HOST:PORT uses TLS unless it is a
@@ -193,6 +176,7 @@ pub struct AdminClient {
 
 /// The value of `--admin`.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "the names are enough")]
 pub enum AdminTarget {
     Url(Endpoint),
     HostPort(HostPort),
@@ -226,6 +210,7 @@ struct Channel {
 }
 
 impl AdminClient {
+    /// Returns a client without credentials.
     pub fn new(target: AdminTarget) -> Self {
         Self {
             admin: Some(target),
@@ -327,10 +312,8 @@ impl AdminClient {
     async fn handshake(&self, host: &str, stream: TcpStream) -> Result<Box<dyn Stream>> {
         let identity = self.admin_cert.clone().zip(self.admin_key.clone());
         let identity = identity.map(|(cert, key)| Identity { cert, key });
-        let mut config = tls::client_config(self.admin_ca.as_deref(), identity)?.current();
-        Arc::make_mut(&mut config).alpn_protocols = vec!["http/1.1".into()];
-        let name = ServerName::try_from(host.to_owned())?;
-        let stream = TlsConnector::from(config).connect(name, stream).await;
+        let config = tls::client_config(self.admin_ca.as_deref(), identity)?.current();
+        let stream = http_client::secure(stream, host, config).await;
         Ok(Box::new(stream.context("TLS handshake failed")?))
     }
 }

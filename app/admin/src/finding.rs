@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The areas that are checked, in the order of the report.
+/// The areas that are checked, in the order of `meridian doctor`'s report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the names are enough")]
 pub enum Check {
     Configuration,
     Certificates,
@@ -20,71 +21,118 @@ pub enum Check {
     Health,
 }
 
+/// A severity, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
+    /// Nothing is wrong.
     Ok,
-    Skipped,
+    /// Worth knowing, but no fault.
+    Notice,
+    /// It could not be checked.
+    Unknown,
+    /// It will cause harm if it is left as it is.
     Warning,
-    Error,
+    /// Something does not work.
+    Critical,
 }
 
+/// The result of one check. Its texts may quote commands in backticks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Finding {
+    /// What was checked.
     pub check: Check,
+    /// The severity.
     pub level: Level,
-    /// The node that was checked, as `REGION/NAME`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
-    pub message: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// What was found.
+    pub text: String,
+    /// What to do about it.
     pub fix: Option<String>,
+    /// A suggested command. It never contains text from another node, apart from valid region names.
+    pub command: Option<String>,
+    /// Where to run the command, unless on `nodes`.
+    pub run_on: Option<String>,
+    /// A file in `docs/` and one of its headings, as `FILE#HEADING`.
+    pub help: Option<String>,
+    /// The nodes that it is about, as `region/name`.
+    pub nodes: Vec<String>,
 }
 
 impl Check {
-    pub fn ok(self, message: impl Into<String>) -> Finding {
+    /// Returns a finding without advice.
+    pub fn found(self, level: Level, text: impl Into<String>) -> Finding {
         Finding {
             check: self,
-            level: Level::Ok,
-            node: None,
-            message: message.into(),
+            level,
+            text: text.into(),
             fix: None,
+            command: None,
+            run_on: None,
+            help: None,
+            nodes: Vec::new(),
         }
-    }
-
-    pub fn warning(self, message: impl Into<String>, fix: &str) -> Finding {
-        self.finding(Level::Warning, message, fix)
-    }
-
-    pub fn error(self, message: impl Into<String>, fix: &str) -> Finding {
-        self.finding(Level::Error, message, fix)
     }
 
     /// Returns a finding that includes `fix` unless the check passed.
-    pub fn finding(self, level: Level, message: impl Into<String>, fix: &str) -> Finding {
+    pub fn finding(self, level: Level, text: impl Into<String>, fix: &str) -> Finding {
         Finding {
-            level,
             fix: (level != Level::Ok).then(|| fix.to_owned()),
-            ..self.ok(message)
+            ..self.found(level, text)
         }
+    }
+
+    /// Returns a check that passed.
+    pub fn ok(self, text: impl Into<String>) -> Finding {
+        self.found(Level::Ok, text)
+    }
+
+    /// Returns a warning.
+    pub fn warning(self, text: impl Into<String>, fix: &str) -> Finding {
+        self.finding(Level::Warning, text, fix)
+    }
+
+    /// Returns a critical finding.
+    pub fn error(self, text: impl Into<String>, fix: &str) -> Finding {
+        self.finding(Level::Critical, text, fix)
     }
 }
 
 impl Level {
-    pub fn error_if(condition: bool) -> Self {
-        if condition { Self::Error } else { Self::Ok }
-    }
-
-    pub fn warning_if(condition: bool) -> Self {
-        if condition { Self::Warning } else { Self::Ok }
+    /// Returns this level if `condition` holds, and otherwise [`Level::Ok`].
+    #[must_use]
+    pub fn when(self, condition: bool) -> Self {
+        if condition { self } else { Self::Ok }
     }
 }
 
 impl Finding {
-    pub fn on_node(self, node: &str) -> Self {
-        Self {
-            node: Some(node.to_owned()),
-            ..self
+    /// Sets the node that the finding is about.
+    #[must_use]
+    pub fn about(mut self, node: &str) -> Self {
+        self.nodes = vec![node.to_owned()];
+        self
+    }
+
+    /// Suggests a command of `meridian`, and a section of the docs.
+    pub(crate) fn advise(mut self, arguments: Option<&str>, help: &str) -> Self {
+        self.command = arguments.map(|arguments| format!("meridian {arguments}"));
+        self.help = Some(help.to_owned());
+        self
+    }
+
+    /// Merges the findings that differ only in their nodes. Keeps their order, and at most `limit` of them.
+    pub fn merge(all: impl IntoIterator<Item = Self>, limit: usize) -> Vec<Self> {
+        let mut merged: Vec<Self> = Vec::new();
+        for finding in all {
+            match merged
+                .iter()
+                .position(|other| (other.level, &other.text) == (finding.level, &finding.text))
+            {
+                Some(index) => merged[index].nodes.extend(finding.nodes),
+                None if merged.len() < limit => merged.push(finding),
+                None => {}
+            }
         }
+        merged
     }
 }

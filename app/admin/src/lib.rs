@@ -1,46 +1,19 @@
 //! The admin port of a node: its documents, its routes, its client and the status page.
-#![allow(missing_docs)]
+//!
+//! Each node describes itself in one [`NodeStatus`]. An [`Observation`] holds those of all nodes. From it,
+//! [`overview`] derives the verdict and the [`Finding`]s that every view shows.
 
-pub mod all;
 pub mod client;
-pub mod finding;
-pub mod mirror;
+mod finding;
+pub mod history;
 pub mod moves;
+mod observation;
 pub mod overview;
 pub mod printable;
 pub mod server;
+mod status;
 pub mod verification;
 
-/// The paths and contents of the status page's files.
-pub const FILES: &[(&str, &str)] = &[
-    ("/", include_str!("../page/index.html")),
-    ("/page/page.css", include_str!("../page/page.css")),
-    ("/page/page.js", include_str!("../page/page.js")),
-    ("/page/icon.svg", include_str!("../page/icon.svg")),
-    (
-        "/page/vendor/uPlot.iife.min.js",
-        include_str!("../page/vendor/uPlot.iife.min.js"),
-    ),
-    (
-        "/page/vendor/uPlot.min.css",
-        include_str!("../page/vendor/uPlot.min.css"),
-    ),
-    (
-        "/page/vendor/LICENSE",
-        include_str!("../page/vendor/LICENSE"),
-    ),
-    ("/docs/runbook.md", include_str!("../../../docs/runbook.md")),
-    (
-        "/docs/availability.md",
-        include_str!("../../../docs/availability.md"),
-    ),
-    (
-        "/docs/failures.md",
-        include_str!("../../../docs/failures.md"),
-    ),
-    ("/docs/moving.md", include_str!("../../../docs/moving.md")),
-    (
-        "/docs/operations.md",
-        include_str!("../../../docs/operations.md"),
-    ),
-];
+pub use finding::{Check, Finding, Level};
+pub use observation::{Observation, ObservedNode};
+pub use status::{HostReport, Journal, MOVES_MAX, NodeStatus, Role, describe_mirror};

@@ -1,4 +1,5 @@
 //! `POST /move` on the admin port: the query, and the JSON lines of the response.
+#![allow(missing_docs, reason = "documented only where the name is not enough")]
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -41,7 +42,8 @@ pub struct Failover {
     /// limits, write 1000revs,30s. "any" accepts every loss, even an unknown one
     #[arg(long, value_name = "LOSS", value_parser = parse_loss)]
     accept_loss: Option<AcceptedLoss>,
-    /// Proceed although the home responds. Writes that it acknowledges during the failover are lost too
+    /// Proceed although the home responds. Writes that it acknowledges during the failover are lost too.
+    /// Also proceed although a verification has found differences
     #[arg(long)]
     force: bool,
     /// Run the checks only; change nothing

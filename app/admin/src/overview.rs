@@ -1,28 +1,34 @@
-//! The overview of an installation, which the status page and `meridian top` show.
+//! Judges an installation: whether it would survive the loss of a region, and what needs attention.
 //!
-//! Each node sends a status `report`, including its `history`, to other nodes on request. The node that an
-//! operator queries combines the reports into the state of the `installation`, and builds the `model` from it.
-//! There is no I/O here.
+//! `installation` combines the documents of an [`Observation`]. `verdict`, `findings` and `regions` derive the
+//! `model` from that. There is no I/O here.
 
-mod attention;
-pub mod history;
+mod findings;
 mod installation;
-pub mod model;
+mod model;
 mod regions;
-pub mod report;
 mod verdict;
 
-use installation::InstallationState;
-use model::Overview;
-use report::Observation;
+use std::cmp::Reverse;
 
-/// Builds the overview from the collected reports.
+pub use findings::{MTU_FIX, etcd_bugs};
+use installation::Installation;
+pub use model::*;
+
+use crate::{Finding, HostReport, Level, Observation, history};
+
+const ATTENTION_MAX: usize = 50;
+
+/// Builds what the status page and `meridian top` show.
 pub fn assess(observation: &Observation) -> Overview {
-    let installation = InstallationState::new(observation);
+    let installation = Installation::new(observation);
+    let (verdict, mut findings) = judge(&installation, None);
+    findings.retain(|finding| !matches!(finding.level, Level::Ok | Level::Unknown));
+    findings.sort_by_key(|finding| Reverse(finding.level));
     let histories = observation
         .nodes
-        .values()
-        .map(|node| (&*node.region, &node.report.overview.history));
+        .iter()
+        .filter_map(|node| Some((&*node.region, node.status.history.as_ref()?)));
     Overview {
         generated_unix: observation.now_unix,
         node: observation.observer.clone(),
@@ -30,13 +36,82 @@ pub fn assess(observation: &Observation) -> Overview {
         home_hub: installation.home_hub.map(|hub| hub.name.clone()),
         epoch: installation.epoch,
         revision: installation.revision,
-        verdict: verdict::verdict(&installation),
-        key_figures: verdict::key_figures(&installation),
-        attention: attention::findings(&installation),
+        key_figures: verdict::key_figures(&installation, &verdict),
+        verdict,
+        attention: Finding::merge(findings, ATTENTION_MAX),
         regions: regions::regions(&installation),
         moves: regions::moves(observation),
         history: history::charts(histories.collect(), observation.now_unix),
     }
+}
+
+/// Returns the result of every check for `meridian doctor`, including the verdict and the checks that passed.
+///
+/// `local` is a node's name, and the report that the caller has made for that node's configuration.
+pub fn review(observation: &Observation, local: Option<(&str, &HostReport)>) -> Vec<Finding> {
+    let installation = Installation::new(observation);
+    if observation.responding().next().is_none() {
+        return findings::of_nodes(&installation, local, false);
+    }
+    let (verdict, mut findings) = judge(&installation, local);
+    // To run without a standby is a choice, and no fault.
+    let is_choice = verdict.answer == Survivability::No && installation.has_no_standby();
+    let text = format!(
+        "would the service survive the loss of a region? {}. {}",
+        verdict.title, verdict.detail
+    );
+    findings.push(crate::Check::Health.found(
+        if is_choice {
+            Level::Notice
+        } else {
+            verdict.level
+        },
+        text,
+    ));
+    findings
+}
+
+fn judge(
+    installation: &Installation<'_>,
+    local: Option<(&str, &HostReport)>,
+) -> (Verdict, Vec<Finding>) {
+    let (mut verdict, advice) = verdict::decide(installation);
+    let hides_outage = verdict.is_transient || verdict.answer == Survivability::HomeDown;
+    let findings = findings::of_nodes(installation, local, hides_outage);
+    // The verdict is not green while a node that a failover depends on has a problem.
+    let successor = installation.successor().map(|next| next.node);
+    let matters = |name: &String| {
+        let node = installation
+            .observation
+            .nodes
+            .binary_search_by(|node| node.name.cmp(name));
+        let node = node
+            .ok()
+            .map(|index| &installation.observation.nodes[index]);
+        node.is_some_and(|node| node.site().is_some())
+            || successor.is_some_and(|node| node.name == *name)
+    };
+    let is_serious = |found: &&Finding| match found.level {
+        Level::Critical => found.nodes.iter().any(matters),
+        level => {
+            level == Level::Warning
+                && found.check == crate::Check::Configuration
+                && found.nodes.is_empty()
+        }
+    };
+    if let Some(found) = findings
+        .iter()
+        .find(is_serious)
+        .filter(|_| verdict.level == Level::Ok)
+    {
+        let node = found
+            .nodes
+            .first()
+            .map_or(String::new(), |node| format!("{node}: "));
+        verdict.level = Level::Warning;
+        verdict.detail += &format!(" But this needs attention: {node}{}", found.text);
+    }
+    (verdict, advice.into_iter().chain(findings).collect())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
 //! The JSON lines in which a node streams a verification to `meridian mirror verify`.
+#![allow(missing_docs, reason = "documented only where the name is not enough")]
 
 use meridian_mirror::verify::{Progress, Report, VerifyError};
 use serde::{Deserialize, Serialize};

@@ -77,6 +77,35 @@ pub(crate) fn show_error(text: &str) {
     let _ = writeln!(std::io::stderr(), "error: {}", printable_lines(text));
 }
 
+/// Lines of a name and a value, with the values aligned.
+#[derive(Default)]
+pub(crate) struct Rows(Vec<String>);
+
+impl Rows {
+    pub(crate) fn add(&mut self, name: &str, value: impl std::fmt::Display) {
+        self.0.push(format!("{name:<12} {value}"));
+    }
+
+    pub(crate) fn add_each(
+        &mut self,
+        name: &str,
+        values: impl IntoIterator<Item: std::fmt::Display>,
+    ) {
+        values.into_iter().for_each(|value| self.add(name, value));
+    }
+
+    pub(crate) fn text(&self) -> String {
+        self.0.join("\n")
+    }
+}
+
+/// Returns the name that a variant without data has in JSON.
+pub(crate) fn name_of(variant: impl Serialize) -> String {
+    serde_json::to_string(&variant)
+        .unwrap_or_default()
+        .replace('"', "")
+}
+
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()

@@ -8,7 +8,6 @@ mod links;
 mod live;
 mod region;
 mod sites;
-mod standby;
 mod tour;
 mod wan;
 
@@ -20,16 +19,15 @@ use links::Links;
 use live::StatusDisplay;
 use meridian_conf::LogFormat;
 use meridian_embedded::restore;
-use meridian_node::{COMPONENT_STOP_TIMEOUT, all_ended};
+use meridian_node::{COMPONENT_STOP_TIMEOUT, MirrorPlan, all_ended};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
-use region::{PortOptions, Region, RegionPlan, open_home};
+use region::{PortOptions, Region, open_home};
 
 use crate::{
     command::{Exit, Signals, block_on},
     logging,
 };
 
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const HOME_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(30);
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -119,15 +117,8 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
         Some(Command::KillHome) => failover::request_kill(&options.dir).await,
         None if options.tour => tour::run(options.rtt).await,
         None if options.failover => {
-            let ports = options.ports.open()?;
-            failover::run(
-                &options.dir,
-                options.rtt,
-                ports,
-                options.progress_notify_interval,
-                &display,
-            )
-            .await
+            let ports = options.ports.open(options.progress_notify_interval)?;
+            failover::run(&options.dir, options.rtt, ports, &display).await
         }
         None => run(options, display).await,
     })
@@ -136,15 +127,18 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
 async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     let Options { dir, rtt, .. } = options;
     let mut signals = Signals::listen()?;
-    let [us, eu, ap] = options.ports.open()?;
+    let [us, eu, ap] = options.ports.open(options.progress_notify_interval)?;
     let root = TaskGroup::root("dev");
     let metrics = Metrics::install("dev", "dev")?;
-    meridian_node::describe_metrics();
-    metrics.start_upkeep(&root);
 
     let home_tasks = root.child("home");
     restore(&dir, &dir.join("standby")).context("cannot create the standby")?;
-    let home = open_home(dir.clone(), vec![us.client_url()?], &home_tasks).await?;
+    let home = open_home(
+        dir.clone(),
+        us.ports.client_urls().unwrap_or_default(),
+        &home_tasks,
+    )
+    .await?;
     // Only the mirror uses the standby. The gateway in ap serves the home's data, like the other gateways.
     let standby_home = open_home(dir.join("standby"), Vec::new(), &home_tasks).await?;
     let link_tasks = root.child("links");
@@ -152,22 +146,13 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     let us_upstream = links.start_hub("us", home).await?;
     let eu_upstream = links.start_region("eu", &us_upstream, rtt).await?;
     let ap_upstream = links.start_region("ap", &us_upstream, rtt).await?;
-    let mirror_tasks = root.child("mirror");
-    let mirror = standby::mirror(&ap_upstream, standby_home, &mirror_tasks);
-    let plan = |name, ports, upstream, mirror| RegionPlan {
-        name,
-        ports,
-        upstream,
-        progress_interval: options.progress_notify_interval,
-        mirror,
-    };
-    let us = Region::start(plan("us", us, us_upstream, None), &metrics, &root)?;
-    let eu = Region::start(plan("eu", eu, eu_upstream, None), &metrics, &root)?;
-    let ap = Region::start(plan("ap", ap, ap_upstream, Some(mirror)), &metrics, &root)?;
+    let mirror = MirrorPlan::embedded("us-to-ap", &ap_upstream, standby_home);
+    let us = Region::start(us, (us_upstream, None), &metrics, &root)?;
+    let eu = Region::start(eu, (eu_upstream, None), &metrics, &root)?;
+    let ap = Region::start(ap, (ap_upstream, Some(mirror)), &metrics, &root)?;
     if options.demo_services {
         for (subnet, region) in [(1, &us), (2, &eu), (3, &ap)] {
-            let view = region.view().clone();
-            root.spawn("demo", async move { view.seed_demo(subnet).await });
+            root.spawn("demo", region.seed_demo(subnet));
         }
     }
     display.print(&welcome(&dir, rtt, [&us, &eu, &ap]));
@@ -180,14 +165,9 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     display.close();
     display.print("shutting down; press Ctrl-C again to stop at once");
     let stopping = async {
-        let (us, eu, ap) = tokio::join!(
-            us.stop(DRAIN_TIMEOUT),
-            eu.stop(DRAIN_TIMEOUT),
-            ap.stop(DRAIN_TIMEOUT)
-        );
-        let (ended, admins): (Vec<bool>, Vec<_>) = [us, eu, ap].into_iter().unzip();
+        let ended =
+            futures_util::future::join_all([us, eu, ap].map(|region| region.node.stop())).await;
         let groups = [
-            ("mirror", mirror_tasks, COMPONENT_STOP_TIMEOUT),
             ("links", link_tasks, COMPONENT_STOP_TIMEOUT),
             ("home", home_tasks, HOME_STOP_TIMEOUT),
             ("dev", root, COMPONENT_STOP_TIMEOUT),
@@ -196,7 +176,6 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
         for (what, group, deadline) in groups {
             is_clean &= all_ended(what, &group.stop(deadline).await);
         }
-        meridian_node::stop_admin(admins).await;
         is_clean
     };
     tokio::select! {
@@ -209,24 +188,18 @@ fn welcome(dir: &std::path::Path, rtt: Duration, regions @ [us, eu, ap]: [&Regio
     let remote = format!("{} round trip, simulated", humantime::format_duration(rtt));
     let (mut etcd, mut consul, mut zookeeper) = (String::new(), String::new(), String::new());
     for (region, distance) in regions.into_iter().zip(["local", &remote, &remote]) {
-        let (name, listen, admin) = (region.name, region.listen, region.admin_address);
+        let (name, listen, admin) = (&region.name, region.port("etcd", "listen"), region.admin);
         etcd += &format!("  {name:<8}http://{listen:<19}http://{admin:<19}{distance}\n");
-        zookeeper.extend(
-            region
-                .view()
-                .zookeeper()
-                .map(|address| format!("  {name:<8}{address}\n")),
+        consul += &format!(
+            "  {name:<8}http://{:<19}{}\n",
+            region.port("consul", "http"),
+            region.port("consul", "dns")
         );
-        if let Some((http, Some(dns))) = region.view().consul() {
-            consul += &format!("  {name:<8}http://{http:<19}{dns}\n");
-        }
+        zookeeper += &format!("  {name:<8}{}\n", region.port("zookeeper", "listen"));
     }
-    let [us_http, eu_http] = [us, eu].map(|region| {
-        let consul = region.view().consul();
-        consul.expect("every dev region serves Consul").0
-    });
-    let page = us.admin_address;
-    let (dir, us, eu, ap) = (dir.display(), us.listen, eu.listen, ap.admin_address);
+    let (dir, page, ap) = (dir.display(), us.admin, ap.admin);
+    let [(us, us_http), (eu, eu_http)] =
+        [us, eu].map(|region| (region.port("etcd", "listen"), region.port("consul", "http")));
     format!(
         r#"One embedded home (NOT replicated: for development only), data in {dir}
 

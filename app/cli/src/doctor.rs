@@ -1,29 +1,23 @@
 //! `meridian doctor`: checks a node and its peers, and suggests a fix for each problem. It changes nothing.
 
-mod peers;
 mod probes;
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
 use meridian_admin::{
-    client::{
-        AdminClient, {self},
-    },
-    finding::{Check, Finding, Level},
+    Check, Finding, Level, Observation,
+    client::{self, AdminClient},
+    overview::review,
     printable::printable_line,
 };
 use meridian_conf::{Conf, LoadError};
 use meridian_node::host;
-use meridian_runtime::{TaskGroup, unix_ms};
-use peers::{Peers, text};
-use serde_json::{Value, json};
+use meridian_runtime::{TaskGroup, unix_secs};
+use serde_json::json;
 
-use crate::{
-    command::{Exit, report},
-    status::render::items,
-};
+use crate::command::{Exit, name_of, report};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -72,13 +66,16 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     }
     findings.sort();
     findings.dedup();
-    let [errors, warnings] = [Level::Error, Level::Warning].map(|level| count(&findings, level));
+    let [errors, warnings] = [Level::Critical, Level::Warning].map(|level| count(&findings, level));
+    let listed = Vec::from_iter(findings.iter().map(|one| {
+        json!({"check": one.check, "level": label(one.level), "node": one.nodes.first(), "message": one.text, "fix": advice(one)})
+    }));
     report(
         &format!(
             "{}\nerrors: {errors}, warnings: {warnings}",
             render(&findings, options.verbose)
         ),
-        json!({ "errors": errors, "warnings": warnings, "findings": findings }),
+        json!({ "errors": errors, "warnings": warnings, "findings": listed }),
     );
     Ok(if !invalid.is_empty() {
         Exit::InvalidConfig
@@ -90,27 +87,28 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
 }
 
 async fn check_remote(admin: &AdminClient) -> Vec<Finding> {
-    let mut peers = Peers::default();
-    if let Err(error) = query_node(admin, &mut peers).await {
-        return vec![Check::Health.error(
+    match client::get_json(admin, "/status-all.json").await {
+        Err(error) => vec![Check::Health.error(
             format!("{error:#}"),
             "Pass --config FILE to check a node that is not running.",
-        )];
+        )],
+        Ok(observation) => {
+            let skipped = Check::Ports.finding(
+                Level::Unknown,
+                "hubs, etcd and the arbiter were not probed",
+                "Pass --config FILE.",
+            );
+            [review(&observation, None), vec![skipped]].concat()
+        }
     }
-    let mut findings = Vec::from_iter(query_peers(admin, &mut peers).await);
-    findings.push(Check::Ports.finding(
-        Level::Skipped,
-        "hubs, etcd and the arbiter were not probed",
-        "Pass --config FILE.",
-    ));
-    findings.extend(peers.evaluate(None));
-    findings
 }
 
 async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec<Finding> {
     let name = format!("{}/{}", conf.node.region, conf.node.name);
-    let (mut findings, mut peers, mut is_stopped) = (Vec::new(), Peers::default(), false);
-    let inconclusive = |error: anyhow::Error| {
+    let (mut findings, mut observation, mut is_stopped) =
+        (Vec::new(), Observation::default(), false);
+    observation.restart(unix_secs());
+    let inconclusive = |error| {
         Check::Health.warning(
             format!("{error:#}"),
             "Run this as the node's user, or pass --admin and its credentials.",
@@ -118,11 +116,11 @@ async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec
     };
     match admin.or_configured(&conf.admin) {
         Err(error) => findings.push(inconclusive(error)),
-        Ok(admin) => match query_node(&admin, &mut peers).await {
-            Ok(node) if node == name => findings.extend(query_peers(&admin, &mut peers).await),
+        Ok(admin) => match client::get_json::<Observation>(&admin, "/status-all.json").await {
+            Ok(found) if found.observer == name => observation = found,
             Err(error) if client::is_inconclusive(&error) => findings.push(inconclusive(error)),
             Ok(_) | Err(_) => {
-                (is_stopped, peers) = (true, Peers::default());
+                is_stopped = true;
                 findings.push(Check::Health.warning(
                     "the node is not running",
                     "Start its service, or use `meridian run`.",
@@ -132,57 +130,16 @@ async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec
         },
     }
     let (hubs, clusters) = tokio::join!(
-        probes::probe_hubs(conf, is_stopped, &mut peers, tasks),
+        probes::probe_hubs(conf, is_stopped, &mut observation, tasks),
         probes::probe_clusters(conf, tasks)
     );
     let own = findings
         .into_iter()
         .chain(hubs)
         .chain(clusters)
-        .map(|finding| finding.on_node(&name));
-    own.chain(peers.evaluate(Some((name.clone(), host::inspect(conf)))))
+        .map(|finding| finding.about(&name));
+    own.chain(review(&observation, Some((&name, &host::inspect(conf)))))
         .collect()
-}
-
-/// Adds the node at `admin` to `peers`, and returns its name.
-async fn query_node(admin: &AdminClient, peers: &mut Peers) -> Result<String> {
-    let started = unix_ms();
-    let status = get_json(admin, "/status.json").await?;
-    let name = node_name(&status);
-    peers.add(name.clone(), Ok(status), started..=unix_ms());
-    Ok(name)
-}
-
-/// Adds all nodes that the node at `admin` can reach. Returns a finding if that fails.
-async fn query_peers(admin: &AdminClient, peers: &mut Peers) -> Option<Finding> {
-    let started = unix_ms();
-    let all = match get_json(admin, "/status-all.json").await {
-        Ok(all) => all,
-        Err(error) => {
-            let message = format!("cannot list the other nodes: {}", error.root_cause());
-            return Some(Check::Health.finding(
-                Level::Skipped,
-                message,
-                "Run `meridian doctor` on a hub.",
-            ));
-        }
-    };
-    for node in items(&all["nodes"]) {
-        let status = node
-            .get("status")
-            .cloned()
-            .ok_or_else(|| text(&node["missing"]).to_owned());
-        peers.add(node_name(node), status, started..=unix_ms());
-    }
-    None
-}
-
-async fn get_json(admin: &AdminClient, path: &str) -> Result<Value> {
-    Ok(client::get(admin, path).await?.parse()?)
-}
-
-fn node_name(node: &Value) -> String {
-    format!("{}/{}", text(&node["region"]), text(&node["node"]))
 }
 
 fn count(findings: &[Finding], level: Level) -> usize {
@@ -192,29 +149,66 @@ fn count(findings: &[Finding], level: Level) -> usize {
         .count()
 }
 
+fn label(level: Level) -> &'static str {
+    match level {
+        Level::Ok => "ok",
+        Level::Notice => "notice",
+        Level::Unknown => "skipped",
+        Level::Warning => "warning",
+        Level::Critical => "error",
+    }
+}
+
+/// Returns a finding's text after the names of its nodes.
+pub(crate) fn headline(Finding { nodes, text, .. }: &Finding) -> String {
+    if nodes.is_empty() {
+        text.clone()
+    } else {
+        format!("{}: {text}", nodes.join(", "))
+    }
+}
+
+/// Returns what to do about a finding.
+pub(crate) fn advice(finding: &Finding) -> Option<String> {
+    let place = finding
+        .run_on
+        .as_ref()
+        .map_or(String::new(), |node| format!(" on {node}"));
+    let command = finding
+        .command
+        .as_ref()
+        .map(|command| format!("Run `{command}`{place}."));
+    let help = finding
+        .help
+        .as_ref()
+        .and_then(|help| help.split('#').next())
+        .map(|file| format!("See docs/{file}."));
+    [finding.fix.clone(), command, help]
+        .into_iter()
+        .flatten()
+        .reduce(|all, next| all + " " + &next)
+}
+
 /// Formats sorted findings. A finding that several nodes share is listed once.
 fn render(findings: &[Finding], verbose: bool) -> String {
     let mut lines = Vec::new();
     for group in findings.chunk_by(|a, b| a.check == b.check) {
-        let (check, passed) = (json!(group[0].check), count(group, Level::Ok));
         lines.push(format!(
-            "{:<14} {passed} of {} passed",
-            text(&check),
+            "{:<14} {} of {} passed",
+            name_of(group[0].check),
+            count(group, Level::Ok),
             group.len()
         ));
-        let mut shown = BTreeMap::<_, Vec<&str>>::new();
-        for finding in group {
-            if verbose || finding.level != Level::Ok {
-                let key = (finding.level, &finding.message, &finding.fix);
-                let nodes = shown.entry(key).or_default();
-                nodes.extend(finding.node.as_deref());
-            }
-        }
-        for ((level, message, fix), nodes) in shown {
-            let level = text(&json!(level)).to_uppercase();
-            let (nodes, colon) = (nodes.join(", "), if nodes.is_empty() { "" } else { ": " });
-            lines.push(format!("  {level:<8} {nodes}{colon}{message}"));
-            lines.extend(fix.as_ref().map(|fix| format!("           Fix: {fix}")));
+        let shown = group
+            .iter()
+            .filter(|finding| verbose || finding.level != Level::Ok);
+        for finding in Finding::merge(shown.cloned(), usize::MAX) {
+            lines.push(format!(
+                "  {:<8} {}",
+                label(finding.level).to_uppercase(),
+                headline(&finding)
+            ));
+            lines.extend(advice(&finding).map(|advice| format!("           Fix: {advice}")));
         }
     }
     // Replace control characters, so that text from another node cannot inject lines into the report.
@@ -234,7 +228,7 @@ mod tests {
             Check::Disk.ok("free"),
             Check::Disk
                 .error("full\x1b[2J", "Free\nspace.")
-                .on_node("eu/a"),
+                .about("eu/a"),
         ];
         let expected = "disk           1 of 2 passed\n  ERROR    eu/a: full [2J\n           Fix: Free space.\n";
         assert_eq!(render(&findings, false), expected);
@@ -243,7 +237,7 @@ mod tests {
     #[test]
     fn warning_that_several_nodes_share_is_listed_once() {
         let findings = [("eu/a", "low"), ("eu/a", "slow"), ("us/b", "low")]
-            .map(|(node, message)| Check::Disk.warning(message, "Replace it.").on_node(node));
+            .map(|(node, message)| Check::Disk.warning(message, "Replace it.").about(node));
         let report = render(&findings, false);
         assert!(report.contains("WARNING  eu/a, us/b: low\n"), "{report}");
         assert_eq!(report.matches("WARNING").count(), 2, "{report}");

@@ -44,7 +44,7 @@ async fn run(conf: &Conf) -> Result<Exit> {
     let ports = Ports::open(conf)?;
     let metrics = Metrics::install(&conf.node.name, &conf.node.region)?;
     let root = TaskGroup::root(conf.node.name.clone());
-    let node = meridian_node::start_node(conf, ports, metrics, &root).await?;
+    let node = meridian_node::Node::start(conf, ports, metrics, &root).await?;
 
     let failed = tokio::select! {
         signal = signals.next() => {
@@ -59,7 +59,7 @@ async fn run(conf: &Conf) -> Result<Exit> {
     };
     systemd::report_stopping();
     tokio::select! {
-        is_clean = node.stop(root) => {
+        is_clean = node.stop() => {
             Ok(if failed || !is_clean { Exit::Failure } else { Exit::Success })
         }
         signal = signals.next() => {

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Args;
 use console::{Alignment, Style, Term, measure_text_width, pad_str, style, truncate_str};
 use meridian_admin::{
-    client::{
-        AdminClient, {self},
-    },
-    overview::model::{Chart, Level, Overview, Unit, ago, duration},
-    printable::{parse_printable, printable_truncated},
+    Level,
+    client::{self, AdminClient},
+    history::{Chart, Unit},
+    overview::{Overview, ago, duration},
+    printable::printable_truncated,
 };
 
 use crate::command::{Exit, Signals, is_json, show_formatted};
+use crate::doctor::{advice, headline};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const MOVES_SHOWN: usize = 5;
@@ -64,8 +65,7 @@ pub(crate) async fn run(options: &Options) -> Result<Exit> {
 }
 
 async fn load(admin: &AdminClient) -> Result<Overview> {
-    parse_printable(&client::get(admin, "/overview.json").await?)
-        .with_context(|| format!("{admin} sent an invalid overview"))
+    client::get_json(admin, "/overview.json").await
 }
 
 /// The terminal's alternate screen, without a cursor. Dropping it restores both.
@@ -156,27 +156,12 @@ fn render(overview: &Overview, width: usize) -> Vec<String> {
     });
     lines.extend(table(["REGION", "ROLE", "LINK", "IF LOST", "STATE"], rows));
     let findings = overview.attention.iter().flat_map(|finding| {
-        let nodes = if finding.nodes.is_empty() {
-            String::new()
-        } else {
-            finding.nodes.join(", ") + ": "
-        };
-        let run_on_prefix = finding.run_on.as_ref().map(|node| format!("on {node}: "));
-        let command = finding
-            .command
-            .as_ref()
-            .map(|command| format!("{}  ", style(command).cyan()));
-        let help = format!(
-            "  {}{}(docs/{})",
-            run_on_prefix.unwrap_or_default(),
-            command.unwrap_or_default(),
-            finding.help.file
-        );
-        [
-            wrap(&with_symbol(finding.level, &(nodes + &finding.text)), width),
-            wrap(&help, width),
-        ]
-        .concat()
+        let text = wrap(&with_symbol(finding.level, &headline(finding)), width);
+        text.into_iter().chain(
+            advice(finding)
+                .into_iter()
+                .flat_map(|advice| wrap(&format!("  {advice}"), width)),
+        )
     });
     lines.extend(table(["NEEDS ATTENTION"], findings.map(|line| [line])));
     let start = overview
@@ -265,7 +250,7 @@ fn amount(value: Option<f64>, unit: Unit) -> String {
     }))
 }
 
-fn cell(value: Option<impl ToString>) -> String {
+pub(crate) fn cell(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())
 }
 
@@ -296,7 +281,7 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
 }
 
 /// Returns an empty line, the header and the rows, or nothing if there are no rows.
-fn table<const N: usize>(
+pub(crate) fn table<const N: usize>(
     header: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> Vec<String> {

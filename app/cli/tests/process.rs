@@ -178,9 +178,14 @@ fn text_from_other_nodes_cannot_control_the_terminal() {
     let hostile = "\x1b[2J\r\u{9b}\u{202e}marker";
     let status = serde_json::json!({
         "node": hostile, "version": "1", "uptime_seconds": 0,
-        "nodes": [{"region": "eu", "node": "a", "missing": hostile}],
+        "now_unix": 0, "observer": "",
+        "nodes": [meridian_admin::ObservedNode::default()],
     })
-    .to_string();
+    .to_string()
+    .replace(
+        "\"missing\":null",
+        &format!("\"missing\":{}", serde_json::json!(hostile)),
+    );
     for (command, code, body) in [
         ("status", 200, &*status),
         ("status --all", 200, &status),

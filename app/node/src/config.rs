@@ -1,7 +1,5 @@
 //! Converts the configuration into each component's settings, and checks that clients cannot use the node's logins.
 
-use std::sync::Arc;
-
 use anyhow::{Context, Result, bail};
 use meridian_conf::{
     ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Replica, Roles,
@@ -10,14 +8,14 @@ use meridian_conf::{
 use meridian_delegate::{Congestion, LinkConfig, NodeName};
 use meridian_engine::{EngineConfig, auth::AuthConfig};
 use meridian_etcd_client::{RemoteConfig, RemoteTls};
-use meridian_gateway_etcd::{ApiConfig, Peer};
 use meridian_home::cluster::Credentials;
 use meridian_keyspace::{HistoryLimits, KeyScope};
 use meridian_revlog::topology::Trust;
 use meridian_runtime::{
     limits::{ClientLimits, Limit, Resource},
-    telemetry::Metrics,
-    tls::{self, Identity},
+    tls::{
+        Identity, {self},
+    },
 };
 use parking_lot::Mutex;
 
@@ -51,20 +49,6 @@ pub(super) fn remote_tls(tls: &ClientTls) -> RemoteTls {
     RemoteTls { ca, identity }
 }
 
-pub(super) fn api_config(gateway: &meridian_conf::Gateway, metrics: &Metrics) -> ApiConfig {
-    let peers = gateway.etcd.peers.iter().map(|peer| Peer {
-        name: peer.name.clone(),
-        urls: vec![peer.url.to_string()],
-    });
-    let peers: Vec<_> = peers.collect();
-    ApiConfig {
-        peers: Arc::new(move || peers.clone()),
-        max_request_bytes: to_usize(gateway.etcd.max_request_bytes),
-        metrics: Some(metrics.clone()),
-        expose_reserved_keys: false,
-    }
-}
-
 /// Returns the key prefixes that the node's certificate allows. Fails if the node's roles need other keys.
 pub(super) fn key_scope(conf: &Conf) -> Result<KeyScope> {
     let Some(link) = conf.roles.link() else {
@@ -76,19 +60,6 @@ pub(super) fn key_scope(conf: &Conf) -> Result<KeyScope> {
         bail!(
             "the certificate is restricted to {scope}, but hubs and mirrors need all keys. Issue one without --prefix."
         );
-    }
-    if let Some(consul) = conf
-        .roles
-        .gateway()
-        .and_then(|gateway| gateway.consul.as_ref())
-    {
-        for prefix in [meridian_gateway_consul::keys::PREFIX, &consul.kv_prefix] {
-            if !scope.contains(prefix.as_bytes()) {
-                bail!(
-                    "the certificate is restricted to {scope}, but [gateway.consul] needs more. Issue one that adds --prefix {prefix}"
-                );
-            }
-        }
     }
     Ok(scope)
 }
@@ -180,33 +151,6 @@ pub fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
     let mirror_login = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
     let node_login = || conf.roles.home().and_then(|home| home.login.as_ref());
     read_login(mirror_login.or_else(node_login), THE_HOME).context("cannot log in at the home")
-}
-
-/// The etcd login of the Consul frontend. Without `gateway.consul.user`, it uses the login of `[home]`,
-/// but only if Consul clients must present a token.
-pub(super) fn consul_login(conf: &Conf) -> Result<Option<Credentials>> {
-    let Some(consul) = conf.roles.gateway().and_then(|g| g.consul.as_ref()) else {
-        return Ok(None);
-    };
-    let node_login = conf.roles.home().and_then(|home| home.login.as_ref());
-    let node_login = node_login.filter(|_| !consul.tokens.is_empty());
-    read_login(consul.login.as_ref().or(node_login), THE_HOME)
-        .context("cannot read the Consul frontend's login")
-}
-
-/// Reports a configuration in which Consul clients without a token would act as the node's user.
-pub(super) fn consul_login_problem(conf: &Conf) -> Option<String> {
-    let consul = conf.roles.gateway()?.consul.as_ref()?;
-    let user = &conf.roles.home()?.login.as_ref()?.user;
-    let is_open = consul.allow_open && consul.tokens.is_empty();
-    let is_same_user = consul.login.as_ref().is_none_or(|own| own.user == *user);
-    (is_open && is_same_user).then(|| {
-        format!(
-            "gateway.consul.allow_open: refused, because Consul clients without a token would act \
-             as this node's etcd user {user:?}; set gateway.consul.tokens, or set \
-             gateway.consul.user to a separate user"
-        )
-    })
 }
 
 /// Whether clients' calls use this node's connections to `[home]`.

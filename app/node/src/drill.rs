@@ -62,22 +62,17 @@ pub fn result_file(conf: &Conf) -> Result<PathBuf, &'static str> {
 
 /// Returns the action behind `POST /drill`. It takes no options, so a request cannot choose programs or paths.
 pub(super) fn action(conf: &Conf, tasks: &TaskGroup) -> Action {
-    let (conf, tasks, runtime) = (
-        Arc::new(conf.clone()),
-        tasks.clone(),
-        tokio::runtime::Handle::current(),
-    );
+    let (conf, tasks) = (Arc::new(conf.clone()), tasks.clone());
     // Allows one drill at a time. The admin port releases its own permit when the client disconnects,
     // but the drill continues.
     let permits = Arc::new(Semaphore::new(1));
-    Box::new(move |_| {
+    Arc::new(move |_| {
         let permit = permits
             .clone()
             .try_acquire_owned()
             .map_err(|_| "a drill is in progress; retry when it has ended")?;
         let ((output, lines), conf, clients) =
             (mpsc::channel(LINES_MAX), conf.clone(), tasks.child("drill"));
-        let _entered = runtime.enter();
         tasks.spawn("drill", async move {
             let started = Instant::now();
             let send = |mut line: serde_json::Value| {
@@ -123,6 +118,7 @@ async fn run(
     Ok(record)
 }
 
+/// Describes a drill's result.
 pub fn summary(record: &Record) -> String {
     let hash = match record.compared {
         true => "The copy's hash matches the standby's",

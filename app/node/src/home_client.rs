@@ -26,7 +26,9 @@ use super::{
     site::other_sites_hubs,
 };
 
+/// A command's connection to the home.
 pub struct HomeClient {
+    /// Makes calls.
     pub home: Cluster,
     /// Downloads the home's database.
     pub snapshots: Box<dyn SnapshotSource>,

@@ -12,13 +12,11 @@ use std::{
 
 use anyhow::Result;
 use indicatif::HumanBytes;
-use meridian_admin::finding::{Check, Finding, Level};
+use meridian_admin::{Check, Finding, HostReport, Level};
 use meridian_conf::Conf;
 use meridian_delegate::SPOOL_DIR;
-use meridian_runtime::{TaskGroup, tls::pem, unix_ms};
-use parking_lot::Mutex;
+use meridian_runtime::{tls::pem, unix_ms};
 use rustix::fs::{Access, access, statvfs};
-use serde::{Deserialize, Serialize};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const DAY_SECONDS: i64 = 86_400;
@@ -26,43 +24,14 @@ const RENEWAL_SECONDS: i64 = 30 * DAY_SECONDS;
 const DISK_BYTES_MIN: u64 = 16 << 20;
 const DISK_BYTES_LOW: u64 = 1 << 30;
 
-/// The `host` field of a node's status.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct HostReport {
-    /// The wall clock, in Unix milliseconds.
-    pub time_ms: i64,
-    pub findings: Vec<Finding>,
-    /// The settings that must be equal at all sites.
-    pub shared_settings: BTreeMap<String, String>,
-}
-
-/// Repeats the checks in the background, so that a status request never waits for a disk.
-#[derive(Clone, Default)]
-pub struct HostMonitor(Arc<Mutex<HostReport>>);
-
-impl HostMonitor {
-    pub fn start(&self, conf: &Conf, tasks: &TaskGroup) {
-        let (latest, conf, stop) = (self.0.clone(), Arc::new(conf.clone()), tasks.token());
-        let refresh = async move {
-            loop {
-                let conf = conf.clone();
-                let Ok(report) = tokio::task::spawn_blocking(move || inspect(&conf)).await else {
-                    return;
-                };
-                *latest.lock() = report;
-                tokio::time::sleep(REFRESH_INTERVAL).await;
-            }
-        };
-        tasks.spawn("host-checks", async move {
-            stop.run_until_cancelled(refresh).await;
-        });
-    }
-
-    pub fn report(&self) -> HostReport {
-        HostReport {
-            time_ms: unix_ms(),
-            ..self.0.lock().clone()
+/// Repeats the checks, so that a status request never waits for a disk. Never returns.
+pub(crate) async fn monitor(conf: Arc<Conf>, node: Arc<crate::status::Components>) {
+    loop {
+        let conf = conf.clone();
+        if let Ok(report) = tokio::task::spawn_blocking(move || inspect(&conf)).await {
+            node.stored.lock().host = report;
         }
+        tokio::time::sleep(REFRESH_INTERVAL).await;
     }
 }
 
@@ -179,7 +148,7 @@ fn check_validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
         Check::Certificates.error(format!("{key} expired at {date}"), fix)
     } else {
         // Short-lived certificates are normally renewed with a third of their lifetime left, so warn only at a quarter.
-        let level = Level::warning_if(left < RENEWAL_SECONDS.min((until - from) / 4));
+        let level = Level::Warning.when(left < RENEWAL_SECONDS.min((until - from) / 4));
         Check::Certificates.finding(level, format!("{key} expires at {date}"), fix)
     }
 }
@@ -204,8 +173,9 @@ fn check_disk(key: &str, path: &Path) -> Result<Finding> {
         stats.f_bavail.saturating_mul(stats.f_frsize),
         stats.f_blocks.saturating_mul(stats.f_frsize),
     );
-    let level = Level::error_if(free < DISK_BYTES_MIN)
-        .max(Level::warning_if(free < DISK_BYTES_LOW.min(total / 10)));
+    let level = Level::Critical
+        .when(free < DISK_BYTES_MIN)
+        .max(Level::Warning.when(free < DISK_BYTES_LOW.min(total / 10)));
     let message = format!(
         "{key} has {} of {} free",
         HumanBytes(free),
@@ -250,10 +220,10 @@ mod tests {
     #[test]
     fn certificates_are_rated_by_their_remaining_lifetime() {
         for (lifetime, day, level) in [
-            (365, -1, Level::Error),
+            (365, -1, Level::Critical),
             (365, 300, Level::Ok),
             (365, 340, Level::Warning),
-            (365, 366, Level::Error),
+            (365, 366, Level::Critical),
             (7, 4, Level::Ok),
             (7, 6, Level::Warning),
         ] {

@@ -1,22 +1,18 @@
-//! Builds a node's components from its configuration and connects them.
-//!
-//! A `…Plan` holds what a component needs to start. A `…View` is a shared handle to a started component.
+//! A node: its configuration goes in, and running components come out. Only this crate connects components.
 //!
 //! Files and ports are checked before anything starts. Shutdown goes from the clients towards the home:
 //! frontends, engine, mirror, upstream, and the admin port last.
-#![allow(missing_docs)]
 
 mod config;
-mod consul;
 pub mod drill;
-mod gateway;
+mod frontends;
+mod history;
 mod home_client;
 pub mod host;
 mod listener;
 pub mod metrics;
 mod mirror;
 mod moves;
-pub mod page;
 mod site;
 mod standby;
 mod status;
@@ -24,148 +20,122 @@ pub mod systemd;
 mod traces;
 mod upstream;
 mod verification;
-mod zookeeper;
 
-use std::time::Duration;
+use std::{
+    any::Any,
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
+};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use config::{
+    engine_config, key_scope, link_config, node_name, remote_config, remote_tls, to_usize,
+};
 pub use config::{home_login, trust};
-pub use consul::{ConsulPlan, ConsulPorts};
-pub use gateway::{EtcdPlan, Gateway, GatewayPlan, GatewayView};
+use frontends::{Opened, PROTOCOLS, Shared};
+use futures_util::future::join_all;
 pub use home_client::{HomeClient, peer_client};
-pub use listener::label_bind_error;
-use meridian_admin::{server as admin, server::AdminServer};
+use meridian_admin::{
+    NodeStatus,
+    server::{self, AdminServer},
+};
 use meridian_conf::{ClientTls, Cluster, Conf, Roles, Scheme};
 use meridian_delegate::{HubConfig, NodeConfig};
-use meridian_engine::EngineConfig;
+use meridian_engine::{Engine, EngineConfig, Frontend};
 use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
+use meridian_keyspace::Revision;
 use meridian_runtime::{
-    TaskGroup, accept,
+    StopReport, TaskGroup,
+    limits::Limiter,
     telemetry::Metrics,
-    tls::{
-        Protocol, TlsError, {self},
-    },
+    tls::{self, TlsError},
 };
-pub use metrics::describe_metrics;
-pub use mirror::{MirrorPlan, MirrorView, mirror_config};
-pub use moves::{NO_HASHKV, SiteView};
-pub use site::{drill_record, site_config};
-pub use standby::{
-    MirrorEnds, connect_cluster, embedded_standby, logical_scope, site_cluster, source,
-};
-pub use status::all_ended;
-use tokio::net::TcpListener;
+pub use mirror::{MirrorPlan, mirror_config};
+pub use moves::NO_HASHKV;
+pub use site::site_config;
+pub use standby::{connect_cluster, embedded_standby, logical_scope, site_cluster};
+use status::Components;
 pub use upstream::Upstream;
 pub use verification::{Verification, VerifyRequest};
-pub use zookeeper::ZooKeeperPlan;
-
-use self::config::{
-    api_config, engine_config, key_scope, link_config, node_name, remote_config, remote_tls,
-    to_usize,
-};
 
 /// Maximum time for a component to stop after the frontends have drained.
 pub const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum staleness at which a node is ready. Used by nodes without `[gateway]` and by `meridian dev`.
-pub const READY_STALENESS: Duration = Duration::from_secs(10);
+/// The maximum staleness at which a node without `[gateway]` is ready.
+const READY_STALENESS: Duration = Duration::from_secs(10);
 
 /// A node's bound listeners.
 pub struct Ports {
-    etcd: Option<TcpListener>,
-    consul: Option<ConsulPorts>,
-    zookeeper: Option<ZooKeeperPlan>,
-    admin: admin::Listener,
+    frontends: Vec<(&'static str, Opened)>,
+    admin: server::Listener,
 }
 
 impl Ports {
     /// Binds all listeners, and reports every failure.
     pub fn open(conf: &Conf) -> Result<Self> {
-        let etcd = conf
-            .roles
-            .gateway()
-            .map(|gateway| {
-                label_bind_error("gateway.etcd.listen", accept::bind(gateway.etcd.listen))
-            })
-            .transpose();
-        let admin = listener::bind_admin(&conf.admin.listen);
-        let consul = conf
-            .roles
-            .gateway()
-            .and_then(|gateway| gateway.consul.as_ref());
-        let consul = consul.map(|consul| {
-            ConsulPorts::open(
-                consul.http,
-                consul.dns,
-                ["gateway.consul.http", "gateway.consul.dns"],
-            )?
-            .with_tls(consul)
-        });
-        let consul = consul.transpose();
-        let zookeeper = zookeeper::configured(conf)
-            .map(|conf| ZooKeeperPlan::open(conf, "gateway.zookeeper.listen"));
-        match (etcd, consul, zookeeper.transpose(), admin) {
-            (Ok(etcd), Ok(consul), Ok(zookeeper), Ok(admin)) => Ok(Self {
-                etcd,
-                consul,
-                zookeeper,
-                admin,
-            }),
-            (etcd, consul, zookeeper, admin) => {
-                let problems = [etcd.err(), consul.err(), zookeeper.err(), admin.err()];
-                let problems: Vec<_> = problems.into_iter().flatten().collect();
-                bail!("{}", problems.join("\nerror: "))
+        let (mut frontends, mut problems) = (Vec::new(), Vec::new());
+        for protocol in PROTOCOLS {
+            match (protocol.open)(conf) {
+                Ok(opened) => frontends.extend(opened.map(|opened| (protocol.name, opened))),
+                Err(error) => problems.push(format!("{error:#}")),
             }
         }
+        let admin = listener::bind_admin(&conf.admin.listen);
+        problems.extend(admin.as_ref().err().map(ToString::to_string));
+        ensure!(problems.is_empty(), "{}", problems.join("\nerror: "));
+        Ok(Self {
+            frontends,
+            admin: admin?,
+        })
+    }
+
+    /// The URLs at which the node will advertise itself to clients.
+    pub fn client_urls(&self) -> Option<Vec<String>> {
+        self.frontends
+            .iter()
+            .find_map(|(_, opened)| opened.advertise.clone())
     }
 }
 
 /// Checks the certificates, password files and mirror rules that the configuration refers to.
 pub fn file_problems(conf: &Conf) -> Vec<String> {
-    let roles = &conf.roles;
-    let server = listener::problems(conf);
-    let link = key_scope(conf).err().map(|error| format!("link: {error}"));
-    let home = roles.home().and_then(|home| {
-        let error = client_tls_problem(home)?;
-        Some(format!("home.tls: {error}"))
-    });
-    let standby = roles.mirror().and_then(|mirror| {
-        let error = client_tls_problem(&mirror.standby)?;
-        Some(format!("mirror.standby.tls: {error}"))
-    });
-    let login = roles
-        .home()
-        .and_then(|home| config::login_problem("home", home.login.as_ref()));
-    let consul_login = roles
-        .gateway()
-        .and_then(|gateway| gateway.consul.as_ref())
-        .and_then(|consul| config::login_problem("gateway.consul", consul.login.as_ref()));
-    let home = home.or_else(|| config::certificate_problem(conf));
-    let home = home.into_iter().chain(login).chain(consul_login);
-    let home = home.chain(config::consul_login_problem(conf));
+    let (roles, scope) = (&conf.roles, key_scope(conf));
+    let (home, arbiter) = (
+        roles.home(),
+        roles.moving().and_then(|moving| moving.arbiter.as_ref()),
+    );
+    let tls = |table: &str, cluster: Option<&Cluster>| {
+        Some(format!("{table}.tls: {}", client_tls_problem(cluster?)?))
+    };
+    let login =
+        |table, cluster: Option<&Cluster>| config::login_problem(table, cluster?.login.as_ref());
     let tracing = conf
         .tracing
         .as_ref()
         .and_then(|tracing| traces::load_tls(tracing).err());
-    let tracing = tracing.map(|error| format!("tracing.tls: {error}"));
-    let files = server
+    let files = [
+        listener::tls_problem("admin.tls", conf.admin.tls.as_ref()),
+        listener::token_problem(&conf.admin),
+        tls("home", home).or_else(|| config::certificate_problem(conf)),
+        login("home", home),
+        scope.as_ref().err().map(|error| format!("link: {error}")),
+        tls(
+            "mirror.standby",
+            roles.mirror().map(|mirror| &mirror.standby),
+        ),
+        tracing.map(|error| format!("tracing.tls: {error}")),
+        tls("move.arbiter", arbiter),
+        login("move.arbiter", arbiter),
+    ];
+    let scope = scope.unwrap_or_default();
+    let frontends = PROTOCOLS
         .into_iter()
-        .chain(home)
-        .chain(link)
-        .chain(standby)
-        .chain(tracing);
-    let arbiter = roles.moving().and_then(|moving| moving.arbiter.as_ref());
-    let files = files.chain(arbiter.and_then(|arbiter| {
-        let tls = client_tls_problem(arbiter).map(|error| format!("move.arbiter.tls: {error}"));
-        tls.or_else(|| config::login_problem("move.arbiter", arbiter.login.as_ref()))
-    }));
-    let mirror = roles.mirror().map(standby::problems).unwrap_or_default();
-    files
+        .flat_map(|protocol| (protocol.check)(conf, &scope));
+    let mirror = roles.mirror().into_iter().flat_map(standby::problems);
+    frontends
+        .chain(files.into_iter().flatten())
         .chain(mirror)
-        .chain(zookeeper::problems(
-            conf,
-            &key_scope(conf).unwrap_or_default(),
-        ))
         .collect()
 }
 
@@ -184,10 +154,9 @@ fn client_tls_problem(cluster: &Cluster) -> Option<TlsError> {
 
 /// A running node.
 pub struct Node {
-    gateway: Gateway,
-    mirror: TaskGroup,
-    /// The upstream's tasks: the connections to etcd, the hub and the links.
-    home: TaskGroup,
+    components: Arc<Components>,
+    /// The groups of tasks, in the order in which they stop. The last one is the parent of the others.
+    groups: Vec<(&'static str, TaskGroup)>,
     admin: AdminServer,
     drain: Duration,
 }
@@ -231,132 +200,243 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<Upstream> {
     Ok(upstream)
 }
 
-pub async fn start_node(
-    conf: &Conf,
-    ports: Ports,
-    metrics: Metrics,
-    root: &TaskGroup,
-) -> Result<Node> {
-    describe_metrics();
-    traces::start(conf, root)?;
-    let Ports {
-        etcd,
-        consul,
-        zookeeper,
-        admin,
-    } = ports;
-    let upstream_tasks = root.child("upstream");
-    let upstream = connect(conf, &upstream_tasks).await?;
-    let frontend = match (conf.roles.gateway(), etcd) {
-        (Some(gateway), Some(listener)) => {
-            let listen = listener
-                .local_addr()
-                .context("cannot get the listener's address")?;
-            let tls = gateway.etcd.tls.as_ref();
-            Some(EtcdPlan {
-                listener,
-                tls: listener::tls(tls, Protocol::Http)?,
-                browsers: listener::etcd_browsers(&gateway.etcd),
-                advertise: gateway.etcd.advertise.urls(listen, tls),
-                api: api_config(gateway, &metrics),
-            })
-        }
-        (Some(_) | None, _) => None,
-    };
-    let mirror_tasks = root.child("mirror");
-    let mirror = conf.roles.mirror().map(|mirror| {
-        let credentials = config::home_login(conf)?;
-        let plan = MirrorPlan::new(
-            mirror,
-            conf.roles.home(),
-            credentials,
-            &upstream,
-            &upstream_tasks,
-        )?;
-        anyhow::Ok(MirrorView::start(plan, &mirror_tasks))
-    });
-    let moving = upstream
-        .site()
-        .zip(conf.roles.moving())
-        .map(|(site, moving)| SiteView::new(site.clone(), drill_record(moving), &mirror_tasks));
-    let plan = GatewayPlan {
-        engine: EngineConfig {
-            credentials: config::read_login(
-                zookeeper::configured(conf).and_then(|conf| conf.login.as_ref()),
-                config::THE_HOME,
-            )?
-            .or(config::consul_login(conf)?),
-            scope: key_scope(conf)?,
-            ..engine_config(conf)
-        },
-        etcd: frontend,
-        zookeeper,
-        consul: conf.roles.gateway().and_then(|gateway| {
-            ConsulPlan::new(gateway.consul.as_deref()?, &conf.node.name, consul?)
-                .map(|plan| plan.with_protected_addresses(&conf.roles))
-        }),
-        mirror: mirror.transpose()?,
-        limits: config::client_limits(conf),
-        moving,
-        ready_staleness: conf
-            .roles
-            .gateway()
-            .map_or(READY_STALENESS, |gateway| gateway.replica.ready_staleness),
-    };
-    let gateway = Gateway::start(plan, upstream, root)?;
-    gateway.view().host.start(conf, root);
-    let access = listener::admin_access(&conf.admin)?;
-    // Start this after all certificates are loaded, so that its first expiry check covers them all.
-    metrics.start_upkeep(root);
-    let page = page::start(gateway.view(), Some(conf), &mirror_tasks);
-    let admin = admin::serve(admin, access, gateway.view().routes(metrics, page))
-        .context("cannot start the admin port")?;
-    tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
-        region = conf.node.region,
-        etcd = gateway.view().listen().map(tracing::field::display),
-        admin_socket = admin.socket().and_then(|path| path.to_str()),
-        admin = admin.address().map(tracing::field::display),
-        "node started"
-    );
-    Ok(Node {
-        gateway,
-        mirror: mirror_tasks,
-        home: upstream_tasks,
-        admin,
-        drain: conf.node.drain_timeout,
-    })
-}
-
 impl Node {
-    /// Returns why `/readyz` fails, if it does.
-    pub fn not_ready(&self) -> Option<String> {
-        self.gateway.view().not_ready()
+    /// Starts the node of `conf`. Its tasks run in `root`, which stops with the node.
+    pub async fn start(
+        conf: &Conf,
+        ports: Ports,
+        metrics: Metrics,
+        root: &TaskGroup,
+    ) -> Result<Self> {
+        metrics::describe_metrics();
+        let tasks = root.child("upstream");
+        let upstream = connect(conf, &tasks).await?;
+        let mirror = conf
+            .roles
+            .mirror()
+            .map(|mirror| MirrorPlan::new(conf, mirror, &upstream, &tasks));
+        Self::start_with(conf, ports, (upstream, mirror.transpose()?), metrics, root)
     }
 
-    /// Stops the components in order. Returns whether all their tasks ended.
-    pub async fn stop(self, root: TaskGroup) -> bool {
+    /// Like [`Self::start`], but the caller provides the connection to the home and the mirror.
+    pub fn start_with(
+        conf: &Conf,
+        ports: Ports,
+        (upstream, mirror): (Upstream, Option<MirrorPlan>),
+        metrics: Metrics,
+        root: &TaskGroup,
+    ) -> Result<Self> {
+        metrics::describe_metrics();
+        traces::start(conf, root)?;
+        let (engine_tasks, mirror_tasks, client_urls) = (
+            root.child("gateway"),
+            root.child("mirror"),
+            ports.client_urls(),
+        );
+        let opened = ports.frontends.iter().map(|(_, opened)| opened);
+        let config = EngineConfig {
+            credentials: opened.clone().rev().find_map(|opened| opened.login.clone()),
+            scope: key_scope(conf)?,
+            trust: upstream.trust(),
+            ..engine_config(conf)
+        };
+        let derived = opened.filter_map(|opened| opened.derived.clone()).collect();
+        let engine = Engine::start_with_derived(
+            config,
+            upstream.home.clone(),
+            upstream.log.clone(),
+            derived,
+            &engine_tasks,
+        );
+        let limiter = Limiter::new(config::client_limits(conf).fit_to_process());
+        let shared = Shared {
+            engine: &engine,
+            limiter: &limiter,
+            upstream: &upstream,
+            metrics: &metrics,
+            tasks: root,
+        };
+        let frontends = ports
+            .frontends
+            .into_iter()
+            .map(|(name, opened)| Ok((name, (opened.start)(&shared)?)));
+        let node = Arc::new(Components {
+            name: node_name(conf),
+            frontends: frontends.collect::<Result<_>>()?,
+            mirror: mirror.map(|plan| plan.start(&mirror_tasks)),
+            engine,
+            limiter,
+            upstream,
+            ready_staleness: conf
+                .roles
+                .gateway()
+                .map_or(READY_STALENESS, |gateway| gateway.replica.ready_staleness),
+            started: Instant::now(),
+            is_stopping: Default::default(),
+            stored: Default::default(),
+            past: Default::default(),
+        });
+        if let Some(links) = &node.upstream.links {
+            let mirror = node.mirror.as_ref().map(|running| running.mirror.clone());
+            let position = mirror.map(|mirror| {
+                Box::new(move || Revision::new(mirror.status().mirrored_revision)) as _
+            });
+            let status = node.clone();
+            links.attach(
+                &node.engine,
+                Box::new(move || status.peer_document()),
+                client_urls,
+                position,
+                &engine_tasks,
+            );
+        }
+        let admin = start_admin(conf, ports.admin, &node, metrics, &mirror_tasks)?;
+        let ports = node.frontends.iter().flat_map(|(name, frontend)| {
+            frontend
+                .status()
+                .ports
+                .into_values()
+                .map(move |address| format!("{name} {address}"))
+        });
+        tracing::info!(
+            version = env!("CARGO_PKG_VERSION"),
+            region = conf.node.region,
+            clients = Vec::from_iter(ports).join(", "),
+            admin_socket = admin.socket().and_then(|path| path.to_str()),
+            admin = admin.address().map(tracing::field::display),
+            "node started"
+        );
+        Ok(Self {
+            components: node,
+            groups: vec![
+                ("engine", engine_tasks),
+                ("mirror", mirror_tasks),
+                ("node", root.clone()),
+            ],
+            admin,
+            drain: conf.node.drain_timeout,
+        })
+    }
+
+    /// Returns why `/readyz` fails, if it does.
+    pub fn not_ready(&self) -> Option<String> {
+        self.components.not_ready()
+    }
+
+    /// Returns the node's status.
+    pub fn status(&self) -> NodeStatus {
+        self.components.status()
+    }
+
+    /// Returns the TCP address of the admin port.
+    pub fn admin_address(&self) -> Option<SocketAddr> {
+        self.admin.address()
+    }
+
+    /// Returns the frontend of type `T`, if the node runs one.
+    pub fn frontend<T: Frontend>(&self) -> Option<Arc<T>> {
+        let mut all = self
+            .components
+            .frontends
+            .iter()
+            .map(|(_, frontend)| frontend.clone() as Arc<dyn Any + Send + Sync>);
+        all.find_map(|frontend| frontend.downcast().ok())
+    }
+
+    /// Reports not ready, drains the frontends, and stops the other components in order. Returns whether all
+    /// tasks ended.
+    pub async fn stop(self) -> bool {
         let Self {
-            gateway,
-            mirror,
-            home,
+            components,
+            groups,
             admin,
             drain,
         } = self;
-        let gateway = gateway.stop(drain).await;
-        let mirror = all_ended("mirror", &mirror.stop(COMPONENT_STOP_TIMEOUT).await);
-        let home = all_ended("home", &home.stop(COMPONENT_STOP_TIMEOUT).await);
-        let rest = all_ended("node", &root.stop(COMPONENT_STOP_TIMEOUT).await);
-        stop_admin(vec![admin]).await;
+        components.is_stopping.store(true, Ordering::Relaxed);
+        let frontends = components.frontends.iter();
+        let drains = frontends
+            .map(async |(name, frontend)| all_ended(name, &frontend.server().drain(drain).await));
+        let mut is_clean = !join_all(drains).await.contains(&false);
+        // Drain the links only now, because the frontends' calls also go through this process's hub.
+        if let Some(site) = components.upstream.site() {
+            site.drain(drain).await;
+        }
+        for (name, tasks) in groups {
+            is_clean &= all_ended(name, &tasks.stop(COMPONENT_STOP_TIMEOUT).await);
+        }
+        if tokio::task::spawn_blocking(|| admin.stop()).await.is_err() {
+            tracing::error!("the admin port did not stop");
+        }
         tracing::info!("stopped");
-        gateway && mirror && home && rest
+        is_clean
     }
 }
 
-/// Stops admin servers on a thread that may block.
-pub async fn stop_admin(servers: Vec<AdminServer>) {
-    let stopping = || servers.into_iter().for_each(AdminServer::stop);
-    if tokio::task::spawn_blocking(stopping).await.is_err() {
-        tracing::error!("an admin port did not stop");
+/// Starts the admin port with its actions, and the tasks that refresh the status.
+fn start_admin(
+    conf: &Conf,
+    listener: server::Listener,
+    node: &Arc<Components>,
+    metrics: Metrics,
+    tasks: &TaskGroup,
+) -> Result<AdminServer> {
+    let (site, access) = (conf.roles.moving(), listener::admin_access(&conf.admin)?);
+    let drill_file = drill::result_file(conf).ok();
+    let mut actions = Vec::from_iter(
+        node.mirror
+            .as_ref()
+            .map(|mirror| ("/mirror/verify", mirror.verify.clone())),
+    );
+    actions.extend(
+        site.and(node.upstream.site())
+            .into_iter()
+            .flat_map(|site| moves::actions(site, tasks)),
+    );
+    actions.extend(
+        drill_file
+            .as_ref()
+            .map(|_| ("/drill", drill::action(conf, tasks))),
+    );
+    // Start this after all certificates are loaded, so that its first expiry check covers them all.
+    metrics.start_upkeep(tasks);
+    let admin = server::serve(listener, access, node.routes(metrics, actions))
+        .context("cannot start the admin port")?;
+    *node.stored.lock() = NodeStatus {
+        admin: admin.address(),
+        admin_tls: conf.admin.tls.is_some(),
+        can_drill: drill_file.is_some(),
+        ..NodeStatus::default()
+    };
+    let journal_file = site.map(|site| site.state_dir.join("moves.json"));
+    tasks.spawn_until_stopped(
+        "history",
+        history::record(node.clone(), drill_file, journal_file),
+    );
+    tasks.spawn_until_stopped(
+        "host-checks",
+        host::monitor(Arc::new(conf.clone()), node.clone()),
+    );
+    Ok(admin)
+}
+
+/// Logs the tasks that were aborted or are stuck. Returns whether all have ended.
+pub fn all_ended(component: &str, StopReport { aborted, stuck }: &StopReport) -> bool {
+    let first = |names: &[String]| names[..names.len().min(8)].join(",");
+    if !aborted.is_empty() {
+        tracing::warn!(
+            component,
+            count = aborted.len(),
+            tasks = first(aborted),
+            "tasks aborted at the deadline"
+        );
     }
+    if !stuck.is_empty() {
+        tracing::error!(
+            component,
+            count = stuck.len(),
+            tasks = first(stuck),
+            "tasks did not stop"
+        );
+    }
+    stuck.is_empty()
 }

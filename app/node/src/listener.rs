@@ -6,13 +6,9 @@ use meridian_admin::{
     server as admin,
     server::{Access, Listener, local::Socket},
 };
-use meridian_conf::{
-    Admin, AdminAddress, Advertise, Browsers, ClientAuth, Conf, Etcd, FilePair, ServerTls,
-};
+use meridian_conf::{Admin, AdminAddress, Browsers, ClientAuth, FilePair, ServerTls};
 use meridian_runtime::{
-    accept::{
-        BindError, {self},
-    },
+    accept::{self},
     browser::BrowserPolicy,
     tls::{
         Identity, Protocol, ReloadableServer, Reloading, TlsError, {self},
@@ -49,22 +45,16 @@ pub(super) fn browsers(browsers: &Browsers, tls: Option<&ServerTls>) -> BrowserP
     BrowserPolicy { origins, hosts }
 }
 
-pub(super) fn etcd_browsers(etcd: &Etcd) -> BrowserPolicy {
-    let mut policy = browsers(&etcd.browsers, etcd.tls.as_ref());
-    if let Advertise::Urls(urls) = &etcd.advertise {
-        policy.hosts.extend(
-            urls.iter()
-                .map(|url| url.host().trim_end_matches('.').to_owned()),
-        );
-    }
-    policy
+/// Binds a port. An error names the configuration's `key`.
+pub(super) fn bind(key: &str, address: std::net::SocketAddr) -> anyhow::Result<TcpListener> {
+    accept::bind(address).map_err(|error| anyhow::anyhow!("{key}: {error}"))
 }
 
-pub(super) fn bind_admin(address: &AdminAddress) -> Result<Listener, String> {
+pub(super) fn bind_admin(address: &AdminAddress) -> anyhow::Result<Listener> {
     match address {
-        AdminAddress::Tcp(address) => label_bind_error("admin.listen", accept::bind(*address)).map(Listener::Tcp),
+        AdminAddress::Tcp(address) => bind("admin.listen", *address).map(Listener::Tcp),
         AdminAddress::Unix(path) => Socket::bind(path).map(Listener::Unix).map_err(|error| {
-            format!("admin.listen: cannot bind {address}: {error}; choose an unused path in a writable directory")
+            anyhow::anyhow!("admin.listen: cannot bind {address}: {error}; choose an unused path in a writable directory")
         }),
     }
 }
@@ -83,42 +73,15 @@ fn tokens(file: &Path) -> Result<Reloading<Vec<String>>, TlsError> {
     Reloading::new(vec![file.clone()], move || admin::read_tokens(&file))
 }
 
-/// Returns the problems in the listeners' certificate and token files.
-pub(super) fn problems(conf: &Conf) -> Vec<String> {
-    let gateway = conf.roles.gateway();
-    let consul = gateway.and_then(|gateway| gateway.consul.as_ref());
-    let servers = [
-        (
-            "gateway.etcd.tls",
-            gateway.and_then(|gateway| gateway.etcd.tls.as_ref()),
-        ),
-        (
-            "gateway.consul.tls",
-            consul.and_then(|consul| consul.tls.as_ref()),
-        ),
-        (
-            "gateway.consul.dns_tls",
-            consul.and_then(|consul| Some(&consul.dns_tls.as_ref()?.tls)),
-        ),
-        ("admin.tls", conf.admin.tls.as_ref()),
-    ];
-    let token_error = conf
-        .admin
-        .token_file
-        .as_ref()
-        .and_then(|file| tokens(file).err());
-    servers
-        .into_iter()
-        .map(|(key, files)| (key, tls(files, Protocol::Http).err()))
-        .chain([("admin.token_file", token_error)])
-        .filter_map(|(key, error)| Some(format!("{key}: {}", error?)))
-        .collect()
+/// Checks the certificates in the configuration's table `key`.
+pub(super) fn tls_problem(key: &str, files: Option<&ServerTls>) -> Option<String> {
+    Some(format!("{key}: {}", tls(files, Protocol::Http).err()?))
 }
 
-/// Adds the configuration key or flag to a bind error.
-pub fn label_bind_error(
-    key: &str,
-    bound: Result<TcpListener, BindError>,
-) -> Result<TcpListener, String> {
-    bound.map_err(|error| format!("{key}: {error}"))
+/// Checks the admin port's token file.
+pub(super) fn token_problem(admin: &Admin) -> Option<String> {
+    Some(format!(
+        "admin.token_file: {}",
+        tokens(admin.token_file.as_ref()?).err()?
+    ))
 }

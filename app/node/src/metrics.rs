@@ -6,48 +6,69 @@
 mod node;
 mod site;
 
+use meridian_admin::NodeStatus;
 use meridian_runtime::{
     limits,
     telemetry::{Metric, process, requests},
     tls, trace,
 };
-pub(super) use node::{LinkGauges, publish_members, publish_node};
-pub(super) use site::{publish_drill, publish_site, publish_standby};
+pub(crate) use site::count_failovers;
 
-/// All metrics, by section of the reference.
-pub const SECTIONS: &[(&str, &[&[Metric]])] = &[
-    ("Node", &[node::METRICS, tls::METRICS]),
-    (
-        "Client requests and limits",
-        &[requests::METRICS, limits::METRICS],
-    ),
-    (
-        "Sites, failover and mirrors",
-        &[
-            site::METRICS,
-            meridian_site::METRICS,
-            meridian_mirror::METRICS,
-        ],
-    ),
-    ("Replica", &[meridian_engine::METRICS]),
-    ("etcd frontend", &[meridian_gateway_etcd::METRICS]),
-    ("Consul frontend", &[meridian_gateway_consul::METRICS]),
-    ("ZooKeeper frontend", &[meridian_gateway_zookeeper::METRICS]),
-    ("Hubs, links and the log", &[meridian_delegate::METRICS]),
-    ("Calls to etcd", &[meridian_etcd_client::METRICS]),
-    ("Traces", &[trace::METRICS, super::traces::METRICS]),
-    ("Process", &[process::METRICS]),
-];
+use crate::frontends::PROTOCOLS;
+
+/// Returns all metrics, by section of the reference.
+pub fn sections() -> Vec<(String, Vec<&'static Metric>)> {
+    let section = |title: &str, lists: &[&'static [Metric]]| {
+        (title.to_owned(), lists.iter().copied().flatten().collect())
+    };
+    let mut all = vec![
+        section("Node", &[node::METRICS, tls::METRICS]),
+        section(
+            "Client requests and limits",
+            &[requests::METRICS, limits::METRICS],
+        ),
+        section(
+            "Sites, failover and mirrors",
+            &[
+                site::METRICS,
+                meridian_site::METRICS,
+                meridian_mirror::METRICS,
+            ],
+        ),
+        section("Replica", &[meridian_engine::METRICS]),
+    ];
+    all.extend(
+        PROTOCOLS
+            .map(|protocol| section(&format!("{} frontend", protocol.name), &[protocol.metrics])),
+    );
+    all.extend([
+        section("Hubs, links and the log", &[meridian_delegate::METRICS]),
+        section("Calls to etcd", &[meridian_etcd_client::METRICS]),
+        section("Traces", &[trace::METRICS, super::traces::METRICS]),
+        section("Process", &[process::METRICS]),
+    ]);
+    all
+}
+
+/// Sets the metrics that follow from a node's status.
+#[derive(Default)]
+pub(crate) struct Publisher(node::LinkGauges);
+
+impl Publisher {
+    pub(crate) fn publish(&self, status: &NodeStatus) {
+        node::publish(status);
+        status.link.iter().for_each(|link| self.0.publish(link));
+        site::publish(status);
+    }
+}
 
 /// Returns all metrics.
 pub fn all() -> impl Iterator<Item = &'static Metric> {
-    SECTIONS
-        .iter()
-        .flat_map(|(_, lists)| lists.iter().copied().flatten())
+    sections().into_iter().flat_map(|(_, metrics)| metrics)
 }
 
 /// Registers all metrics with the recorder.
-pub fn describe_metrics() {
+pub(crate) fn describe_metrics() {
     // The `process_` metrics are rendered without the recorder.
     all()
         .filter(|metric| !metric.name.starts_with("process_"))

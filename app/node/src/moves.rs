@@ -1,88 +1,52 @@
-//! A site's admin routes. A move continues even if its client disconnects.
+//! A site's operator actions. A move continues even if its client disconnects.
 //!
-//! A hub that is not elected relays these routes to the elected one.
+//! A hub that is not elected relays them to the elected one.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::sync::Arc;
 
 use futures_util::StreamExt;
 use meridian_admin::{
     moves as protocol,
-    server::{Lines, MirrorRoutes, MoveRoutes},
+    server::{Action, Lines},
     verification as lines,
 };
-use meridian_mirror::status::{MirrorStatus, Mode, State, StatusTracker};
 use meridian_runtime::TaskGroup;
-use meridian_site::{ElectionStatus, FailoverStatus, Progress, Site, SiteHandle};
-use serde_json::json;
+use meridian_site::{Progress, Site, SiteHandle};
 use tokio::sync::mpsc;
 
 use super::verification::{Verification, VerifyRequest};
 
+/// Why a site refuses `mirror verify --hashkv`.
 pub const NO_HASHKV: &str = "--hashkv is not supported on a site, because it leaves a guard key that prevents the home from becoming a standby again. Omit it to compare all keys";
 
 // Prefixes of relayed requests. The query follows the prefix.
 const MOVE: &str = "move?";
 const VERIFY: &str = "verify?";
 
-/// A shared handle to a site.
+/// Returns the actions behind `POST /move` and `POST /mirror/verify`, and lets the site's other hubs run them here.
+pub(crate) fn actions(site: &Arc<Site>, tasks: &TaskGroup) -> [(&'static str, Action); 2] {
+    let commands = Commands {
+        site: site.clone(),
+        tasks: tasks.clone(),
+    };
+    let server = commands.clone();
+    site.serve_commands(Box::new(move |request| server.run_relayed(request)));
+    [("/move", MOVE), ("/mirror/verify", VERIFY)].map(|(path, prefix)| {
+        let commands = commands.clone();
+        (
+            path,
+            Arc::new(move |query: &str| commands.dispatch(format!("{prefix}{query}"))) as Action,
+        )
+    })
+}
+
 #[derive(Clone)]
-pub struct SiteView {
+struct Commands {
     site: Arc<Site>,
-    pub(super) drill_record: Arc<Path>,
     tasks: TaskGroup,
 }
 
-impl SiteView {
-    pub(super) fn new(site: Arc<Site>, drill_record: PathBuf, tasks: &TaskGroup) -> Self {
-        let view = Self {
-            site,
-            drill_record: drill_record.into(),
-            tasks: tasks.clone(),
-        };
-        let server = view.clone();
-        view.site
-            .serve_commands(Box::new(move |request| server.run_relayed(request)));
-        view
-    }
-
-    /// The driver, which runs the site's mirror and performs moves. `None` unless this hub is elected.
-    pub(super) fn driver(&self) -> Option<SiteHandle> {
-        self.site.driver()
-    }
-
-    /// Whether this hub is elected and its tenure has not expired. While etcd is down, the tenure expires but the
-    /// driver keeps running.
-    pub(super) fn is_elected(&self) -> bool {
-        self.driver().is_some_and(|driver| driver.is_exclusive())
-    }
-
-    pub(super) fn election(&self) -> ElectionStatus {
-        self.site.election()
-    }
-
-    /// The elected hub's failover status.
-    pub(super) fn failover(&self) -> Option<FailoverStatus> {
-        self.election()
-            .elected
-            .map(|_| self.site.report().status.failover)
-    }
-
-    /// The same routes as on a node with `[mirror]`.
-    pub fn mirror_routes(&self) -> MirrorRoutes {
-        let (view, verifier) = (self.clone(), self.clone());
-        let runtime = tokio::runtime::Handle::current();
-        MirrorRoutes {
-            status: Box::new(move || view.mirror_document()),
-            verify: Box::new(move |query| {
-                let _entered = runtime.enter();
-                verifier.dispatch(format!("{VERIFY}{query}"))
-            }),
-        }
-    }
-
+impl Commands {
     fn verify(&self, site: &SiteHandle, request: VerifyRequest) -> Result<Lines, String> {
         if request.hashkv {
             return Err(NO_HASHKV.to_owned());
@@ -99,46 +63,8 @@ impl SiteView {
         Ok(verification.start(request, &status, &self.tasks))
     }
 
-    pub fn routes(&self) -> MoveRoutes {
-        let (view, mover) = (self.clone(), self.clone());
-        let runtime = tokio::runtime::Handle::current();
-        MoveRoutes {
-            status: Box::new(move || {
-                let mut status = json!(view.site.report().status);
-                status["election"] = json!(view.election());
-                // Hexadecimal as in /status.json: jq rounds a 64-bit number.
-                if let Some(id) = status.pointer_mut("/record/cluster_id")
-                    && let Some(number) = id.as_u64()
-                {
-                    *id = format!("{number:x}").into();
-                }
-                format!("{status:#}")
-            }),
-            action: Box::new(move |query| {
-                // Spawn on the main runtime, not on the admin thread's.
-                let _entered = runtime.enter();
-                mover.dispatch(format!("{MOVE}{query}"))
-            }),
-        }
-    }
-
-    fn mirror_document(&self) -> String {
-        let report = self.site.report();
-        let reason = match self.election().elected {
-            Some(_) => "this site is the home, so nothing is mirrored into its cluster".to_owned(),
-            None => self.site.why_undetermined(),
-        };
-        let idle = || MirrorStatus {
-            state: State::Waiting,
-            reason,
-            ..StatusTracker::new(&report.status.region, Mode::Parity).status()
-        };
-        serde_json::to_string_pretty(&report.standby.clone().unwrap_or_else(idle))
-            .expect("all map keys are strings")
-    }
-
     fn run_here(&self, request: &str) -> Result<Lines, String> {
-        let site = self.driver().ok_or_else(|| {
+        let site = self.site.driver().ok_or_else(|| {
             let problem = self.site.why_undetermined();
             format!("this site's role is not determined yet: {problem}")
         })?;

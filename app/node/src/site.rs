@@ -106,7 +106,7 @@ fn durability(moving: &Move) -> Durability {
 }
 
 /// The file with the result of the site's last drill.
-pub fn drill_record(moving: &Move) -> PathBuf {
+pub(crate) fn drill_record(moving: &Move) -> PathBuf {
     moving.state_dir.join("drill.json")
 }
 

@@ -27,14 +27,7 @@ use super::{
 /// Requests to a member arrive in order only on a single connection.
 const MEMBER_CONNECTIONS: usize = 1;
 
-/// Both ends of a mirror. Cloning shares their connections.
-#[derive(Clone)]
-pub struct MirrorEnds {
-    pub source: Source,
-    pub standby: Standby,
-}
-
-pub fn source(upstream: &Upstream, home_login: Option<Credentials>) -> Source {
+pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> Source {
     Source {
         log: upstream.log.clone(),
         home: Cluster::new(upstream.home.clone(), home_login),
@@ -83,7 +76,7 @@ pub(super) fn connect_with_log(
             return Ok(member);
         };
         let tls = peers.tls.as_ref().map(remote_tls);
-        let port = PeerPort::new(&peers.endpoints[index].to_string(), tls, tasks);
+        let port = PeerPort::new(&peers.endpoints[index].to_string(), tls);
         Ok(member.with_peer_port(port.context("cannot use the peer endpoints")?))
     };
     let members = cluster.endpoints.iter().enumerate().map(connect_member);

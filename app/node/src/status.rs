@@ -1,168 +1,216 @@
-//! The status document of a node, and the problems that it lists.
-//!
-//! Readiness only shows whether the node can serve clients. A ready node may still have lost its home or its
-//! standby, which appears as a problem.
+//! Builds a node's status document, collects those of all nodes, and provides both to the admin port.
 
-use std::net::SocketAddr;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
-use meridian_admin::mirror::describe_state;
-use meridian_delegate::{LinkRole, LinkStatus};
-use meridian_engine::{Engine, EngineStatus};
-use meridian_gateway_consul::FrontendStatus as ConsulStatus;
-use meridian_gateway_etcd::FrontendStatus;
-use meridian_home::HomeStatus;
-use meridian_mirror::status::{MirrorStatus, State, VerifyVerdict};
-use meridian_revlog::topology::{Phase, RejectedRecords};
-use meridian_runtime::StopReport;
-use meridian_site::{ElectionStatus, FailoverStatus, SiteHealth};
-use serde::Serialize;
+use futures_util::{FutureExt, future::join_all};
+use meridian_admin::{
+    Journal, NodeStatus, Observation, Role,
+    history::History,
+    overview,
+    server::{Action, Documents, Routes},
+};
+use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName};
+use meridian_engine::{Engine, Frontend};
+use meridian_runtime::{limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
+use meridian_site::{RecordStatus, Takeover};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
-/// `/status.json`.
-#[derive(Debug, Serialize)]
-pub(super) struct NodeStatus {
-    pub(super) version: &'static str,
-    pub(super) role: &'static str,
-    pub(super) uptime_seconds: u64,
-    pub(super) ready: bool,
-    /// Why it is not ready.
-    pub(super) not_ready: Option<String>,
-    /// What needs an operator's attention, whether or not the node is ready.
-    pub(super) problems: Vec<String>,
-    /// The checks of this machine, for `meridian doctor`.
-    pub(super) host: crate::host::HostReport,
-    /// The etcd frontend's address.
-    pub(super) listen: Option<SocketAddr>,
-    /// Open connections of etcd clients.
-    pub(super) connections: u64,
-    #[serde(flatten)]
-    pub(super) engine: EngineStatus,
-    /// The etcd frontend's counters.
-    pub(super) etcd: Option<FrontendStatus>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) consul: Option<ConsulReport>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) zookeeper: Option<serde_json::Value>,
-    /// Sent only to other nodes, for the status page.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) overview: Option<Box<serde_json::value::RawValue>>,
-    /// Topology records that this node has ignored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) rejected_topology_records: Option<RejectedRecords>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) link: Option<LinkStatus>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) mirror: Option<MirrorStatus>,
-    /// Whether this site's cluster could become the home. The home's hub reads this before a switchover.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) fitness: Option<SiteHealth>,
-    /// Present on the hubs of a site.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) election: Option<ElectionStatus>,
-    /// Present on the hubs of a site while one of them is elected.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) failover: Option<FailoverStatus>,
+use crate::{Upstream, metrics::Publisher, mirror::RunningMirror};
+
+/// All viewers share one collection for this long.
+const CACHE_TIME: Duration = Duration::from_secs(1);
+
+/// The running components of a node. Reading them does not block, and works after they have stopped.
+pub(crate) struct Components {
+    pub(crate) name: NodeName,
+    pub(crate) engine: Arc<Engine>,
+    pub(crate) limiter: Arc<Limiter>,
+    pub(crate) upstream: Upstream,
+    pub(crate) frontends: Vec<(&'static str, Arc<dyn Frontend>)>,
+    pub(crate) mirror: Option<RunningMirror>,
+    /// The maximum staleness at which the node is ready.
+    pub(crate) ready_staleness: Duration,
+    pub(crate) started: Instant,
+    pub(crate) is_stopping: AtomicBool,
+    /// The fields of the status that are constant, or that background tasks refresh.
+    pub(crate) stored: Mutex<NodeStatus>,
+    pub(crate) past: Mutex<(Journal, History)>,
 }
 
-#[derive(Debug, Serialize)]
-pub(super) struct ConsulReport {
-    pub(super) http: SocketAddr,
-    pub(super) dns: Option<SocketAddr>,
-    #[serde(flatten)]
-    pub(super) frontend: ConsulStatus,
-}
-
-impl NodeStatus {
-    pub(super) fn to_json(&self) -> String {
-        serde_json::to_string_pretty(self).expect("all map keys are strings")
-    }
-}
-
-/// Adds advice to the reason for not being ready, if no hub is reachable.
-pub(super) fn with_link_advice(why: String, link: Option<&LinkStatus>) -> String {
-    match link {
-        Some(LinkStatus {
-            role: LinkRole::Delegate | LinkRole::Member,
-            hub: None,
-            ..
-        }) => format!(
-            "{why}; no hub is reachable: check link.hubs, and that their UDP ports can be reached from here"
-        ),
-        Some(_) | None => why,
-    }
-}
-
-/// Logs the tasks that were aborted or are stuck. Returns whether all have ended.
-pub fn all_ended(component: &str, report: &StopReport) -> bool {
-    let StopReport { aborted, stuck } = report;
-    if !aborted.is_empty() {
-        tracing::warn!(
-            component,
-            count = aborted.len(),
-            tasks = join_first_names(aborted),
-            "tasks aborted at the deadline"
-        );
-    }
-    if !stuck.is_empty() {
-        tracing::error!(
-            component,
-            count = stuck.len(),
-            tasks = join_first_names(stuck),
-            "tasks did not stop"
-        );
-    }
-    stuck.is_empty()
-}
-
-fn join_first_names(names: &[String]) -> String {
-    names[..names.len().min(8)].join(",")
-}
-
-/// Problems of the home, as seen from this node.
-pub(super) fn home_problems(engine: &Engine, lacks_hub: bool) -> Vec<String> {
-    let status = engine.status();
-    let Some(error) = &status.home_error else {
-        return member_problems("home", &status.home);
-    };
-    let is_moving = engine
-        .topology()
-        .borrow()
-        .as_ref()
-        .is_some_and(|record| record.phase != Phase::Open);
-    let advice = match lacks_hub {
-        true => "No hub is reachable: check the home's hub and the network path to it",
-        false if is_moving => "A switchover is in progress",
-        false => "If its etcd has lost quorum for good, run `meridian move survey`",
-    };
-    vec![format!("the home is unavailable: {error}. {advice}")]
-}
-
-/// One problem for each unhealthy member of `cluster`. `role` names the cluster in the messages.
-pub(super) fn member_problems(role: &str, cluster: &HomeStatus) -> Vec<String> {
-    let unhealthy = cluster.endpoints.iter().filter(|member| !member.healthy);
-    unhealthy
-        .map(|member| {
-            let error = member.last_error.as_deref().unwrap_or("not connected");
-            format!("{role} member {} is unhealthy: {error}", member.url)
+impl Components {
+    /// Returns why the node should receive no traffic.
+    pub(crate) fn not_ready(&self) -> Option<String> {
+        if self.is_stopping.load(Ordering::Relaxed) {
+            return Some("stopping".to_owned());
+        }
+        // Without clients, readiness depends only on the standby.
+        if let Some(mirror) = self.mirror.as_ref().filter(|_| self.frontends.is_empty()) {
+            return mirror.not_ready();
+        }
+        let why = self.engine.not_ready(self.ready_staleness)?;
+        Some(match self.upstream.status() {
+            Some(link) if link.role != LinkRole::Hub && link.hub.is_none() => {
+                format!(
+                    "{why}; no hub is reachable: check link.hubs, and that their UDP ports can be reached from here"
+                )
+            }
+            Some(_) | None => why,
         })
-        .collect()
-}
+    }
 
-pub(super) fn mirror_problems(mirror: &MirrorStatus) -> Vec<String> {
-    let mut problems = Vec::new();
-    if mirror.state != State::Following {
-        problems.push(format!(
-            "mirror {}",
-            describe_state(mirror.state, &mirror.reason)
-        ));
+    pub(crate) fn status(&self) -> NodeStatus {
+        let (engine, site, not_ready) = (
+            self.engine.status(),
+            self.upstream.site().map(|site| site.status()),
+            self.not_ready(),
+        );
+        let (mirror, takeover) = match (&self.mirror, &site) {
+            (Some(own), _) => {
+                let status = own.mirror.status();
+                let takeover = Takeover::of_mirror(&status, own.mirror.tracker().incomplete_for());
+                (Some(status), takeover)
+            }
+            (None, Some(site)) => (site.mirror.clone(), site.takeover.clone()),
+            (None, None) => (None, None),
+        };
+        let frontends = self
+            .frontends
+            .iter()
+            .map(|(name, frontend)| (name.to_lowercase(), frontend.status()));
+        let stored = self.stored.lock().clone();
+        let mut status = NodeStatus {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            role: match (self.frontends.is_empty(), &self.mirror) {
+                (false, _) => Role::Gateway,
+                (true, Some(_)) => Role::Mirror,
+                (true, None) => Role::Hub,
+            },
+            uptime_seconds: self.started.elapsed().as_secs(),
+            ready: not_ready.is_none(),
+            not_ready,
+            link: self.upstream.status().map(|link| LinkStatus {
+                lag_ms: engine.staleness_ms,
+                ..link
+            }),
+            engine,
+            frontends: frontends.collect(),
+            site,
+            mirror,
+            takeover,
+            rejected_logins: crate::config::rejected_logins(),
+            rejected_topology_records: self.engine.trust().rejected(),
+            ..stored
+        };
+        status.connections = status
+            .frontends
+            .values()
+            .map(|frontend| frontend.connections)
+            .sum();
+        (status.host.time_ms, status.problems) = (unix_ms(), status.find_problems());
+        status
     }
-    if let Some(verified) = &mirror.last_verify
-        && verified.verdict == VerifyVerdict::Different
-    {
-        problems.push(format!("the last verification failed: {}", verified.result));
+
+    /// The status for other nodes, which includes the node's past.
+    pub(crate) fn peer_document(&self) -> String {
+        let mut status = self.status();
+        let (journal, history) = &*self.past.lock();
+        (status.journal, status.history) =
+            (Some(journal.clone()), Some(history.downsample(unix_secs())));
+        serde_json::to_string(&status).expect("all map keys are strings or numbers")
     }
-    // The warning is refreshed twice a minute; the mirror may have caught up since.
-    if mirror.eta_seconds != Some(0.0) {
-        problems.extend(mirror.compaction.warning.clone());
+
+    /// Gets the status of all nodes through the home's hub. Also queries each site's hubs directly.
+    async fn observe(&self, observation: &mut Observation) {
+        let (links, started) = (self.upstream.links.as_ref(), unix_ms());
+        let addresses = self
+            .upstream
+            .topology()
+            .into_iter()
+            .flat_map(|record| record.sites.into_values().flatten());
+        let direct = addresses.map(|address| async move {
+            Some((links?.node().hub_status(&address).await?, address))
+        });
+        let relayed = async { Some(links?.status_all().await) };
+        let (direct, relayed) = tokio::join!(join_all(direct), relayed);
+        let (hubs, addresses): (Vec<NodeDocument>, Vec<String>) =
+            direct.into_iter().flatten().unzip();
+        let names = Vec::from_iter(hubs.iter().map(|hub| hub.node.to_string()));
+        let own = NodeDocument {
+            node: self.name.clone(),
+            is_hub: self.upstream.site().is_some(),
+            document: Ok(self.peer_document()),
+        };
+        observation.restart(unix_secs());
+        observation.observer = self.name.to_string();
+        observation.topology = self.upstream.topology().as_ref().map(RecordStatus::from);
+        observation.incomplete = relayed
+            .as_ref()
+            .and_then(|relayed| relayed.as_ref().err().cloned());
+        let documents = [own]
+            .into_iter()
+            .chain(hubs)
+            .chain(relayed.into_iter().flatten().flatten());
+        observation.add(documents.collect(), started..=unix_ms());
+        for (name, address) in names.into_iter().zip(addresses) {
+            let hub = observation.nodes.iter_mut().find(|node| node.name == name);
+            hub.into_iter()
+                .for_each(|hub| hub.address = Some(address.clone()));
+        }
     }
-    problems
+
+    pub(crate) fn routes(
+        self: &Arc<Self>,
+        metrics: Metrics,
+        actions: Vec<(&'static str, Action)>,
+    ) -> Routes {
+        let [ready, scraped, own, observer] = std::array::from_fn(|_| self.clone());
+        let (publisher, runtime) = (Publisher::default(), Handle::current());
+        let last = Arc::new(tokio::sync::Mutex::new((
+            Observation::default(),
+            None::<(Instant, Documents)>,
+        )));
+        let collect = move || {
+            let (last, observer, runtime) = (last.clone(), observer.clone(), runtime.clone());
+            async move {
+                let mut last = last.lock_owned().await;
+                if let Some((_, documents)) = last
+                    .1
+                    .as_ref()
+                    .filter(|(time, _)| time.elapsed() < CACHE_TIME)
+                {
+                    return Some(documents.clone());
+                }
+                // The links belong to the main runtime, not to the admin thread's. The task fills the cache even
+                // if the request is cancelled, so cancelling cannot cause extra queries.
+                let task = runtime.spawn(async move {
+                    observer.observe(&mut last.0).await;
+                    let documents = Documents {
+                        all: serde_json::to_vec(&last.0).ok()?.into(),
+                        overview: serde_json::to_vec(&overview::assess(&last.0)).ok()?.into(),
+                    };
+                    Some(last.1.insert((Instant::now(), documents)).1.clone())
+                });
+                task.await.ok()?
+            }
+            .boxed()
+        };
+        Routes {
+            not_ready: Box::new(move || ready.not_ready()),
+            metrics: Box::new(metrics.with_collector(move || {
+                publisher.publish(&scraped.status());
+                scraped.limiter.publish_metrics();
+            })),
+            status: Box::new(move || own.status()),
+            collect: Box::new(collect),
+            actions,
+            runtime: Handle::current(),
+        }
+    }
 }

@@ -1,16 +1,8 @@
-//! Reports a node's state to systemd, with the protocol of `sd_notify`.
+//! Reports a node's state to systemd.
 
-#[cfg(target_os = "linux")]
-use std::os::linux::net::SocketAddrExt as _;
-use std::{
-    convert::Infallible,
-    env,
-    ffi::OsStr,
-    io,
-    os::unix::net::{SocketAddr, UnixDatagram},
-    time::Duration,
-};
+use std::{convert::Infallible, time::Duration};
 
+use sd_notify::{NotifyState, notify};
 use tokio::time::{Instant, sleep};
 
 /// After this time startup counts as complete even if the node is not ready. Otherwise systemd would kill
@@ -22,22 +14,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Keeps a message below systemd's limit of 4 KiB.
 const STATUS_CHARS_MAX: usize = 500;
 
-const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
-
 /// Reports when startup is complete, and every change of readiness. Does nothing outside systemd.
 pub async fn report_readiness(not_ready: impl Fn() -> Option<String>) -> Infallible {
-    let Some(socket) = env::var_os(SOCKET_VARIABLE) else {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return std::future::pending().await;
-    };
+    }
     let (start, mut sent, mut has_warned) = (Instant::now(), String::new(), false);
     loop {
         let message = readiness_message(not_ready().as_deref(), start.elapsed());
         if message != sent {
-            match send(&socket, &message) {
+            match notify(&[NotifyState::Custom(&message)]) {
                 Ok(()) => sent = message,
                 Err(_) if has_warned => {}
                 Err(error) => {
-                    tracing::warn!(%error, ?socket, "cannot notify systemd");
+                    tracing::warn!(%error, "cannot notify systemd");
                     has_warned = true;
                 }
             }
@@ -46,11 +36,10 @@ pub async fn report_readiness(not_ready: impl Fn() -> Option<String>) -> Infalli
     }
 }
 
+/// Reports that the node is stopping.
 pub fn report_stopping() {
-    if let Some(socket) = env::var_os(SOCKET_VARIABLE) {
-        // systemd also detects the exit without this message.
-        let _ = send(&socket, "STOPPING=1\nSTATUS=stopping");
-    }
+    // systemd also detects the exit without this message.
+    let _ = notify(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
 }
 
 fn readiness_message(not_ready: Option<&str>, uptime: Duration) -> String {
@@ -66,17 +55,6 @@ fn readiness_message(not_ready: Option<&str>, uptime: Duration) -> String {
         "READY=1\n"
     };
     format!("{started}STATUS=not ready: {reason}")
-}
-
-fn send(path: &OsStr, message: &str) -> io::Result<()> {
-    let address = match path.as_encoded_bytes() {
-        #[cfg(target_os = "linux")]
-        [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
-        _ => SocketAddr::from_pathname(path)?,
-    };
-    let socket = UnixDatagram::unbound()?;
-    socket.set_nonblocking(true)?;
-    socket.send_to_addr(message.as_bytes(), &address).map(drop)
 }
 
 #[cfg(test)]

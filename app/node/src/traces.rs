@@ -2,19 +2,13 @@
 //!
 //! A failed export is not repeated, so an unavailable collector never delays requests.
 
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use http::{Request, header};
-use http_body_util::Full;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use meridian_conf::{Conf, Endpoint, Scheme, Tracing};
 use meridian_etcd_client::RemoteTls;
+use meridian_runtime::http_client::{HttpClient, secure};
 use meridian_runtime::{
     TaskGroup,
     tls::{
@@ -30,8 +24,6 @@ use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
 };
-use tokio_rustls::TlsConnector;
-use tokio_util::either::Either;
 
 use super::config::{node_name, remote_tls};
 
@@ -121,26 +113,15 @@ impl Exporter {
     async fn post(&self, body: String) -> Result<()> {
         let host = self.endpoint.host();
         let tcp = TcpStream::connect((host, self.endpoint.port())).await?;
-        let stream = match self.tls.as_ref().map(ReloadableClient::current) {
-            None => Either::Left(tcp),
-            Some(mut config) => {
-                Arc::make_mut(&mut config).alpn_protocols = vec!["http/1.1".into()];
-                Either::Right(
-                    TlsConnector::from(config)
-                        .connect(host.to_owned().try_into()?, tcp)
-                        .await?,
-                )
-            }
+        let mut client = match &self.tls {
+            None => HttpClient::new(tcp).await?,
+            Some(tls) => HttpClient::new(secure(tcp, host, tls.current()).await?).await?,
         };
         let request = Request::post("/v1/traces")
             .header(header::HOST, self.endpoint.address().to_string())
             .header(header::CONTENT_TYPE, "application/json")
-            .body(Full::new(Bytes::from(body)))?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        let status = tokio::select! {
-            response = sender.send_request(request) => response?.status(),
-            Err(error) = connection => return Err(error.into()),
-        };
+            .body(body.into())?;
+        let status = client.send(request).await?.status();
         ensure!(status.is_success(), "the collector returned {status}");
         Ok(())
     }

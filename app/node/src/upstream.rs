@@ -1,13 +1,9 @@
 //! A node's connection to the home: calls, the log and optionally QUIC links.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use meridian_delegate::{
-    Components, Host, LinkStatus, Node, NodeDocument, NodeName, ReplicaSource,
-};
+use meridian_delegate::{Components, Host, LinkStatus, Node, NodeDocument, ReplicaSource};
 use meridian_engine::Engine;
-use meridian_gateway_consul::rtt::{RttSource, RttTarget};
-use meridian_gateway_etcd::Peer;
 use meridian_home::Home;
 use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
 use meridian_revlog::{Epoch, Log, topology::Trust};
@@ -17,14 +13,14 @@ use meridian_site::Site;
 /// Everything that a gateway or mirror needs from the home. Clones share the connections.
 #[derive(Clone)]
 pub struct Upstream {
-    pub home: Arc<dyn Home>,
-    pub log: Arc<dyn Log>,
-    pub links: Option<Links>,
+    pub(crate) home: Arc<dyn Home>,
+    pub(crate) log: Arc<dyn Log>,
+    pub(crate) links: Option<Links>,
 }
 
 /// The QUIC links of a process.
 #[derive(Clone)]
-pub enum Links {
+pub(crate) enum Links {
     /// A node behind hubs.
     Node(Arc<Node>),
     /// A hub, and the node that it uses while another hub serves.
@@ -32,6 +28,7 @@ pub enum Links {
 }
 
 impl Upstream {
+    /// A direct connection to the home.
     pub fn direct(home: Arc<impl Home + Log>) -> Self {
         Self {
             log: home.clone(),
@@ -40,6 +37,7 @@ impl Upstream {
         }
     }
 
+    /// The way through this process's own hub.
     pub fn from_site(site: Arc<Site>) -> Self {
         Self {
             home: site.home(),
@@ -48,6 +46,7 @@ impl Upstream {
         }
     }
 
+    /// The way through hubs in other processes.
     pub fn from_node(node: Node) -> Self {
         tracing::info!(listen = %node.local_addr(), "connecting to a hub");
         Self {
@@ -64,8 +63,29 @@ impl Upstream {
             .map_or_else(Trust::without_ca, |links| links.host().trust().clone())
     }
 
+    /// The hub of this process, if it has one.
     pub fn site(&self) -> Option<&Arc<Site>> {
         self.links.as_ref()?.site()
+    }
+
+    /// The newest topology record that the links have verified.
+    pub(crate) fn topology(&self) -> Option<meridian_revlog::topology::Topology> {
+        self.links.as_ref()?.host().topology().clone()
+    }
+
+    /// The traffic between regions. A site has separate counters as a hub and as a node.
+    pub(crate) fn wan_bytes(&self) -> Option<u64> {
+        let sides = [
+            self.site().map(|site| site.hub().status()),
+            Some(self.links.as_ref()?.node().status()),
+        ];
+        Some(
+            sides
+                .iter()
+                .flatten()
+                .map(|link| link.wan_in_bytes + link.wan_out_bytes)
+                .sum(),
+        )
     }
 
     pub(super) fn status(&self) -> Option<LinkStatus> {
@@ -92,7 +112,7 @@ impl Links {
         self.node().host()
     }
 
-    fn status(&self) -> LinkStatus {
+    pub(crate) fn status(&self) -> LinkStatus {
         match self {
             Self::Node(node) => node.status(),
             Self::Site(site) => site.link_status(),
@@ -144,18 +164,11 @@ impl Links {
         });
     }
 
-    pub(super) fn region_gateways(&self) -> Vec<Peer> {
-        let gateways = match self.site().filter(|site| site.is_home()) {
+    pub(super) fn region_gateways(&self) -> Vec<meridian_delegate::GatewayAddress> {
+        match self.site().filter(|site| site.is_home()) {
             Some(site) => site.hub().region_gateways(),
             None => self.node().region_gateways(),
-        };
-        gateways
-            .into_iter()
-            .map(|gateway| Peer {
-                name: gateway.name,
-                urls: gateway.urls,
-            })
-            .collect()
+        }
     }
 
     /// Collects the status of all nodes through the home's hub.
@@ -167,7 +180,7 @@ impl Links {
     }
 
     /// The node that measures round trips. The hub of a lone site needs none, because all other regions have a link to it.
-    fn rtt_node(&self) -> Option<&Node> {
+    pub(crate) fn rtt_node(&self) -> Option<&Node> {
         self.site()
             .is_none_or(|site| !site.config().is_alone())
             .then(|| self.node())
@@ -191,48 +204,5 @@ impl ReplicaSource for EngineReplica {
 
     fn discard(&self) {
         self.0.discard_replica();
-    }
-}
-
-/// Gives the Consul frontend the round-trip times that the links measure.
-pub(super) struct LinkRtt(pub(super) Links);
-
-impl RttSource for LinkRtt {
-    fn address(&self) -> Option<String> {
-        Some(self.0.rtt_node()?.rtt_address().to_owned())
-    }
-
-    fn set_targets(&self, targets: &[RttTarget]) {
-        let Some(node) = self.0.rtt_node() else {
-            return;
-        };
-        let targets = targets.iter().map(|target| {
-            let name = NodeName {
-                region: target.region.clone(),
-                name: target.name.clone(),
-            };
-            (name, target.address.clone())
-        });
-        node.rtt_monitor().set_targets(targets.collect());
-    }
-
-    fn measured(&self) -> BTreeMap<Arc<str>, Duration> {
-        let mut measured = BTreeMap::new();
-        let mut add = |region: &str, rtt: Duration| {
-            let least: &mut Duration = measured.entry(Arc::from(region)).or_insert(rtt);
-            *least = rtt.min(*least);
-        };
-        for peer in self.0.status().wan_peers() {
-            let region = peer.peer.split('/').next().unwrap_or_default();
-            if let Ok(rtt) = Duration::try_from_secs_f64(peer.rtt_ms / 1e3) {
-                add(region, rtt);
-            }
-        }
-        if let Some(node) = self.0.rtt_node() {
-            for (name, rtt) in node.rtt_monitor().measured() {
-                add(&name.region, rtt);
-            }
-        }
-        measured
     }
 }

@@ -26,7 +26,7 @@ use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::{COMPONENT_STOP_TIMEOUT, MirrorEnds, config::remote_config};
+use super::{COMPONENT_STOP_TIMEOUT, config::remote_config};
 
 const LINES_MAX: usize = 64;
 
@@ -85,6 +85,7 @@ impl FromStr for VerifyRequest {
 }
 
 impl VerifyRequest {
+    /// Returns the query string.
     pub fn query(self) -> String {
         let Self { hashkv, continuous } = self;
         let params = [(hashkv, "hashkv"), (continuous, "continuous")];
@@ -96,6 +97,7 @@ impl VerifyRequest {
 }
 
 impl Verification {
+    /// Compares the standby of `mirror` with the home.
     pub fn new(
         mirror: &MirrorConf,
         (endpoints, home_login): (Option<&ClusterConf>, Option<Credentials>),
@@ -118,11 +120,6 @@ impl Verification {
         })
     }
 
-    pub fn for_parity(ends: &MirrorEnds) -> Self {
-        let MirrorEnds { source, standby } = ends;
-        Self::between(&source.home, standby)
-    }
-
     /// Compares a standby at parity with its home.
     pub fn between(home: &Cluster, standby: &Standby) -> Self {
         Self {
@@ -134,6 +131,7 @@ impl Verification {
         }
     }
 
+    /// Starts the verification, records its results in `status`, and returns its output.
     pub fn start(
         &self,
         request: VerifyRequest,

@@ -79,7 +79,7 @@ impl Home for EmbeddedHome {
     fn describe(&self) -> HomeStatus {
         let stopped = self.node.jobs.is_closed();
         HomeStatus {
-            kind: "embedded",
+            kind: "embedded".to_owned(),
             replicated: false,
             version: Some(maintenance::COMPATIBLE_VERSION.to_owned()),
             endpoints: vec![EndpointStatus {

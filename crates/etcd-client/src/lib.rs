@@ -152,7 +152,7 @@ impl Home for RemoteHome {
             .filter_map(|e| e.version())
             .min_by_key(|(v, _)| *v);
         HomeStatus {
-            kind: "etcd",
+            kind: "etcd".to_owned(),
             replicated: true,
             version: lowest.map(|(_, text)| text),
             endpoints: endpoints.iter().map(|e| e.status()).collect(),

@@ -375,7 +375,7 @@ async fn status_warns_about_buggy_versions() {
     let member = Member::start(Behavior::Answer).await;
     let home = TestHome::of([member.url()]).await;
     let description = home.home.describe();
-    assert_eq!((description.kind, description.replicated), ("etcd", true));
+    assert_eq!((&*description.kind, description.replicated), ("etcd", true));
     assert_eq!(description.version.as_deref(), Some("3.4.23"));
     assert!(
         description.endpoints[0]

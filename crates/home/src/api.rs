@@ -5,7 +5,7 @@ use futures_core::stream::BoxStream;
 use meridian_keyspace::{Change, KeyRange, Revision};
 use meridian_revlog::LogError;
 use prost::Message;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use crate::call::{Call, CallError, Replies, Reply, ResponseHeader, StreamCall};
@@ -114,10 +114,10 @@ impl From<WatchError> for LogError {
 }
 
 /// The last known state of a home.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct HomeStatus {
     /// `"etcd"` or `"embedded"`.
-    pub kind: &'static str,
+    pub kind: String,
     /// Whether a write survives the loss of one machine.
     pub replicated: bool,
     /// The lowest etcd version among the endpoints.
@@ -127,7 +127,7 @@ pub struct HomeStatus {
 }
 
 /// The last known state of an endpoint.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct EndpointStatus {
     /// The configured address.
     pub url: String,

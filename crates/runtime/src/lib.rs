@@ -1,5 +1,5 @@
 //! Process infrastructure shared by all components: task groups, backoff, TCP servers, client limits, TLS,
-//! metrics and traces.
+//! an HTTP client, metrics and traces.
 
 pub mod accept;
 pub mod address;
@@ -7,6 +7,7 @@ mod backoff;
 pub mod browser;
 mod clock;
 mod file;
+pub mod http_client;
 pub mod limits;
 mod tasks;
 pub mod telemetry;

@@ -184,7 +184,7 @@ impl HomeDescription {
             warning: endpoint.warning,
         });
         Self {
-            kind: status.kind.to_owned(),
+            kind: status.kind,
             replicated: status.replicated,
             version: status.version,
             endpoints: endpoints.collect(),
@@ -203,11 +203,7 @@ impl From<HomeDescription> for HomeStatus {
             warning: endpoint.warning,
         });
         Self {
-            kind: match status.kind.as_str() {
-                "etcd" => "etcd",
-                "embedded" => "embedded",
-                _ => "unknown",
-            },
+            kind: status.kind,
             replicated: status.replicated,
             version: status.version,
             endpoints: endpoints.collect(),

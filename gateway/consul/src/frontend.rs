@@ -1,10 +1,10 @@
 //! Starts and stops the HTTP port and the background tasks.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc};
 
 use meridian_engine::Engine;
-use meridian_runtime::{StopReport, TaskGroup, accept::Server, limits::Limiter};
-use serde::Serialize;
+use meridian_engine::{Frontend, FrontendStatus};
+use meridian_runtime::{TaskGroup, accept::Server, limits::Limiter};
 use serde_json::json;
 use tokio::{net::TcpListener, sync::SetOnce};
 
@@ -27,6 +27,8 @@ pub struct FrontendConfig {
     pub limiter: Arc<Limiter>,
     /// The HTTP port.
     pub listener: TcpListener,
+    /// The address of the DNS server, if one runs. Health checks may not connect to it.
+    pub dns: Option<SocketAddr>,
     /// The configured settings.
     pub settings: Settings,
     /// Measures the RTT to other regions.
@@ -34,35 +36,26 @@ pub struct FrontendConfig {
 }
 
 /// A running frontend.
-#[derive(Clone)]
 pub struct FrontendHandle {
     store: Arc<Store>,
     server: Server,
-}
-
-/// The frontend's section of `meridian status`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct FrontendStatus {
-    /// Open HTTP connections.
-    pub connections: u64,
-    /// Nodes in this region.
-    pub nodes: u64,
-    /// Services in this region.
-    pub services: u64,
-    /// Invalid records in etcd.
-    #[serde(rename = "undecodable")]
-    pub invalid_records: u64,
+    dns: Option<SocketAddr>,
 }
 
 /// Starts the frontend. `engine` must have been started with `catalog` as derived state.
 pub fn serve(
-    config: FrontendConfig,
+    mut config: FrontendConfig,
     engine: Arc<Engine>,
     catalog: Arc<Catalog>,
     regions: Arc<Regions>,
     tasks: &TaskGroup,
 ) -> std::io::Result<FrontendHandle> {
-    let server = Server::new("consul", tasks);
+    let (server, dns) = (Server::new("consul", tasks), config.dns);
+    config
+        .settings
+        .checks
+        .protected
+        .extend(dns.map(|dns| dns.to_string()));
     let store = Arc::new(Store {
         region: engine.region().to_lowercase(),
         name: engine.node().to_lowercase(),
@@ -95,30 +88,33 @@ pub fn serve(
         Arc::clone(&store),
         checks,
     );
-    Ok(FrontendHandle { store, server })
+    Ok(FrontendHandle { store, server, dns })
+}
+
+impl Frontend for FrontendHandle {
+    fn status(&self) -> FrontendStatus {
+        let figures = self.store.catalog.read(|index| {
+            let region = index.region(&self.store.region);
+            [
+                ("nodes", region.nodes.len() as u64),
+                ("services", region.services.len() as u64),
+                ("invalid_records", index.invalid_records),
+            ]
+        });
+        let dns = self.dns.map(|address| ("dns", address));
+        FrontendStatus::new(
+            &self.server,
+            dns.into_iter().chain([("http", self.store.listen)]),
+            figures,
+        )
+    }
+
+    fn server(&self) -> &Server {
+        &self.server
+    }
 }
 
 impl FrontendHandle {
-    /// Returns the address of the HTTP port.
-    pub fn listen(&self) -> SocketAddr {
-        self.store.listen
-    }
-
-    /// Returns the current counts.
-    pub fn status(&self) -> FrontendStatus {
-        self.store.catalog.read(|index| FrontendStatus {
-            connections: self.server.open_connections(),
-            nodes: index.region(&self.store.region).nodes.len() as u64,
-            services: index.region(&self.store.region).services.len() as u64,
-            invalid_records: index.invalid_records,
-        })
-    }
-
-    /// Closes the port, ends blocking queries, and waits up to `timeout` for the other requests.
-    pub async fn drain(self, timeout: Duration) -> StopReport {
-        self.server.drain(timeout).await
-    }
-
     /// Registers the services and the query of `meridian dev --demo-services` in this gateway's region, with
     /// addresses in `10.SUBNET.0.0/24`. Repeating it changes nothing.
     pub async fn seed_demo(&self, subnet: u8) -> Result<(), String> {

@@ -37,6 +37,6 @@ mod store;
 mod testing;
 
 pub use config::{CheckRules, Settings};
-pub use frontend::{FrontendConfig, FrontendHandle, FrontendStatus, serve};
+pub use frontend::{FrontendConfig, FrontendHandle, serve};
 pub use metrics::METRICS;
 pub use regions::{Regions, RegionsConfig, StalePolicy};

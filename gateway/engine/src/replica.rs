@@ -13,7 +13,7 @@ use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
 use meridian_revlog::topology::Topology;
 use meridian_runtime::Watermark;
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 
 use crate::epoch::EpochHistory;
@@ -55,7 +55,7 @@ pub(crate) struct Replica {
 }
 
 /// The progress of loading a snapshot.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct BootstrapProgress {
     /// Keys loaded so far.
     pub keys_done: u64,

@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use meridian_home::HomeStatus;
 use meridian_keyspace::Keyspace;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{admission::Reader, engine::Engine, mode::Mode, replica::BootstrapProgress};
 
@@ -13,7 +13,8 @@ use crate::{admission::Reader, engine::Engine, mode::Mode, replica::BootstrapPro
 const PROBE_OVERDUE: Duration = Duration::from_millis(1500);
 
 /// A gateway's state, for `/status.json`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct EngineStatus {
     /// The node's name.
     pub node: String,
@@ -21,7 +22,7 @@ pub struct EngineStatus {
     pub region: String,
     /// The name of the [`Mode`], or `"forwarding"` if authentication is enabled and no read can be
     /// authorized locally.
-    pub mode: &'static str,
+    pub mode: String,
     /// How long ago the home confirmed the permissions; none if this node has no copy of them.
     pub permissions_age_ms: Option<u64>,
     /// The newest known epoch; 0 if the home has no topology record.
@@ -34,6 +35,8 @@ pub struct EngineStatus {
     pub home_has_leader: bool,
     /// Why the home is unavailable, if it is.
     pub home_error: Option<String>,
+    /// Time since the home last responded, or else since this node started.
+    pub home_silent_ms: u64,
     /// The home.
     pub home: HomeStatus,
     /// The home cluster's id, in hexadecimal as etcdctl prints it.
@@ -78,13 +81,15 @@ impl Engine {
             mode: match self.mode() {
                 Mode::Authorizing if !can_authorize => "forwarding",
                 mode => mode.name(),
-            },
+            }
+            .to_owned(),
             permissions_age_ms: policy_age.map(|age| age.as_millis() as u64),
             epoch: self.epoch().get(),
             revision: self.revision().get(),
             staleness_ms: self.staleness().map(|age| age.as_millis() as u64),
             home_has_leader: home_error.is_none(),
             home_error,
+            home_silent_ms: self.health.leader_seen().elapsed().as_millis() as u64,
             home,
             cluster_id: format!("{:x}", self.header().cluster_id),
             keys: size(Keyspace::len),

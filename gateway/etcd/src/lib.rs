@@ -30,7 +30,7 @@ mod watch;
 mod wire;
 
 pub use call::{ApiConfig, Peer};
-pub use metrics::{FrontendStatus, METRICS};
+pub use metrics::METRICS;
 pub use server::{FrontendConfig, FrontendHandle, serve};
 
 #[cfg(test)]

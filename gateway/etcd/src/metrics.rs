@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use http::HeaderMap;
+use meridian_engine::RequestCounts;
 use meridian_etcd_api::{Latency, Method, Shape};
 use meridian_runtime::{
     telemetry::requests::{
@@ -11,7 +12,6 @@ use meridian_runtime::{
     trace::Span,
 };
 use metrics::{Counter, counter};
-use serde::Serialize;
 use tonic::Code;
 
 use crate::{failure::Failure, metadata::ServedBy};
@@ -27,27 +27,6 @@ meridian_runtime::declare_metrics! {
     Counter CONNECTIONS_OPENED = "meridian_etcd_connections_opened_total";
     /// Client connections closed.
     Counter CONNECTIONS_CLOSED = "meridian_etcd_connections_closed_total";
-}
-
-/// The frontend's part of `/status.json`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct FrontendStatus {
-    /// Open client connections.
-    pub connections: u64,
-    /// Connections rejected by a connection limit.
-    pub connections_refused: u64,
-    /// Reads served from the replica.
-    pub reads_local: u64,
-    /// Reads forwarded to the home.
-    pub reads_home: u64,
-    /// Successful writes.
-    pub writes: u64,
-    /// Failed calls.
-    pub failures: u64,
-    /// Open watch streams that the replica serves.
-    pub watch_streams: u64,
-    /// Watch events delivered.
-    pub watch_events: u64,
 }
 
 /// The timer and the span of a call in progress.
@@ -152,16 +131,19 @@ impl FrontendMetrics {
         self.totals.watch_events.fetch_add(count as u64, Relaxed);
     }
 
-    pub(crate) fn status(&self, connections: u64, connections_refused: u64) -> FrontendStatus {
-        FrontendStatus {
-            connections,
-            connections_refused,
+    pub(crate) fn requests(&self) -> RequestCounts {
+        RequestCounts {
             reads_local: self.totals.reads_local.load(Relaxed),
             reads_home: self.totals.reads_home.load(Relaxed),
             writes: self.totals.writes.load(Relaxed),
-            failures: self.totals.failures.load(Relaxed),
-            watch_streams: self.totals.watch_streams.load(Relaxed),
-            watch_events: self.totals.watch_events.load(Relaxed),
         }
+    }
+
+    pub(crate) fn figures(&self) -> [(&'static str, u64); 3] {
+        [
+            ("failures", self.totals.failures.load(Relaxed)),
+            ("watch_streams", self.totals.watch_streams.load(Relaxed)),
+            ("watch_events", self.totals.watch_events.load(Relaxed)),
+        ]
     }
 }

@@ -7,9 +7,9 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
 };
-use meridian_engine::Engine;
+use meridian_engine::{Engine, FrontendStatus};
 use meridian_runtime::{
-    StopReport, TaskGroup,
+    TaskGroup,
     accept::{self, Server},
     browser::BrowserPolicy,
     limits::{self, LimitExceeded, Limiter},
@@ -22,7 +22,7 @@ use crate::{
     body::Response,
     call::{ApiConfig, Connection, Frontend},
     compaction, grpc, json,
-    metrics::{FrontendMetrics, FrontendStatus},
+    metrics::FrontendMetrics,
 };
 
 /// Concurrent calls per connection. Kubernetes opens hundreds, and an idle one takes about 2 KiB.
@@ -59,18 +59,19 @@ pub struct FrontendConfig {
 
 /// A running frontend.
 #[derive(Clone)]
-pub struct FrontendHandle(pub(crate) Arc<Frontend>);
+pub struct FrontendHandle(pub(crate) Arc<Frontend>, Option<std::net::SocketAddr>);
 
-impl FrontendHandle {
-    /// Returns the current counters.
-    pub fn status(&self) -> FrontendStatus {
-        let (server, metrics) = (&self.0.server, &self.0.metrics);
-        metrics.status(server.open_connections(), server.refused_connections())
+impl meridian_engine::Frontend for FrontendHandle {
+    fn status(&self) -> FrontendStatus {
+        let (metrics, port) = (&self.0.metrics, self.1.map(|address| ("listen", address)));
+        FrontendStatus {
+            requests: Some(metrics.requests()),
+            ..FrontendStatus::new(self.server(), port, metrics.figures())
+        }
     }
 
-    /// Closes the port and ends all streams. Calls that do not finish within `timeout` are aborted.
-    pub async fn drain(&self, timeout: Duration) -> StopReport {
-        self.0.server.drain(timeout).await
+    fn server(&self) -> &Server {
+        &self.0.server
     }
 }
 
@@ -86,7 +87,7 @@ pub fn serve(config: FrontendConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> 
         compaction: Default::default(),
         metrics: FrontendMetrics::new(),
     });
-    let handle = FrontendHandle(Arc::clone(&frontend));
+    let handle = FrontendHandle(Arc::clone(&frontend), config.listener.local_addr().ok());
     let polling = compaction::poll(Arc::clone(&frontend));
     server.tasks().spawn("compactions", polling);
     let accept = move |client| serve_connection(Arc::clone(&frontend), client);

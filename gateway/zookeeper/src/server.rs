@@ -1,19 +1,19 @@
 //! Starts the frontend's listeners and background tasks.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use meridian_engine::Engine;
+use meridian_engine::{Engine, FrontendStatus};
 use meridian_runtime::{
-    StopReport, TaskGroup,
+    TaskGroup,
     accept::{self, Connection, Server},
     limits::{self, LimitExceeded, Limiter, Resource},
 };
-use serde_json::{Value, json};
+
 use tokio::{net::TcpListener, sync::mpsc};
 
 use crate::{
@@ -21,6 +21,7 @@ use crate::{
     frontend::{Config, Frontend},
     reaper::Reaper,
     state::State,
+    store::{EPHEMERALS, NODES},
     writer::Writer,
 };
 
@@ -31,44 +32,40 @@ const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP_HEADER_BYTES_MAX: usize = 16 << 10;
 
 /// A running frontend.
-#[derive(Clone)]
 pub struct FrontendHandle {
     server: Server,
     frontend: Arc<Frontend>,
 }
 
-impl FrontendHandle {
-    /// Returns the address of the client port.
-    pub fn listen(&self) -> SocketAddr {
-        self.frontend.address
+impl meridian_engine::Frontend for FrontendHandle {
+    fn status(&self) -> FrontendStatus {
+        let Frontend {
+            state,
+            writer,
+            address,
+            ..
+        } = &*self.frontend;
+        let watches = state.watches.lock().counts().2;
+        let journal = state.journal.read();
+        let figures = [
+            ("nodes", journal.store.count(NODES) as u64),
+            ("ephemerals", journal.store.count(EPHEMERALS) as u64),
+            ("watches", watches as u64),
+            ("zxid", journal.position.zxid.unsigned_abs()),
+            ("backlog_bytes", journal.backlog_bytes as u64),
+            ("read_only", writer.is_cut_off().into()),
+        ];
+        drop(journal);
+        FrontendStatus {
+            problem: writer
+                .recent_error()
+                .map(|error| format!("ZooKeeper writes fail at the home: {error}")),
+            ..FrontendStatus::new(&self.server, [("listen", *address)], figures)
+        }
     }
 
-    /// Returns the frontend's section of `/status.json`.
-    pub fn status(&self) -> Value {
-        let stats = admin::monitor(&self.frontend);
-        json!({
-            "listen": self.listen(),
-            "mode": if self.frontend.writer.is_cut_off() { "read-only" } else { "read-write" },
-            "connections": stats["num_alive_connections"],
-            "watches": stats["watch_count"],
-            "nodes": stats["znode_count"],
-            "ephemerals": stats["ephemerals_count"],
-            "zxid": stats["last_processed_zxid"],
-            "backlog_bytes": self.frontend.state.journal.read().backlog_bytes,
-        })
-    }
-
-    /// Returns a problem to report to operators, if there is one.
-    pub fn problem(&self) -> Option<String> {
-        Some(format!(
-            "ZooKeeper writes fail at the home: {}",
-            self.frontend.writer.recent_error()?
-        ))
-    }
-
-    /// Closes the ports and waits for running requests. Sessions can resume at another gateway.
-    pub async fn drain(&self, timeout: Duration) -> StopReport {
-        self.server.drain(timeout).await
+    fn server(&self) -> &Server {
+        &self.server
     }
 }
 

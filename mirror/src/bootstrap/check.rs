@@ -8,7 +8,7 @@ use meridian_home::{
 use meridian_keyspace::{KeyRange, Record, Revision, prefix_end};
 
 use crate::{
-    clusters::{REBUILD_ADVICE, Side, Source, Standby},
+    clusters::{REBUILD_ADVICE, SAVE_ADVICE, Side, Source, Standby},
     compaction::RETENTION_ADVICE,
     reserved::{self, GUARD},
 };
@@ -42,7 +42,7 @@ pub struct CheckedStandby {
 pub enum CheckError {
     #[error("the {side} is unavailable")]
     Call { side: Side, source: CallError },
-    #[error("the standby is at revision {standby}, ahead of the home at {home}. {REBUILD_ADVICE}")]
+    #[error("the standby is at revision {standby}, ahead of the home at {home}. {SAVE_ADVICE}")]
     Ahead { home: Revision, standby: Revision },
     #[error(
         "the standby is at revision {standby}, and the home (at {home}) has \
@@ -51,7 +51,7 @@ pub enum CheckError {
     Compacted { home: Revision, standby: Revision },
     #[error(
         "the standby is not a copy of this home: at revision {at}, it has {standby} \
-             keys and the home has {home}. {REBUILD_ADVICE}"
+             keys and the home has {home}. {SAVE_ADVICE}"
     )]
     Count {
         at: Revision,
@@ -59,7 +59,7 @@ pub enum CheckError {
         standby: i64,
     },
     #[error(
-        "the standby is not a copy of this home: at revision {at}, {difference}. {REBUILD_ADVICE}"
+        "the standby is not a copy of this home: at revision {at}, {difference}. {SAVE_ADVICE}"
     )]
     Differs { at: Revision, difference: String },
     #[error(

@@ -19,7 +19,10 @@ use tokio::time::timeout;
 use super::guard::StandbyState;
 use crate::{
     bootstrap::check::{CheckError, check},
-    clusters::{EMPTY_REVISION, REBUILD_ADVICE, Source, Standby, commit_at, get_at, user_records},
+    clusters::{
+        EMPTY_REVISION, REBUILD_ADVICE, SAVE_ADVICE, Source, Standby, commit_at, get_at,
+        user_records,
+    },
     compaction::RETENTION_ADVICE,
     reserved::GUARD,
     retry::{Failure, NO_SPACE_MESSAGE},
@@ -235,7 +238,7 @@ async fn has_same_commit(source: &Source, standby: &Cluster, at: Revision) -> Re
     let [home, copy] = [home, copy].map(|commit| user_records(&commit).count());
     Err(Stop::Diverged(format!(
         "another client wrote to the standby: revision {at} differs ({home} keys on \
-         the home, {copy} on the standby). {REBUILD_ADVICE}"
+         the home, {copy} on the standby). {SAVE_ADVICE}"
     )))
 }
 

@@ -8,7 +8,7 @@ use meridian_keyspace::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    clusters::{REBUILD_ADVICE, Side},
+    clusters::{SAVE_ADVICE, Side},
     reserved::GUARD,
 };
 
@@ -38,7 +38,7 @@ pub type OnProgress<'a> = &'a (dyn Fn(Progress) + Send + Sync);
 #[derive(Clone, Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum VerifyError {
-    #[error("the standby is at revision {standby}, ahead of the home at {home}. {REBUILD_ADVICE}")]
+    #[error("the standby is at revision {standby}, ahead of the home at {home}. {SAVE_ADVICE}")]
     StandbyAhead { standby: Revision, home: Revision },
     #[error(
         "the {side} compacted revision {revision} while it was being read. Keep more \

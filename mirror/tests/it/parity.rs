@@ -73,7 +73,7 @@ impl Pair {
         let member = match self.use_peer_port {
             true => {
                 let url = self.standby.etcd.as_ref().unwrap().peer_url(0);
-                let port = PeerPort::new(&url, None, &tasks);
+                let port = PeerPort::new(&url, None);
                 cluster.clone().with_peer_port(port.unwrap())
             }
             false => cluster.clone(),

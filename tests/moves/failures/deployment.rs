@@ -127,11 +127,11 @@ impl Deployment {
         };
         this.add_node()?;
         this.add_node()?;
-        this.wait_healthy().await?;
+        this.wait_healthy(false).await?;
         for (target, fault) in scenario.faults() {
             this.prepare(target, fault).await?;
         }
-        this.wait_healthy().await?;
+        this.wait_healthy(false).await?;
         if this.nodes[0].process.link().await?.role()? != "delegate" {
             this.nodes.swap(0, 1);
         }
@@ -175,12 +175,14 @@ impl Deployment {
     }
 
     /// Waits until every node is ready and reports no problem.
-    pub(super) async fn wait_healthy(&self) -> Result<()> {
+    pub(super) async fn wait_healthy(&self, allows_direct_writes: bool) -> Result<()> {
         poll("every node is healthy", async || {
             for process in self.processes() {
                 let problems = problems(process.admin).await;
                 ensure!(
-                    problems.as_ref().is_ok_and(Vec::is_empty),
+                    problems.iter().any(|all| all
+                        .iter()
+                        .all(|one| allows_direct_writes && one.contains("wrote directly"))),
                     "{problems:?}\n{}",
                     process.log_tail()
                 );

@@ -96,7 +96,9 @@ async fn faults_of_gateways_fire_their_alerts() -> Result<()> {
     let etcd = sites.site("us").cluster.connect(0)?;
     etcd.write("meridian/v1/zookeeper/data/intruder", "x")
         .await?;
-    prometheus.expect(&["ZooKeeperUnexpectedWrite"]).await?;
+    prometheus
+        .expect(&["ZooKeeperUnexpectedWrite", "DirectWrites us"])
+        .await?;
     etcd.write(topology::KEY, "forged").await?;
     prometheus
         .expect(&["TopologyRecordRejected malformed"])
@@ -158,7 +160,9 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
         sites.site("eu").run_move(&failover).await?.expect_success()
     })
     .await?;
-    prometheus.expect(&["MultipleHomes"]).await?;
+    prometheus
+        .expect(&["FailoverHappened eu", "MultipleHomes"])
+        .await?;
     prometheus.check_conventions().await
 }
 

@@ -1,6 +1,9 @@
 //! The contents of `/overview.json`. Nodes are named `region/name`. Text may quote commands in backticks.
+#![allow(missing_docs, reason = "documented only where the name is not enough")]
 
 use serde::{Deserialize, Serialize};
+
+use crate::{Finding, Level, history::Charts};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Overview {
@@ -13,7 +16,6 @@ pub struct Overview {
     pub epoch: u64,
     pub revision: i64,
     pub verdict: Verdict,
-    #[serde(rename = "facts")]
     pub key_figures: Vec<KeyFigure>,
     /// The most severe first.
     pub attention: Vec<Finding>,
@@ -22,17 +24,6 @@ pub struct Overview {
     /// The newest first.
     pub moves: Vec<Move>,
     pub history: Charts,
-}
-
-/// In ascending order of severity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Level {
-    Ok,
-    Notice,
-    Unknown,
-    Warning,
-    Critical,
 }
 
 /// Whether the service would survive the loss of a region now.
@@ -53,6 +44,9 @@ pub struct Verdict {
     pub successor: Option<String>,
     /// Whether the takeover is certain to lose no acknowledged write.
     pub lossless: bool,
+    /// Whether it describes a state that ends within a minute or the pause of a switchover, without an operator.
+    #[serde(rename = "transient")]
+    pub is_transient: bool,
     pub level: Level,
     pub title: String,
     pub detail: String,
@@ -65,26 +59,6 @@ pub struct KeyFigure {
     pub label: String,
     pub value: String,
     pub detail: String,
-}
-
-/// Something that needs attention.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Finding {
-    pub level: Level,
-    pub text: String,
-    /// The nodes that report it.
-    pub nodes: Vec<String>,
-    /// A suggested command. It never contains text from another node, apart from valid region names.
-    pub command: Option<String>,
-    pub run_on: Option<String>,
-    pub help: Help,
-}
-
-/// A section of a file in `docs/`.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Help {
-    pub file: String,
-    pub section: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -100,7 +74,7 @@ pub struct Region {
     pub staleness_ms: Option<u64>,
     /// The link to the home.
     pub link: Option<Link>,
-    pub standby: Option<Standby>,
+    pub standby: Option<StandbyState>,
     pub nodes: Vec<Node>,
 }
 
@@ -112,7 +86,7 @@ pub struct Link {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Standby {
+pub struct StandbyState {
     /// The node that runs its mirror.
     pub node: String,
     /// False for a `[mirror]`, whose promotion requires reconfiguring the clients.
@@ -158,35 +132,6 @@ pub struct Move {
     pub epoch: Option<u64>,
     pub at_unix: Option<u64>,
     pub result: String,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Charts {
-    /// The start of each interval, in Unix seconds.
-    pub times: Vec<u64>,
-    pub charts: Vec<Chart>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Chart {
-    pub title: String,
-    pub detail: String,
-    pub unit: Unit,
-    pub series: Vec<Series>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Series {
-    pub region: String,
-    pub values: Vec<Option<f64>>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Unit {
-    Milliseconds,
-    PerSecond,
-    BytesPerSecond,
 }
 
 /// Formats a duration, rounded up so that an upper bound stays valid.

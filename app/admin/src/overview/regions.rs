@@ -2,19 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use meridian_delegate::LinkRole;
+use meridian_mirror::status::VerifyVerdict;
 use meridian_site::{MoveKind, Progress};
 
 use super::{
-    installation::{HomeState, InstallationState, is_behind},
-    model::{Level, Link, Move, Node, Region, duration, revisions},
-    report::{MOVES_MAX, Observation, ObservedNode},
+    installation::{HomeState, Installation, Standby},
+    model::{Link, Move, Node, Region, StandbyState, ago, duration, revisions},
 };
+use crate::{Level, MOVES_MAX, Observation, ObservedNode, Role};
 
-pub(super) fn regions(installation: &InstallationState<'_>) -> Vec<Region> {
+pub(super) fn regions(installation: &Installation<'_>) -> Vec<Region> {
     let observed = installation
         .observation
         .nodes
-        .values()
+        .iter()
         .map(|node| &*node.region);
     let names = BTreeSet::from_iter(
         observed
@@ -26,114 +28,132 @@ pub(super) fn regions(installation: &InstallationState<'_>) -> Vec<Region> {
     regions
 }
 
-fn region(installation: &InstallationState<'_>, name: &str) -> Region {
+fn region(installation: &Installation<'_>, name: &str) -> Region {
     let all = installation
         .observation
         .nodes
-        .values()
+        .iter()
         .filter(|node| node.region == name);
-    let responding = Vec::from_iter(all.clone().filter(|node| node.responds));
+    let responding = Vec::from_iter(all.clone().filter(|node| node.missing.is_none()));
     let mut nodes = Vec::from_iter(all.map(|one| node(installation, one)));
     nodes.sort_by_key(|node| !node.is_hub);
-    let (standby, is_home, is_up) = (
-        installation.standbys.get(name),
+    let standby = installation
+        .standbys
+        .iter()
+        .copied()
+        .find(|standby| standby.region() == name);
+    let (is_home, is_site) = (
         installation.home == Some(name),
-        installation.home_state == HomeState::Up,
+        installation.sites.contains(&name),
     );
-    let is_site = installation.sites.contains(&name);
-    let (level, state) = match (standby, installation.home_state) {
-        (_, HomeState::Up) if is_home && installation.moving_to.is_some() => {
-            (Level::Notice, "Writes are paused".to_owned())
+    let text = |level, text: &str| (level, text.to_owned());
+    let (level, state) = match (installation.state, standby) {
+        (HomeState::TakingOver(hub, _), _) if hub.region == name => {
+            text(Level::Warning, "Is taking over")
         }
-        (_, HomeState::Up)
-            if is_home && installation.needs_standby && installation.takeover().is_none() =>
-        {
-            (Level::Critical, "Writes wait for a standby".to_owned())
-        }
-        (_, HomeState::Up) if is_home => match installation
+        (HomeState::Up, _) if is_home => match installation
             .home_hub
-            .and_then(|hub| hub.report.fitness.as_ref()?.takeover_problem(name))
+            .and_then(|hub| hub.site()?.health.write_problem(name))
         {
             Some(problem) => (Level::Critical, problem),
-            None => (Level::Ok, "Accepts writes".to_owned()),
-        },
-        (_, HomeState::Down) if is_home => (Level::Critical, "Unavailable".to_owned()),
-        (Some(standby), _) => match &standby.obstacle {
-            Some(obstacle) => (Level::Critical, format!("Cannot take over: {obstacle}")),
-            None if installation.failover.automatic && !installation.failover.arbiter_reachable => {
-                (
-                    Level::Warning,
-                    format!(
-                        "Needs the arbiter to take over at revision {}",
-                        standby.revision
-                    ),
-                )
+            None if installation.needs_standby() && installation.successor().is_none() => {
+                text(Level::Critical, "Writes wait for a standby")
             }
-            None if !is_up => (
-                Level::Ok,
-                format!("Can take over at revision {}", standby.revision),
-            ),
-            None => (
-                if is_behind(standby) {
-                    Level::Warning
-                } else {
-                    Level::Ok
-                },
-                format!("Can take over; {} behind", revisions(standby.lag_revisions)),
-            ),
+            None => text(Level::Ok, "Accepts writes"),
         },
-        (None, HomeState::Up | HomeState::Down) if is_site => (
-            Level::Critical,
-            "Cannot take over: no elected hub responds".to_owned(),
-        ),
-        _ if is_home || is_site || responding.is_empty() => {
-            (Level::Unknown, "No status".to_owned())
+        (HomeState::Moving(_), _) if is_home => text(Level::Notice, "Writes are paused"),
+        (HomeState::Down | HomeState::Stuck(_) | HomeState::TakingOver(..), _) if is_home => {
+            text(Level::Critical, "Unavailable")
         }
+        (_, Some(standby)) => standby_state(installation, standby),
+        (HomeState::Up | HomeState::Down, None) if is_site => {
+            text(Level::Critical, "Cannot take over: no elected hub responds")
+        }
+        _ if is_home || is_site || responding.is_empty() => text(Level::Unknown, "No status"),
         _ if responding
             .iter()
-            .any(|node| node.report.not_ready.is_none()) =>
+            .any(|node| node.status.not_ready.is_none()) =>
         {
-            (Level::Ok, "Serves clients".to_owned())
+            text(Level::Ok, "Serves clients")
         }
-        _ => (Level::Warning, "No gateway is ready".to_owned()),
+        _ => text(Level::Warning, "No gateway is ready"),
     };
-    let if_lost = match installation.takeover() {
-        _ if !is_home => installation
-            .dependence_on(name)
-            .map_or("writes continue", |_| "writes stop")
-            .to_owned(),
-        Some(next)
-            if next.lacks_arbiter
-                || (installation.needs_standby && installation.candidates().count() < 2) =>
-        {
-            "writes stop".to_owned()
+    let has_one_standby = installation.needs_standby() && installation.candidates().count() < 2;
+    let if_lost = match installation.successor() {
+        _ if !is_home && installation.dependence_on(name).is_none() => "writes continue".to_owned(),
+        Some(next) if is_home && !has_one_standby && !installation.lacks_arbiter(next) => {
+            match installation.is_automatic(next) {
+                true => format!("{} takes over", next.region()),
+                false => "manual failover".to_owned(),
+            }
         }
-        Some(next) if next.is_automatic => format!("{} takes over", next.region),
-        Some(_) => "manual failover".to_owned(),
-        None => "writes stop".to_owned(),
+        Some(_) | None => "writes stop".to_owned(),
+    };
+    let role = match is_site || standby.is_some() {
+        _ if is_home => "home",
+        true => "standby",
+        false => "gateways",
     };
     Region {
         name: name.to_owned(),
-        role: if is_home {
-            "home"
-        } else if is_site || standby.is_some() {
-            "standby"
-        } else {
-            "gateways"
-        }
-        .to_owned(),
+        role: role.to_owned(),
         level,
         state,
-        if_lost: (is_up && !responding.is_empty()).then_some(if_lost),
+        if_lost: (installation.is_up() && !responding.is_empty()).then_some(if_lost),
         staleness_ms: nodes.iter().filter_map(|node| node.staleness_ms).max(),
         link: (installation.home.is_some() && !is_home).then(|| link(installation, &responding)),
-        standby: standby.cloned(),
+        standby: standby.map(|standby| standby_details(installation, standby)),
         nodes,
     }
 }
 
-fn link(installation: &InstallationState<'_>, nodes: &[&ObservedNode]) -> Link {
-    let links = nodes.iter().map(|node| &node.report.link);
+fn standby_state(installation: &Installation<'_>, standby: Standby<'_>) -> (Level, String) {
+    let revision = standby.takeover.revision;
+    match standby.node.status.obstacle() {
+        Some(obstacle) => (Level::Critical, format!("Cannot take over: {obstacle}")),
+        None if installation.lacks_arbiter(standby) && standby.site.is_some() => (
+            Level::Warning,
+            format!("Needs the arbiter to take over at revision {revision}"),
+        ),
+        None if !installation.is_up() => {
+            (Level::Ok, format!("Can take over at revision {revision}"))
+        }
+        None => (
+            Level::Warning.when(standby.is_behind()),
+            format!(
+                "Can take over; {} behind",
+                revisions(installation.lag(standby))
+            ),
+        ),
+    }
+}
+
+fn standby_details(installation: &Installation<'_>, standby: Standby<'_>) -> StandbyState {
+    let (status, now) = (&standby.node.status, installation.observation.now_unix);
+    let last_drill = status
+        .last_drill
+        .as_ref()
+        .map_or("never".to_owned(), |last| ago(last.at_unix, now));
+    StandbyState {
+        node: standby.node.name.clone(),
+        is_site: standby.site.is_some(),
+        obstacle: status.obstacle().map(str::to_owned),
+        in_sync: standby.in_sync,
+        revision: standby.takeover.revision,
+        lag_revisions: installation.lag(standby),
+        loss_seconds: standby.takeover.loss_seconds,
+        can_drill: status.can_drill,
+        last_drill: status.can_drill.then_some(last_drill),
+        last_verification: match &standby.mirror.last_verify {
+            Some(last) if last.verdict == VerifyVerdict::Equal => ago(last.at_unix, now),
+            Some(last) => format!("failed {}", ago(last.at_unix, now)),
+            None => "never".to_owned(),
+        },
+    }
+}
+
+fn link(installation: &Installation<'_>, nodes: &[&ObservedNode]) -> Link {
+    let links = nodes.iter().filter_map(|node| node.status.link.as_ref());
     let to_hub = links.filter_map(|link| {
         link.peers
             .iter()
@@ -142,7 +162,7 @@ fn link(installation: &InstallationState<'_>, nodes: &[&ObservedNode]) -> Link {
     let rtt_ms = to_hub.map(|peer| peer.rtt_ms).reduce(f64::min);
     let rates = nodes
         .iter()
-        .filter_map(|node| node.report.overview.history.last_wan_rate());
+        .filter_map(|node| node.status.history.as_ref()?.last_wan_rate());
     let level = match rtt_ms {
         Some(_) => Level::Ok,
         None if nodes.is_empty() && installation.home_hub.is_none() => Level::Unknown,
@@ -155,31 +175,36 @@ fn link(installation: &InstallationState<'_>, nodes: &[&ObservedNode]) -> Link {
     }
 }
 
-fn node(installation: &InstallationState<'_>, node: &ObservedNode) -> Node {
-    let (last, current) = (&node.report, node.responds.then_some(&node.report));
+fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
+    let (last, is_hub) = (&node.status, node.site().is_some());
+    let current = node.missing.is_none().then_some(last);
     let (level, state) = match current {
-        None if !node.is_hub() && installation.home_hub.is_none() => (Level::Unknown, "no status"),
+        None if !is_hub && installation.home_hub.is_none() => (Level::Unknown, "no status"),
         None => (Level::Critical, "no response"),
-        Some(report) if report.not_ready.is_some() => (Level::Warning, "not ready"),
-        Some(report) if !report.problems.is_empty() => (Level::Warning, "degraded"),
+        Some(status) if status.not_ready.is_some() => (Level::Warning, "not ready"),
+        Some(status) if !status.problems.is_empty() => (Level::Warning, "degraded"),
         Some(_) => (Level::Ok, "ready"),
     };
-    let hub = match current.and_then(|report| report.election.as_ref()) {
-        Some(_) if node.is_elected_hub() => "elected hub",
+    let hub = match current.and(node.site()).filter(|site| !site.is_alone) {
+        Some(_) if last.is_elected() => "elected hub",
         Some(_) => "waiting hub",
         None => "hub",
     };
-    let is_gateway = last.role == "gateway";
+    let is_gateway = last.role == Role::Gateway;
+    let is_delegate = current
+        .and_then(|status| status.link.as_ref())
+        .is_some_and(|link| link.role == LinkRole::Delegate);
+    let has_mirror = last.mirror.is_some() && (!is_hub || last.is_elected());
     let roles = [
-        (node.is_hub(), hub),
+        (is_hub, hub),
         (is_gateway, "gateway"),
-        (last.mirror.is_some(), "mirror"),
-        (node.responds && last.link.role == "delegate", "delegate"),
+        (has_mirror, "mirror"),
+        (is_delegate, "delegate"),
     ];
     Node {
         name: node.name.clone(),
-        responds: node.responds,
-        is_hub: node.is_hub(),
+        responds: current.is_some(),
+        is_hub,
         is_gateway,
         role: Vec::from_iter(
             roles
@@ -189,12 +214,12 @@ fn node(installation: &InstallationState<'_>, node: &ObservedNode) -> Node {
         .join(", "),
         level,
         state: state.to_owned(),
-        version: last.version.clone(),
-        revision: current.map(|report| report.revision),
-        staleness_ms: current.and_then(|report| report.staleness_ms),
+        version: Some(last.version.clone()).filter(|version| !version.is_empty()),
+        revision: current.map(|status| status.engine.revision),
+        staleness_ms: current.and_then(|status| status.engine.staleness_ms),
         connections: current
             .filter(|_| is_gateway)
-            .map(|report| report.connections),
+            .map(|status| status.connections),
         page: page_url(node),
     }
 }
@@ -203,16 +228,14 @@ fn node(installation: &InstallationState<'_>, node: &ObservedNode) -> Node {
 ///
 /// The host comes from the signed topology record, so a report cannot send operators to another machine.
 fn page_url(node: &ObservedNode) -> Option<String> {
-    let hub: meridian_conf::HostPort = node
-        .address
-        .as_ref()
-        .filter(|_| node.is_hub())?
-        .parse()
-        .ok()?;
-    let overview = &node.report.overview;
+    let hub: meridian_conf::HostPort = node.site().and(node.address.as_ref())?.parse().ok()?;
     let (admin, scheme) = (
-        overview.admin?,
-        if overview.admin_tls { "https" } else { "http" },
+        node.status.admin?,
+        if node.status.admin_tls {
+            "https"
+        } else {
+            "http"
+        },
     );
     let is_reachable = !admin.ip().is_loopback() || hub.ip() == Some(admin.ip());
     is_reachable.then(|| format!("{scheme}://{}/", hub.with_port(admin.port())))
@@ -223,9 +246,8 @@ fn page_url(node: &ObservedNode) -> Option<String> {
 pub(super) fn moves(observation: &Observation) -> Vec<Move> {
     let journals = observation
         .nodes
-        .values()
-        .filter(|node| node.is_hub())
-        .map(|hub| &hub.report.overview.journal);
+        .iter()
+        .filter_map(|node| node.site().and(node.status.journal.as_ref()));
     let journal_moves = journals
         .clone()
         .flat_map(|journal| journal.moves.iter().take(MOVES_MAX));
@@ -239,8 +261,8 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
     };
     let mut moves = Vec::new();
     for pair in observation
-        .topology
-        .iter()
+        .newest_record()
+        .into_iter()
         .flat_map(|record| record.succession.windows(2))
         .rev()
     {
@@ -263,9 +285,8 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
                 break;
             }
         }
-        let level = if new.lossy { Level::Notice } else { Level::Ok };
         moves.push(Move {
-            level,
+            level: Level::Notice.when(new.lossy),
             kind: kind(new.lossy),
             from: Some(old.home.clone()),
             to: new.home.clone(),

@@ -1,82 +1,171 @@
-//! Tests the overview that is built from status documents.
+//! Tests the verdict and the findings that follow from status documents.
 
-use meridian_delegate::{NodeDocument, NodeName};
-use meridian_home::Durability;
+use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName, PeerStatus};
+use meridian_home::{Durability, EndpointStatus};
 use meridian_keyspace::Revision;
 use meridian_mirror::status::{MirrorStatus, State};
-use meridian_revlog::topology::Topology;
-use meridian_site::FailoverStatus;
-use serde_json::{Value, json};
-
-use super::{
-    history::{History, Sample},
-    model::{Level, Survivability},
-    *,
+use meridian_revlog::topology::{Phase, Topology};
+use meridian_site::{
+    ElectionRole, FailoverStatus, MoveKind, MoveStatus, RecordStatus, SiteStatus, Stage, Takeover,
 };
 
+use super::{Survivability::*, *};
+use crate::{Check, NodeStatus};
+
 const NOW: u64 = 1_800_000_000;
+const NOW_MS: i64 = NOW as i64 * 1000;
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const US: usize = 0;
 const EU: usize = 1;
 const AP: usize = 2;
 
-/// The status of each region's hub, or null if it does not respond. The home is `us`.
-type Hubs = [Value; 3];
+/// The status of each region's hub, if it responds. The home is `us`.
+struct Hubs([Option<NodeStatus>; 3]);
 
-fn healthy(failover: &FailoverStatus) -> Hubs {
-    let mirror = MirrorStatus {
-        state: State::Following,
-        home_revision: 50,
-        mirrored_revision: 48,
-        ..MirrorStatus::default()
-    };
-    REGIONS.map(|region| {
-        json!({
-            "epoch": 1, "revision": 50, "home_has_leader": true,
-            "link": {"role": if region == "us" { "hub" } else { "delegate" }},
-            "mirror": (region != "us").then_some(&mirror),
-            "fitness": {"members": [{"Ok": {"version": "3.6.0", "db_bytes": 1, "db_in_use": 1, "errors": []}}], "signing_problem": null},
-            "overview": {"failover": failover, "incomplete_seconds": 0.5},
-        })
-    })
-}
+type Fault = fn(&mut Hubs);
 
-fn lose_home(hubs: &mut Hubs) {
-    hubs.iter_mut()
-        .for_each(|hub| hub["home_has_leader"] = json!(false));
-    hubs[US] = Value::Null;
-}
+impl Hubs {
+    fn healthy(failover: &FailoverStatus) -> Self {
+        Self(REGIONS.map(|region| {
+            let mut status = NodeStatus::default();
+            let mut site = SiteStatus {
+                region: region.to_owned(),
+                stage: Stage::Leading,
+                record: Some(record()),
+                failover: failover.clone(),
+                ..SiteStatus::default()
+            };
+            let mut link = LinkStatus {
+                role: LinkRole::Hub,
+                ..LinkStatus::default()
+            };
+            if region != "us" {
+                (site.stage, link.role) = (Stage::Following, LinkRole::Delegate);
+                status.mirror = Some(MirrorStatus {
+                    state: State::Following,
+                    ..MirrorStatus::default()
+                });
+                status.takeover = Some(Takeover {
+                    revision: 48,
+                    loss_seconds: Some(0.5),
+                    ..Takeover::default()
+                });
+            }
+            site.election.role = ElectionRole::Elected;
+            (
+                status.engine.epoch,
+                status.engine.home_has_leader,
+                status.host.time_ms,
+            ) = (1, true, NOW_MS);
+            (status.site, status.link) = (Some(site), Some(link));
+            Some(status)
+        }))
+    }
 
-fn document(region: &str, name: &str, is_hub: bool, status: &Value) -> NodeDocument {
-    NodeDocument {
-        node: NodeName {
-            region: region.into(),
-            name: name.into(),
-        },
-        is_hub,
-        document: Ok(status.to_string()),
+    fn node(&mut self, index: usize) -> &mut NodeStatus {
+        self.0[index].as_mut().unwrap()
+    }
+
+    fn site(&mut self, index: usize) -> &mut SiteStatus {
+        self.node(index).site.as_mut().unwrap()
+    }
+
+    fn takeover(&mut self, index: usize) -> &mut Takeover {
+        self.node(index).takeover.as_mut().unwrap()
+    }
+
+    fn fail_reads(&mut self) {
+        for status in self.0.iter_mut().flatten() {
+            (status.engine.home_has_leader, status.engine.home_error) =
+                (false, Some("no response".into()));
+        }
+    }
+
+    fn lose_home(&mut self) {
+        self.fail_reads();
+        self.0[US] = None;
+    }
+
+    fn pause_for_switchover(&mut self) {
+        self.node(US).link.as_mut().unwrap().hub_role = Some("paused".into());
+        self.site(US).record.as_mut().unwrap().phase = Phase::HandedOver {
+            to: "eu".into(),
+            id: String::new(),
+        };
+        self.site(US).moving = Some(MoveStatus {
+            kind: MoveKind::Switchover,
+            to: "eu".into(),
+            id: String::new(),
+            begun_unix: NOW,
+            steps: Vec::new(),
+            ended: None,
+        });
+    }
+
+    /// Lets ten minutes pass in which nothing recovers. A move reports that it is overdue.
+    fn wait(&mut self) {
+        for status in self.0.iter_mut().flatten() {
+            let site = status.site.as_mut().unwrap();
+            (site.stage_seconds, site.moving) = (600, None);
+            status.engine.home_silent_ms = if status.engine.home_has_leader {
+                0
+            } else {
+                600_000
+            };
+        }
+    }
+
+    fn documents(&self) -> Vec<NodeDocument> {
+        let all = REGIONS.iter().zip(&self.0);
+        all.filter_map(|(region, status)| Some(document(region, true, status.as_ref()?)))
+            .collect()
+    }
+
+    /// The observer has seen all hubs healthy before, which must not influence its verdict.
+    fn observe(&self, others: Vec<NodeDocument>) -> Observation {
+        let mut observation = Observation {
+            topology: Some(record()),
+            ..Observation::default()
+        };
+        for documents in [
+            Self::healthy(&with_arbiter()).documents(),
+            [others, self.documents()].concat(),
+        ] {
+            observation.restart(NOW);
+            observation.add(documents, NOW_MS - 2000..=NOW_MS + 2000);
+        }
+        observation
+    }
+
+    fn assess(&self) -> Overview {
+        assess(&self.observe(Vec::new()))
     }
 }
 
-/// The observer has seen all hubs healthy before, which must not influence its verdict.
-fn observe(hubs: &Hubs, mut others: Vec<NodeDocument>) -> Overview {
+fn record() -> RecordStatus {
     let sites = REGIONS.map(|region| (region.to_owned(), Vec::new())).into();
-    let mut observation = Observation {
-        topology: Some(Topology::first("us", Revision::new(1), 1, sites)),
-        ..Observation::default()
-    };
-    let documents = |hubs: &Hubs| {
-        Vec::from_iter(
-            REGIONS
-                .iter()
-                .zip(hubs)
-                .map(|(region, status)| document(region, "hub", true, status)),
-        )
-    };
-    observation.update(NOW, documents(&healthy(&with_arbiter())));
-    others.extend(documents(hubs));
-    observation.update(NOW, others);
-    assess(&observation)
+    RecordStatus::from(&Topology::first("us", Revision::new(1), 1, sites))
+}
+
+fn document(region: &str, is_hub: bool, status: &NodeStatus) -> NodeDocument {
+    NodeDocument {
+        node: NodeName {
+            region: region.into(),
+            name: "hub".into(),
+        },
+        is_hub,
+        document: Ok(serde_json::to_string(status).unwrap()),
+    }
+}
+
+fn member(healthy: bool) -> EndpointStatus {
+    EndpointStatus {
+        url: "a".into(),
+        version: None,
+        healthy,
+        last_error: None,
+        warning: None,
+    }
 }
 
 fn with_arbiter() -> FailoverStatus {
@@ -92,20 +181,21 @@ fn synchronous(waits_for_standby: bool) -> FailoverStatus {
     FailoverStatus {
         durability: Durability::Standby,
         waits_for_standby,
+        home_lease_seconds: 5.0,
         ..FailoverStatus::default()
     }
 }
 
+fn after(failover: &FailoverStatus, fault: Fault) -> Hubs {
+    let mut hubs = Hubs::healthy(failover);
+    fault(&mut hubs);
+    hubs
+}
+
 /// `expected` has the answer, the level, the successor, and whether nothing would be lost.
 #[track_caller]
-fn check(
-    failover: &FailoverStatus,
-    fault: impl Fn(&mut Hubs),
-    expected: (Survivability, Level, &str, bool),
-) {
-    let mut hubs = healthy(failover);
-    fault(&mut hubs);
-    let verdict = observe(&hubs, Vec::new()).verdict;
+fn check(failover: &FailoverStatus, fault: Fault, expected: (Survivability, Level, &str, bool)) {
+    let verdict = after(failover, fault).assess().verdict;
     let successor = verdict.successor.as_deref().unwrap_or_default();
     assert_eq!(
         (verdict.answer, verdict.level, successor, verdict.lossless),
@@ -114,157 +204,281 @@ fn check(
     );
 }
 
+fn advises_failover(overview: &Overview) -> bool {
+    let mut commands = overview
+        .attention
+        .iter()
+        .filter_map(|finding| finding.command.as_ref());
+    commands.any(|command| command.contains("failover"))
+        || overview.verdict.detail.contains("operator")
+}
+
 #[test]
 fn only_a_usable_standby_counts() {
     let plain = &FailoverStatus::default();
-    check(
-        plain,
-        |_| {},
-        (Survivability::Manual, Level::Ok, "eu", false),
-    );
-    for (pointer, value) in [
-        ("", Value::Null),
-        ("/mirror/state", json!("diverged")),
-        ("/mirror/state", json!("blocked")),
-        ("/mirror/mirrored_revision", json!(0)),
-        ("/mirror/mode", json!("logical")),
-        ("/fitness/signing_problem", json!("expired")),
-        ("/fitness/members/0", json!({"Err": "timed out"})),
-        ("/fitness/members/0/Ok/errors", json!(["alarm:NOSPACE"])),
-        (
-            "/fitness/members/0/Ok/errors",
-            json!(["etcdserver: no leader"]),
-        ),
-    ] {
-        let damage = |hub: &mut Value| *hub.pointer_mut(pointer).unwrap() = value.clone();
-        check(
-            plain,
-            |hubs| damage(&mut hubs[EU]),
-            (Survivability::Manual, Level::Ok, "ap", false),
-        );
-        check(
-            plain,
-            |hubs| hubs[EU..].iter_mut().for_each(damage),
-            (Survivability::No, Level::Critical, "", false),
-        );
+    check(plain, |_| {}, (Manual, Level::Ok, "eu", false));
+    let faults: [fn(&mut Hubs, usize); 5] = [
+        |hubs, at| hubs.0[at] = None,
+        |hubs, at| hubs.node(at).takeover = None,
+        |hubs, at| hubs.site(at).election.role = ElectionRole::Waiting,
+        |hubs, at| hubs.takeover(at).obstacle = Some("diverged".into()),
+        |hubs, at| hubs.takeover(at).stopped = Some("blocked".into()),
+    ];
+    for fault in faults {
+        let mut hubs = Hubs::healthy(plain);
+        fault(&mut hubs, EU);
+        assert_eq!(hubs.assess().verdict.successor.as_deref(), Some("ap"));
+        fault(&mut hubs, AP);
+        assert_eq!(hubs.assess().verdict.answer, No);
     }
-    let lag = |hubs: &mut Hubs| {
-        hubs.iter_mut()
-            .for_each(|hub| hub["overview"]["incomplete_seconds"] = json!(60))
-    };
     check(
         plain,
-        lag,
-        (Survivability::Manual, Level::Warning, "eu", false),
+        |hubs| {
+            [EU, AP]
+                .into_iter()
+                .for_each(|at| hubs.takeover(at).loss_seconds = Some(60.0))
+        },
+        (Manual, Level::Warning, "eu", false),
     );
+    // After the loss of the home, a stopped mirror misses nothing more.
+    let stopped: Fault = |hubs| {
+        (hubs.0[EU], hubs.takeover(AP).stopped) = (None, Some("blocked".into()));
+        hubs.lose_home();
+    };
+    check(plain, stopped, (HomeDown, Level::Critical, "ap", false));
 }
 
 #[test]
 fn automatic_failover_needs_the_arbiter_and_the_standby_that_it_names() {
     let arbiter = &with_arbiter();
-    let cut = |index: usize| {
-        move |hubs: &mut Hubs| {
-            hubs[index]["overview"]["failover"]["arbiter_reachable"] = json!(false)
-        }
-    };
+    check(arbiter, |_| {}, (Automatic, Level::Ok, "ap", true));
     check(
         arbiter,
-        |_| {},
-        (Survivability::Automatic, Level::Ok, "ap", true),
+        |hubs| hubs.0[AP] = None,
+        (Manual, Level::Warning, "eu", false),
     );
     check(
         arbiter,
-        |hubs| hubs[AP] = Value::Null,
-        (Survivability::Manual, Level::Warning, "eu", false),
+        |hubs| hubs.site(AP).failover.in_sync = None,
+        (Manual, Level::Warning, "ap", true),
     );
     check(
         arbiter,
-        |hubs| hubs[AP]["overview"]["failover"]["in_sync"] = Value::Null,
-        (Survivability::Manual, Level::Warning, "ap", true),
+        |hubs| hubs.takeover(AP).needs_operator = Some("went back".into()),
+        (Manual, Level::Warning, "ap", false),
     );
     check(
         arbiter,
-        cut(AP),
-        (Survivability::No, Level::Critical, "ap", true),
+        |hubs| hubs.site(AP).failover.arbiter_reachable = false,
+        (No, Level::Critical, "ap", true),
     );
     check(
         arbiter,
-        cut(US),
-        (Survivability::No, Level::Warning, "ap", true),
+        |hubs| hubs.site(US).failover.arbiter_reachable = false,
+        (No, Level::Warning, "ap", true),
     );
     check(
         arbiter,
-        lose_home,
-        (Survivability::HomeDown, Level::Critical, "ap", true),
+        Hubs::lose_home,
+        (HomeDown, Level::Critical, "ap", true),
+    );
+    check(
+        arbiter,
+        |hubs| hubs.site(US).direct_writes = 1,
+        (Automatic, Level::Warning, "ap", false),
     );
     let asynchronous = FailoverStatus {
         durability: Durability::Home,
         ..with_arbiter()
     };
-    check(
-        &asynchronous,
-        |_| {},
-        (Survivability::Automatic, Level::Ok, "ap", false),
-    );
+    check(&asynchronous, |_| {}, (Automatic, Level::Ok, "ap", false));
 }
 
 #[test]
 fn without_an_arbiter_failover_is_lossless_only_if_every_standby_is_usable_and_synchronous() {
+    check(&synchronous(true), |_| {}, (Manual, Level::Ok, "eu", true));
     check(
         &synchronous(true),
-        |_| {},
-        (Survivability::Manual, Level::Ok, "eu", true),
+        |hubs| hubs.0[AP] = None,
+        (No, Level::Warning, "eu", false),
     );
-    check(
-        &synchronous(true),
-        |hubs| hubs[AP] = Value::Null,
-        (Survivability::No, Level::Warning, "eu", false),
-    );
-    let catch_up = |hubs: &mut Hubs| {
-        hubs.iter_mut()
-            .for_each(|hub| hub["overview"]["incomplete_seconds"] = json!(3600))
+    let catch_up: Fault = |hubs| {
+        [EU, AP]
+            .into_iter()
+            .for_each(|at| hubs.takeover(at).loss_seconds = Some(3600.0))
     };
     check(
         &synchronous(false),
         catch_up,
-        (Survivability::Manual, Level::Warning, "eu", false),
+        (Manual, Level::Warning, "eu", false),
     );
-    let outage = |hubs: &mut Hubs| {
-        hubs[AP]["mirror"]["mirrored_revision"] = json!(49);
-        lose_home(hubs);
+    let outage: Fault = |hubs| {
+        hubs.takeover(AP).revision = 49;
+        hubs.lose_home();
     };
     check(
         &synchronous(true),
         outage,
-        (Survivability::HomeDown, Level::Critical, "ap", true),
+        (HomeDown, Level::Critical, "ap", true),
     );
     check(
         &synchronous(false),
         outage,
-        (Survivability::HomeDown, Level::Critical, "ap", false),
+        (HomeDown, Level::Critical, "ap", false),
     );
 }
 
 #[test]
-fn a_home_without_its_role_or_lease_is_down_only_when_reads_fail() {
-    let faults: [fn(&mut Hubs); 2] = [
-        |hubs| hubs[US]["overview"]["failover"]["lease_seconds"] = json!(0),
+fn every_view_shows_a_problem_that_any_hub_knows() {
+    let faults: [(Fault, usize, &str); 8] = [
+        (|hubs| hubs.site(US).direct_writes = 3, US, "directly"),
+        (
+            |hubs| hubs.site(US).problems.push("lost revisions".into()),
+            US,
+            "lost revisions",
+        ),
+        (
+            |hubs| hubs.node(US).engine.home.endpoints.push(member(false)),
+            US,
+            "home member a",
+        ),
+        (
+            |hubs| hubs.site(EU).etcd.endpoints.push(member(false)),
+            EU,
+            "local etcd member a",
+        ),
+        (
+            |hubs| hubs.takeover(EU).obstacle = Some("no certificate".into()),
+            EU,
+            "no certificate",
+        ),
+        (
+            |hubs| hubs.node(EU).mirror.as_mut().unwrap().state = State::Blocked,
+            EU,
+            "BLOCKED",
+        ),
+        (
+            |hubs| {
+                hubs.node(AP)
+                    .host
+                    .findings
+                    .push(Check::Disk.error("disk full", ""))
+            },
+            AP,
+            "disk full",
+        ),
+        (
+            |hubs| {
+                hubs.site(AP).takeover = Some(Takeover {
+                    needs_operator: Some("no auth".into()),
+                    ..Takeover::default()
+                })
+            },
+            AP,
+            "no auth",
+        ),
+    ];
+    for (fault, at, text) in faults {
+        let mut hubs = after(&with_arbiter(), fault);
+        let (overview, doctor) = (hubs.assess(), review(&hubs.observe(Vec::new()), None));
+        let is_listed = |all: &[Finding]| {
+            all.iter()
+                .any(|found| found.level == Level::Critical && found.text.contains(text))
+        };
+        assert!(
+            overview.verdict.level >= Level::Warning,
+            "{text}: {:?}",
+            overview.verdict
+        );
+        assert!(
+            is_listed(&overview.attention) && is_listed(&doctor),
+            "{text}: {doctor:?}"
+        );
+        assert!(
+            hubs.node(at).find_problems().concat().contains(text),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn a_transient_verdict_asks_for_no_operator_and_does_not_last() {
+    let faults: [Fault; 8] = [
         |hubs| {
-            hubs[US]["link"]["role"] = json!("delegate");
-            hubs.iter_mut().for_each(|hub| hub["epoch"] = json!(0));
+            hubs.lose_home();
+            hubs.0[AP] = None;
+        },
+        |hubs| {
+            hubs.fail_reads();
+            hubs.site(US).failover.in_sync = None;
+            hubs.site(US).etcd.endpoints.push(member(true));
+        },
+        Hubs::lose_home,
+        Hubs::pause_for_switchover,
+        |hubs| {
+            hubs.fail_reads();
+            hubs.site(US).failover.lease_seconds = Some(0.0);
+        },
+        |hubs| {
+            hubs.fail_reads();
+            hubs.site(US).behind_standby = Some("ap".into());
+        },
+        |hubs| {
+            hubs.lose_home();
+            (hubs.site(AP).stage, hubs.node(AP).takeover) = (Stage::Promoting, None);
+        },
+        |hubs| {
+            hubs.site(EU).stage = Stage::TakingOver;
+            hubs.pause_for_switchover();
         },
     ];
-    for fault in faults {
-        let mut hubs = healthy(&with_arbiter());
-        fault(&mut hubs);
-        assert_eq!(
-            observe(&hubs, Vec::new()).verdict.answer,
-            Survivability::Unknown
+    for (number, fault) in faults.into_iter().enumerate() {
+        let mut hubs = after(&with_arbiter(), fault);
+        let overview = hubs.assess();
+        assert!(
+            overview.verdict.is_transient && !advises_failover(&overview),
+            "{number}: {overview:?}"
         );
-        hubs[US]["home_has_leader"] = json!(false);
-        assert_eq!(
-            observe(&hubs, Vec::new()).verdict.answer,
-            Survivability::HomeDown
+        hubs.wait();
+        let Overview {
+            verdict, attention, ..
+        } = hubs.assess();
+        assert!(
+            !verdict.is_transient && verdict.level == Level::Critical,
+            "{number}: {verdict:?}"
+        );
+        assert!(
+            attention[0].command.is_some() && !verdict.detail.contains("takes over"),
+            "{number}: {verdict:?}"
+        );
+    }
+}
+
+#[test]
+fn failover_is_not_advised_while_the_home_is_running() {
+    let no_standby_in_sync = FailoverStatus {
+        in_sync: None,
+        ..with_arbiter()
+    };
+    assert!(advises_failover(
+        &after(&no_standby_in_sync, Hubs::lose_home).assess()
+    ));
+    let renewing = after(&no_standby_in_sync, |hubs| {
+        hubs.lose_home();
+        hubs.site(EU).failover.home_renews = true;
+    });
+    // The elected hub's port is unreachable, and its sibling responds.
+    let sibling = after(&FailoverStatus::default(), |hubs| {
+        hubs.fail_reads();
+        hubs.site(US).election.role = ElectionRole::Waiting;
+        hubs.site(US).etcd.endpoints.push(member(true));
+    });
+    for mut hubs in [renewing, sibling] {
+        hubs.wait();
+        let overview = hubs.assess();
+        assert!(
+            overview.verdict.answer == HomeDown && !advises_failover(&overview),
+            "{overview:?}"
         );
     }
 }
@@ -273,66 +487,115 @@ fn a_home_without_its_role_or_lease_is_down_only_when_reads_fail() {
 fn a_partitioned_node_does_not_report_that_the_home_is_down() {
     check(
         &with_arbiter(),
-        |hubs| hubs[US] = Value::Null,
-        (Survivability::Unknown, Level::Unknown, "", false),
+        |hubs| hubs.0[US] = None,
+        (Unknown, Level::Unknown, "", false),
     );
     check(
         &with_arbiter(),
-        |hubs| hubs.fill(Value::Null),
-        (Survivability::Unknown, Level::Critical, "", false),
+        |hubs| hubs.0.fill(None),
+        (Unknown, Level::Critical, "", false),
     );
 }
 
 #[test]
+fn differences_between_nodes_are_reported_under_their_check() {
+    let faults: [(Fault, Option<Check>); 6] = [
+        (|hubs| hubs.node(EU).host.time_ms += 2_500, None),
+        (
+            |hubs| hubs.node(EU).host.time_ms += 4_000,
+            Some(Check::Clocks),
+        ),
+        (
+            |hubs| hubs.node(EU).host.time_ms = i64::MIN,
+            Some(Check::Clocks),
+        ),
+        (
+            |hubs| hubs.node(EU).version = "0.0.1".into(),
+            Some(Check::Versions),
+        ),
+        (
+            |hubs| {
+                for at in [US, EU] {
+                    hubs.node(at)
+                        .host
+                        .shared_settings
+                        .insert("move.first".into(), REGIONS[at].into());
+                }
+            },
+            Some(Check::Configuration),
+        ),
+        (
+            |hubs| {
+                hubs.node(EU).link.as_mut().unwrap().peers.push(PeerStatus {
+                    mtu: Some(1200),
+                    ..PeerStatus::default()
+                })
+            },
+            Some(Check::Mtu),
+        ),
+    ];
+    for (fault, expected) in faults {
+        let attention = after(&with_arbiter(), fault).assess().attention;
+        let warnings = attention
+            .iter()
+            .filter(|found| found.level >= Level::Warning);
+        assert_eq!(
+            Vec::from_iter(warnings.map(|found| found.check)),
+            expected.as_slice(),
+            "{attention:?}"
+        );
+    }
+}
+
+#[test]
 fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
-    let [home, _, mut forged] = healthy(&with_arbiter());
-    forged["problems"] = json!(vec!["\u{1b}[2J\u{202e}`rm -rf /`".repeat(100); 100]);
-    forged["mirror"]["home_revision"] = json!(i64::MIN);
-    forged["overview"]["history"] = json!([[u64::MAX, vec![1e308; 5]], [0, vec![-1; 5]]]);
-    let others = ["us", "ap", "new\u{1b}"].map(|region| document(region, "hub", false, &forged));
-    let overview = observe(&[home, Value::Null, Value::Null], others.into());
+    let mut hubs = Hubs::healthy(&with_arbiter());
+    let mut forged = hubs.node(AP).clone();
+    forged.site.as_mut().unwrap().problems = vec!["\u{1b}[2J\u{202e}`rm -rf /`".repeat(100); 100];
+    forged.site.as_mut().unwrap().stage = Stage::Promoting;
+    forged
+        .host
+        .findings
+        .push(Check::Disk.error("full", "").advise(Some("hostile"), ""));
+    forged.mirror.as_mut().unwrap().home_revision = i64::MIN;
+    forged.history = serde_json::from_value(serde_json::json!([
+        [u64::MAX, vec![1e308; 5]],
+        [0, vec![-1; 5]]
+    ]))
+    .unwrap();
+    let others = || {
+        ["us", "ap", "new\u{1b}"]
+            .map(|region| document(region, false, &forged))
+            .into()
+    };
+    assert_eq!(assess(&hubs.observe(others())).verdict.level, Level::Ok);
+    hubs.0[EU..].fill(None);
+    let overview = assess(&hubs.observe(others()));
     assert_eq!(
         (overview.verdict.answer, overview.home_hub.as_deref()),
-        (Survivability::No, Some("us/hub"))
+        (No, Some("us/hub"))
     );
     let json = serde_json::to_string(&overview).unwrap();
+    assert!(json.contains("rm -rf") && json.len() < 10_000, "{json}");
     assert!(
-        json.contains("rm -rf")
-            && !json.contains("\\u001b")
-            && !json.contains('\u{202e}')
-            && json.len() < 10_000,
+        !["\\u001b", "\u{202e}", "hostile"]
+            .iter()
+            .any(|part| json.contains(part)),
         "{json}"
     );
 }
 
 #[test]
-fn charts_cover_an_hour_keep_peaks_and_add_up_rates() {
-    let mut history = History::default();
-    let sample = |time: u64| Sample {
-        lag_ms: Some(if time == NOW - 1000 { 900.0 } else { 1.0 }),
-        writes: Some(time * 5),
-        ..Sample::default()
-    };
-    for time in (NOW - 7200..=NOW).step_by(2) {
-        history.push(time, sample(time - 2), sample(time), 2.0);
-    }
-    let sent = history.downsample(NOW);
-    let all = history::charts(vec![("eu", &sent), ("eu", &sent)], NOW);
-    assert_eq!((all.times[0], all.times.len()), (NOW - 3600, 120));
-    assert!(all.charts[0].series[0].values.contains(&Some(900.0)));
-    assert_eq!(all.charts[2].series[0].values, [Some(10.0); 120]);
-}
-
-#[test]
 fn help_links_lead_to_sections_that_the_admin_port_serves() {
-    for (file, section) in attention::SECTIONS {
-        let (_, text) = crate::FILES
-            .iter()
+    use findings::*;
+    for help in [
+        RESTORE, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
+    ] {
+        let (file, section) = help.split_once('#').unwrap();
+        let mut files = crate::server::page::FILES.iter();
+        let (_, text) = files
             .find(|(path, _)| *path == format!("/docs/{file}"))
             .expect(file);
-        assert!(
-            text.contains(&format!("# {section}\n")),
-            "{file} has no section {section:?}"
-        );
+        assert!(text.contains(&format!("# {section}\n")), "{help}");
     }
 }

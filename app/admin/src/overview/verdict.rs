@@ -1,321 +1,541 @@
 //! Computes the headline: whether the service would survive the loss of a region, and what would be lost.
+//!
+//! A verdict that asks the reader to wait is *transient*. Each one depends on a duration that a node has measured,
+//! and gives way to another verdict when that duration exceeds its limit.
 
 use meridian_home::Durability;
+use meridian_site::{SiteStatus, Stage, TAKEOVER_TIMEOUT};
 
 use super::{
-    installation::{HomeState, InstallationState, Takeover, is_behind},
-    model::{KeyFigure, Level, Survivability, Verdict, duration, revisions},
+    findings::{ADD_SITE, ARBITER, PROMOTE, RESTORE},
+    installation::{HomeState, Installation, Standby},
+    model::{KeyFigure, Survivability, Verdict, duration, revisions},
 };
+use crate::{Check, Finding, Level};
 
-pub(super) fn verdict(installation: &InstallationState<'_>) -> Verdict {
-    let (home, takeover) = (installation.home_name(), installation.takeover());
-    let unknown = |level, title: &str, detail: &str| {
+/// The time for an election in etcd or among hubs. An automatic failover may take this long beyond two leases.
+const ELECTION_SECONDS: f64 = 5.0;
+
+/// A verdict, and what an operator should do about it.
+type Decision = (Verdict, Option<Finding>);
+
+pub(super) fn decide(installation: &Installation<'_>) -> Decision {
+    let unknown =
+        |level, title: &str, detail: &str| verdict(Survivability::Unknown, level, title, detail);
+    let transient = |verdict| {
         (
-            Survivability::Unknown,
-            level,
-            title.to_owned(),
-            detail.to_owned(),
+            Verdict {
+                is_transient: true,
+                ..verdict
+            },
+            None,
         )
     };
-    let (answer, level, title, detail) = match (
-        installation.home_state,
-        installation.moving_to,
-        &takeover,
-    ) {
-        (HomeState::Unreachable, ..) => unknown(
-            Level::Critical,
-            "This node cannot reach the home",
-            "It reaches no standby either, so it may be cut off. Compare with a node in another region.",
-        ),
-        (HomeState::Down, ..) => {
-            let detail = match &takeover {
-                Some(next) if next.is_automatic => format!(
-                    "{} takes over when the home's lease has expired. {}",
-                    next.region,
-                    describe_loss(next)
-                ),
-                Some(next) if next.lacks_arbiter => format!(
-                    "{} cannot take over until it reaches the arbiter. {}",
-                    next.region,
-                    describe_loss(next)
-                ),
-                Some(next) => format!(
-                    "An operator must restore {home} or fail over to {}. {}",
-                    next.region,
-                    describe_loss(next)
-                ),
-                None if installation.needs_standby && installation.home_hub.is_some() => {
-                    "Writes wait for a standby, and none is available.".to_owned()
-                }
-                None => "No standby is ready to take over.".to_owned(),
-            };
+    match installation.state {
+        HomeState::Up => while_up(installation),
+        HomeState::Unconfirmed
+            if installation.home.is_none() && installation.successor().is_some() =>
+        {
+            while_up(installation)
+        }
+        HomeState::Unconfirmed => {
+            let detail = "The home responded to the last reads. A node that connects directly to etcd or has a restricted \
+                certificate never gets this status: query a hub or mirror.";
             (
-                Survivability::HomeDown,
-                Level::Critical,
-                "The home is unavailable".to_owned(),
-                detail,
+                unknown(
+                    Level::Unknown,
+                    "Unknown: no status from the home's hub",
+                    detail,
+                ),
+                None,
             )
         }
-        (_, Some(to), _) => unknown(
+        HomeState::Unreachable => {
+            let detail = "It reaches no standby either, so it may be cut off. Compare with a node in another region.";
+            (
+                unknown(Level::Critical, "This node cannot reach the home", detail),
+                check_home(),
+            )
+        }
+        HomeState::Moving(to) => transient(unknown(
             Level::Notice,
             &format!("A switchover to {to} is in progress"),
             "Writes wait until it ends.",
-        ),
-        (HomeState::Changing, ..) => unknown(
-            Level::Unknown,
-            "Unknown: the home's hub is changing its role",
-            "This is normal for a second after a move or a restart.",
-        ),
-        (HomeState::Unconfirmed, ..) if installation.home.is_some() || takeover.is_none() => {
-            unknown(
-                Level::Unknown,
-                "Unknown: no status from the home's hub",
-                "The hub may just have failed. A node that connects directly to etcd or has a restricted certificate never gets this status: query a hub or mirror.",
+        )),
+        HomeState::Stuck(to) => {
+            let detail =
+                format!("Writes are paused for a switchover to {to}, which has not finished.");
+            (
+                down(&detail),
+                advice(
+                    &format!("Check the hubs and the etcd of {to}."),
+                    Some("doctor"),
+                    RESTORE,
+                    None,
+                ),
             )
         }
-        (.., None) if installation.needs_standby => (
-            Survivability::No,
-            Level::Critical,
-            "No: writes wait for a standby".to_owned(),
-            "No standby is ready to store them, or to take over.".to_owned(),
-        ),
-        (.., None) => (
-            Survivability::No,
-            Level::Critical,
-            "No: no standby can take over".to_owned(),
-            format!(
-                "If region {home} is lost, writes stop in all regions until it is restored. Gateways continue to serve stale reads."
-            ),
-        ),
-        (.., Some(next)) if next.lacks_arbiter => (
-            Survivability::No,
-            Level::Critical,
-            "No: a failover needs the arbiter".to_owned(),
-            format!(
-                "If region {home} is lost, writes stop until {} reaches the arbiter. {}",
-                next.region,
-                describe_loss(next)
-            ),
-        ),
-        (.., Some(next)) => verdict_with_standby(installation, next),
-    };
-    let takeover = takeover.filter(|_| answer != Survivability::Unknown);
-    let successor = takeover.as_ref().map(|next| next.region.to_owned());
-    Verdict {
-        answer,
-        successor,
-        lossless: takeover.is_some_and(|next| next.is_lossless),
-        level,
-        title,
-        detail,
+        HomeState::TakingOver(hub, site) => {
+            let (region, spent) = (&hub.region, duration(site.stage_seconds as f64));
+            if site.problem.is_none() && site.stage_seconds < TAKEOVER_TIMEOUT.as_secs() {
+                let mut verdict = unknown(
+                    Level::Warning,
+                    &format!("{region} is taking over"),
+                    "Writes resume when it has finished.",
+                );
+                verdict.successor = Some(region.clone());
+                return transient(verdict);
+            }
+            let cause = site.problem.as_deref().unwrap_or("it is slow");
+            let detail = format!("{region} has not finished its takeover after {spent}: {cause}");
+            (
+                down(&detail),
+                advice(
+                    "Check the site that is taking over.",
+                    Some("status"),
+                    RESTORE,
+                    Some(&hub.name),
+                ),
+            )
+        }
+        HomeState::Down => while_down(installation),
     }
 }
 
-fn verdict_with_standby(
-    installation: &InstallationState<'_>,
-    next: &Takeover<'_>,
-) -> (Survivability, Level, String, String) {
-    let (home, region) = (installation.home_name(), next.region);
-    let (mut answer, title, action) = if next.is_automatic {
+fn while_up(installation: &Installation<'_>) -> Decision {
+    let home = installation.home_name();
+    let no = |title: &str, detail: &str| {
+        verdict(
+            Survivability::No,
+            Level::Critical,
+            &format!("No: {title}"),
+            detail,
+        )
+    };
+    let Some(next) = installation.successor() else {
+        if installation.needs_standby() {
+            return (
+                no(
+                    "writes wait for a standby",
+                    "No standby is ready to store them, or to take over.",
+                ),
+                None,
+            );
+        }
+        let detail = format!(
+            "If region {home} is lost, writes stop in all regions until it is restored. Gateways continue to serve stale reads."
+        );
+        let text = "No standby is connected. Start its mirror, or add a site in another region.";
+        let notice = Check::Health
+            .found(Level::Notice, text)
+            .advise(None, ADD_SITE);
+        return (
+            no("no standby can take over", &detail),
+            installation.has_no_standby().then_some(notice),
+        );
+    };
+    let region = next.region();
+    if installation.lacks_arbiter(next) {
+        let detail =
+            format!("If region {home} is lost, writes stop until {region} reaches the arbiter.");
+        return (
+            with_loss(
+                no("a failover needs the arbiter", &detail),
+                installation,
+                next,
+            ),
+            restore_arbiter(next),
+        );
+    }
+    let dependence = installation
+        .sites
+        .iter()
+        .find_map(|site| Some((site, installation.dependence_on(site)?)));
+    if let Some((site, reason)) = dependence {
+        let detail = format!(
+            "If region {site} is lost, writes stop because {reason}. If {home} is lost, {region} can take over."
+        );
+        let verdict = Verdict {
+            level: Level::Warning,
+            ..no(&format!("writes depend on {site}"), &detail)
+        };
+        return (with_loss(verdict, installation, next), None);
+    }
+    let (answer, how, action) = if installation.is_automatic(next) {
         (
             Survivability::Automatic,
-            "Yes, automatically",
+            "automatically",
             format!("{region} takes over by itself"),
         )
-    } else if next.standby.is_site {
-        let target = if installation.candidates().count() > 1 && !next.standby.in_sync {
+    } else if next.site.is_some() {
+        let has_choice = installation.candidates().count() > 1 && !next.in_sync;
+        let target = if has_choice {
             "the standby with the highest revision"
         } else {
             region
         };
         (
             Survivability::Manual,
-            "Yes, after a manual failover",
+            "after a manual failover",
             format!("writes stop until an operator fails over to {target}"),
         )
     } else {
         let action = format!(
             "writes stop until an operator promotes the standby in {region} and points the nodes at it"
         );
-        (
-            Survivability::Manual,
-            "Yes, after a manual promotion",
-            action,
-        )
+        (Survivability::Manual, "after a manual promotion", action)
     };
-    let mut title = format!(
-        "{title}{}",
-        if next.is_lossless {
-            " and without losing a write"
-        } else {
-            ", but recent writes could be lost"
+    let loss = match (
+        installation.has_direct_writers(),
+        installation.is_synchronous(next),
+    ) {
+        (true, _) => ", but direct writes to etcd could be lost",
+        (false, true) => " and without losing a write",
+        (false, false) => ", but recent writes could be lost",
+    };
+    let level = loss_level(installation, next).max(failover_level(installation, next));
+    let verdict = verdict(
+        answer,
+        level,
+        &format!("Yes, {how}{loss}"),
+        &format!("If region {home} is lost, {action}."),
+    );
+    (with_loss(verdict, installation, next), None)
+}
+
+fn while_down(installation: &Installation<'_>) -> Decision {
+    let home = installation.home_name();
+    let responding = || {
+        installation
+            .home_hubs()
+            .filter(|(hub, _)| hub.missing.is_none())
+    };
+    let ahead = responding().find_map(|(_, site)| site.behind_standby.as_ref());
+    let cause = ahead.map_or(String::new(), |region| {
+        format!("{home} has lost revisions that {region} has stored. ")
+    });
+    let down = |detail: &str| down(&(cause.clone() + detail));
+    let next = installation.successor();
+    if let Some(next) = next.filter(|next| installation.lacks_arbiter(*next)) {
+        let detail = format!(
+            "{} cannot take over until it reaches the arbiter.",
+            next.region()
+        );
+        return (
+            with_loss(down(&detail), installation, next),
+            restore_arbiter(next),
+        );
+    }
+    if next.is_none() && installation.needs_standby() && installation.home_hub.is_some() {
+        return (
+            down("Writes wait for a standby, and none is available."),
+            check_home(),
+        );
+    }
+    let observer = installation
+        .observation
+        .responding()
+        .find(|node| node.name == installation.observation.observer);
+    let witnesses = [
+        next.map(|next| next.node).or(observer),
+        installation.home_hub,
+    ]
+    .into_iter()
+    .flatten();
+    let outage = witnesses
+        .map(|node| node.status.engine.home_silent_ms)
+        .max()
+        .map_or(f64::MAX, |ms| ms as f64 / 1e3);
+    let limit = 2.0 * installation.failover.home_lease_seconds + ELECTION_SECONDS;
+    let running = responding().find(|(hub, site)| {
+        let responds = site.etcd.endpoints.iter().any(|member| member.healthy)
+            || !hub.status.rejected_logins.is_empty();
+        responds && ahead.is_none()
+    });
+    let has_just_moved = |site: &SiteStatus| {
+        site.stage == Stage::Leading
+            && (site.stage_seconds as f64) < ELECTION_SECONDS
+            && outage < TAKEOVER_TIMEOUT.as_secs_f64()
+    };
+    let silent = installation.failover.in_sync.as_ref().filter(|region| {
+        installation
+            .standbys
+            .iter()
+            .all(|one| one.region() != *region)
+    });
+    let wait = match (
+        next.filter(|next| installation.is_automatic(*next)),
+        running,
+        silent,
+    ) {
+        (Some(next), ..) if outage < limit => {
+            let detail = format!(
+                "Unless {home} recovers, {} takes over by itself when the home's lease has expired.",
+                next.region()
+            );
+            Some(with_loss(down(&detail), installation, next))
         }
-    );
-    let mut detail = format!(
-        "If region {home} is lost, {action}. {}",
-        describe_loss(next)
-    );
-    let mut level = loss_level(installation, next).max(failover_level(installation, next));
-    let dependence = installation
-        .sites
+        (_, Some((_, site)), _) if outage < limit || has_just_moved(site) => Some(down(&format!(
+            "A hub and the etcd of {home} are running. It may be electing a hub or a leader."
+        ))),
+        (.., Some(region)) if outage < limit => Some(down(&format!(
+            "{region} is in sync and may still take over, but sends no status."
+        ))),
+        _ => None,
+    };
+    if let Some(verdict) = wait {
+        return (
+            Verdict {
+                is_transient: true,
+                ..verdict
+            },
+            None,
+        );
+    }
+    let renews = installation
+        .standbys
         .iter()
-        .find_map(|site| Some((site, installation.dependence_on(site)?)));
-    if let Some((site, reason)) = dependence {
-        (answer, level, title) = (
-            Survivability::No,
-            Level::Warning,
-            format!("No: writes depend on {site}"),
+        .filter_map(|one| one.site)
+        .any(|site| site.failover.home_renews);
+    if renews || running.is_some() {
+        let sign = if renews {
+            "renews its lease at the arbiter"
+        } else {
+            "has a running hub and etcd"
+        };
+        let detail = format!(
+            "{home} {sign}, but this node cannot use it. It may still accept writes from others, so repair it and do not fail over."
         );
-        detail = format!(
-            "If region {site} is lost, writes stop because {reason}. If {home} is lost, {region} can take over. {}",
-            describe_loss(next)
+        let text = "Check the home's hubs, and the network path to their UDP ports.";
+        return (
+            down(&detail),
+            advice(
+                text,
+                Some("doctor"),
+                RESTORE,
+                running.map(|(hub, _)| &*hub.name),
+            ),
         );
     }
-    (answer, level, title, detail)
+    let Some(next) = next else {
+        return (down("No standby is ready to take over."), check_home());
+    };
+    let (region, is_automatic) = (next.region(), installation.is_automatic(next));
+    let with_next = |detail: &str| with_loss(down(detail), installation, next);
+    let on_standby = Some(&*next.node.name);
+    if is_automatic {
+        let detail = format!(
+            "{region} should have taken over, but has not after {}.",
+            duration(outage)
+        );
+        return (
+            with_next(&detail),
+            advice("Check the standby.", Some("status"), RESTORE, on_standby),
+        );
+    }
+    let verdict = with_next(&format!(
+        "An operator must restore {home} or fail over to {region}."
+    ));
+    if next.site.is_none() {
+        return (
+            verdict,
+            advice(
+                "Restore the home, or promote the standby.",
+                None,
+                PROMOTE,
+                None,
+            ),
+        );
+    }
+    let to = meridian_conf::check_name(region).map_or("REGION", |()| region);
+    let text = "Rule out a partition and try to restore the home. Otherwise prepare a failover.";
+    let command = format!("move failover --to {to} --accept-loss any --dry-run");
+    (verdict, advice(text, Some(&command), RESTORE, on_standby))
 }
 
-fn describe_loss(next: &Takeover<'_>) -> String {
-    match next.standby.loss_seconds {
-        _ if next.is_lossless => "No acknowledged write would be lost.".to_owned(),
-        Some(seconds) => format!("Writes from the last {} could be lost.", duration(seconds)),
+fn verdict(answer: Survivability, level: Level, title: &str, detail: &str) -> Verdict {
+    Verdict {
+        answer,
+        successor: None,
+        lossless: false,
+        is_transient: false,
+        level,
+        title: title.to_owned(),
+        detail: detail.to_owned(),
+    }
+}
+
+fn down(detail: &str) -> Verdict {
+    verdict(
+        Survivability::HomeDown,
+        Level::Critical,
+        "The home is unavailable",
+        detail,
+    )
+}
+
+/// Names `next` as the successor, and adds what a failover to it would lose.
+fn with_loss(mut verdict: Verdict, installation: &Installation<'_>, next: Standby<'_>) -> Verdict {
+    let (is_synchronous, is_bypassed) = (
+        installation.is_synchronous(next),
+        installation.has_direct_writers(),
+    );
+    verdict.detail += &match next.takeover.loss_seconds {
+        _ if is_synchronous && is_bypassed => String::new(),
+        _ if is_synchronous => " No acknowledged write would be lost.".to_owned(),
+        Some(seconds) => format!(" Writes from the last {} could be lost.", duration(seconds)),
         None => format!(
-            "Writes after revision {} could be lost.",
-            next.standby.revision
+            " Writes after revision {} could be lost.",
+            next.takeover.revision
         ),
+    };
+    if is_bypassed {
+        verdict.detail += " Clients write directly to the home's etcd. They would continue there, and lose those writes.";
     }
+    (verdict.successor, verdict.lossless) = (
+        Some(next.region().to_owned()),
+        is_synchronous && !is_bypassed,
+    );
+    verdict
 }
 
-/// Warns if a failover could lose writes, and either synchronous mode is configured or the standby lags.
-fn loss_level(installation: &InstallationState<'_>, next: &Takeover<'_>) -> Level {
-    let is_unexpected =
-        installation.failover.durability == Durability::Standby || is_behind(next.standby);
-    if is_unexpected && !next.is_lossless {
-        Level::Warning
-    } else {
-        Level::Ok
-    }
+fn advice(
+    text: &str,
+    arguments: Option<&str>,
+    help: &str,
+    run_on: Option<&str>,
+) -> Option<Finding> {
+    Some(Finding {
+        run_on: run_on.map(str::to_owned),
+        ..Check::Health
+            .found(Level::Critical, text)
+            .advise(arguments, help)
+    })
 }
 
-fn failover_level(installation: &InstallationState<'_>, next: &Takeover<'_>) -> Level {
-    if installation.failover.automatic && !next.is_automatic {
-        Level::Warning
-    } else {
-        Level::Ok
-    }
+fn check_home() -> Option<Finding> {
+    advice(
+        "Check the home's hubs, its etcd and the network.",
+        Some("doctor"),
+        RESTORE,
+        None,
+    )
 }
 
-pub(super) fn key_figures(installation: &InstallationState<'_>) -> Vec<KeyFigure> {
-    let InstallationState {
-        home_state,
+fn restore_arbiter(next: Standby<'_>) -> Option<Finding> {
+    advice(
+        "Restore the arbiter, or the connection to it.",
+        Some("doctor"),
+        ARBITER,
+        Some(&next.node.name),
+    )
+}
+
+/// Warns if a failover could lose more than the configuration leads an operator to expect.
+fn loss_level(installation: &Installation<'_>, next: Standby<'_>) -> Level {
+    let is_unexpected = installation.failover.durability == Durability::Standby || next.is_behind();
+    Level::Warning.when(
+        installation.has_direct_writers() || (is_unexpected && !installation.is_synchronous(next)),
+    )
+}
+
+fn failover_level(installation: &Installation<'_>, next: Standby<'_>) -> Level {
+    Level::Warning.when(installation.failover.automatic && !installation.is_automatic(next))
+}
+
+/// The values below the verdict. There are none while the verdict says nothing about a failover.
+pub(super) fn key_figures(installation: &Installation<'_>, verdict: &Verdict) -> Vec<KeyFigure> {
+    let Installation {
         epoch,
         revision,
         failover,
         ..
     } = installation;
-    let figure = |level, label: &str, value: &str, detail: &str| KeyFigure {
-        level,
-        label: label.to_owned(),
-        value: value.to_owned(),
-        detail: detail.to_owned(),
+    let is_down = verdict.answer == Survivability::HomeDown;
+    let mut all = Vec::new();
+    let mut add = |level, label: &str, value: &str, detail: &str| {
+        all.push(KeyFigure {
+            level,
+            label: label.to_owned(),
+            value: value.to_owned(),
+            detail: detail.to_owned(),
+        });
     };
-    let is_down = matches!(home_state, HomeState::Down | HomeState::Unreachable);
-    let (level, home) = (
-        if is_down { Level::Critical } else { Level::Ok },
-        installation.home.unwrap_or("Unknown"),
-    );
-    let mut key_figures = vec![figure(
-        level,
+    add(
+        Level::Critical.when(is_down),
         "Home",
-        home,
+        installation.home.unwrap_or("Unknown"),
         &format!("epoch {epoch}, revision {revision}"),
-    )];
-    match installation.takeover() {
+    );
+    match installation.successor() {
+        _ if verdict.answer == Survivability::Unknown => return Vec::new(),
+        None => add(
+            Level::Critical,
+            "Would take over",
+            "No region",
+            "no standby is ready",
+        ),
+        Some(_) if verdict.successor.is_none() => {}
         Some(next) => {
-            let how = if next.is_automatic {
-                "automatically"
-            } else if next.lacks_arbiter {
-                "once it reaches the arbiter"
-            } else {
-                "on an operator's command"
+            let how = match (
+                installation.is_automatic(next),
+                installation.lacks_arbiter(next),
+            ) {
+                (true, _) => "automatically",
+                (_, true) => "once it reaches the arbiter",
+                _ => "on an operator's command",
             };
-            let mut regions = Vec::from_iter(
-                installation
-                    .candidates()
-                    .filter(|(_, other)| !is_behind(other))
-                    .map(|(region, _)| region),
-            );
-            if is_down || next.standby.in_sync || regions.is_empty() {
-                regions = vec![next.region];
-            }
-            key_figures.push(figure(
-                failover_level(installation, &next),
+            add(
+                failover_level(installation, next),
                 "Would take over",
-                &regions.join(" or "),
+                next.region(),
                 how,
-            ));
+            );
             let bound = next
-                .standby
+                .takeover
                 .loss_seconds
-                .map_or("Unknown".to_owned(), |seconds| {
-                    format!("Up to {}", duration(seconds))
+                .map_or("Unknown".to_owned(), |time| {
+                    format!("Up to {}", duration(time))
                 });
-            let (value, detail) = match (next.is_lossless, is_down) {
+            let (value, detail) = match (verdict.lossless, is_down) {
                 (true, _) => ("Nothing", "replication is synchronous".to_owned()),
-                (false, true) => (
+                _ if installation.has_direct_writers() => {
+                    ("Direct writes", "clients bypass the gateways".to_owned())
+                }
+                (_, true) => (
                     &*bound,
-                    format!("any write after revision {}", next.standby.revision),
+                    format!("any write after revision {}", next.takeover.revision),
                 ),
-                (false, false) => (
+                _ => (
                     &*bound,
                     format!(
                         "of writes; {} is {} behind",
-                        next.region,
-                        revisions(next.standby.lag_revisions)
+                        next.region(),
+                        revisions(installation.lag(next))
                     ),
                 ),
             };
-            key_figures.push(figure(
-                loss_level(installation, &next),
+            add(
+                loss_level(installation, next),
                 "Would be lost",
                 value,
                 &detail,
-            ));
-        }
-        None if matches!(
-            home_state,
-            HomeState::Changing | HomeState::Unconfirmed | HomeState::Unreachable
-        ) =>
-        {
-            return Vec::new();
-        }
-        None => {
-            key_figures.push(figure(
-                Level::Critical,
-                "Would take over",
-                "No region",
-                "no standby is ready",
-            ));
-            key_figures.push(figure(
-                Level::Critical,
-                "Would be lost",
-                "All writes",
-                "since the last backup",
-            ));
+            );
         }
     }
     let in_sync = format!(
         "{} is in sync",
         failover.in_sync.as_deref().unwrap_or("no standby")
     );
-    key_figures.push(match (failover.automatic, failover.arbiter_reachable) {
-        (false, _) => figure(Level::Ok, "Arbiter", "None", "failover is manual"),
-        (true, true) => figure(Level::Ok, "Arbiter", "Available", &in_sync),
-        (true, false) => figure(
+    match (failover.automatic, failover.arbiter_reachable) {
+        (false, _) => add(Level::Ok, "Arbiter", "None", "failover is manual"),
+        (true, true) => add(Level::Ok, "Arbiter", "Available", &in_sync),
+        (true, false) => add(
             Level::Warning,
             "Arbiter",
             "Unavailable",
             "every failover needs it",
         ),
-    });
-    key_figures
+    }
+    all
 }

@@ -3,21 +3,15 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     io,
     net::IpAddr,
-    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    task::{Context, Poll},
 };
 
-use bytes::Bytes;
-use hyper::body::{Body, Frame};
 use meridian_runtime::{TaskGroup, accept::next_connection};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::sync::CancellationToken;
 
 /// Open connections per listener.
@@ -76,9 +70,6 @@ fn evict(open: &mut Vec<OpenConnection>) {
     }
 }
 
-/// The output of an action, as newline-terminated lines. The channel closes when the client disconnects.
-pub type Lines = mpsc::Receiver<String>;
-
 /// Set while a connection streams an action's output. Such a connection is never timed out or evicted.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Streaming(Arc<AtomicBool>);
@@ -87,40 +78,18 @@ impl Streaming {
     pub(super) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
-}
 
-pub(super) struct LineBody {
-    lines: Lines,
-    streaming: Streaming,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl LineBody {
-    pub(super) fn new(lines: Lines, streaming: Streaming, permit: OwnedSemaphorePermit) -> Self {
-        streaming.0.store(true, Ordering::Relaxed);
-        Self {
-            lines,
-            streaming,
-            _permit: permit,
-        }
+    /// Sets the flag until the result is dropped.
+    pub(super) fn start(self) -> StreamingGuard {
+        self.0.store(true, Ordering::Relaxed);
+        StreamingGuard(self)
     }
 }
 
-impl Body for LineBody {
-    type Data = Bytes;
-    type Error = Infallible;
+pub(super) struct StreamingGuard(Streaming);
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let line = self.lines.poll_recv(context);
-        line.map(|line| line.map(|line| Ok(Frame::data(Bytes::from(line)))))
-    }
-}
-
-impl Drop for LineBody {
+impl Drop for StreamingGuard {
     fn drop(&mut self) {
-        self.streaming.0.store(false, Ordering::Relaxed);
+        self.0.0.store(false, Ordering::Relaxed);
     }
 }

@@ -1,33 +1,38 @@
 //! Serves the files of the status page, and adds browser security headers to every response.
 
-use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Response, header, request::Parts};
-use http_body_util::Full;
+use axum::{Router, routing::get};
+use http::{HeaderMap, HeaderValue, Response, header};
 
 /// Forbids inline code, resources from other origins, framing, and assigning strings to `innerHTML` and the like.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-pub(super) fn file(
-    request: &Parts,
-    files: &[(&str, &'static str)],
-) -> Option<Response<Full<Bytes>>> {
-    let is_read = matches!(request.method, Method::GET | Method::HEAD);
-    let (path, text) = files
-        .iter()
-        .find(|(path, _)| is_read && *path == request.uri.path())?;
-    let content_type = match path.rsplit('.').next() {
-        Some("/") => "text/html; charset=utf-8",
-        Some("css") => "text/css; charset=utf-8",
-        Some("js") => "text/javascript; charset=utf-8",
-        Some("svg") => "image/svg+xml",
-        _ => "text/plain; charset=utf-8",
-    };
-    Response::builder()
-        .header(header::CONTENT_TYPE, content_type)
-        .body(Full::from(*text))
-        .ok()
+macro_rules! files {
+    (page: $($page:literal)*; docs: $($doc:literal)*) => {&[
+        ("/", include_str!("../../page/index.html")),
+        $((concat!("/page/", $page), include_str!(concat!("../../page/", $page))),)*
+        $((concat!("/docs/", $doc), include_str!(concat!("../../../../docs/", $doc))),)*
+    ]};
+}
+
+/// The paths and contents of the page's files.
+pub(crate) const FILES: &[(&str, &str)] = files! {
+    page: "page.css" "page.js" "icon.svg" "vendor/uPlot.iife.min.js" "vendor/uPlot.min.css" "vendor/LICENSE";
+    docs: "runbook.md" "availability.md" "failures.md" "moving.md" "operations.md"
+};
+
+pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
+    FILES.iter().fold(Router::new(), |router, &(path, text)| {
+        let content_type = match path.rsplit('.').next() {
+            Some("/") => "text/html; charset=utf-8",
+            Some("css") => "text/css; charset=utf-8",
+            Some("js") => "text/javascript; charset=utf-8",
+            Some("svg") => "image/svg+xml",
+            _ => "text/plain; charset=utf-8",
+        };
+        router.route(path, get(([(header::CONTENT_TYPE, content_type)], text)))
+    })
 }
 
 /// Exempts the status page's requests from the origin check. No page can forge `Sec-Fetch-Site`, and browsers

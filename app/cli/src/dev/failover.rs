@@ -16,7 +16,7 @@ use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::{join_all, select_ok};
 use meridian_node::COMPONENT_STOP_TIMEOUT;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
-use serde_json::Value;
+use meridian_site::{SiteStatus, Stage};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::{UnixListener, UnixStream},
@@ -26,7 +26,7 @@ use tokio::{
 use super::{
     clients::put,
     live::StatusDisplay,
-    region::{Region, RegionPlan, RegionPorts},
+    region::{Region, RegionPorts},
     sites::{Demo, Failover, POLL_INTERVAL, REGIONS, STEP_TIMEOUT, is_following},
 };
 use crate::command::{Exit, Signals, show};
@@ -56,7 +56,6 @@ pub(super) async fn run(
     dir: &Path,
     round_trip: Duration,
     ports: [RegionPorts; 3],
-    progress_interval: Duration,
     display: &StatusDisplay,
 ) -> Result<Exit> {
     let mut signals = Signals::listen()?;
@@ -75,31 +74,16 @@ pub(super) async fn run(
     .await?;
     let (mut regions, mut table) = (Vec::new(), String::new());
     for (name, ports) in REGIONS.into_iter().zip(ports) {
-        let upstream = demo.upstream(name).await?;
-        let plan = RegionPlan {
-            name,
-            ports,
-            upstream,
-            progress_interval,
-            mirror: None,
-        };
-        let region = Region::start(plan, &metrics, &root)?;
-        let (consul, _) = region
-            .view()
-            .consul()
-            .expect("every dev region serves Consul");
+        let region = Region::start(ports, (demo.upstream(name).await?, None), &metrics, &root)?;
+        let (etcd, consul) = (region.port("etcd", "listen"), region.port("consul", "http"));
         table += &format!(
-            "  {name:<8}http://{:<19}http://{consul:<19}http://{}\n",
-            region.listen, region.admin_address
+            "  {name:<8}http://{etcd:<19}http://{consul:<19}http://{}\n",
+            region.admin
         );
         regions.push(region);
     }
-    let (eu, ap, dir) = (
-        regions[1].listen,
-        regions[2].listen,
-        std::path::absolute(dir)?,
-    );
-    let page = regions[1].admin_address;
+    let [eu, ap] = [1, 2].map(|n| regions[n].port("etcd", "listen"));
+    let (page, dir) = (regions[1].admin, std::path::absolute(dir)?);
     display.print(&format!(
         r#"Three sites and an arbiter, with synchronous writes. us is the home. The data is deleted at exit.
 
@@ -124,15 +108,9 @@ Press Ctrl-C to stop.
     };
     display.close();
     let stopping = async {
-        let stopped = join_all(
-            regions
-                .into_iter()
-                .map(|region| region.stop(COMPONENT_STOP_TIMEOUT)),
-        )
-        .await;
+        join_all(regions.into_iter().map(|region| region.node.stop())).await;
         demo.stop().await;
         root.stop(COMPONENT_STOP_TIMEOUT).await;
-        meridian_node::stop_admin(stopped.into_iter().map(|(_, admin)| admin).collect()).await;
     };
     tokio::select! {
         () = stopping => result,
@@ -171,9 +149,9 @@ async fn kill_home(
     report: &mut impl AsyncFnMut(String),
 ) -> Result<()> {
     const KEY: &str = "dev/kill-home";
-    let home = find_home(demo, |status| status["failover"]["in_sync"].is_string()).await?;
+    let home = find_home(demo, |status| status.failover.in_sync.is_some()).await?;
     let (name, region) = (REGIONS[home], &regions[(home + 1) % regions.len()]);
-    let client = demo.sites[home].client(region.listen)?;
+    let client = demo.sites[home].client(region.port("etcd", "listen"))?;
     let revision = put(&client, KEY, "before").await?;
     let start = Instant::now();
     let mut step = async |text: String| {
@@ -216,13 +194,12 @@ async fn kill_home(
 
     demo.sites[home].start_cluster().await?;
     demo.start_hub(home).await?;
-    let has_rejoined = |status: &Value| {
+    let has_rejoined = |status: &SiteStatus| {
         is_following(status)
-            || !status["divergence"].is_null()
-            || matches!(
-                status["mirror"]["state"].as_str(),
-                Some("diverged" | "needs-bootstrap")
-            )
+            || status
+                .mirror
+                .as_ref()
+                .is_some_and(|mirror| mirror.state.needs_operator())
     };
     if !is_following(
         &demo.sites[home]
@@ -247,10 +224,10 @@ async fn kill_home(
 }
 
 /// Waits for a leading site whose status meets `condition`, and returns its index.
-async fn find_home(demo: &Demo, condition: fn(&Value) -> bool) -> Result<usize> {
+async fn find_home(demo: &Demo, condition: fn(&SiteStatus) -> bool) -> Result<usize> {
     let waits = demo.sites.iter().enumerate().map(|(n, site)| {
         let wait = site.wait_until("a home", move |status| {
-            status["stage"] == "leading" && condition(status)
+            status.stage == Stage::Leading && condition(status)
         });
         Box::pin(async move { wait.await.map(|_| n) })
     });

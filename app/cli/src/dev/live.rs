@@ -59,20 +59,20 @@ impl Write for StatusDisplay {
 
 /// `previous` holds the read and write counts from `seconds` ago.
 fn status_line(region: &Region, previous: &mut (u64, u64), seconds: u64) -> String {
-    let (etcd, engine) = (
-        region.view().etcd().unwrap_or_default(),
-        region.view().engine(),
-    );
-    let (reads, writes) = (etcd.reads_local + etcd.reads_home, etcd.writes);
+    let status = region.node.status();
+    let counts = status.requests().unwrap_or_default();
+    let (reads, writes) = (counts.reads_local + counts.reads_home, counts.writes);
     let (old_reads, old_writes) = std::mem::replace(previous, (reads, writes));
-    let staleness = engine.staleness().map(|age| age.as_millis());
     format!(
         "{}: revision {}, staleness {}, {} reads/s, {} writes/s, {} connections",
         region.name,
-        engine.revision(),
-        staleness.map_or("unknown".to_owned(), |ms| format!("{ms} ms")),
+        status.engine.revision,
+        status
+            .engine
+            .staleness_ms
+            .map_or("unknown".to_owned(), |ms| format!("{ms} ms")),
         (reads - old_reads) / seconds,
         (writes - old_writes) / seconds,
-        etcd.connections,
+        status.connections,
     )
 }

@@ -1,28 +1,22 @@
 //! One region of `meridian dev`: its ports and its gateway.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr},
-    path::PathBuf,
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
-use anyhow::{Context, Error, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
-use meridian_admin::{
-    server as admin,
-    server::{Access, AdminServer, Listener},
-};
-use meridian_conf::ZooKeeper;
+use meridian_conf::{AdminAddress, Conf, Environment, Roles};
 use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
-use meridian_engine::EngineConfig;
-use meridian_gateway_etcd::ApiConfig;
-use meridian_node::{
-    ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView,
-    READY_STALENESS, Upstream, ZooKeeperPlan, label_bind_error, page,
-};
-use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
-use tokio::net::TcpListener;
+use meridian_node::{MirrorPlan, Node, Ports, Upstream};
+use meridian_runtime::{TaskGroup, telemetry::Metrics};
+
+/// Enough retries for the replica to load.
+const DEMO_ATTEMPTS: u32 = 60;
+const DEMO_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const US: SocketAddr = loopback(2379);
 const EU: SocketAddr = loopback(12_379);
@@ -73,24 +67,24 @@ pub(super) struct PortOptions {
     allow_plaintext: bool,
 }
 
-/// The open ports of one region.
+/// The configuration and the open ports of one region.
 pub(super) struct RegionPorts {
-    etcd: TcpListener,
-    admin: TcpListener,
-    consul: ConsulPorts,
-    zookeeper: ZooKeeperPlan,
+    conf: Conf,
+    pub(super) ports: Ports,
 }
 
 impl PortOptions {
-    pub(super) fn open(&self) -> Result<[RegionPorts; 3]> {
+    pub(super) fn open(&self, progress_interval: Duration) -> Result<[RegionPorts; 3]> {
         let is_default = (self.us_listen, self.eu_listen) == (US, EU);
         let ap = self
             .ap_listen
             .unwrap_or(if is_default { AP } else { loopback(0) });
+        let bind =
+            |region, default, addresses| self.bind(region, default, addresses, progress_interval);
         Ok([
-            self.bind("us", US, self.us_listen, self.us_admin, self.us_consul)?,
-            self.bind("eu", EU, self.eu_listen, self.eu_admin, self.eu_consul)?,
-            self.bind("ap", AP, ap, self.ap_admin, self.ap_consul)?,
+            bind("us", US, (self.us_listen, self.us_admin, self.us_consul))?,
+            bind("eu", EU, (self.eu_listen, self.eu_admin, self.eu_consul))?,
+            bind("ap", AP, (ap, self.ap_admin, self.ap_consul))?,
         ])
     }
 
@@ -100,143 +94,127 @@ impl PortOptions {
         &self,
         region: &str,
         default: SocketAddr,
-        etcd: SocketAddr,
-        admin: Option<SocketAddr>,
-        consul: Option<SocketAddr>,
+        (etcd, admin, consul): (SocketAddr, Option<SocketAddr>, Option<SocketAddr>),
+        progress_interval: Duration,
     ) -> Result<RegionPorts> {
         let offset = default.port() - US.port();
         let port = |us_port| if etcd == default { us_port + offset } else { 0 };
         let admin = admin.unwrap_or(loopback(port(2378)));
         let http = consul.unwrap_or(SocketAddr::new(etcd.ip(), port(8500)));
-        let mut dns = http;
-        if http.port() != 0 {
-            dns.set_port(http.port().saturating_add(100));
-        }
-        let checked_flag = |name, address: SocketAddr| {
-            let (is_allowed, fix) = match name {
-                "admin" => (false, "use 127.0.0.1"),
-                _ => (
-                    self.allow_plaintext,
-                    "use 127.0.0.1 or pass --allow-plaintext",
-                ),
+        let dns = SocketAddr::new(
+            http.ip(),
+            if http.port() == 0 {
+                0
+            } else {
+                http.port().saturating_add(100)
+            },
+        );
+        // ZooKeeper itself may be running on this machine.
+        let zookeeper = TcpListener::bind((etcd.ip(), port(2181))).map_or(0, |_| port(2181));
+        for (flag, address) in [("listen", etcd), ("admin", admin), ("consul", http)] {
+            let fix = if flag == "admin" {
+                ""
+            } else {
+                " or pass --allow-plaintext"
             };
             ensure!(
-                is_allowed || address.ip().to_canonical().is_loopback(),
-                "--{region}-{name}: {address} is reachable from other machines and has no TLS; {fix}"
+                (self.allow_plaintext && flag != "admin")
+                    || address.ip().to_canonical().is_loopback(),
+                "--{region}-{flag}: {address} is reachable from other machines and has no TLS; use 127.0.0.1{fix}"
             );
-            Ok(format!("--{region}-{name}"))
-        };
-        let bind = |name, at| {
-            label_bind_error(&checked_flag(name, at)?, accept::bind(at)).map_err(Error::msg)
-        };
-        let (etcd, admin) = (bind("listen", etcd)?, bind("admin", admin)?);
-        let flag = checked_flag("consul", http)?;
-        let consul = ConsulPorts::open(http, Some(dns), [&flag, &flag]).map_err(Error::msg)?;
-        let mut conf = ZooKeeper {
-            commands: vec!["*".to_owned()],
-            ..ZooKeeper::default()
-        };
-        conf.listen = SocketAddr::new(etcd.local_addr()?.ip(), port(2181));
-        let mut zookeeper = ZooKeeperPlan::open(&conf, "ZooKeeper port").or_else(|_| {
-            // ZooKeeper itself may be running on this machine.
-            conf.listen.set_port(0);
-            ZooKeeperPlan::open(&conf, "ZooKeeper port").map_err(Error::msg)
+        }
+        // The region gets its connection to the home from `Region::start`, so `home.endpoints` is not used.
+        let digest = self
+            .zookeeper_super_digest
+            .iter()
+            .map(|digest| format!("super_digest = {digest:?}"));
+        let text = format!(
+            "node = {{ name = 'dev-{region}', region = '{region}', drain_timeout = '5s' }}\n\
+             home.endpoints = 'http://127.0.0.1:1'\n\
+             [gateway.etcd]\nmax_request_bytes = 1572864\n[gateway.consul]\nagent = 'meridian-{region}'\n\
+             [gateway.zookeeper]\ncommands = ['*']\n{}",
+            String::from_iter(digest)
+        );
+        let mut conf =
+            meridian_conf::parse(&text, Path::new("meridian dev"), Environment::default())?;
+        // Set after parsing, because the flags allow what a file would have to request with several keys.
+        if let Roles::Direct {
+            gateway: Some(gateway),
+            ..
+        } = &mut conf.roles
+            && let (Some(consul), Some(zk)) = (&mut gateway.consul, &mut gateway.zookeeper)
+        {
+            (gateway.etcd.listen, gateway.etcd.progress_notify_interval) =
+                (etcd, progress_interval);
+            (consul.http, consul.dns, zk.listen) =
+                (http, Some(dns), SocketAddr::new(etcd.ip(), zookeeper));
+        }
+        conf.admin.listen = AdminAddress::Tcp(admin);
+        let flags = [
+            ("gateway.etcd.listen", "listen"),
+            ("admin.listen", "admin"),
+            ("gateway.consul.http", "consul"),
+            ("gateway.consul.dns", "consul"),
+        ];
+        let ports = Ports::open(&conf).map_err(|error| {
+            anyhow!(flags.iter().fold(error.to_string(), |text, (key, flag)| {
+                text.replace(key, &format!("--{region}-{flag}"))
+            }))
         })?;
-        zookeeper.config.super_digest = self.zookeeper_super_digest.clone();
-        Ok(RegionPorts {
-            etcd,
-            admin,
-            consul,
-            zookeeper,
-        })
+        Ok(RegionPorts { conf, ports })
     }
-}
-
-impl RegionPorts {
-    pub(super) fn client_url(&self) -> Result<String> {
-        Ok(format!("http://{}", self.etcd.local_addr()?))
-    }
-}
-
-pub(super) struct RegionPlan {
-    pub(super) name: &'static str,
-    pub(super) ports: RegionPorts,
-    pub(super) upstream: Upstream,
-    pub(super) progress_interval: Duration,
-    pub(super) mirror: Option<MirrorView>,
 }
 
 /// A running region.
 pub(super) struct Region {
-    pub(super) name: &'static str,
-    pub(super) listen: SocketAddr,
-    pub(super) admin_address: SocketAddr,
-    gateway: Gateway,
-    admin: AdminServer,
+    pub(super) name: String,
+    pub(super) node: Node,
+    pub(super) admin: SocketAddr,
 }
 
 impl Region {
-    pub(super) fn start(plan: RegionPlan, metrics: &Metrics, root: &TaskGroup) -> Result<Self> {
-        let RegionPlan {
-            name,
-            ports,
-            upstream,
-            progress_interval,
-            mirror,
-        } = plan;
-        let client_url = ports.client_url()?;
-        let RegionPorts {
-            etcd,
-            admin,
-            consul,
-            zookeeper,
-        } = ports;
-        let (listen, admin_address) = (etcd.local_addr()?, admin.local_addr()?);
-        let plan = GatewayPlan {
-            limits: Default::default(),
-            engine: EngineConfig {
-                progress_interval,
-                ..EngineConfig::new(format!("dev-{name}"), name)
-            },
-            etcd: Some(EtcdPlan {
-                listener: etcd,
-                tls: None,
-                browsers: Default::default(),
-                advertise: vec![client_url],
-                api: ApiConfig {
-                    metrics: Some(metrics.clone()),
-                    ..ApiConfig::default()
-                },
-            }),
-            consul: ConsulPlan::for_dev(name, consul),
-            zookeeper: Some(zookeeper),
-            mirror,
-            moving: None,
-            ready_staleness: READY_STALENESS,
-        };
-        let gateway = Gateway::start(plan, upstream, &root.child(name))?;
-        let routes = gateway
-            .view()
-            .routes(metrics.clone(), page::start(gateway.view(), None, root));
-        let admin = admin::serve(Listener::Tcp(admin), Access::default(), routes)
-            .context("cannot start an admin port")?;
+    pub(super) fn start(
+        RegionPorts { conf, ports }: RegionPorts,
+        home: (Upstream, Option<MirrorPlan>),
+        metrics: &Metrics,
+        root: &TaskGroup,
+    ) -> Result<Self> {
+        let node = Node::start_with(&conf, ports, home, metrics.clone(), &root.child("region"))?;
+        let admin = node
+            .admin_address()
+            .context("the admin port has no address")?;
         Ok(Self {
-            name,
-            listen,
-            admin_address,
-            gateway,
+            name: conf.node.region,
+            node,
             admin,
         })
     }
 
-    pub(super) fn view(&self) -> &GatewayView {
-        self.gateway.view()
+    /// Returns the address of a frontend's port.
+    pub(super) fn port(&self, protocol: &str, name: &str) -> SocketAddr {
+        self.node.status().frontends[protocol].ports[name]
     }
 
-    /// Stops the gateway and returns whether it stopped cleanly. Also returns the admin server, which the
-    /// caller must stop last.
-    pub(super) async fn stop(self, drain: Duration) -> (bool, AdminServer) {
-        (self.gateway.stop(drain).await, self.admin)
+    /// Returns a task that registers the demo services as soon as the replica is ready.
+    pub(super) fn seed_demo(&self, subnet: u8) -> impl Future<Output = ()> + use<> {
+        let consul = self
+            .node
+            .frontend::<meridian_gateway_consul::FrontendHandle>();
+        async move {
+            for _ in 0..DEMO_ATTEMPTS {
+                match consul
+                    .as_ref()
+                    .expect("every region serves Consul")
+                    .seed_demo(subnet)
+                    .await
+                {
+                    Ok(()) => return,
+                    Err(error) => tracing::debug!(error, "cannot register the demo catalog yet"),
+                }
+                tokio::time::sleep(DEMO_RETRY_DELAY).await;
+            }
+            tracing::warn!("the demo catalog could not be registered");
+        }
     }
 }
 

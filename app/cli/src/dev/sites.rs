@@ -11,19 +11,19 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use meridian_admin::client::{
-    AdminClient, {self},
-};
+use meridian_admin::client::AdminClient;
 use meridian_conf::{Conf, Environment};
-use meridian_engine::EngineConfig;
+use meridian_engine::{Engine, EngineConfig, Frontend};
 use meridian_etcd_client::{RemoteConfig, RemoteHome};
-use meridian_gateway_etcd::ApiConfig;
+use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle};
 use meridian_home::cluster::Cluster;
-use meridian_node::{
-    COMPONENT_STOP_TIMEOUT, EtcdPlan, Gateway, GatewayPlan, Node, Ports, READY_STALENESS, Upstream,
+use meridian_node::{COMPONENT_STOP_TIMEOUT, Node, Ports, Upstream};
+use meridian_runtime::{
+    TaskGroup, accept,
+    limits::{ClientLimits, Limiter},
+    telemetry::Metrics,
 };
-use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
-use serde_json::Value;
+use meridian_site::{SiteStatus, Stage};
 use tokio::net::TcpSocket;
 
 use crate::{
@@ -53,7 +53,7 @@ pub(super) enum Failover {
 
 pub(super) struct Demo {
     links: Links,
-    arbiter: Option<(Gateway, TaskGroup)>,
+    arbiter: Option<(FrontendHandle, TaskGroup)>,
     pub(super) sites: Vec<Site>,
     metrics: Metrics,
     one_way: Duration,
@@ -75,8 +75,8 @@ pub(super) struct Site {
     /// Sockets that occupy this site's addresses while it is down. An outgoing connection could otherwise take one.
     placeholders: BTreeMap<SocketAddr, OwnedFd>,
     pub(super) admin: AdminClient,
-    cluster: Option<(Gateway, TaskGroup)>,
-    hub: Option<(Node, TaskGroup)>,
+    cluster: Option<(FrontendHandle, TaskGroup)>,
+    hub: Option<Node>,
     client_tasks: TaskGroup,
 }
 
@@ -149,8 +149,8 @@ impl Demo {
         let conf = site.conf(hub)?;
         let ports = Ports::open(&conf)?;
         let root = TaskGroup::root(format!("tour-{}", site.region));
-        let node = meridian_node::start_node(&conf, ports, self.metrics.clone(), &root).await?;
-        site.hub = Some((node, root));
+        let node = Node::start(&conf, ports, self.metrics.clone(), &root).await?;
+        site.hub = Some(node);
         Ok(())
     }
 
@@ -252,8 +252,8 @@ impl Site {
     }
 
     pub(super) async fn stop_hub(&mut self) {
-        if let Some((node, root)) = self.hub.take() {
-            node.stop(root).await;
+        if let Some(node) = self.hub.take() {
+            node.stop().await;
             let ports = [self.gateway_address, self.admin_address].map(reserve_tcp);
             self.placeholders.extend(ports.into_iter().flatten());
         }
@@ -272,27 +272,29 @@ impl Site {
         self.placeholders.extend(reserve_tcp(self.cluster_address));
     }
 
-    /// Returns the hub's `/move.json`, or null if the hub does not respond.
-    pub(super) async fn status(&self) -> Value {
-        let text = client::get(&self.admin, "/move.json").await;
-        serde_json::from_str(&text.unwrap_or_default()).unwrap_or_default()
+    /// Returns the site's status, which is empty while its hub is down.
+    pub(super) fn status(&self) -> SiteStatus {
+        self.hub
+            .as_ref()
+            .and_then(|hub| hub.status().site)
+            .unwrap_or_default()
     }
 
     /// Returns the first status that meets `condition`.
     pub(super) async fn wait_until(
         &self,
         what: &str,
-        condition: impl Fn(&Value) -> bool,
-    ) -> Result<Value> {
+        condition: impl Fn(&SiteStatus) -> bool,
+    ) -> Result<SiteStatus> {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
-            let status = self.status().await;
+            let status = self.status();
             if condition(&status) {
                 return Ok(status);
             }
             ensure!(
                 Instant::now() < deadline,
-                "timed out waiting for {} ({what}): {status}",
+                "timed out waiting for {} ({what}): {status:?}",
                 self.region
             );
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -323,47 +325,45 @@ impl Site {
 }
 
 /// Whether a site's status shows a working standby.
-pub(super) fn is_following(status: &Value) -> bool {
-    status["stage"] == "following"
-        && status["mirror"]["state"] == "following"
-        && status["position"].as_i64() > Some(0)
+pub(super) fn is_following(status: &SiteStatus) -> bool {
+    let mirror = status.mirror.as_ref().map(|mirror| mirror.state);
+    status.stage == Stage::Following
+        && mirror == Some(meridian_mirror::status::State::Following)
+        && status.position > 0
 }
 
 async fn start_cluster(
     region: &str,
     dir: PathBuf,
     address: SocketAddr,
-) -> Result<(Gateway, TaskGroup)> {
+) -> Result<(FrontendHandle, TaskGroup)> {
     let tasks = TaskGroup::root(format!("cluster-{region}"));
     let url = format!("http://{address}");
     let home = open_home(dir, vec![url.clone()], &tasks).await?;
-    let plan = GatewayPlan {
-        zookeeper: None,
-        limits: Default::default(),
-        engine: EngineConfig::new(format!("cluster-{region}"), region),
-        etcd: Some(EtcdPlan {
-            listener: accept::bind(address)?,
-            tls: None,
-            browsers: Default::default(),
-            advertise: vec![url],
-            // This port simulates the site's etcd cluster.
-            api: ApiConfig {
-                expose_reserved_keys: true,
-                ..ApiConfig::default()
-            },
-        }),
-        consul: None,
-        mirror: None,
-        moving: None,
-        ready_staleness: READY_STALENESS,
+    let engine = Engine::start(
+        EngineConfig::new(format!("cluster-{region}"), region),
+        home.clone(),
+        home,
+        &tasks,
+    );
+    let config = FrontendConfig {
+        limiter: Limiter::new(ClientLimits::default().fit_to_process()),
+        listener: accept::bind(address)?,
+        tls: None,
+        browsers: Default::default(),
+        advertise: vec![url],
+        // This port simulates the site's etcd cluster.
+        api: ApiConfig {
+            expose_reserved_keys: true,
+            ..ApiConfig::default()
+        },
     };
-    let gateway = Gateway::start(plan, Upstream::direct(home), &tasks)?;
-    Ok((gateway, tasks))
+    Ok((meridian_gateway_etcd::serve(config, engine, &tasks), tasks))
 }
 
-async fn stop_cluster(cluster: Option<(Gateway, TaskGroup)>, drain: Duration) {
+async fn stop_cluster(cluster: Option<(FrontendHandle, TaskGroup)>, drain: Duration) {
     if let Some((gateway, tasks)) = cluster {
-        gateway.stop(drain).await;
+        gateway.server().drain(drain).await;
         tasks.stop(COMPONENT_STOP_TIMEOUT).await;
     }
 }

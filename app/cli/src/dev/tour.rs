@@ -9,6 +9,7 @@ use meridian_home::cluster::RangeRead;
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_node::COMPONENT_STOP_TIMEOUT;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
+use meridian_site::Stage;
 use tokio::time::sleep;
 
 use super::{
@@ -34,7 +35,6 @@ pub(super) async fn run(round_trip: Duration) -> Result<Exit> {
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let root = TaskGroup::root("tour");
     let metrics = Metrics::install("tour", "tour")?;
-    meridian_node::describe_metrics();
     let result = tokio::select! {
         result = run_sites(dir.path().to_owned(), round_trip, metrics, &root) => result,
         _ = signals.next() => {
@@ -140,15 +140,14 @@ async fn failover(demo: &mut Demo, writer: &Writer) -> Result<u64> {
         elapsed_ms(start)
     ));
     // Count from the new epoch's base: besides the two puts above, a write from ap may have been lost.
-    let status = demo.sites[AP].status().await;
-    let base = status["record"]["base"].as_i64();
+    let base = demo.sites[AP].status().record.map(|record| record.base);
     Ok((newest.get() + 1 - base.context("ap has no topology record")?).unsigned_abs())
 }
 
 async fn restart_former_home(demo: &mut Demo, lost: u64) -> Result<()> {
     show("\n4. eu returns, steps down before it serves a request, and lists its lost writes");
     demo.start_hub(EU).await?;
-    wait_for_stage(demo, EU, "following").await?;
+    wait_for_stage(demo, EU, Stage::Following).await?;
     let client = demo.sites[EU].gateway_client()?;
     let (_, found) = client.get(b"orphan").await?;
     ensure!(found.is_none(), "a lost write is served");
@@ -220,7 +219,7 @@ async fn wait_for_revision(site: &Site, revision: Revision) -> Result<()> {
 
 /// Waits until `home` leads and `others` mirror it.
 async fn wait_settled(demo: &Demo, home: usize, others: &[usize]) -> Result<()> {
-    wait_for_stage(demo, home, "leading").await?;
+    wait_for_stage(demo, home, Stage::Leading).await?;
     for other in others {
         let site = &demo.sites[*other];
         site.wait_until("its mirror follows", super::sites::is_following)
@@ -229,9 +228,9 @@ async fn wait_settled(demo: &Demo, home: usize, others: &[usize]) -> Result<()> 
     Ok(())
 }
 
-async fn wait_for_stage(demo: &Demo, site: usize, stage: &str) -> Result<()> {
+async fn wait_for_stage(demo: &Demo, site: usize, stage: Stage) -> Result<()> {
     demo.sites[site]
-        .wait_until(stage, |status| status["stage"] == stage)
+        .wait_until("its role changes", |status| status.stage == stage)
         .await
         .map(drop)
 }

@@ -8,7 +8,10 @@ use std::{
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
 use indicatif::HumanBytes;
-use meridian_admin::finding::{Check, Finding, Level};
+use meridian_admin::{
+    Check, Finding, Level, Observation,
+    overview::{MTU_FIX, etcd_bugs},
+};
 use meridian_conf::{Cluster, Conf};
 use meridian_etcd_client::version;
 use meridian_home::cluster::MemberStatus;
@@ -16,16 +19,14 @@ use meridian_runtime::{TaskGroup, unix_ms};
 use rustix::net::sockopt;
 use tokio::net::{TcpStream, lookup_host};
 
-use super::peers::{MTU_FIX, Peers, etcd_bugs};
-
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_MIN: u32 = 1280;
 
-/// Probes every hub, and adds the nodes that it reports to `peers`.
+/// Probes every hub, and adds the nodes that it reports to `observation`.
 pub(super) async fn probe_hubs(
     conf: &Conf,
     is_stopped: bool,
-    peers: &mut Peers,
+    observation: &mut Observation,
     tasks: &TaskGroup,
 ) -> Vec<Finding> {
     let mut hubs = Vec::new();
@@ -52,7 +53,7 @@ pub(super) async fn probe_hubs(
         Some(Ok(client)) => client,
         Some(Err(error)) => {
             return vec![Check::Ports.finding(
-                Level::Skipped,
+                Level::Unknown,
                 format!("cannot probe the hubs: {error}"),
                 "Correct [link].",
             )];
@@ -75,7 +76,11 @@ pub(super) async fn probe_hubs(
     for ((key, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
         if let Ok(mtu) = mtu {
             let message = format!("the route to {address} has an MTU of {mtu}");
-            findings.push(Check::Mtu.finding(Level::error_if(mtu < MTU_MIN), message, MTU_FIX));
+            findings.push(Check::Mtu.finding(
+                Level::Critical.when(mtu < MTU_MIN),
+                message,
+                MTU_FIX,
+            ));
         }
         let (hub, nodes) = match result {
             Ok(response) => response,
@@ -92,24 +97,19 @@ pub(super) async fn probe_hubs(
             .is_some_and(|region| region != hub.region);
         let message = format!("hub {hub} responds at {address} ({key})");
         findings.push(Check::Ports.finding(
-            Level::error_if(is_misplaced),
+            Level::Critical.when(is_misplaced),
             message,
             "List each hub under its own region.",
         ));
         if nodes.is_empty() {
             let fix = "Run this on a node whose certificate is not restricted to key prefixes.";
             findings.push(Check::Health.finding(
-                Level::Skipped,
+                Level::Unknown,
                 format!("hub {hub} did not list its nodes"),
                 fix,
             ));
         }
-        for node in nodes {
-            let status = node
-                .document
-                .and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string()));
-            peers.add(node.node.to_string(), status, during.clone());
-        }
+        observation.add(nodes, during);
     }
     findings
 }
@@ -238,7 +238,7 @@ async fn probe_cluster(
         let voters = members.iter().filter(|member| !member.is_learner).count();
         let listed = settings.endpoints.len();
         findings.push(check.finding(
-            Level::warning_if(voters.min(listed) < 3),
+            Level::Warning.when(voters.min(listed) < 3),
             format!("voting members of the arbiter: {voters}, configured endpoints: {listed}"),
             "Run three members in three locations, and list all of them in move.arbiter.endpoints.",
         ));
@@ -264,7 +264,7 @@ fn check_member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> 
     if let Some(quota) = status.db_quota {
         let [used, total] = [status.db_size, quota].map(|bytes| HumanBytes(bytes.unsigned_abs()));
         findings.push(Check::Disk.finding(
-            Level::warning_if(status.db_size > quota / 5 * 4),
+            Level::Warning.when(status.db_size > quota / 5 * 4),
             format!("{url} uses {used} of its quota of {total}"),
             "Compact and defragment the cluster, or raise --quota-backend-bytes.",
         ));

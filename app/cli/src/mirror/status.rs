@@ -10,11 +10,12 @@ use std::{
 use anyhow::{Context, Result};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use meridian_admin::{client, mirror as page, printable::printable_lines};
-use meridian_mirror::status::MirrorStatus;
+use meridian_admin::{client, describe_mirror, printable::printable_lines};
+use meridian_mirror::status::{MirrorStatus, State};
+use meridian_runtime::unix_secs;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::command::{Exit, block_on, is_json, show_formatted};
+use crate::command::{Exit, Rows, block_on, is_json, name_of, show_formatted};
 
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -59,8 +60,79 @@ fn render(options: &Options, document: &str) -> Result<String> {
     if is_json() {
         return Ok(document.trim_end().to_owned());
     }
-    let page = page::from_json(document).map(|page| printable_lines(&page));
-    page.with_context(|| format!("{} did not return a mirror status", options.admin))
+    let status = serde_json::from_str(document)
+        .with_context(|| format!("{} did not return a mirror status", options.admin))?;
+    let mut rows = Rows::default();
+    add_rows(&mut rows, &status);
+    Ok(printable_lines(&rows.text()))
+}
+
+pub(crate) fn add_rows(rows: &mut Rows, status: &MirrorStatus) {
+    let compaction = &status.compaction;
+    rows.add(
+        "mirror",
+        format!("{}, {}", status.name, name_of(status.mode)),
+    );
+    rows.add("state", describe_mirror(status));
+    rows.add(
+        "home",
+        match status.home_revision {
+            0 => "revision unknown".to_owned(),
+            revision => format!("revision {revision}"),
+        },
+    );
+    rows.add(
+        "standby",
+        format!(
+            "revision {}, mirrored up to {}",
+            status.standby_revision, status.mirrored_revision
+        ),
+    );
+    rows.add("lag", lag(status));
+    rows.add("leases", format!("{} held", status.leases_held));
+    rows.add(
+        "verified",
+        match &status.last_verify {
+            None => "no result; run `meridian mirror verify`".to_owned(),
+            Some(last) => format!(
+                "{} ({} ago)",
+                last.result,
+                whole_seconds(unix_secs().saturating_sub(last.at_unix) as f64)
+            ),
+        },
+    );
+    rows.add(
+        "compacted",
+        format!(
+            "home to revision {}, standby to revision {}",
+            compaction.home_compacted, compaction.standby_compacted
+        ),
+    );
+    rows.add_each(
+        "peer ports",
+        (status.proposals > 0).then(|| format!("{} revisions sent", status.proposals)),
+    );
+    rows.add_each("WARNING", &compaction.warning);
+}
+
+fn lag(status: &MirrorStatus) -> String {
+    let (lag, rate) = (status.lag_revisions, status.rate);
+    let age = status
+        .lag_seconds
+        .map_or("age unknown".to_owned(), |s| format!("{s:.1} s"));
+    let trend = match (lag, status.eta_seconds) {
+        (0, _) if status.state != State::Following => return "unknown".to_owned(),
+        (0, _) => return format!("none, {rate:.0} revisions/s"),
+        (_, Some(0.0)) => "keeping up".to_owned(),
+        (_, Some(eta)) => format!("caught up in {}", whole_seconds(eta)),
+        (_, None) => "not catching up".to_owned(),
+    };
+    format!("{lag} revisions, {age}; {rate:.0} revisions/s, {trend}")
+}
+
+fn whole_seconds(seconds: f64) -> String {
+    let seconds = Duration::from_secs(seconds.clamp(0.0, 1e9).ceil() as u64);
+    humantime::format_duration(seconds).to_string()
 }
 
 /// Polls until Ctrl-C, and keeps polling while the node is unreachable.
@@ -102,4 +174,31 @@ fn live_display() -> ProgressBar {
     let bar = ProgressBar::new_spinner().with_style(style);
     bar.set_draw_target(indicatif::ProgressDrawTarget::stdout());
     bar
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_shows_problems_and_never_claims_zero_lag_while_stopped() {
+        let mut status = MirrorStatus {
+            state: State::Diverged,
+            reason: "foreign write".to_owned(),
+            ..MirrorStatus::default()
+        };
+        status.compaction.warning = Some("compaction".to_owned());
+        let mut rows = Rows::default();
+        add_rows(&mut rows, &status);
+        let page = rows.text();
+        for line in [
+            "state        DIVERGED: foreign write",
+            "lag          unknown",
+            "WARNING      compaction",
+        ] {
+            assert!(page.contains(line), "{page}");
+        }
+        (status.lag_revisions, status.eta_seconds) = (100, Some(60.2));
+        assert!(lag(&status).ends_with("age unknown; 0 revisions/s, caught up in 1m 1s"));
+    }
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 
 use meridian_runtime::telemetry::MetricKind;
 
-use meridian_node::metrics::{SECTIONS, all};
+use meridian_node::metrics::{all, sections};
 
 #[test]
 fn metrics_reference_is_current() {
@@ -13,11 +13,11 @@ fn metrics_reference_is_current() {
 A node exports only the gauges of its configured roles.
 "
     .to_owned();
-    for (title, lists) in SECTIONS {
+    for (title, metrics) in sections() {
         page += &format!(
             "\n## {title}\n\n| metric | type | labels | description |\n|---|---|---|---|\n"
         );
-        for metric in lists.iter().copied().flatten() {
+        for metric in metrics {
             let labels = metric.labels.iter().map(|(name, values)| match values {
                 [] => format!("`{name}`"),
                 _ => format!("`{name}` ({})", values.join(", ")),

@@ -8,7 +8,7 @@ use metrics::{counter, gauge};
 use parking_lot::Mutex;
 
 use super::set;
-use crate::status::NodeStatus;
+use meridian_admin::NodeStatus;
 
 /// Limits the values of the label `peer_region`, which come from certificates.
 const REGIONS_MAX: usize = 256;
@@ -57,7 +57,7 @@ meridian_runtime::declare_metrics! {
     };
 }
 
-pub(crate) fn publish_node(status: &NodeStatus) {
+pub(super) fn publish(status: &NodeStatus) {
     let engine = &status.engine;
     let staleness = match engine.mode == "forwarding" && engine.permissions_age_ms.is_none() {
         true => f64::NAN,
@@ -65,7 +65,7 @@ pub(crate) fn publish_node(status: &NodeStatus) {
             .staleness_ms
             .map_or(f64::INFINITY, |ms| ms as f64 / 1e3),
     };
-    gauge!(BUILD_INFO, "version" => status.version).set(1.0);
+    gauge!(BUILD_INFO, "version" => status.version.clone()).set(1.0);
     set(&[
         (READY, status.ready.into()),
         (PROBLEMS, status.problems.len() as f64),
@@ -77,13 +77,18 @@ pub(crate) fn publish_node(status: &NodeStatus) {
         (SIZE, engine.replica_bytes as f64),
         (WATCHES, engine.watchers as f64),
     ]);
-    if let Some(etcd) = &status.etcd {
-        counter!(READS, "served_by" => "local").absolute(etcd.reads_local);
-        counter!(READS, "served_by" => "home").absolute(etcd.reads_home);
+    if let Some(requests) = status.requests() {
+        counter!(READS, "served_by" => "local").absolute(requests.reads_local);
+        counter!(READS, "served_by" => "home").absolute(requests.reads_home);
+    }
+    match (&status.site, &status.link) {
+        (Some(site), _) => publish_members(&site.etcd),
+        (None, None) => publish_members(&engine.home),
+        (None, Some(_)) => {}
     }
 }
 
-pub(crate) fn publish_members(cluster: &HomeStatus) {
+fn publish_members(cluster: &HomeStatus) {
     for (state, is_healthy) in [("healthy", true), ("unhealthy", false)] {
         let members = cluster
             .endpoints

@@ -1,11 +1,10 @@
 //! Metrics from the status of a site, a mirror and the last drill.
 
-use std::path::Path;
-
+use meridian_admin::NodeStatus;
 use meridian_home::Durability;
 use meridian_mirror::status::{MirrorStatus, Mode, State, VerifyVerdict};
 use meridian_runtime::unix_secs;
-use meridian_site::{SiteStatus, Stage, drill::Record};
+use meridian_site::{ElectionStatus, SiteStatus, Stage, drill::Record};
 use metrics::gauge;
 
 use super::set;
@@ -23,6 +22,10 @@ const STATES: [State; 7] = [
 meridian_runtime::declare_metrics! {
     /// 1 on the elected hub of the site whose cluster is the home.
     Gauge IS_HOME = "meridian_site_is_home";
+    /// Failovers to this node's region that it has seen happen.
+    Counter FAILOVERS = "meridian_failovers_total";
+    /// On the home, at least this many revisions were written directly to etcd in the last 5 minutes.
+    Gauge DIRECT_WRITES = "meridian_direct_writes";
     /// 1 if this site's cluster has revisions that the home lacks.
     Gauge DIVERGED = "meridian_site_diverged";
     /// 1 if this hub is the elected one of its site. Only that hub reports the site's other figures.
@@ -30,7 +33,7 @@ meridian_runtime::declare_metrics! {
     /// Hubs of this site that respond, including this one.
     Gauge HUBS = "meridian_site_hubs";
     /// Time since this standby last had all of the home's writes: the most that a failover to it would lose.
-    /// +Inf if that is unknown or the copy is unusable; NaN on the home. A logical mirror does not export it.
+    /// +Inf if that is unknown or the standby cannot take over; NaN on the home. A logical mirror does not export it.
     Gauge LOSS = "meridian_failover_loss_seconds";
     /// 1 if the arbiter responded to the last request; NaN without an arbiter.
     Gauge ARBITER_REACHABLE = "meridian_arbiter_reachable";
@@ -83,8 +86,24 @@ meridian_runtime::declare_metrics! {
     Gauge DRILL_TAKEOVER = "meridian_drill_takeover_seconds";
 }
 
+pub(crate) fn count_failovers(count: usize) {
+    metrics::counter!(FAILOVERS).increment(count as u64);
+}
+
+pub(super) fn publish(status: &NodeStatus) {
+    if let Some(site) = &status.site {
+        publish_site(status.is_elected().then_some(site), &site.election);
+    }
+    if status.mirror.is_some() || status.site.as_ref().is_some_and(|site| !site.is_alone) {
+        publish_standby(status);
+    }
+    if status.can_drill {
+        publish_drill(status.last_drill.as_ref());
+    }
+}
+
 /// `site` is `None` on a waiting hub.
-pub(crate) fn publish_site(site: Option<&SiteStatus>, is_elected: bool, hubs: usize) {
+fn publish_site(site: Option<&SiteStatus>, election: &ElectionStatus) {
     let flag = |flag: Option<bool>| flag.map_or(f64::NAN, f64::from);
     let home = site.filter(|site| matches!(site.stage, Stage::Leading | Stage::Draining));
     let automatic = site.filter(|site| site.failover.automatic);
@@ -97,8 +116,12 @@ pub(crate) fn publish_site(site: Option<&SiteStatus>, is_elected: bool, hubs: us
     };
     set(&[
         (IS_HOME, home.is_some().into()),
-        (ELECTED, is_elected.into()),
-        (HUBS, hubs as f64),
+        (ELECTED, election.is_exclusive.into()),
+        (HUBS, election.hubs.len() as f64),
+        (
+            DIRECT_WRITES,
+            home.map_or(f64::NAN, |home| home.direct_writes as f64),
+        ),
         (DIVERGED, flag(site.map(|site| site.divergence.is_some()))),
         (
             ARBITER_REACHABLE,
@@ -117,8 +140,12 @@ pub(crate) fn publish_site(site: Option<&SiteStatus>, is_elected: bool, hubs: us
     ]);
 }
 
-/// `mirror` is `None` on the home, and on a hub that is not elected.
-pub(crate) fn publish_standby(mirror: Option<&MirrorStatus>, incomplete_seconds: Option<f64>) {
+fn publish_standby(node: &NodeStatus) {
+    // Only the elected hub reports a site's standby.
+    let mirror = node
+        .mirror
+        .as_ref()
+        .filter(|_| node.site.is_none() || node.is_elected());
     for state in STATES {
         gauge!(STATE, "state" => state.name()).set(f64::from(
             mirror.is_some_and(|mirror| mirror.state == state),
@@ -127,13 +154,11 @@ pub(crate) fn publish_standby(mirror: Option<&MirrorStatus>, incomplete_seconds:
     let inactive = MirrorStatus::default();
     let status = mirror.unwrap_or(&inactive);
     let verified = status.last_verify.as_ref();
-    let loss = incomplete_seconds
-        .filter(|_| !matches!(status.state, State::Diverged | State::NeedsBootstrap));
-    let lag = if status.state == State::Following {
-        status.lag_seconds
-    } else {
-        loss
-    };
+    let usable = node.takeover.as_ref().filter(|_| node.obstacle().is_none());
+    let (loss, lag) = (
+        usable.and_then(|takeover| takeover.loss_seconds),
+        node.standby_lag_seconds(),
+    );
     // A logical copy cannot take over, so it must not count as a usable standby.
     if status.mode == Mode::Parity {
         gauge!(LOSS).set(mirror.map_or(f64::NAN, |_| loss.unwrap_or(f64::INFINITY)));
@@ -171,11 +196,7 @@ pub(crate) fn publish_standby(mirror: Option<&MirrorStatus>, incomplete_seconds:
     set(&values.map(|(name, value)| (name, mirror.map_or(f64::NAN, |_| value))));
 }
 
-/// Reads the last drill's result from `path`.
-pub(crate) fn publish_drill(path: &Path) {
-    let record = Record::load(path)
-        .inspect_err(|error| tracing::debug!(%error, "cannot read the last drill's result"));
-    let record = record.as_ref().ok().and_then(Option::as_ref);
+fn publish_drill(record: Option<&Record>) {
     set(&[
         (
             DRILL_AGE,

@@ -222,7 +222,10 @@ async fn unsupported_calls_recommend_etcd() {
         );
     }
     let described = f.home.describe();
-    assert_eq!((described.kind, described.replicated), ("embedded", false));
+    assert_eq!(
+        (&*described.kind, described.replicated),
+        ("embedded", false)
+    );
 }
 
 #[tokio::test]

@@ -7,17 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{Request, StatusCode, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1::{
-    SendRequest, {self},
-};
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
 use meridian_etcd_api::raftpb::{Entry, Message, MessageType};
 use meridian_home::{
     ResponseHeader,
     cluster::{PeerPortError, RaftPort},
 };
-use meridian_runtime::TaskGroup;
+use meridian_runtime::http_client::{HttpClient, read_body};
 use prost::Message as _;
 use tokio::{
     sync::Mutex,
@@ -42,28 +38,22 @@ const REASON_BYTES_MAX: usize = 4 << 10;
 /// One member's peer port.
 pub struct PeerPort {
     dialer: Dialer,
-    tasks: TaskGroup,
     /// Locked while a message is in flight.
     idle: Mutex<Option<IdleConnection>>,
 }
 
 struct IdleConnection {
-    sender: SendRequest<Full<Bytes>>,
+    sender: HttpClient,
     used: Instant,
 }
 
 impl PeerPort {
     /// Creates a client, which connects on first use. If the member requires client certificates, the one in
     /// `tls` must be signed by the member's peer CA (`--peer-trusted-ca-file`).
-    pub fn new(
-        url: &str,
-        tls: Option<RemoteTls>,
-        tasks: &TaskGroup,
-    ) -> Result<Arc<Self>, RemoteConfigError> {
+    pub fn new(url: &str, tls: Option<RemoteTls>) -> Result<Arc<Self>, RemoteConfigError> {
         let dialer = dialers(&[url.to_owned()], tls, false)?.remove(0);
         Ok(Arc::new(Self {
             dialer,
-            tasks: tasks.child("peer-port"),
             idle: Mutex::new(None),
         }))
     }
@@ -105,7 +95,7 @@ impl RaftPort for PeerPort {
             None => self.connect().await?,
         };
         // Detects a closed connection before anything is sent.
-        if sender.ready().await.is_err() {
+        if !sender.is_open().await {
             sender = self.connect().await?;
         }
         let exchange = timeout(PROPOSAL_TIMEOUT, exchange(&mut sender, request));
@@ -117,35 +107,26 @@ impl RaftPort for PeerPort {
 }
 
 impl PeerPort {
-    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, PeerPortError> {
+    async fn connect(&self) -> Result<HttpClient, PeerPortError> {
         let opened = timeout(PEER_DIAL_TIMEOUT, self.dialer.open()).await;
         let opened = opened
             .map_err(|_| unreachable("connection timed out"))?
             .map_err(unreachable)?;
-        let (sender, connection) = http1::handshake(TokioIo::new(opened))
-            .await
-            .map_err(unreachable)?;
-        let stop = self.tasks.token();
-        self.tasks.spawn("connection", async move {
-            stop.run_until_cancelled(connection).await;
-        });
-        Ok(sender)
+        HttpClient::new(opened).await.map_err(unreachable)
     }
 }
 
 async fn exchange(
-    sender: &mut SendRequest<Full<Bytes>>,
+    sender: &mut HttpClient,
     request: Request<Full<Bytes>>,
 ) -> Result<(), PeerPortError> {
-    let response = sender.send_request(request).await.map_err(unreachable)?;
+    let response = sender.send(request).await.map_err(unreachable)?;
     let status = response.status();
-    let body = Limited::new(response.into_body(), REASON_BYTES_MAX)
-        .collect()
-        .await;
+    let body = read_body(response.into_body(), REASON_BYTES_MAX).await;
     if status == StatusCode::NO_CONTENT {
         return Ok(());
     }
-    let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+    let body = body.unwrap_or_default();
     Err(PeerPortError::Rejected {
         status: status.as_u16(),
         reason: String::from_utf8_lossy(&body).trim().to_owned(),

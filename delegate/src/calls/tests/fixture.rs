@@ -122,7 +122,7 @@ impl Home for ScriptedHome {
 
     fn describe(&self) -> HomeStatus {
         HomeStatus {
-            kind: "etcd",
+            kind: "etcd".to_owned(),
             replicated: true,
             version: Some("3.9.9".to_owned()),
             endpoints: vec![EndpointStatus {

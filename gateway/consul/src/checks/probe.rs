@@ -6,7 +6,6 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http::{HeaderName, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
-use hyper_util::rt::TokioIo;
 use meridian_runtime::browser::HEALTH_CHECK_HEADER;
 use prost::Message;
 use tokio::net::{TcpStream, UdpSocket};
@@ -216,28 +215,20 @@ async fn http_exchange(
         is_https.then_some(&["http/1.1"]),
     )
     .await?;
-    let mut client = hyper::client::conn::http1::Builder::new();
-    let (mut sender, connection) = client
-        .max_buf_size(HEADER_BYTES_MAX)
-        .handshake(TokioIo::new(stream))
-        .await?;
-    let exchange = async {
-        let mut response = sender.send_request(request).await?;
-        let mut body = Vec::new();
-        while body.len() < OUTPUT_BYTES_MAX
-            && let Some(Ok(frame)) = response.frame().await
-        {
-            body.extend(
-                frame
-                    .into_data()
-                    .unwrap_or_default()
-                    .into_iter()
-                    .take(OUTPUT_BYTES_MAX),
-            );
-        }
-        Ok(response.map(|_| String::from_utf8_lossy(&body).into_owned()))
-    };
-    drive(connection, exchange).await
+    let mut client = meridian_runtime::http_client::HttpClient::new(stream).await?;
+    let (mut response, mut body) = (client.send(request).await?, Vec::new());
+    while body.len() < OUTPUT_BYTES_MAX
+        && let Some(Ok(frame)) = response.frame().await
+    {
+        body.extend(
+            frame
+                .into_data()
+                .unwrap_or_default()
+                .into_iter()
+                .take(OUTPUT_BYTES_MAX),
+        );
+    }
+    Ok(response.map(|_| String::from_utf8_lossy(&body).into_owned()))
 }
 
 fn http_request(definition: &CheckDefinition, uri: &Uri) -> Result<Request<Full<Bytes>>> {

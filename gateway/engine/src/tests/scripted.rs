@@ -215,7 +215,7 @@ pub(crate) struct Handle(pub(crate) Arc<ScriptedHome>);
 impl Home for Handle {
     fn describe(&self) -> HomeStatus {
         HomeStatus {
-            kind: "scripted",
+            kind: "scripted".to_owned(),
             replicated: false,
             version: None,
             endpoints: Vec::new(),

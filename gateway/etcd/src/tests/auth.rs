@@ -1,5 +1,6 @@
 //! Watches and tokens while authentication is enabled. `FaultyHome` simulates the users.
 
+use meridian_engine::Frontend as _;
 use meridian_engine::{Epoch, EpochBase, Mode};
 use meridian_etcd_api::{EtcdError, etcdserverpb::PutRequest};
 use tonic::Code;
@@ -38,7 +39,7 @@ async fn assert_still_delivers(gateway: &TestGateway, stream: &mut WatchStream) 
 async fn authorized_watch_is_local_and_new_watches_wait_for_the_home() {
     let (gateway, mut stream) = start_watching().await;
     assert_still_delivers(&gateway, &mut stream).await;
-    assert_eq!(gateway.frontend.status().watch_streams, 1);
+    assert_eq!(gateway.frontend.status().figures["watch_streams"], 1);
     let mut kv = gateway.kv().await;
     gateway.upstream.disconnect();
     stream.create(watch_key("bar")).await;

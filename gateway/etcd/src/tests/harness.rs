@@ -129,7 +129,7 @@ impl TestGateway {
         let Self {
             frontend, tasks, ..
         } = self;
-        let report = frontend.drain(TIMEOUT).await;
+        let report = frontend.0.server.drain(TIMEOUT).await;
         assert!(report.is_clean(), "{report:?}");
         let report = tasks.stop(TIMEOUT).await;
         assert!(report.is_clean(), "{report:?}");

@@ -1,5 +1,6 @@
 //! The JSON API and the health endpoints, over raw sockets.
 
+use meridian_engine::Frontend as _;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -166,7 +167,7 @@ async fn quiet_watch_ends_when_its_client_disconnects() {
     exchange(&gateway, "POST /v3/watch", body, "created").await;
     with_timeout(async {
         while gateway.frontend.status().connections > 0
-            || gateway.frontend.status().watch_streams > 0
+            || gateway.frontend.status().figures["watch_streams"] > 0
         {
             tokio::task::yield_now().await;
         }

@@ -1,5 +1,6 @@
 //! Watches, keepalives, health.
 
+use meridian_engine::Frontend as _;
 use meridian_engine::Mode;
 use meridian_etcd_api::{
     EtcdError,
@@ -398,11 +399,11 @@ async fn draining_ends_streams_as_unavailable() {
     let mut stream = WatchStream::open(&gateway).await;
     stream.create(watch_key("foo")).await;
     stream.next().await;
-    assert_eq!(gateway.frontend.status().watch_streams, 1);
+    assert_eq!(gateway.frontend.status().figures["watch_streams"], 1);
     let reader = gateway.frontend.clone();
     let (status, ()) = tokio::join!(stream.failed(), gateway.stop());
     assert_eq!(status.code(), Code::Unavailable);
-    assert_eq!(reader.status().watch_streams, 0);
+    assert_eq!(reader.status().figures["watch_streams"], 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,10 +1,11 @@
 //! Lag and traffic over the last hour. Each node samples only itself, so recording causes no traffic.
+#![allow(missing_docs, reason = "documented only where the name is not enough")]
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::model::{Chart, Charts, Series, Unit};
+use crate::NodeStatus;
 
 pub const SAMPLE_SECONDS: u64 = 2;
 const PERIOD_SECONDS: u64 = 3600;
@@ -36,16 +37,59 @@ type Row = (u64, [Option<f64>; COLUMNS.len()]);
 /// A node's gauges and counters at one moment.
 #[derive(Clone, Copy, Default)]
 pub struct Sample {
-    pub lag_ms: Option<f64>,
-    pub staleness_ms: Option<f64>,
-    pub writes: Option<u64>,
-    pub reads: Option<u64>,
-    pub wan_bytes: Option<u64>,
+    lag_ms: Option<f64>,
+    staleness_ms: Option<f64>,
+    writes: Option<u64>,
+    reads: Option<u64>,
+    wan_bytes: Option<u64>,
 }
 
 /// The rows of one node, the oldest first.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct History(VecDeque<Row>);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Charts {
+    /// The start of each interval, in Unix seconds.
+    pub times: Vec<u64>,
+    pub charts: Vec<Chart>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Chart {
+    pub title: String,
+    pub detail: String,
+    pub unit: Unit,
+    pub series: Vec<Series>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Series {
+    pub region: String,
+    pub values: Vec<Option<f64>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Unit {
+    Milliseconds,
+    PerSecond,
+    BytesPerSecond,
+}
+
+impl Sample {
+    /// `wan_bytes` is the traffic of all links, of which the status shows only those that lead to the home.
+    pub fn of(status: &NodeStatus, wan_bytes: Option<u64>) -> Self {
+        let requests = status.requests();
+        Self {
+            lag_ms: status.standby_lag_seconds().map(|seconds| seconds * 1e3),
+            staleness_ms: status.engine.staleness_ms.map(|ms| ms as f64),
+            writes: requests.map(|counts| counts.writes),
+            reads: requests.map(|counts| counts.reads_local + counts.reads_home),
+            wan_bytes,
+        }
+    }
+}
 
 impl History {
     /// Adds a sample that was taken `seconds` after the previous one.
@@ -69,7 +113,7 @@ impl History {
         )
     }
 
-    pub(super) fn last_wan_rate(&self) -> Option<f64> {
+    pub(crate) fn last_wan_rate(&self) -> Option<f64> {
         self.0.back().and_then(|(_, [.., wan])| *wan)
     }
 
@@ -121,7 +165,7 @@ fn combine(unit: Unit, a: f64, b: f64) -> f64 {
 }
 
 /// Combines the histories of nodes into one series per region and column.
-pub(super) fn charts(nodes: Vec<(&str, &History)>, now_unix: u64) -> Charts {
+pub(crate) fn charts(nodes: Vec<(&str, &History)>, now_unix: u64) -> Charts {
     let age = nodes
         .iter()
         .map(|(_, history)| history.age(now_unix))
@@ -161,5 +205,30 @@ pub(super) fn charts(nodes: Vec<(&str, &History)>, now_unix: u64) -> Charts {
     Charts {
         times,
         charts: charts.collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: u64 = 1_800_000_000;
+
+    #[test]
+    fn charts_cover_an_hour_keep_peaks_and_add_up_rates() {
+        let mut history = History::default();
+        let sample = |time: u64| Sample {
+            lag_ms: Some(if time == NOW - 1000 { 900.0 } else { 1.0 }),
+            writes: Some(time * 5),
+            ..Sample::default()
+        };
+        for time in (NOW - 7200..=NOW).step_by(2) {
+            history.push(time, sample(time - 2), sample(time), 2.0);
+        }
+        let sent = history.downsample(NOW);
+        let all = charts(vec![("eu", &sent), ("eu", &sent)], NOW);
+        assert_eq!((all.times[0], all.times.len()), (NOW - 3600, 120));
+        assert!(all.charts[0].series[0].values.contains(&Some(900.0)));
+        assert_eq!(all.charts[2].series[0].values, [Some(10.0); 120]);
     }
 }

@@ -1,0 +1,151 @@
+//! The status documents of all nodes, as one node has collected them. Those nodes may be compromised.
+
+use std::ops::RangeInclusive;
+
+use meridian_delegate::NodeDocument;
+use meridian_site::{RecordStatus, SiteStatus};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    NodeStatus,
+    printable::{parse_printable, printable_truncated},
+};
+
+const DOCUMENT_BYTES_MAX: usize = 1 << 20;
+const NODES_MAX: usize = 2048;
+
+/// How long a node that has disappeared is still listed.
+const MISSING_SECONDS_MAX: u64 = 600;
+
+/// The reason of a node that was not in the result of the last query.
+pub(crate) const NOT_CONNECTED: &str = "not connected";
+
+/// `/status-all.json`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Observation {
+    /// When the collection began.
+    pub now_unix: u64,
+    /// The node that has collected the documents.
+    pub observer: String,
+    /// The observer's own verified topology record.
+    pub topology: Option<RecordStatus>,
+    /// Why the home's hub did not list the nodes. Only hubs are present then.
+    pub incomplete: Option<String>,
+    /// The nodes, sorted by name.
+    pub nodes: Vec<ObservedNode>,
+}
+
+/// A node and its last status.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ObservedNode {
+    /// The name in its certificate, as `region/name`.
+    pub name: String,
+    /// The region in its certificate.
+    pub region: String,
+    /// Whether its certificate has the hub right.
+    pub has_hub_right: bool,
+    /// The `host:port` at which a hub responded.
+    pub address: Option<String>,
+    /// Why it did not respond to the last query. `status` is then empty or outdated.
+    pub missing: Option<String>,
+    /// By how much its clock is certainly ahead of the observer's, or behind if negative.
+    pub clock_skew_ms: i64,
+    /// Its status.
+    pub status: NodeStatus,
+    /// When it last appeared in the result of a query, even as a node that did not respond.
+    listed_unix: u64,
+}
+
+impl Observation {
+    /// Starts a new collection. Every node counts as missing until it is added again.
+    pub fn restart(&mut self, now_unix: u64) {
+        self.now_unix = now_unix;
+        self.nodes.retain_mut(|node| {
+            node.missing = Some(NOT_CONNECTED.to_owned());
+            now_unix.abs_diff(node.listed_unix) < MISSING_SECONDS_MAX
+        });
+    }
+
+    /// Adds documents that were requested `during` these Unix milliseconds. A node's first valid one counts.
+    pub fn add(&mut self, mut documents: Vec<NodeDocument>, during: RangeInclusive<i64>) {
+        // Hubs first, so that a gateway with the same name cannot replace one.
+        documents.sort_by_key(|one| !one.is_hub);
+        for NodeDocument {
+            node,
+            is_hub,
+            document,
+        } in documents
+        {
+            let name = printable_truncated(&node.to_string());
+            let index = match self.nodes.binary_search_by(|known| known.name.cmp(&name)) {
+                Ok(index) if self.nodes[index].missing.is_some() => index,
+                Err(index) if self.nodes.len() < NODES_MAX => {
+                    let region = printable_truncated(&node.region);
+                    self.nodes.insert(
+                        index,
+                        ObservedNode {
+                            name,
+                            region,
+                            ..ObservedNode::default()
+                        },
+                    );
+                    index
+                }
+                Ok(_) | Err(_) => continue,
+            };
+            let entry = &mut self.nodes[index];
+            entry.listed_unix = self.now_unix;
+            match document.and_then(|text| parse(&text)) {
+                Ok(status) => {
+                    let time = status.host.time_ms;
+                    entry.clock_skew_ms =
+                        time.saturating_sub(time.min(*during.end()).max(*during.start()));
+                    (entry.status, entry.missing, entry.has_hub_right) = (status, None, is_hub);
+                }
+                Err(reason) => entry.missing = Some(printable_truncated(&reason)),
+            }
+        }
+    }
+
+    /// The nodes that responded to the last query.
+    pub fn responding(&self) -> impl Iterator<Item = &ObservedNode> + Clone {
+        self.nodes.iter().filter(|node| node.missing.is_none())
+    }
+
+    /// The topology record with the highest epoch. A new home has it before the observer does.
+    pub(crate) fn newest_record(&self) -> Option<&RecordStatus> {
+        let of_hubs = self
+            .responding()
+            .filter_map(|node| node.site()?.record.as_ref());
+        of_hubs
+            .chain(&self.topology)
+            .max_by_key(|record| record.epoch)
+    }
+
+    /// The nodes whose reports about the home and the sites are trusted: hubs and the observer itself.
+    pub(crate) fn trusted(&self) -> impl Iterator<Item = &ObservedNode> + Clone {
+        self.responding()
+            .filter(|node| node.has_hub_right || node.name == self.observer)
+    }
+}
+
+impl ObservedNode {
+    /// The node's site, if it is a hub.
+    pub fn site(&self) -> Option<&SiteStatus> {
+        self.status.site.as_ref().filter(|_| self.has_hub_right)
+    }
+
+    /// The node's site, if it is the elected hub.
+    pub(crate) fn elected_site(&self) -> Option<&SiteStatus> {
+        self.site().filter(|_| self.status.is_elected())
+    }
+}
+
+fn parse(document: &str) -> Result<NodeStatus, String> {
+    if document.len() > DOCUMENT_BYTES_MAX {
+        return Err("its status is too large".to_owned());
+    }
+    parse_printable(document).map_err(|error| {
+        format!("its status is invalid, perhaps because it runs another release: {error}")
+    })
+}

@@ -1,0 +1,278 @@
+//! Checks each node's status, and compares the nodes with each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_mirror::status::VerifyVerdict;
+
+use super::{
+    installation::{Installation, Standby},
+    model::{duration, revisions},
+};
+use crate::{Check, Finding, HostReport, Level, ObservedNode, observation::NOT_CONNECTED};
+
+const DRILL_DAYS_MAX: u64 = 30;
+const VERIFICATION_DAYS_MAX: u64 = 7;
+const CLOCK_SKEW_MAX_MS: u64 = 1000;
+
+/// Smaller payloads cause a warning: one more tunnel would push them below QUIC's minimum of 1,200 bytes.
+const UDP_PAYLOAD_LOW: u16 = 1230;
+
+/// Limits what one hostile node can add to a report, for each kind of check.
+const FINDINGS_MAX: usize = 16;
+
+/// The advice for a path with a small MTU.
+pub const MTU_FIX: &str =
+    "Raise the MTU of the interfaces and tunnels on this path. Links need at least 1280.";
+
+pub(super) const RESTORE: &str = "runbook.md#Restore writes";
+pub(super) const PROMOTE: &str = "runbook.md#Without sites";
+pub(super) const ARBITER: &str = "availability.md#Fail over by hand";
+pub(super) const ADD_SITE: &str = "moving.md#Add a site";
+pub(super) const TEST_SITE: &str = "moving.md#Monitor and test a site";
+pub(super) const FAILURES: &str = "failures.md#Failures";
+pub(super) const STANDBY: &str = "failures.md#The standby site and the link between the sites";
+
+/// Returns the findings for all nodes, hubs first. With `hides_outage`, the verdict reports an outage of the home,
+/// so its effects on each node are left out.
+pub(super) fn of_nodes(
+    installation: &Installation<'_>,
+    local: Option<(&str, &HostReport)>,
+    hides_outage: bool,
+) -> Vec<Finding> {
+    let (observation, mut all) = (installation.observation, Vec::new());
+    let mut nodes = Vec::from_iter(&observation.nodes);
+    nodes.sort_by_key(|node| node.site().is_none());
+    for node in nodes {
+        let found = match &node.missing {
+            Some(reason) => Vec::from_iter(missing(installation, node, reason)),
+            None => of_node(
+                node,
+                local.is_some_and(|(name, _)| name == node.name),
+                hides_outage,
+            ),
+        };
+        all.extend(found.into_iter().map(|finding| finding.about(&node.name)));
+    }
+    for standby in installation.candidates().filter(|_| installation.is_up()) {
+        all.extend(
+            of_standby(installation, standby)
+                .into_iter()
+                .map(|finding| finding.about(&standby.node.name)),
+        );
+    }
+    all.extend(local.iter().flat_map(|(name, host)| {
+        host.findings
+            .iter()
+            .map(|finding| finding.clone().about(name))
+    }));
+
+    let versions = observation
+        .responding()
+        .map(|node| (&*node.status.version, &*node.name));
+    all.extend(compare(
+        Check::Versions,
+        "Meridian",
+        versions,
+        "Finish the upgrade. See docs/upgrade.md.",
+    ));
+    let hubs = observation
+        .responding()
+        .filter(|node| node.site().is_some());
+    let hosts = hubs.map(|hub| (&*hub.name, &hub.status.host)).chain(local);
+    for key in BTreeSet::from_iter(
+        hosts
+            .clone()
+            .flat_map(|(_, host)| host.shared_settings.keys().take(FINDINGS_MAX)),
+    ) {
+        let values = hosts
+            .clone()
+            .filter_map(|(name, host)| Some((&**host.shared_settings.get(key)?, name)));
+        let fix = "Use the same value at every site, and restart the hubs that you changed.";
+        all.extend(compare(Check::Configuration, key, values, fix));
+    }
+    all
+}
+
+/// Returns the warning for an etcd member whose version has known bugs.
+pub fn etcd_bugs(url: &str, bugs: &str) -> Finding {
+    Check::Versions.warning(
+        format!("{url}: {bugs}"),
+        "Upgrade etcd, one member at a time.",
+    )
+}
+
+fn missing(installation: &Installation<'_>, node: &ObservedNode, reason: &str) -> Option<Finding> {
+    // Gateways are queried through the home's hub. Without that hub, do not report them as missing.
+    let is_expected = node.site().is_some() || installation.observation.incomplete.is_none();
+    // A node that is no longer connected may have been removed on purpose.
+    let level = if reason == NOT_CONNECTED {
+        Level::Warning
+    } else {
+        Level::Critical
+    };
+    is_expected.then(|| {
+        Check::Health
+            .found(level, format!("no status: {reason}"))
+            .advise(Some("doctor --config FILE"), FAILURES)
+    })
+}
+
+/// If `is_local`, the caller repeats the checks of the node's machine, but possibly as a more privileged user. So
+/// only the node's own errors are kept.
+fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Finding> {
+    let status = &node.status;
+    let mut problems = if hides_outage {
+        Vec::new()
+    } else {
+        status.outage_problems()
+    };
+    problems.extend(status.own_problems());
+    if let Some(why) = status
+        .not_ready
+        .as_ref()
+        .filter(|_| problems.is_empty() && !hides_outage)
+    {
+        problems.push(format!("not ready: {why}"));
+    }
+    let mut all = Vec::from_iter(problems.into_iter().take(FINDINGS_MAX).map(|text| {
+        let command = (!text.contains("`meridian ")).then_some("status");
+        Check::Health
+            .found(Level::Critical, text)
+            .advise(command, FAILURES)
+    }));
+    all.extend(
+        status
+            .not_ready
+            .is_none()
+            .then(|| Check::Health.ok("ready")),
+    );
+
+    let host = status
+        .host
+        .findings
+        .iter()
+        .filter(|found| !is_local || found.level == Level::Critical);
+    all.extend(host.take(2 * FINDINGS_MAX).map(|found| Finding {
+        fix: found.fix.clone(),
+        ..found.check.found(found.level, &found.text)
+    }));
+    let members = status
+        .site
+        .as_ref()
+        .map_or(&status.engine.home, |site| &site.etcd)
+        .endpoints
+        .iter();
+    all.extend(
+        members
+            .filter_map(|member| Some(etcd_bugs(&member.url, member.warning.as_ref()?)))
+            .take(FINDINGS_MAX),
+    );
+    let links = status.link.iter().flat_map(|link| &link.peers);
+    if let Some((bytes, peer)) = links.filter_map(|link| Some((link.mtu?, &link.peer))).min() {
+        let text = format!("the link to {peer} carries UDP payloads of {bytes} bytes");
+        all.push(Check::Mtu.finding(Level::Warning.when(bytes < UDP_PAYLOAD_LOW), text, MTU_FIX));
+    }
+    all.push(match node.clock_skew_ms.unsigned_abs() {
+        ..=CLOCK_SKEW_MAX_MS => Check::Clocks.ok("the clock agrees with that of the queried node"),
+        skew => {
+            let direction = if node.clock_skew_ms > 0 {
+                "ahead of"
+            } else {
+                "behind"
+            };
+            let text = format!(
+                "the clock is {} {direction} that of the queried node",
+                duration(skew as f64 / 1e3)
+            );
+            Check::Clocks.warning(
+                text,
+                "Enable NTP on both machines. Certificate checks depend on the clock.",
+            )
+        }
+    });
+    all
+}
+
+/// Checks a standby that can take over from a home that is up.
+fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Finding> {
+    let (status, region, mut all) = (&standby.node.status, standby.region(), Vec::new());
+    let mut add = |level, text, command, help| {
+        all.push(Check::Health.found(level, text).advise(Some(command), help))
+    };
+    if standby.is_behind() {
+        let text = format!(
+            "{region} is not keeping up: it is {} behind",
+            revisions(installation.lag(standby))
+        );
+        add(Level::Warning, text, "mirror status", STANDBY);
+    }
+    let sites = standby
+        .site
+        .zip(installation.home_hub.and_then(ObservedNode::site));
+    if let Some(reason) =
+        sites.and_then(|(site, home)| site.health.switchover_problem(region, &home.health))
+    {
+        add(
+            Level::Warning,
+            format!("a switchover would be refused: {reason}"),
+            "status",
+            STANDBY,
+        );
+    }
+    let is_overdue = |last: Option<u64>, days: u64| {
+        last.is_none_or(|last| {
+            installation.observation.now_unix.saturating_sub(last) > days * 86_400
+        })
+    };
+    if status.can_drill
+        && is_overdue(
+            status.last_drill.as_ref().map(|last| last.at_unix),
+            DRILL_DAYS_MAX,
+        )
+    {
+        add(
+            Level::Notice,
+            format!("no drill in the last {DRILL_DAYS_MAX} days"),
+            "move drill --config FILE",
+            TEST_SITE,
+        );
+    }
+    let verified = standby
+        .mirror
+        .last_verify
+        .as_ref()
+        .filter(|last| last.verdict == VerifyVerdict::Equal);
+    if is_overdue(verified.map(|last| last.at_unix), VERIFICATION_DAYS_MAX) {
+        add(
+            Level::Notice,
+            format!("no verification in the last {VERIFICATION_DAYS_MAX} days"),
+            "mirror verify",
+            TEST_SITE,
+        );
+    }
+    all
+}
+
+/// Warns unless all nodes have the same value of `name`. `values` has pairs of a value and a node.
+fn compare<'a>(
+    check: Check,
+    name: &str,
+    values: impl Iterator<Item = (&'a str, &'a str)>,
+    fix: &str,
+) -> Option<Finding> {
+    let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
+    for (value, node) in values {
+        groups.entry(value).or_default().insert(node);
+    }
+    let describe = |(value, nodes): (&&str, &BTreeSet<&str>)| {
+        format!(
+            "{value} ({})",
+            Vec::from_iter(nodes.iter().copied().take(FINDINGS_MAX)).join(", ")
+        )
+    };
+    let text = format!(
+        "{name} is {}",
+        Vec::from_iter(groups.iter().take(FINDINGS_MAX).map(describe)).join(" but ")
+    );
+    (!groups.is_empty()).then(|| check.finding(Level::Warning.when(groups.len() > 1), text, fix))
+}

@@ -1,0 +1,200 @@
+//! The routes of the admin port. A request reaches them only after it has been authorized.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::{
+    Extension, Router,
+    body::Body,
+    extract::State,
+    response::{IntoResponse, Response},
+    routing::{MethodRouter, get, post},
+};
+use bytes::Bytes;
+use futures_util::{future::BoxFuture, stream};
+use http::{Method, StatusCode, Uri, header::CONTENT_TYPE};
+use meridian_mirror::status::{MirrorStatus, State as MirrorState};
+use serde::Serialize;
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, mpsc},
+};
+
+use super::{connections::Streaming, page};
+use crate::NodeStatus;
+
+/// Longer than the time that a node waits for the others, so that it can report slow ones as missing.
+const COLLECT_TIMEOUT: Duration = Duration::from_millis(4500);
+
+pub(super) const ROUTES: &str = "routes: / /healthz /readyz /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
+
+const JSON: &str = "application/json";
+const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// What a node provides to its admin port. The functions run on the admin thread and must not block.
+pub struct Routes {
+    /// Returns why the node should get no traffic.
+    pub not_ready: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// Returns Prometheus text.
+    pub metrics: Box<dyn Fn() -> String + Send + Sync>,
+    /// Returns the node's status.
+    pub status: Box<dyn Fn() -> NodeStatus + Send + Sync>,
+    /// Collects the status of all nodes. The future must limit its own cost.
+    pub collect: Box<dyn Fn() -> BoxFuture<'static, Option<Documents>> + Send + Sync>,
+    /// The operator actions, by path. Each runs once at a time.
+    pub actions: Vec<(&'static str, Action)>,
+    /// The runtime in which actions spawn their tasks.
+    pub runtime: Handle,
+}
+
+/// The result of one collection, as JSON.
+#[derive(Clone, Debug)]
+pub struct Documents {
+    /// The [`Observation`](crate::Observation).
+    pub all: Bytes,
+    /// The [`Overview`](crate::overview::Overview).
+    pub overview: Bytes,
+}
+
+/// Starts an operator action from a query string. Returns its output, or why the query is invalid.
+pub type Action = Arc<dyn Fn(&str) -> Result<Lines, String> + Send + Sync>;
+
+/// The output of an action, as newline-terminated lines. The channel closes when the client disconnects.
+pub type Lines = mpsc::Receiver<String>;
+
+/// `/session.json`: who the client is.
+#[derive(Clone, Serialize)]
+pub(super) struct Session {
+    pub(super) operator: bool,
+    pub(super) name: Option<String>,
+    pub(super) token_file: Option<String>,
+}
+
+type Node = State<Arc<Routes>>;
+
+impl Routes {
+    pub(super) fn into_router(mut self) -> Router {
+        let mut router = page::router()
+            .route("/healthz", get("ok\n"))
+            .route("/readyz", get(readiness))
+            .route(
+                "/metrics",
+                get(async |node: Node| ([(CONTENT_TYPE, PROMETHEUS)], (node.metrics)())),
+            )
+            .route(
+                "/session.json",
+                get(async |session: Extension<Session>| json(&session.0)),
+            )
+            .route(
+                "/status.json",
+                get(async |node: Node| json(&(node.status)())),
+            )
+            .route(
+                "/status-all.json",
+                get(|node| collected(node, |documents| documents.all)),
+            )
+            .route(
+                "/overview.json",
+                get(|node| collected(node, |documents| documents.overview)),
+            )
+            .route("/mirror.json", get(mirror))
+            .route("/move.json", get(site))
+            .fallback(async |method| match method {
+                Method::GET | Method::HEAD => (StatusCode::NOT_FOUND, ROUTES),
+                _ => (
+                    StatusCode::METHOD_NOT_ALLOWED,
+                    "this node has no such action\n",
+                ),
+            });
+        for (path, start) in self.actions.drain(..) {
+            router = router.route(path, action(start));
+        }
+        router.with_state(Arc::new(self))
+    }
+}
+
+async fn readiness(node: Node) -> Response {
+    match (node.not_ready)() {
+        None => text(StatusCode::OK, "ready"),
+        Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, &reason),
+    }
+}
+
+async fn collected(node: Node, select: fn(Documents) -> Bytes) -> Response {
+    match tokio::time::timeout(COLLECT_TIMEOUT, (node.collect)()).await {
+        Ok(Some(documents)) => ([(CONTENT_TYPE, JSON)], select(documents)).into_response(),
+        Ok(None) | Err(_) => text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "status request timed out; retry, or use a node in another region",
+        ),
+    }
+}
+
+async fn mirror(node: Node) -> Response {
+    let NodeStatus { mirror, site, .. } = (node.status)();
+    let idle = site.filter(|site| !site.is_alone).map(|site| MirrorStatus {
+        state: MirrorState::Waiting,
+        reason: match site.election.elected {
+            Some(_) => "this site is the home, so nothing is mirrored into its cluster".to_owned(),
+            None => site.problem.unwrap_or_default(),
+        },
+        name: site.region,
+        ..MirrorStatus::default()
+    });
+    match mirror.or(idle) {
+        Some(mirror) => json(&mirror),
+        None => text(
+            StatusCode::NOT_FOUND,
+            "this node has no mirror: use a node whose configuration has [mirror]",
+        ),
+    }
+}
+
+async fn site(node: Node) -> Response {
+    match (node.status)().site {
+        Some(site) => json(&site),
+        None => text(
+            StatusCode::NOT_FOUND,
+            "this node is not part of a site: use a hub",
+        ),
+    }
+}
+
+fn action(start: Action) -> MethodRouter<Arc<Routes>> {
+    let permits = Arc::new(Semaphore::new(1));
+    post(
+        move |node: Node, Extension(streaming): Extension<Streaming>, uri: Uri| async move {
+            let Ok(permit) = permits.try_acquire_owned() else {
+                return text(
+                    StatusCode::CONFLICT,
+                    "this action is already in progress; retry when it has ended",
+                );
+            };
+            let _entered = node.runtime.enter();
+            let mut lines = match start(uri.query().unwrap_or_default()) {
+                Ok(lines) => lines,
+                Err(problem) => return text(StatusCode::BAD_REQUEST, &problem),
+            };
+            let guards = (permit, streaming.start());
+            let lines = stream::poll_fn(move |context| {
+                let _held = &guards;
+                lines
+                    .poll_recv(context)
+                    .map(|line| line.map(Ok::<_, Infallible>))
+            });
+            (
+                [(CONTENT_TYPE, "application/jsonl")],
+                Body::from_stream(lines),
+            )
+                .into_response()
+        },
+    )
+}
+
+fn json(document: &impl Serialize) -> Response {
+    let text = serde_json::to_string_pretty(document).expect("all map keys are strings or numbers");
+    ([(CONTENT_TYPE, JSON)], text).into_response()
+}
+
+fn text(status: StatusCode, line: &str) -> Response {
+    (status, format!("{line}\n")).into_response()
+}

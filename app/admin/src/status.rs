@@ -1,0 +1,289 @@
+//! The status document of a node, and the problems that follow from it.
+//!
+//! Readiness only shows whether the node can serve clients. A ready node may still have lost its home or its
+//! standby, which appears as a problem.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+use meridian_delegate::{LinkRole, LinkStatus};
+use meridian_engine::{EngineStatus, FrontendStatus, RequestCounts};
+use meridian_home::{HomeStatus, audit::DIRECT_WRITE_WINDOW};
+use meridian_mirror::status::{MirrorStatus, State};
+use meridian_revlog::topology::RejectedRecords;
+use meridian_site::{ElectionRole, MoveStatus, SiteStatus, Takeover, drill::Record};
+use serde::{Deserialize, Serialize};
+
+use crate::{Finding, Level, history::History};
+
+/// How many past moves are kept.
+pub const MOVES_MAX: usize = 32;
+
+/// `/status.json`. Nodes send the same document to each other.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStatus {
+    /// The release of Meridian.
+    pub version: String,
+    /// What the node mainly does.
+    pub role: Role,
+    /// Time since it started.
+    pub uptime_seconds: u64,
+    /// Whether `/readyz` succeeds.
+    pub ready: bool,
+    /// Why it does not.
+    pub not_ready: Option<String>,
+    /// The result of [`Self::find_problems`].
+    pub problems: Vec<String>,
+    /// The replica and the home.
+    #[serde(flatten)]
+    pub engine: EngineStatus,
+    /// Open connections of all clients.
+    pub connections: u64,
+    /// The frontends, by protocol.
+    pub frontends: BTreeMap<String, FrontendStatus>,
+    /// The links, unless the node connects directly to etcd.
+    pub link: Option<LinkStatus>,
+    /// Present on a hub.
+    pub site: Option<SiteStatus>,
+    /// The standby of the node's `[mirror]` or of its site.
+    pub mirror: Option<MirrorStatus>,
+    /// Whether that standby can take over.
+    pub takeover: Option<Takeover>,
+    /// Whether this node can run a drill and store its result.
+    pub can_drill: bool,
+    /// The last successful drill.
+    pub last_drill: Option<Record>,
+    /// One message for each of the node's logins that etcd rejects.
+    pub rejected_logins: Vec<String>,
+    /// Topology records that this node has ignored.
+    pub rejected_topology_records: Option<RejectedRecords>,
+    /// The checks of the node's machine.
+    pub host: HostReport,
+    /// The TCP address of the admin port.
+    pub admin: Option<SocketAddr>,
+    /// Whether that port uses TLS.
+    pub admin_tls: bool,
+    /// Past moves. Sent only to other nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub journal: Option<Journal>,
+    /// The node's last hour. Sent only to other nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub history: Option<History>,
+}
+
+/// What a node mainly does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// It serves clients.
+    Gateway,
+    /// It runs a `[mirror]`, and serves no clients.
+    Mirror,
+    /// It serves only other nodes.
+    #[default]
+    Hub,
+}
+
+/// A node's checks of its own machine.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct HostReport {
+    /// The wall clock, in Unix milliseconds.
+    pub time_ms: i64,
+    /// The state of its certificates, secrets and disks.
+    pub findings: Vec<Finding>,
+    /// The settings that must be equal at all sites.
+    pub shared_settings: BTreeMap<String, String>,
+}
+
+/// A hub's details of past moves. The topology record has neither times nor failed moves.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Journal {
+    /// The moves that this hub performed, without their steps.
+    pub moves: Vec<MoveStatus>,
+    /// When each epoch began, in Unix seconds.
+    pub epochs: BTreeMap<u64, u64>,
+}
+
+impl NodeStatus {
+    /// Returns what needs an operator's attention, whether or not the node is ready.
+    pub fn find_problems(&self) -> Vec<String> {
+        let host = self
+            .host
+            .findings
+            .iter()
+            .filter(|found| found.level == Level::Critical);
+        let host = host.map(|found| found.text.clone());
+        self.outage_problems()
+            .into_iter()
+            .chain(self.own_problems())
+            .chain(host)
+            .collect()
+    }
+
+    /// The problems that any outage of the home causes.
+    pub(crate) fn outage_problems(&self) -> Vec<String> {
+        // Without a login the home seems unavailable, although its etcd is healthy.
+        let error = self
+            .engine
+            .home_error
+            .iter()
+            .filter(|_| self.rejected_logins.is_empty());
+        let unavailable = error.map(|error| {
+            let advice = match &self.link {
+                _ if self.site.as_ref().is_some_and(|site| site.is_moving()) => {
+                    "The home is moving"
+                }
+                _ if self.lacks_hub() => {
+                    "No hub is reachable: check the home's hub and the network path to it"
+                }
+                Some(link) if link.role != LinkRole::Hub => "Run `meridian top`",
+                Some(_) | None => {
+                    "If its etcd has lost quorum for good, run `meridian move survey`"
+                }
+            };
+            format!("the home is unavailable: {error}. {advice}")
+        });
+        let idle = self
+            .mirror
+            .iter()
+            .filter(|mirror| mirror.state != State::Following && !mirror.state.needs_operator());
+        unavailable
+            .chain(idle.map(|mirror| format!("mirror {}", describe_mirror(mirror))))
+            .collect()
+    }
+
+    /// The other problems, apart from those of the machine.
+    pub(crate) fn own_problems(&self) -> Vec<String> {
+        let mut all = self.rejected_logins.clone();
+        if self.engine.home_has_leader {
+            all.extend(member_problems("home", &self.engine.home));
+        }
+        if let Some(mirror) = &self.mirror {
+            let failed = mirror
+                .last_verify
+                .as_ref()
+                .filter(|last| last.is_different());
+            let obstacle = self
+                .takeover
+                .as_ref()
+                .and_then(|takeover| takeover.obstacle.as_ref());
+            if mirror.state.needs_operator() {
+                all.push(format!("mirror {}", describe_mirror(mirror)));
+            } else if let Some(failed) = failed {
+                all.push(format!("the last verification failed: {}", failed.result));
+            } else {
+                all.extend(
+                    obstacle.map(|obstacle| format!("this standby cannot take over: {obstacle}")),
+                );
+            }
+            // The warning is refreshed twice a minute; the mirror may have caught up since.
+            all.extend(
+                mirror
+                    .compaction
+                    .warning
+                    .clone()
+                    .filter(|_| mirror.eta_seconds != Some(0.0)),
+            );
+        }
+        if let Some(site) = &self.site {
+            if !self.is_home_hub() {
+                all.extend(member_problems("local etcd", &site.etcd));
+            }
+            let in_sync = site
+                .takeover
+                .as_ref()
+                .filter(|_| site.failover.in_sync.as_ref() == Some(&site.region));
+            let refusal = in_sync.and_then(|takeover| takeover.needs_operator.as_ref());
+            all.extend(
+                refusal.map(|reason| {
+                    format!("this standby would not take over automatically: {reason}")
+                }),
+            );
+            if site.direct_writes > 0 {
+                all.push(format!(
+                    "clients wrote directly to this site's etcd in the last {} minutes, and a move or failover can lose such \
+                     writes. Point them at a gateway. `meridian move switchover --dry-run` shows their keys",
+                    DIRECT_WRITE_WINDOW.as_secs() / 60
+                ));
+            }
+            all.extend(site.problems.iter().cloned());
+        }
+        all.extend(
+            self.frontends
+                .values()
+                .filter_map(|frontend| frontend.problem.clone()),
+        );
+        all
+    }
+
+    /// Returns why the node's standby does not count as one that can take over.
+    ///
+    /// A stopped mirror matters only while the home is up. After that, the standby has all that it can get.
+    pub fn obstacle(&self) -> Option<&str> {
+        let Takeover {
+            obstacle, stopped, ..
+        } = self.takeover.as_ref()?;
+        obstacle
+            .as_deref()
+            .or(stopped.as_deref().filter(|_| self.engine.home_has_leader))
+    }
+
+    /// The age of the oldest write that the node's standby lacks. While the mirror does not follow the home, it is
+    /// the time since the standby was last up to date.
+    pub fn standby_lag_seconds(&self) -> Option<f64> {
+        let mirror = self.mirror.as_ref()?;
+        match mirror.state {
+            State::Following => mirror.lag_seconds,
+            State::Diverged | State::NeedsBootstrap => None,
+            _ => self.takeover.as_ref()?.loss_seconds,
+        }
+    }
+
+    /// Whether this node is the elected hub of its site.
+    pub fn is_elected(&self) -> bool {
+        self.site
+            .as_ref()
+            .is_some_and(|site| site.election.role == ElectionRole::Elected)
+    }
+
+    /// Whether this node is the hub through which the other nodes reach the home.
+    pub fn is_home_hub(&self) -> bool {
+        self.link
+            .as_ref()
+            .is_some_and(|link| link.role == LinkRole::Hub)
+    }
+
+    /// Whether this node needs a hub and reaches none.
+    pub fn lacks_hub(&self) -> bool {
+        !self.is_home_hub() && self.link.as_ref().is_some_and(|link| link.hub.is_none())
+    }
+
+    /// The counts of the frontend that keeps them.
+    pub fn requests(&self) -> Option<RequestCounts> {
+        self.frontends
+            .values()
+            .find_map(|frontend| frontend.requests)
+    }
+}
+
+/// Returns a mirror's state with its reason. States that need an operator are in capitals.
+pub fn describe_mirror(mirror: &MirrorStatus) -> String {
+    let mut name = mirror.state.name().replace('-', " ");
+    if mirror.state.needs_operator() {
+        name.make_ascii_uppercase();
+    }
+    match &*mirror.reason {
+        "" => name,
+        reason => format!("{name}: {reason}"),
+    }
+}
+
+/// One problem for each unhealthy member of `cluster`. `role` names the cluster in the messages.
+fn member_problems(role: &str, cluster: &HomeStatus) -> impl Iterator<Item = String> {
+    let unhealthy = cluster.endpoints.iter().filter(|member| !member.healthy);
+    unhealthy.map(move |member| {
+        let error = member.last_error.as_deref().unwrap_or("not connected");
+        format!("{role} member {} is unhealthy: {error}", member.url)
+    })
+}

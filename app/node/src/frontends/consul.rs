@@ -1,0 +1,342 @@
+//! Builds the Consul frontend from its configuration.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow};
+use meridian_conf::{Conf, Consul, ConsulQuery, ConsulZone, Roles, Secret, StaleRegions};
+use meridian_delegate::NodeName;
+use meridian_engine::{Engine, Reader};
+use meridian_gateway_consul::{
+    CheckRules, FrontendConfig, METRICS, Regions, RegionsConfig, Settings, StalePolicy,
+    catalog::Catalog,
+    dns::{DnsPorts, DnsServer, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
+    keys,
+    rtt::{NoRttSource, RttSource, RttTarget},
+    serve,
+};
+use meridian_keyspace::KeyScope;
+use meridian_runtime::tls;
+
+use super::{Opened, Protocol, scope_problem};
+use crate::{
+    config::{self, to_usize},
+    listener,
+    upstream::Links,
+};
+
+pub(super) const PROTOCOL: Protocol = Protocol {
+    name: "Consul",
+    metrics: METRICS,
+    check,
+    open,
+};
+
+/// Consul's default timeout for a DNS recursor.
+const RECURSOR_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn configured(conf: &Conf) -> Option<&Consul> {
+    conf.roles.gateway()?.consul.as_deref()
+}
+
+fn check(conf: &Conf, scope: &KeyScope) -> Vec<String> {
+    let Some(consul) = configured(conf) else {
+        return Vec::new();
+    };
+    let node_user = conf
+        .roles
+        .home()
+        .and_then(|home| Some(&home.login.as_ref()?.user));
+    let is_open = consul.allow_open && consul.tokens.is_empty();
+    let exposed = node_user
+        .filter(|user| is_open && consul.login.as_ref().is_none_or(|own| own.user == **user));
+    let problems = [
+        listener::tls_problem("gateway.consul.tls", consul.tls.as_ref()),
+        listener::tls_problem("gateway.consul.dns_tls", consul.dns_tls.as_ref().map(|dns| &dns.tls)),
+        config::login_problem("gateway.consul", consul.login.as_ref()),
+        exposed.map(|user| {
+            format!(
+                "gateway.consul.allow_open: refused, because Consul clients without a token would act \
+                 as this node's etcd user {user:?}; set gateway.consul.tokens, or set \
+                 gateway.consul.user to a separate user"
+            )
+        }),
+        scope_problem(scope, "gateway.consul", [keys::PREFIX.as_bytes(), consul.kv_prefix.as_bytes()]),
+    ];
+    problems.into_iter().flatten().collect()
+}
+
+fn open(conf: &Conf) -> Result<Option<Opened>> {
+    let Some(consul) = configured(conf) else {
+        return Ok(None);
+    };
+    let listener = listener::bind("gateway.consul.http", consul.http)?;
+    let dns = consul.dns.map(|dns| {
+        DnsPorts::open(dns).map_err(|error| anyhow!("gateway.consul.dns: {dns}: {error}"))
+    });
+    let (dns, mut dns_tls) = (dns.transpose()?, None);
+    if let Some(port) = &consul.dns_tls {
+        let listener = listener::bind("gateway.consul.dns_tls.listen", port.listen)?;
+        dns_tls = listener::tls(Some(&port.tls), tls::Protocol::Dns)?
+            .map(|tls| TlsPort { listener, tls });
+    }
+    let settings = settings(conf, consul, listener.local_addr()?)?;
+    // Keys contain the region in lowercase.
+    let region = conf.node.region.to_lowercase();
+    let zone = ZoneConfig {
+        domains: [consul.domain.clone()]
+            .into_iter()
+            .chain(consul.zone.alt_domain.clone())
+            .collect(),
+        name_servers: settings.address.parse().into_iter().collect(),
+        recursion: !consul.recursors.is_empty(),
+        ..zone_config(&consul.zone, &region, &settings.agent)
+    };
+    let (catalog, regions) = (
+        Catalog::new(&settings.kv_prefix),
+        regions_config(&consul.query),
+    );
+    let resolvers = Resolvers::new(&consul.recursors, RECURSOR_TIMEOUT);
+    // The frontend may use the node's login only if its clients must present a token.
+    let node_login = conf.roles.home().and_then(|home| home.login.as_ref());
+    let login = consul
+        .login
+        .as_ref()
+        .or(node_login.filter(|_| !consul.tokens.is_empty()));
+    Ok(Some(Opened {
+        derived: Some(catalog.clone()),
+        login: config::read_login(login, config::THE_HOME)
+            .context("cannot read the Consul frontend's login")?,
+        advertise: None,
+        start: Box::new(move |shared| {
+            let engine = Arc::downgrade(shared.engine);
+            let readiness = engine.clone();
+            let regions = Regions::new(regions, &region, move || engine.upgrade()?.staleness());
+            let is_ready = move || {
+                readiness
+                    .upgrade()
+                    .is_some_and(|engine: Arc<Engine>| engine.is_readable_by(Reader::Node))
+            };
+            let zone = Zone::new(zone, catalog.clone(), regions.clone(), is_ready);
+            let zone = zone.map_err(|error| anyhow!("gateway.consul.domain: {error}"))?;
+            let dns = DnsServer::start(dns, dns_tls, zone, resolvers, shared.limiter, shared.tasks);
+            let config = FrontendConfig {
+                limiter: shared.limiter.clone(),
+                listener,
+                dns: dns.context("cannot start DNS")?.address(),
+                settings,
+                rtt: match shared.upstream.links.clone() {
+                    Some(links) => Arc::new(LinkRtt(links)),
+                    None => Arc::new(NoRttSource),
+                },
+            };
+            Ok(Arc::new(serve(
+                config,
+                shared.engine.clone(),
+                catalog,
+                regions,
+                shared.tasks,
+            )?))
+        }),
+    }))
+}
+
+fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<Settings> {
+    let usable = match listen.ip() {
+        ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        ip => ip,
+    };
+    let (advertise, checks) = (
+        consul
+            .advertise
+            .unwrap_or(SocketAddr::new(usable, listen.port())),
+        &consul.checks,
+    );
+    let mut browsers = listener::browsers(&consul.browsers, consul.tls.as_ref());
+    // The name under which Consul clients usually find the API.
+    browsers
+        .hosts
+        .push(format!("consul.service.{}", consul.domain));
+    let node_meta = consul
+        .node_meta
+        .iter()
+        .map(|meta| (meta.name.clone(), meta.value.clone()));
+    let client_nodes = consul
+        .client_nodes
+        .iter()
+        .map(|node| (node.address.to_canonical(), node.name.clone()));
+    Ok(Settings {
+        tls: listener::tls(consul.tls.as_ref(), tls::Protocol::Http1)?,
+        browsers,
+        domain: consul.domain.clone(),
+        kv_prefix: consul.kv_prefix.clone().into_bytes(),
+        discovery_max_stale: consul.discovery_max_stale,
+        tokens: consul
+            .tokens
+            .iter()
+            .map(Secret::reveal)
+            .map(str::to_owned)
+            .collect(),
+        agent: consul.agent.as_ref().unwrap_or(&conf.node.name).clone(),
+        address: consul
+            .address
+            .clone()
+            .unwrap_or_else(|| advertise.ip().to_string()),
+        node_meta: node_meta.collect(),
+        advertise: advertise.to_string(),
+        client_nodes: client_nodes.collect(),
+        trusted_proxies: consul.trusted_proxies.clone(),
+        checks: CheckRules {
+            allow_networks: checks.allow_networks.clone(),
+            deny_networks: checks.deny_networks.clone(),
+            allow_methods: checks.allow_methods.clone(),
+            allow_headers: checks.allow_headers.clone(),
+            protected: protected_addresses(&conf.roles),
+        },
+    })
+}
+
+/// The configured etcd clusters and link ports, which health checks may not connect to.
+fn protected_addresses(roles: &Roles) -> Vec<String> {
+    let clusters = [
+        roles.home(),
+        roles.mirror().map(|mirror| &mirror.standby),
+        roles.moving().and_then(|moving| moving.arbiter.as_ref()),
+    ];
+    let endpoints = clusters.into_iter().flatten().flat_map(|cluster| {
+        let peers = cluster.peers.iter().flat_map(|peers| &peers.endpoints);
+        cluster.endpoints.iter().chain(peers)
+    });
+    let links = [
+        roles.hub().map(|hub| hub.listen),
+        roles.uplink().map(|uplink| uplink.listen),
+        roles.moving().map(|moving| moving.listen),
+    ];
+    endpoints
+        .map(ToString::to_string)
+        .chain(links.iter().flatten().map(ToString::to_string))
+        .collect()
+}
+
+fn regions_config(query: &ConsulQuery) -> RegionsConfig {
+    let ConsulQuery {
+        staleness_max,
+        stale_regions,
+    } = query;
+    RegionsConfig {
+        staleness_max: *staleness_max,
+        policy: match stale_regions {
+            StaleRegions::Last => StalePolicy::Last,
+            StaleRegions::Skip => StalePolicy::Skip,
+            StaleRegions::Serve => StalePolicy::Serve,
+        },
+    }
+}
+
+fn zone_config(zone: &ConsulZone, region: &str, agent: &str) -> ZoneConfig {
+    let ConsulZone {
+        only_passing,
+        node_ttl,
+        service_ttl,
+        udp_answer_limit,
+        a_record_limit,
+        truncate,
+        node_meta_txt,
+        ..
+    } = zone;
+    let services = service_ttl.iter().map(|ttl| (ttl.service.clone(), ttl.ttl));
+    ZoneConfig {
+        only_passing: *only_passing,
+        ttls: Ttls {
+            node: *node_ttl,
+            services: services.collect(),
+        },
+        udp_answer_limit: to_usize(*udp_answer_limit),
+        a_record_limit: to_usize(*a_record_limit),
+        truncate: *truncate,
+        node_meta_txt: *node_meta_txt,
+        ..ZoneConfig::new(region, agent)
+    }
+}
+
+/// Gives the Consul frontend the round-trip times that the links measure.
+struct LinkRtt(Links);
+
+impl RttSource for LinkRtt {
+    fn address(&self) -> Option<String> {
+        Some(self.0.rtt_node()?.rtt_address().to_owned())
+    }
+
+    fn set_targets(&self, targets: &[RttTarget]) {
+        let Some(node) = self.0.rtt_node() else {
+            return;
+        };
+        let targets = targets.iter().map(|target| {
+            let name = NodeName {
+                region: target.region.clone(),
+                name: target.name.clone(),
+            };
+            (name, target.address.clone())
+        });
+        node.rtt_monitor().set_targets(targets.collect());
+    }
+
+    fn measured(&self) -> BTreeMap<Arc<str>, Duration> {
+        let mut measured = BTreeMap::new();
+        let mut add = |region: &str, rtt: Duration| {
+            let least: &mut Duration = measured.entry(Arc::from(region)).or_insert(rtt);
+            *least = rtt.min(*least);
+        };
+        for peer in self.0.status().wan_peers() {
+            let region = peer.peer.split('/').next().unwrap_or_default();
+            if let Ok(rtt) = Duration::try_from_secs_f64(peer.rtt_ms / 1e3) {
+                add(region, rtt);
+            }
+        }
+        if let Some(node) = self.0.rtt_node() {
+            for (name, rtt) in node.rtt_monitor().measured() {
+                add(&name.region, rtt);
+            }
+        }
+        measured
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_cannot_reach_any_etcd_in_the_configuration() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path();
+        let common = "node = { name = 'hub', region = 'us' }
+            home = { endpoints = ['http://10.0.0.1:2379'] }";
+        let site = format!(
+            "hub = {{ listen = '127.0.0.1:7379' }}
+            link = {{ ca = {path:?}, cert = {path:?}, key = {path:?} }}
+            [move]
+            first = 'us'
+            state_dir = '/tmp/site'
+            sites = {{ us = ['10.0.0.1:7379'], eu = ['10.0.1.1:7379'] }}
+            arbiter = {{ endpoints = ['http://10.0.2.1:2379', 'http://10.0.2.2:2379'] }}"
+        );
+        let mirror = "[mirror]
+            name = 'standby'
+            [mirror.standby]
+            endpoints = ['http://10.0.3.1:2379']
+            peers = { endpoints = ['http://10.0.3.1:2380'] }";
+        for tables in [&site, mirror] {
+            let text = format!("{common}\n{tables}");
+            let conf = meridian_conf::parse(&text, path, Default::default()).unwrap();
+            let protected = protected_addresses(&conf.roles);
+            for url in text.split('\'').filter(|part| part.starts_with("http://")) {
+                assert!(protected.contains(&url.to_owned()), "{url}: {protected:?}");
+            }
+        }
+    }
+}

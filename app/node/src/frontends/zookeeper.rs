@@ -1,0 +1,81 @@
+//! Builds the ZooKeeper frontend from its configuration.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use meridian_conf::{Conf, ZooKeeper};
+use meridian_gateway_zookeeper::{Config, METRICS, State, serve};
+use meridian_keyspace::KeyScope;
+use meridian_runtime::tls;
+
+use super::{Opened, Protocol, scope_problem};
+use crate::{config, listener};
+
+pub(super) const PROTOCOL: Protocol = Protocol {
+    name: "ZooKeeper",
+    metrics: METRICS,
+    check,
+    open,
+};
+
+fn configured(conf: &Conf) -> Option<&ZooKeeper> {
+    conf.roles.gateway()?.zookeeper.as_deref()
+}
+
+fn check(conf: &Conf, scope: &KeyScope) -> Vec<String> {
+    let Some(zookeeper) = configured(conf) else {
+        return Vec::new();
+    };
+    let node_login = conf.roles.home().and_then(|home| home.login.as_ref());
+    let is_node_user = node_login.is_some_and(|node| {
+        zookeeper
+            .login
+            .as_ref()
+            .is_none_or(|own| own.user == node.user)
+    });
+    let problems = [
+        config::login_problem("gateway.zookeeper", zookeeper.login.as_ref()),
+        listener::tls_problem("gateway.zookeeper.tls", zookeeper.tls.as_ref()),
+        is_node_user.then(|| "gateway.zookeeper.user: ZooKeeper clients must not act as home.user; set a separate etcd user".to_owned()),
+        scope_problem(scope, "gateway.zookeeper", [zookeeper.prefix.as_bytes(), meridian_revlog::topology::KEY]),
+    ];
+    problems.into_iter().flatten().collect()
+}
+
+fn open(conf: &Conf) -> Result<Option<Opened>> {
+    let Some(conf) = configured(conf) else {
+        return Ok(None);
+    };
+    let listener = listener::bind("gateway.zookeeper.listen", conf.listen)?;
+    let http = conf
+        .http
+        .map(|address| listener::bind("gateway.zookeeper.http", address))
+        .transpose()?;
+    let config = Config {
+        tls: listener::tls(conf.tls.as_ref(), tls::Protocol::Raw)?,
+        http_tls: listener::tls(conf.tls.as_ref(), tls::Protocol::Http1)?,
+        browsers: listener::browsers(&conf.browsers, conf.tls.as_ref()),
+        min_session_timeout: conf.min_session_timeout,
+        max_session_timeout: conf.max_session_timeout,
+        container_check_interval: conf.container_check_interval,
+        super_digest: conf.super_digest.as_ref().map(|id| id.reveal().to_owned()),
+        commands: conf.commands.clone(),
+    };
+    let state = State::new(&conf.prefix);
+    Ok(Some(Opened {
+        derived: Some(state.clone()),
+        login: config::read_login(conf.login.as_ref(), config::THE_HOME)?,
+        advertise: None,
+        start: Box::new(move |shared| {
+            Ok(Arc::new(serve(
+                config,
+                listener,
+                http,
+                shared.engine.clone(),
+                state,
+                shared.limiter,
+                shared.tasks,
+            )?))
+        }),
+    }))
+}

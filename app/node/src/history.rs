@@ -1,0 +1,118 @@
+//! Records a node's past: the samples for the charts, the moves of its site, and its last drill.
+
+use std::{
+    fs,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use meridian_admin::{
+    Journal, MOVES_MAX, NodeStatus,
+    history::{SAMPLE_SECONDS, Sample},
+};
+use meridian_runtime::{replace_file, unix_secs, unix_time};
+use meridian_site::{MoveStatus, drill::Record};
+
+use crate::{metrics, status::Components};
+
+/// Takes a sample in every interval. Never returns.
+pub(crate) async fn record(
+    node: Arc<Components>,
+    drill_file: Option<PathBuf>,
+    journal_file: Option<PathBuf>,
+) {
+    let stored = journal_file
+        .as_ref()
+        .and_then(|file| serde_json::from_slice(&fs::read(file).ok()?).ok());
+    let mut journal: Journal = stored.unwrap_or_default();
+    let (mut previous, mut last_epoch, mut counted_epoch) =
+        ((Instant::now(), Sample::default()), None, 0);
+    loop {
+        let status = node.status();
+        let current = (
+            Instant::now(),
+            Sample::of(&status, node.upstream.wan_bytes()),
+        );
+        let (time, old) = std::mem::replace(&mut previous, current);
+        node.past.lock().1.push(
+            unix_secs(),
+            old,
+            current.1,
+            (current.0 - time).as_secs_f64(),
+        );
+        count_failovers(&node, &mut counted_epoch);
+
+        // Record the start of an epoch only if the home was available at the previous sample.
+        // Otherwise the epoch may have begun much earlier.
+        let epoch = status.engine.epoch;
+        let new_epoch = last_epoch
+            .is_some_and(|last| 0 < last && last < epoch)
+            .then_some(epoch);
+        last_epoch = status.engine.home_has_leader.then_some(epoch);
+        let is_changed = journal_file.is_some() && update_journal(&mut journal, new_epoch, status);
+        node.past.lock().0 = journal.clone();
+        if let Some(drill_file) = drill_file.clone() {
+            let (node, changed) = (
+                node.clone(),
+                journal_file
+                    .clone()
+                    .filter(|_| is_changed)
+                    .zip(serde_json::to_vec(&journal).ok()),
+            );
+            let storing = tokio::task::spawn_blocking(move || {
+                if let Some(Err(error)) = changed.map(|(file, json)| replace_file(&file, &json)) {
+                    tracing::warn!(%error, "cannot store the history of moves");
+                }
+                let drill = Record::load(&drill_file).ok().flatten();
+                node.stored.lock().last_drill = drill;
+            });
+            let _ = storing.await;
+        }
+        // Sleep until the next interval starts, so that delays do not add up and skip an interval.
+        let (now, interval) = (unix_time().as_millis() as u64, SAMPLE_SECONDS * 1000);
+        tokio::time::sleep(Duration::from_millis(interval - now % interval)).await;
+    }
+}
+
+/// Counts the failovers to this node's region after the epoch `counted`, which is zero until a record is known.
+fn count_failovers(node: &Components, counted: &mut u64) {
+    let Some(record) = node.upstream.topology() else {
+        return;
+    };
+    let since = std::mem::replace(counted, record.epoch);
+    let new = record
+        .succession
+        .iter()
+        .filter(|entry| 0 < since && since < entry.epoch);
+    metrics::count_failovers(
+        new.filter(|entry| entry.lossy && entry.home == node.name.region)
+            .count(),
+    );
+}
+
+/// Returns whether anything was added.
+fn update_journal(
+    Journal { moves, epochs }: &mut Journal,
+    new_epoch: Option<u64>,
+    status: NodeStatus,
+) -> bool {
+    let last_move = status
+        .is_elected()
+        .then_some(status.site)
+        .flatten()
+        .and_then(|site| site.moving);
+    let ended = last_move
+        .filter(|last| last.ended.is_some() && moves.iter().all(|known| known.id != last.id));
+    let is_changed = new_epoch.is_some() || ended.is_some();
+    moves.extend(ended.map(|status| MoveStatus {
+        steps: Vec::new(),
+        ..status
+    }));
+    moves.drain(..moves.len().saturating_sub(MOVES_MAX));
+    epochs.extend(new_epoch.map(|epoch| (epoch, unix_secs())));
+    if epochs.len() > MOVES_MAX {
+        epochs.pop_first();
+    }
+    is_changed
+}

@@ -1,0 +1,220 @@
+//! What a hub reports about its site.
+
+use meridian_home::HomeStatus;
+use meridian_keyspace::Revision;
+use meridian_mirror::status::{MirrorStatus, Mode, State, StatusTracker};
+use meridian_revlog::topology::{EpochEntry, Phase, Topology};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    arbiter::FailoverStatus,
+    context::{Context, Divergence},
+    health::SiteHealth,
+    machine::Stage,
+    progress::MoveStatus,
+    takeover::{self, Takeover},
+};
+
+/// The state of a site. All its hubs show what the elected one reports, apart from `election` and `etcd`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SiteStatus {
+    /// The site's region.
+    pub region: String,
+    /// Whether this is a [lone site](crate::SiteConfig::is_alone).
+    pub is_alone: bool,
+    /// What it is doing.
+    pub stage: Stage,
+    /// For how long it has been in that stage.
+    pub stage_seconds: u64,
+    /// The home region, if known.
+    pub home: Option<String>,
+    /// The highest epoch seen.
+    pub epoch: u64,
+    /// The record in the site's own cluster.
+    pub record: Option<RecordStatus>,
+    /// The revision up to which the standby equals the home. Zero if unknown, and on the home.
+    pub position: i64,
+    /// The state of the site's cluster as a standby, even while no mirror runs. `None` on the home.
+    pub mirror: Option<MirrorStatus>,
+    /// Set if the cluster has diverged and must be rebuilt.
+    pub divergence: Option<Divergence>,
+    /// Whether this standby can take over. `None` on a site that is the home or is becoming it.
+    pub takeover: Option<Takeover>,
+    /// The health of the site's cluster.
+    pub health: SiteHealth,
+    /// The current or last move of this process.
+    pub moving: Option<MoveStatus>,
+    /// Automatic failover and synchronous mode.
+    pub failover: FailoverStatus,
+    /// On the home, a lower bound of the revisions that clients have recently written to etcd directly.
+    pub direct_writes: usize,
+    /// On the home, the standby that has revisions which the home has lost. The home then does not serve.
+    pub behind_standby: Option<String>,
+    /// What currently blocks the site.
+    pub problem: Option<String>,
+    /// What is wrong with the site, including `problem` but not what the fields above show.
+    pub problems: Vec<String>,
+    /// This hub's view of the election.
+    pub election: ElectionStatus,
+    /// This hub's connections to the members of the site's cluster.
+    pub etcd: HomeStatus,
+}
+
+/// A hub's view of its site's election.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ElectionStatus {
+    /// This hub's role.
+    pub role: ElectionRole,
+    /// Whether it is elected and no other hub can be. False while etcd is down, although the role stays.
+    pub is_exclusive: bool,
+    /// The name of the elected hub, if it responds.
+    pub elected: Option<String>,
+    /// The site's hubs that respond, including this one.
+    pub hubs: std::collections::BTreeSet<String>,
+}
+
+/// Whether a hub acts for its site.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ElectionRole {
+    /// It runs the site's mirror and performs moves.
+    Elected,
+    /// It forwards calls to the elected hub.
+    #[default]
+    Waiting,
+}
+
+/// The parts of a topology record that concern operators.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "see the fields of `Topology`")]
+pub struct RecordStatus {
+    pub epoch: u64,
+    pub home: String,
+    pub base: i64,
+    /// In hexadecimal, because many JSON parsers round a 64-bit number.
+    pub cluster_id: String,
+    pub phase: Phase,
+    pub succession: Vec<EpochEntry>,
+    pub sites: Vec<String>,
+}
+
+impl From<&Topology> for RecordStatus {
+    fn from(record: &Topology) -> Self {
+        Self {
+            epoch: record.epoch,
+            home: record.home.clone(),
+            base: record.base,
+            cluster_id: format!("{:x}", record.cluster_id),
+            phase: record.phase.clone(),
+            succession: record.succession.clone(),
+            sites: record.sites.keys().cloned().collect(),
+        }
+    }
+}
+
+impl SiteStatus {
+    /// Whether the site is handing the home over, or is taking over.
+    pub fn is_moving(&self) -> bool {
+        matches!(
+            self.stage,
+            Stage::Draining | Stage::TakingOver | Stage::Writing | Stage::Promoting
+        )
+    }
+    /// Returns the status of the site that `cx` drives, without I/O.
+    pub(crate) fn of(cx: &Context) -> Self {
+        let (driver, config) = (cx.driver_state.lock().clone(), &cx.parts.config);
+        let home = cx.role().record().map(|record| record.home.clone());
+        let is_standby = home.as_ref() != Some(&config.region) && !config.is_alone();
+        let mirror = is_standby.then(|| standby_status(cx));
+        let problem = driver.problem.or(cx.mirror.lock().problem.clone());
+        let behind_standby = cx.history.lock().blocking.clone();
+        let direct_writes = cx.observed.lock().direct_writes;
+        let mut status = Self {
+            region: config.region.clone(),
+            is_alone: config.is_alone(),
+            stage: driver.stage,
+            stage_seconds: driver
+                .stage_since
+                .map_or(0, |since| since.elapsed().as_secs()),
+            home,
+            epoch: driver.epoch,
+            record: driver.record.as_ref().map(RecordStatus::from),
+            position: cx.position().get(),
+            takeover: mirror
+                .as_ref()
+                .and_then(|mirror| takeover::status(cx, mirror)),
+            mirror,
+            divergence: cx.divergence(),
+            health: cx.health(),
+            moving: driver.last_move,
+            failover: cx.arbiter.status(),
+            direct_writes: if driver.stage == Stage::Following {
+                0
+            } else {
+                direct_writes
+            },
+            behind_standby,
+            problem: problem.or(cx.lockout.problem()),
+            ..Self::default()
+        };
+        status.problems = problems(cx, &status);
+        status
+    }
+}
+
+fn standby_status(cx: &Context) -> MirrorStatus {
+    let idle = || StatusTracker::new(&cx.parts.config.name, Mode::Parity).status();
+    let mut status = cx.mirror_status().unwrap_or_else(idle);
+    status.last_verify = cx.verification.last();
+    if let Some(diverged) = cx.divergence() {
+        status.state = State::Diverged;
+        status.reason = diverged.to_string();
+        status.mirrored_revision = diverged.base - 1;
+        status.standby_revision = diverged.last;
+    } else if let Some(reason) = cx.mismatch()
+        && !status.state.needs_operator()
+    {
+        // Found before a restart; the mirror cannot check it again while the home is down.
+        status.state = State::Diverged;
+        status.reason = reason;
+    }
+    status
+}
+
+fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
+    let mut problems = Vec::from_iter(site.problem.clone());
+    problems.extend(cx.history.lock().problems());
+    problems.extend(cx.failover_problem.lock().clone());
+    problems.extend(cx.arbiter.problems());
+    problems.extend(site.health.quota_warning(&site.region, None));
+    let home_auth = *cx.home_auth.lock();
+    if site.stage == Stage::Following {
+        problems.extend(home_auth.and(site.health.auth_warning(&site.region, home_auth)));
+        let is_outdated = site
+            .record
+            .as_ref()
+            .is_none_or(|record| record.epoch < site.epoch);
+        if is_outdated && site.home.as_ref() == Some(&site.region) {
+            problems.push(
+                "this site should be the home, but its etcd is older than its last move. Restore a newer backup, or \
+                 run `meridian move failover` at another site".to_owned(),
+            );
+        }
+    }
+    if site.stage != Stage::Leading || site.is_alone {
+        return problems;
+    }
+    problems.extend(site.health.write_problem(&site.region));
+    for region in cx.parts.config.others() {
+        let problem = match cx.parts.standbys.position(region) {
+            None => "is not connected",
+            Some(Revision::ZERO) => "has no usable copy",
+            Some(_) => continue,
+        };
+        problems.push(format!(
+            "standby site {region} {problem}: run `meridian status` on its hub"
+        ));
+    }
+    problems
+}
