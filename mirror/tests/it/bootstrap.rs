@@ -328,6 +328,9 @@ const MOVED: VirtualCluster = VirtualCluster {
 
 #[async_trait::async_trait]
 impl Home for Moved {
+    fn describe(&self) -> meridian_home::HomeStatus {
+        self.0.describe()
+    }
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
         Ok(MOVED.rewrite_reply(call.method, self.0.unary(call).await?))
     }

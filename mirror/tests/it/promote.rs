@@ -45,6 +45,14 @@ async fn fill_standby(standby: &TestCluster) {
     }
 }
 
+/// Replaces the marker of a parity mirror with that of logical ones.
+async fn mark_logical(standby: &TestCluster) {
+    standby.lease_revoke(MARKER).await.unwrap();
+    standby
+        .grant(LOGICAL_MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
+        .await;
+}
+
 async fn run(standby: &Cluster) -> Result<PromotionReport, PromoteError> {
     promote::run(standby, &PromoteOptions::default(), &|_| {}).await
 }
@@ -330,6 +338,7 @@ async fn promotion_key_of_another_cluster_is_ignored() {
 async fn logical_promotion_selects_leases_by_their_keys() {
     for standby in standbys().await {
         fill_standby(&standby).await;
+        mark_logical(&standby).await;
         let within = [
             KeyRange::from_wire(b"b", b"d"),
             KeyRange::from_wire(b"d", &[]),
@@ -466,6 +475,7 @@ async fn only_a_standalone_parity_promotion_deletes_the_topology_record() {
     let standby = TestCluster::embedded();
     fill_standby(&standby).await;
     standby.put(key, &record).await;
+    mark_logical(&standby).await;
     let all = [KeyRange::from_wire(b"b", b"e")];
     run_logical(&standby, "one", &all).await.unwrap();
     assert!(standby.has(key).await);
@@ -481,8 +491,9 @@ async fn restored_leases_are_renewed_until_the_promotion_ends() {
     let each = [None, Some(scope)].map(async |scope| {
         let standby = TestCluster::etcd(newest()).await;
         let is_logical = scope.is_some();
+        let marker = if is_logical { LOGICAL_MARKER } else { MARKER };
         standby
-            .grant(MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
+            .grant(marker.get(), marker_ttl(Hold::of_seconds(HOLD)))
             .await;
         standby.grant(1, 3 + HOLD).await;
         standby.grant(2, 3).await;
