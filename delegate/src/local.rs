@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::Topology;
+use meridian_revlog::{Epoch, topology::Topology};
 use meridian_runtime::TaskGroup;
 
 use crate::{
@@ -163,7 +163,7 @@ impl LocalNode {
         let (log, [wan, lan]) = (self.relay().stats(), self.tracker.totals());
         let position = log.at.map_or(0, |at| at.revision.get());
         LinkStatus {
-            epoch: log.at.map_or(0, |at| at.epoch.get()),
+            epoch: log.at.map_or(Epoch::ZERO, |at| at.epoch),
             position,
             head: position,
             wan_in_bytes: wan.received,

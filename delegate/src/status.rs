@@ -1,5 +1,6 @@
 //! The link section of `meridian status`. Field names are part of the JSON output.
 
+use meridian_revlog::Epoch;
 use std::time::Duration;
 
 use prost::Message;
@@ -39,7 +40,7 @@ pub struct LinkStatus {
     pub delegate: Option<String>,
     /// The term of the delegate's assignment.
     pub term: u64,
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The last revision received.
     pub position: i64,
     /// The last revision that the hub has announced.

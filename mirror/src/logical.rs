@@ -13,7 +13,7 @@ mod writer;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use meridian_home::Follower;
-use meridian_revlog::{Epoch, LogError};
+use meridian_revlog::LogError;
 use meridian_runtime::Backoff;
 use tokio::time::MissedTickBehavior;
 
@@ -137,7 +137,7 @@ async fn follow(
 ) -> Result<String, Stop> {
     let (source, tracker) = (&context.source, &context.tracker);
     let position = writer.checkpoint.position();
-    let epoch = Some(Epoch::new(writer.checkpoint.epoch.unwrap_or(0)));
+    let epoch = Some(writer.checkpoint.epoch.unwrap_or_default());
     let from = position.revision.next();
     let mut log = match Follower::open(&*source.log, from, epoch, LOG_OPEN_TIMEOUT).await {
         Ok(log) => log,

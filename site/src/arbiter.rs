@@ -116,8 +116,7 @@ impl ArbiterClient {
     /// Changes the machine, and publishes its policy under the same lock.
     fn update<T>(&self, change: impl FnOnce(&mut Machine, Instant) -> T) -> T {
         let machine = &mut self.state.lock().machine;
-        let policy_of =
-            |machine: &Machine| Some((Epoch::new(machine.home_epoch()?), machine.policy()));
+        let policy_of = |machine: &Machine| Some((machine.home_epoch()?, machine.policy()));
         let before = policy_of(machine);
         let result = change(machine, Instant::now());
         let policy = policy_of(machine);
@@ -223,7 +222,7 @@ impl ArbiterClient {
             let in_sync = new.in_sync.as_deref().unwrap_or("none");
             tracing::info!(
                 home = new.home,
-                epoch = new.epoch,
+                epoch = %new.epoch,
                 in_sync,
                 "arbiter record changed"
             );
@@ -279,7 +278,7 @@ impl ArbiterClient {
         let record = state
             .machine
             .record()
-            .filter(|record| record.epoch == epoch.get())?;
+            .filter(|record| record.epoch == epoch)?;
         Some((record.in_sync.clone()?, Revision::new(record.revision)))
     }
 
@@ -339,11 +338,11 @@ impl ArbiterClient {
     }
 
     /// Returns the highest epoch that the site or the arbiter has recorded.
-    pub(crate) fn highest_epoch(&self) -> u64 {
+    pub(crate) fn highest_epoch(&self) -> Epoch {
         self.state.lock().machine.highest_epoch()
     }
 
-    pub(crate) fn superseded_by(&self) -> Option<u64> {
+    pub(crate) fn superseded_by(&self) -> Option<Epoch> {
         self.state.lock().machine.superseded_by()
     }
 
@@ -368,7 +367,7 @@ impl ArbiterClient {
 
     /// Claims the record and waits for the home's lease to expire. Returns the new epoch, or `None` if
     /// the claim was not granted in time.
-    pub(crate) async fn claim(&self, claim: Claim, topology: Topology) -> Option<u64> {
+    pub(crate) async fn claim(&self, claim: Claim, topology: Topology) -> Option<Epoch> {
         self.update(|machine, _| machine.set_claim(Some((claim, topology))));
         self.wake.send_replace(());
         let granted = async {
@@ -487,6 +486,8 @@ async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response
 
 fn parse(value: &[u8]) -> Option<Record> {
     let record: Record = serde_json::from_slice(value).ok()?;
-    (value.len() <= RECORD_BYTES_MAX && record.epoch < EPOCH_MAX && record.lease_ms <= LEASE_MS_MAX)
+    (value.len() <= RECORD_BYTES_MAX
+        && record.epoch.get() < EPOCH_MAX
+        && record.lease_ms <= LEASE_MS_MAX)
         .then_some(record)
 }

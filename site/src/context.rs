@@ -34,7 +34,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Divergence {
     /// The current home's epoch.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The first such revision.
     pub base: i64,
     /// The last one.
@@ -88,7 +88,7 @@ pub(crate) enum DrainEvent {
 pub(crate) struct DriverState {
     pub(crate) stage: Stage,
     pub(crate) stage_since: Option<tokio::time::Instant>,
-    pub(crate) epoch: u64,
+    pub(crate) epoch: Epoch,
     pub(crate) record: Option<Topology>,
 
     pub(crate) last_move: Option<MoveStatus>,

@@ -8,7 +8,10 @@ use std::{sync::Arc, time::Duration};
 use meridian_home::{CallError, Outcome};
 use meridian_keyspace::Revision;
 use meridian_mirror::Guard;
-use meridian_revlog::topology::{KeyVersion, Phase, Topology};
+use meridian_revlog::{
+    Epoch,
+    topology::{KeyVersion, Phase, Topology},
+};
 use meridian_runtime::Backoff;
 use tokio::{
     sync::{Mutex, mpsc, watch},
@@ -308,7 +311,7 @@ impl Driver {
         let record = self.machine.record().filter(|own| own.epoch != promoted);
         Revision::new(record.map_or(i64::MAX, |record| match &record.signature {
             // The first epoch's base is always 1, so use the revision that created the record.
-            Some(signature) if record.epoch == 1 => signature.key.create_revision,
+            Some(signature) if record.epoch == Epoch::FIRST => signature.key.create_revision,
             Some(_) | None => record.base,
         }))
     }
@@ -423,7 +426,7 @@ impl Driver {
         let is_unknown = self.cx.role() == Role::Unknown;
         let mut driver_state = self.cx.driver_state.lock();
         let mut problem = self.problem.clone().or(self.write_error.clone());
-        if problem.is_none() && stage == Stage::Following && epoch > 0 && is_unknown {
+        if problem.is_none() && stage == Stage::Following && epoch > Epoch::ZERO && is_unknown {
             let text = if self.cx.parts.config.is_alone() {
                 NOT_A_SITE
             } else {

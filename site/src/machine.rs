@@ -7,7 +7,10 @@
 use std::collections::BTreeMap;
 
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::{Phase, Topology};
+use meridian_revlog::{
+    Epoch,
+    topology::{Phase, Topology},
+};
 
 /// The role of a site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,7 +62,7 @@ pub(crate) enum WriteOutcome {
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     /// The process started, with the epoch and the record from the state file.
-    Started(u64, Option<Topology>),
+    Started(Epoch, Option<Topology>),
     /// All other sites have responded, or `peer_wait` has passed.
     PeersQueried,
     /// A linearizable read returned the record with its mod revision, and the cluster's revision.
@@ -72,7 +75,7 @@ pub(crate) enum Event {
     CertificateChanged,
     WriteFinished(WriteOutcome),
     /// The state file has this epoch.
-    Persisted(u64),
+    Persisted(Epoch),
     PeerRecord(Topology),
     /// No write is in flight any more, and the cluster is at this revision.
     Drained(Revision),
@@ -89,9 +92,9 @@ pub(crate) enum Event {
     },
     Failover,
     /// A failover to which the arbiter has granted this epoch.
-    Claimed(u64),
+    Claimed(Epoch),
     /// The arbiter has recorded another home with this epoch, whose topology record has not arrived.
-    Superseded(u64),
+    Superseded(Epoch),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -176,7 +179,7 @@ enum Takeover {
     /// An operator has accepted the loss.
     Failover,
     /// The arbiter has granted this epoch.
-    Claimed(u64),
+    Claimed(Epoch),
 }
 
 #[derive(Clone, Debug)]
@@ -192,9 +195,9 @@ pub(crate) struct Machine {
     /// The newest record from a peer, the state file or `deleted`.
     newest_known: Option<Topology>,
     /// The highest epoch seen.
-    epoch: u64,
+    epoch: Epoch,
     /// The highest epoch in the state file.
-    persisted_epoch: u64,
+    persisted_epoch: Epoch,
     /// The revision of a write that the previous read did not include.
     missed_write: Option<Revision>,
     // These three flags are not part of `State`: they are independent, and keep their values across states.
@@ -215,8 +218,8 @@ impl Machine {
             revision: EMPTY_REVISION,
             deleted: None,
             newest_known: None,
-            epoch: 0,
-            persisted_epoch: 0,
+            epoch: Epoch::ZERO,
+            persisted_epoch: Epoch::ZERO,
             missed_write: None,
             peers_queried: false,
             is_promoted: false,
@@ -243,7 +246,7 @@ impl Machine {
         }
     }
 
-    pub(crate) fn epoch(&self) -> u64 {
+    pub(crate) fn epoch(&self) -> Epoch {
         self.epoch
     }
 
@@ -294,7 +297,7 @@ impl Machine {
                 self.enter(State::Following, [Command::SetRole(Role::Unknown)])
             }
             (_, Event::Read(None, _)) if self.config.sites.is_empty() => match self.epoch {
-                0 => self.enter(State::Leading, [Command::SetRole(Role::Alone)]),
+                Epoch::ZERO => self.enter(State::Leading, [Command::SetRole(Role::Alone)]),
                 _ => Vec::new(),
             },
             (_, Event::PeerRecord(record)) => self.handle_peer_record(record),
@@ -491,7 +494,7 @@ impl Machine {
                 Some(known.with_sites(sites).with_phase(Phase::Open))
             }
             Some(_) => return self.follow(),
-            None if self.epoch > 0 => None,
+            None if self.epoch > Epoch::ZERO => None,
             None if self.config.configured_home != *region => return self.follow(),
             // The base does not matter: the first epoch has no predecessor to diverge from.
             None => Some(Topology::first(

@@ -21,7 +21,7 @@ pub(crate) enum Request {
     Lease {
         id: i64,
         ttl: Option<i64>,
-        epoch: u64,
+        epoch: Epoch,
         revision: i64,
     },
     /// The response is a [`SiteHealth`].
@@ -33,11 +33,11 @@ impl Request {
     pub(crate) fn lease(
         id: i64,
         ttl: Option<i64>,
-        epoch: u64,
+        epoch: Epoch,
         revision: i64,
     ) -> (LeaseChange, Position) {
         let at = Position {
-            epoch: Epoch::new(epoch),
+            epoch: epoch,
             revision: Revision::new(revision),
         };
         (
@@ -64,7 +64,7 @@ pub(crate) async fn store_lease(
     let request = Request::Lease {
         id: change.id.get(),
         ttl: change.ttl,
-        epoch: at.epoch.get(),
+        epoch: at.epoch,
         revision: at.revision.get(),
     };
     send::<()>(hub, region, &request).await.is_some()

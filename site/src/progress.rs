@@ -5,7 +5,10 @@
 use std::time::Duration;
 
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::{Phase, Topology};
+use meridian_revlog::{
+    Epoch,
+    topology::{Phase, Topology},
+};
 use meridian_runtime::unix_secs;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time::Instant};
@@ -71,7 +74,7 @@ pub enum Progress {
         /// A summary.
         text: String,
         /// The new epoch.
-        epoch: Option<u64>,
+        epoch: Option<Epoch>,
         /// Its first revision.
         base: Option<i64>,
         /// How long writes were paused.
@@ -152,7 +155,7 @@ pub(crate) struct Move {
     /// The last error, to report if the move fails.
     pub(crate) failure: Option<String>,
     /// The epoch that the arbiter has granted to a failover.
-    pub(crate) claimed_epoch: Option<u64>,
+    pub(crate) claimed_epoch: Option<Epoch>,
     requested: Instant,
     paused_since: Option<Instant>,
     output: mpsc::Sender<Progress>,

@@ -7,7 +7,10 @@ use meridian_home::{
     cluster::{Cluster, RangeRead, is_compacted},
 };
 use meridian_keyspace::{KeyRange, Revision};
-use meridian_revlog::topology::{EPOCH_MAX, KEY, KeyVersion, Phase, Rejection, Topology, Validity};
+use meridian_revlog::{
+    Epoch,
+    topology::{EPOCH_MAX, KEY, KeyVersion, Phase, Rejection, Topology, Validity},
+};
 
 use crate::{
     config::SiteConfig,
@@ -37,7 +40,7 @@ pub enum RepairError {
     )]
     OtherHome {
         /// The record's epoch.
-        epoch: u64,
+        epoch: Epoch,
         /// The region that it names.
         home: String,
     },
@@ -64,7 +67,7 @@ impl Repair {
         let state = StateFile::open_for_repair(config.state_dir.as_deref())?;
         let mut records = history(cluster).await?;
         records.extend(state.get().record);
-        records.retain(|record| record.epoch.max(record.turn) < EPOCH_MAX);
+        records.retain(|record| record.epoch.get().max(record.turn) < EPOCH_MAX);
         records.sort_by_key(|record| std::cmp::Reverse(record.order()));
         let is_authentic = |record: &&Topology| trust.check(record, Validity::Now).is_ok();
         let authentic = records.iter().find(is_authentic).cloned();

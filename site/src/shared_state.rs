@@ -107,6 +107,7 @@ impl StateDir {
 #[cfg(test)]
 mod tests {
     use meridian_keyspace::Revision;
+    use meridian_revlog::Epoch;
     use tempfile::TempDir;
 
     use super::*;
@@ -133,7 +134,7 @@ mod tests {
                 state.promoted_epoch,
                 state.leases_without_hold,
                 state.mismatch,
-            ) = (1, [(5, 9_000)].into(), Some("differs".into()))
+            ) = (Epoch::FIRST, [(5, 9_000)].into(), Some("differs".into()))
         };
         file.update(change).await.unwrap();
         waiting
@@ -143,6 +144,6 @@ mod tests {
         assert_eq!(waiting.open().await.unwrap().get(), file.get());
         waiting.import(old).await.unwrap();
         let state = waiting.open().await.unwrap().get();
-        assert_eq!((state.epoch, state.promoted_epoch), (2, 1));
+        assert_eq!((state.epoch.get(), state.promoted_epoch.get()), (2, 1));
     }
 }

@@ -216,7 +216,7 @@ impl Site {
                 SiteStatus {
                     region: config.region.clone(),
                     is_alone: config.is_alone(),
-                    epoch: newest.as_ref().map_or(0, |record| record.epoch),
+                    epoch: newest.as_ref().map_or(Epoch::ZERO, |record| record.epoch),
                     home: newest.map(|record| record.home),
                     problem: Some(self.why_undetermined()),
                     ..SiteStatus::default()

@@ -11,7 +11,10 @@ use std::{
 };
 
 use meridian_keyspace::LeaseId;
-use meridian_revlog::topology::{EPOCH_MAX, Phase, Topology, Trust};
+use meridian_revlog::{
+    Epoch,
+    topology::{EPOCH_MAX, Phase, Topology, Trust},
+};
 use meridian_runtime::replace_file;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -25,7 +28,7 @@ const VERSION: u32 = 2;
 pub(crate) struct Contents {
     v: u32,
     /// The highest epoch seen.
-    pub(crate) epoch: u64,
+    pub(crate) epoch: Epoch,
     /// That epoch's record, in case it is deleted from etcd.
     pub(crate) record: Option<Topology>,
     /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
@@ -37,7 +40,7 @@ pub(crate) struct Contents {
     pub(crate) leases_without_hold: BTreeMap<i64, i64>,
     /// The last epoch in which this site finished a promotion.
     #[serde(alias = "promoted")]
-    pub(crate) promoted_epoch: u64,
+    pub(crate) promoted_epoch: Epoch,
 }
 
 impl Contents {
@@ -124,8 +127,8 @@ impl StateFile {
         }
         self.update(move |contents| {
             contents.v = VERSION;
-            contents.promoted_epoch = 0;
-            contents.epoch = record.as_ref().map_or(1, |record| record.epoch);
+            contents.promoted_epoch = Epoch::ZERO;
+            contents.epoch = record.as_ref().map_or(Epoch::FIRST, |record| record.epoch);
             contents.record = record;
         })
         .await
@@ -141,7 +144,7 @@ impl StateFile {
             .and_then(|record| trust.read_state(record));
         match &contents.record {
             Some(record) => contents.epoch = record.epoch,
-            None if contents.epoch > EPOCH_MAX => contents.epoch = 1,
+            None if contents.epoch.get() > EPOCH_MAX => contents.epoch = Epoch::FIRST,
             None => {}
         }
     }
@@ -243,7 +246,7 @@ mod tests {
 
     use super::*;
 
-    fn record(epoch: u64) -> Topology {
+    fn record(epoch: Epoch) -> Topology {
         Topology {
             epoch,
             ..Topology::first("us", Revision::new(1), 7, BTreeMap::new())
@@ -277,9 +280,9 @@ mod tests {
     async fn saved_epoch_survives_a_restart_and_never_decreases() {
         let dir = TempDir::new().unwrap();
         let state = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
-        assert_eq!(state.get().epoch, 0);
-        state.save_record(record(4)).await.unwrap();
-        state.save_record(record(3)).await.unwrap();
+        assert_eq!(state.get().epoch, Epoch::ZERO);
+        state.save_record(record(Epoch::new(4))).await.unwrap();
+        state.save_record(record(Epoch::new(3))).await.unwrap();
         let leases_without_hold = BTreeMap::from([(LeaseId::new(-7), 3600)]);
         state
             .update(|state| state.leases_without_hold = [(-7, 3600)].into())
@@ -288,14 +291,14 @@ mod tests {
         let again = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
         assert_eq!(
             (again.get().epoch, again.leases_without_hold()),
-            (4, leases_without_hold)
+            (Epoch::new(4), leases_without_hold)
         );
-        assert_eq!(again.get().record, Some(record(4)));
+        assert_eq!(again.get().record, Some(record(Epoch::new(4))));
         // An interrupted write is ignored.
         fs::write(dir.path().join("deep/er/site.json.new"), b"{").unwrap();
         let again = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
-        assert_eq!(again.get().epoch, 4);
-        again.save_record(record(5)).await.unwrap();
+        assert_eq!(again.get().epoch, Epoch::new(4));
+        again.save_record(record(Epoch::new(5))).await.unwrap();
         assert!(!dir.path().join("deep/er/site.json.new").exists());
     }
 
@@ -331,8 +334,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let state = StateFile::open(Some(dir.path())).unwrap();
         let (to, id) = ("eu".to_owned(), "1".to_owned());
-        let handed = record(1).with_phase(Phase::HandedOver { to, id });
-        for seen in [record(1), handed.clone(), record(1)] {
+        let handed = record(Epoch::FIRST).with_phase(Phase::HandedOver { to, id });
+        for seen in [record(Epoch::FIRST), handed.clone(), record(Epoch::FIRST)] {
             state.save_record(seen).await.unwrap();
         }
         assert_eq!(

@@ -30,7 +30,7 @@ pub struct SiteStatus {
     /// The home region, if known.
     pub home: Option<String>,
     /// The highest epoch seen.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The record in the site's own cluster.
     pub record: Option<RecordStatus>,
     /// The revision up to which the standby equals the home. Zero if unknown, and on the home.
@@ -89,7 +89,7 @@ pub enum ElectionRole {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "see the fields of `Topology`")]
 pub struct RecordStatus {
-    pub epoch: u64,
+    pub epoch: Epoch,
     pub home: String,
     pub base: i64,
     /// In hexadecimal, because many JSON parsers round a 64-bit number.

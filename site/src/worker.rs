@@ -16,7 +16,7 @@ use meridian_mirror::{
         PromoteError, PromoteOptions, PromotionReport, {self},
     },
 };
-use meridian_revlog::topology::Topology;
+use meridian_revlog::{Epoch, topology::Topology};
 use meridian_runtime::Backoff;
 use tokio::{
     sync::watch,
@@ -156,7 +156,7 @@ impl Worker {
         if let Some(new) = divergence
             && state.divergence.is_none_or(|old| old.base != new.base)
         {
-            tracing::error!(epoch = new.epoch, "site diverged from the home: {new}");
+            tracing::error!(epoch = %new.epoch, "site diverged from the home: {new}");
             state.tracker = None;
         }
         state.divergence = divergence;
@@ -294,7 +294,7 @@ fn promotion_problem(error: &PromoteError) -> String {
 /// Returns whether a failover happened after the epoch of `since`. If so, the mirror may have queued revisions
 /// that the new home does not have.
 fn has_failed_over(since: Option<&Topology>, newest: Option<&Topology>) -> bool {
-    let since = since.map_or(0, |since| since.epoch);
+    let since = since.map_or(Epoch::ZERO, |since| since.epoch);
     let mut epochs = newest.iter().flat_map(|newest| &newest.succession);
     epochs.any(|entry| entry.epoch > since && entry.lossy)
 }

@@ -102,7 +102,7 @@ pub struct Journal {
     /// The moves that this hub performed, without their steps.
     pub moves: Vec<MoveStatus>,
     /// When each epoch began, in Unix seconds.
-    pub epochs: BTreeMap<u64, u64>,
+    pub epochs: BTreeMap<Epoch, u64>,
 }
 
 impl NodeStatus {

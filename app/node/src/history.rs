@@ -94,7 +94,7 @@ fn count_failovers(node: &Components, counted: &mut u64) {
 /// Returns whether anything was added.
 fn update_journal(
     Journal { moves, epochs }: &mut Journal,
-    new_epoch: Option<u64>,
+    new_epoch: Option<Epoch>,
     status: NodeStatus,
 ) -> bool {
     let last_move = status

@@ -3,12 +3,16 @@
 use std::fmt;
 
 use meridian_keyspace::Revision;
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of epochs to keep. A reader that missed more moves needs a snapshot.
 pub const EPOCHS_MAX: usize = 32;
 
 /// A number that increases each time the home moves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(transparent)]
 pub struct Epoch(u64);
 
 impl Epoch {
@@ -262,7 +266,7 @@ mod tests {
             Some(Revision::ZERO)
         );
         assert_eq!(
-            Epochs::new().divergence(at(0, 1), Epoch::new(1)),
+            Epochs::new().divergence(at(0, 1), Epoch::FIRST),
             Some(Revision::ZERO)
         );
     }

@@ -143,7 +143,10 @@ mod tests {
     use std::collections::BTreeMap;
 
     use meridian_keyspace::{LeaseId, Record, Revision, record::Fields};
-    use meridian_revlog::topology::{KEY, Topology};
+    use meridian_revlog::{
+        Epoch,
+        topology::{KEY, Topology},
+    };
 
     use super::*;
     use crate::testing::{Authority, CertKind, node};
@@ -201,13 +204,19 @@ mod tests {
             (sign(&other_region, first()), "a hub of eu"),
             (
                 Topology {
-                    epoch: 2,
+                    epoch: Epoch::new(2),
                     ..genuine.clone()
                 },
                 "does not match",
             ),
-            (sign(&hub, with_epoch(u64::MAX)), "implausibly high"),
-            (sign(&hub, with_epoch(2_000_000)), "implausibly high"),
+            (
+                sign(&hub, with_epoch(Epoch::new(u64::MAX))),
+                "implausibly high",
+            ),
+            (
+                sign(&hub, with_epoch(Epoch::new(2_000_000))),
+                "implausibly high",
+            ),
             (
                 sign(
                     &hub,

@@ -134,19 +134,19 @@ mod tests {
         let first = Topology::first("us", Revision::new(10), 7, BTreeMap::new());
         let lower = first.successor("ap", Revision::new(50), true);
         let mut higher = first.successor("eu", Revision::new(60), true);
-        higher.epoch += 100;
+        higher.epoch = Epoch::new(higher.epoch.get() + 100);
         higher.succession[1].epoch = higher.epoch;
         let history = EpochHistory::default();
         for record in [&higher, &lower] {
             history.insert(history.record_lineage(record));
         }
-        assert_eq!(divergence(&history, lower.epoch, 49), None);
+        assert_eq!(divergence(&history, lower.epoch.get(), 49), None);
         assert_eq!(
-            divergence(&history, lower.epoch, 55),
-            Some((higher.epoch, 50))
+            divergence(&history, lower.epoch.get(), 55),
+            Some((higher.epoch.get(), 50))
         );
         assert_eq!(divergence(&history, 1, 59), None);
-        assert_eq!(divergence(&history, 1, 60), Some((higher.epoch, 60)));
+        assert_eq!(divergence(&history, 1, 60), Some((higher.epoch.get(), 60)));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The engine's status and readiness.
 
+use meridian_revlog::Epoch;
 use std::{sync::atomic::Ordering, time::Duration};
 
 use meridian_home::HomeStatus;
@@ -26,7 +27,7 @@ pub struct EngineStatus {
     /// How long ago the home confirmed the permissions; none if this node has no copy of them.
     pub permissions_age_ms: Option<u64>,
     /// The newest known epoch; 0 if the home has no topology record.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The replica's revision.
     pub revision: i64,
     /// Time since the replica was last known to be current.
@@ -84,7 +85,7 @@ impl Engine {
             }
             .to_owned(),
             permissions_age_ms: policy_age.map(|age| age.as_millis() as u64),
-            epoch: self.epoch().get(),
+            epoch: self.epoch(),
             revision: self.revision().get(),
             staleness_ms: self.staleness().map(|age| age.as_millis() as u64),
             home_has_leader: home_error.is_none(),

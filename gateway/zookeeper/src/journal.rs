@@ -247,7 +247,7 @@ impl Journal {
             .read(|keys| keys.get(topology::KEY).cloned())?;
         // Not verified: whoever can forge the record can also write the tree's keys.
         let epochs = Topology::parse(record.fields().value).ok()?.succession;
-        let epoch = epochs.iter().rfind(|entry| entry.lossy)?.epoch as i64;
+        let epoch = epochs.iter().rfind(|entry| entry.lossy)?.epoch.get() as i64;
         (self.store.load(FAILOVER) != Some(epoch)).then_some(epoch)
     }
 

@@ -11,7 +11,7 @@ use meridian_home::{
     cluster::{Cluster, MemberStatus, is_compacted},
 };
 use meridian_keyspace::Revision;
-use meridian_revlog::topology;
+use meridian_revlog::{Epoch, topology};
 use meridian_runtime::unix_secs;
 
 use super::{
@@ -41,7 +41,7 @@ pub struct Plan {
     options: BootstrapOptions,
     files: Files,
     previous: Option<State>,
-    epoch: Option<u64>,
+    epoch: Option<Epoch>,
     /// The home's status.
     pub home: MemberStatus,
     /// The restore tool, if any member is restored on this machine.
@@ -105,7 +105,7 @@ impl BootstrapOptions {
         let status = home.status().await?;
         let epoch = home.get(topology::KEY).await?.1.and_then(|record| {
             let json: serde_json::Value = serde_json::from_slice(record.fields().value).ok()?;
-            json["epoch"].as_u64()
+            json["epoch"].as_u64().map(Epoch::new)
         });
         let mut plan = Plan {
             previous: files.load()?,

@@ -11,6 +11,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use meridian_revlog::Epoch;
 use meridian_runtime::{replace_file, unix_secs};
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +45,7 @@ pub(super) struct State {
     pub(super) cluster_id: u64,
     /// The home's epoch when the snapshot was taken. The cluster id does not change when the home
     /// moves.
-    pub(super) epoch: Option<u64>,
+    pub(super) epoch: Option<Epoch>,
     /// Whether the run that fetched the snapshot completed.
     pub(super) is_complete: bool,
     pub(super) started_unix: u64,
@@ -55,7 +56,7 @@ pub(super) struct State {
 }
 
 impl State {
-    pub(super) fn new(cluster_id: u64, epoch: Option<u64>) -> Self {
+    pub(super) fn new(cluster_id: u64, epoch: Option<Epoch>) -> Self {
         Self {
             format: FORMAT,
             cluster_id,

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use meridian_home::cluster::{WRITE_OPS_MAX, WriteOp};
 use meridian_keyspace::Commit;
-use meridian_revlog::topology::Trust;
+use meridian_revlog::{Epoch, topology::Trust};
 
 use super::{
     checkpoint::{Checkpoint, Position, commit_digest},
@@ -103,7 +103,7 @@ struct Batch {
     bytes: usize,
     keys_added: i64,
     last_commit: Option<Commit>,
-    epoch: Option<u64>,
+    epoch: Option<Epoch>,
 }
 
 impl Batch {

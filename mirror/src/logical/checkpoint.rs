@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{self, SHA256};
 use meridian_keyspace::{Commit, Record, Revision};
+use meridian_revlog::Epoch;
 use meridian_runtime::unix_secs;
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +47,7 @@ pub struct Checkpoint {
     pub home_cluster: String,
     /// The epoch of `home_revision`, or zero if the home has never moved. `None` during the first copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub epoch: Option<u64>,
+    pub epoch: Option<Epoch>,
     /// A digest of the changes in `home_revision`, to detect that the home was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<String>,

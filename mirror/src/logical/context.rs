@@ -392,12 +392,12 @@ impl Context {
     pub(super) async fn digest_at(
         &self,
         at: Revision,
-        epoch: Option<u64>,
+        epoch: Option<Epoch>,
     ) -> Result<Option<String>, Stop> {
         if at <= EMPTY_REVISION {
             return Ok(None);
         }
-        let read = commit_at(&*self.source.log, at, epoch.map(Epoch::new));
+        let read = commit_at(&*self.source.log, at, epoch);
         match timeout(COMMIT_TIMEOUT, read).await {
             Ok(Err(LogError::Compacted { .. } | LogError::Diverged { .. })) | Err(_) => Ok(None),
             Ok(commit) => Ok(commit?.as_ref().map(commit_digest)),
@@ -407,7 +407,7 @@ impl Context {
     /// Returns whether a later epoch starts at or below the checkpoint's revision. The first epoch does
     /// not count, because it starts without a move.
     async fn had_failover(&self, checkpoint: &Checkpoint) -> Result<bool, Stop> {
-        let epoch = checkpoint.epoch.unwrap_or(0);
+        let epoch = checkpoint.epoch.unwrap_or_default();
         let (_, found) = self
             .source
             .home
@@ -415,7 +415,7 @@ impl Context {
             .await
             .map_err(Stop::home)?;
         let record = found.and_then(|found| self.source.trust.read_key(&found));
-        let before = Epoch::new(epoch).max(Epoch::FIRST);
+        let before = epoch.max(Epoch::FIRST);
         let is_below = |base: Revision| base.get() <= checkpoint.home_revision;
         Ok(record.is_some_and(|record| {
             let mut bases = record.bases();

@@ -11,7 +11,7 @@ use meridian_home::{
     cluster::{RangePage, WriteOp},
 };
 use meridian_keyspace::{KeyRange, Record};
-use meridian_revlog::LogError;
+use meridian_revlog::{Epoch, LogError};
 
 use super::{
     checkpoint::{Checkpoint, Phase},
@@ -53,7 +53,7 @@ pub(super) async fn copy_snapshot(
     let (epoch, total) = (AtomicU64::new(0), snapshot.keys_total);
     let pages = snapshot.pages.inspect_ok(|page| {
         if let Some(topology) = topology_in(page, &context.source.trust) {
-            epoch.store(topology.epoch, Ordering::Relaxed);
+            epoch.store(topology.epoch.get(), Ordering::Relaxed);
         }
     });
     let mut merge = merge_with_standby(context, pages.boxed());
@@ -80,7 +80,7 @@ pub(super) async fn copy_snapshot(
             else => break,
         }
     }
-    next.epoch = Some(epoch.load(Ordering::Relaxed));
+    next.epoch = Some(Epoch::new(epoch.load(Ordering::Relaxed)));
     next.phase = Phase::Following;
     writer.start(Vec::new(), next);
     writer.flush().await

@@ -190,7 +190,7 @@ impl Queue {
     }
 
     /// Returns the ending epoch and a message, if the last revision handed the home over.
-    fn handover(&self) -> Option<(u64, String)> {
+    fn handover(&self) -> Option<(Epoch, String)> {
         let (topology, revision) = self.topology.as_ref()?;
         let Phase::HandedOver { to, .. } = &topology.phase else {
             return None;

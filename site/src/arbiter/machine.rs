@@ -11,7 +11,7 @@ use std::{
 
 use meridian_home::authority::{Deadline, RequiredStandbys};
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::Topology;
+use meridian_revlog::{Epoch, topology::Topology};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) home: String,
-    pub(super) epoch: u64,
+    pub(super) epoch: Epoch,
     pub(super) lease_ms: u32,
     /// The only site that may take over without an operator.
     pub(super) in_sync: Option<String>,
@@ -59,7 +59,7 @@ pub(super) enum Response {
 /// The home's request for a promise not to take over.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
-    pub(super) epoch: u64,
+    pub(super) epoch: Epoch,
     /// The home cannot serve, so a standby that is able to take over should do so.
     stalled: bool,
 }
@@ -71,7 +71,7 @@ pub(crate) enum Claim {
     Automatic(Revision),
     /// An operator has requested a failover. The value is the highest epoch at that time. The claim is
     /// not written if a later epoch has appeared since.
-    Operator(u64),
+    Operator(Epoch),
 }
 
 /// The home's view of one standby.
@@ -98,9 +98,9 @@ struct Candidate {
 
 /// The state of a site while it is the home of one epoch.
 struct Leadership {
-    epoch: u64,
+    epoch: Epoch,
     /// The last epoch that began with a failover.
-    last_failover: u64,
+    last_failover: Epoch,
     started: Instant,
     last_probe: Instant,
     /// When the last successful write of the record was sent.
@@ -121,7 +121,7 @@ pub(super) struct Machine {
     others: BTreeSet<String>,
     writer: u64,
     /// The highest epoch that the site has seen in a topology record.
-    epoch: u64,
+    epoch: Epoch,
     /// Whether the site is a standby. False until the hub has read its own cluster, because that cluster
     /// may be the home of a later epoch.
     is_standby: bool,
@@ -155,7 +155,7 @@ impl Machine {
             region,
             others,
             writer,
-            epoch: 0,
+            epoch: Epoch::ZERO,
             is_standby: false,
             leadership: None,
             record: None,
@@ -178,12 +178,12 @@ impl Machine {
     }
 
     /// Returns the epoch in which this site's cluster is the home.
-    pub(super) fn home_epoch(&self) -> Option<u64> {
+    pub(super) fn home_epoch(&self) -> Option<Epoch> {
         self.leadership.as_ref().map(|leadership| leadership.epoch)
     }
 
     /// Returns the epoch in the arbiter's record, if that record supersedes this site's epoch as the home.
-    pub(super) fn superseded_by(&self) -> Option<u64> {
+    pub(super) fn superseded_by(&self) -> Option<Epoch> {
         let (own, record) = (self.home_epoch()?, self.record()?);
         let is_foreign = record.epoch == own && record.home != self.region;
         (record.epoch > own || is_foreign).then_some(record.epoch)
@@ -203,7 +203,7 @@ impl Machine {
                 .succession
                 .iter()
                 .rfind(|entry| entry.lossy)
-                .map_or(0, |entry| entry.epoch),
+                .map_or(Epoch::ZERO, |entry| entry.epoch),
             started: now,
             last_probe: now,
             renewed: None,
@@ -350,7 +350,7 @@ impl Machine {
     pub(super) fn handle_promise(
         &mut self,
         region: &str,
-        epoch: u64,
+        epoch: Epoch,
         sent: Instant,
         length: Duration,
     ) {
@@ -365,9 +365,9 @@ impl Machine {
         }
     }
 
-    pub(super) fn highest_epoch(&self) -> u64 {
+    pub(super) fn highest_epoch(&self) -> Epoch {
         self.epoch
-            .max(self.record().map_or(0, |record| record.epoch))
+            .max(self.record().map_or(Epoch::ZERO, |record| record.epoch))
     }
 
     fn is_in_sync(&self) -> bool {
@@ -384,7 +384,7 @@ impl Machine {
         self.leadership.is_none() && self.is_connected && now < self.renewals_expire
     }
 
-    fn own_claim(&self) -> Option<u64> {
+    fn own_claim(&self) -> Option<Epoch> {
         let record = self.record()?;
         (record.claimed && record.home == self.region && record.epoch >= self.epoch)
             .then_some(record.epoch)
@@ -408,7 +408,7 @@ impl Machine {
     }
 
     /// Returns the epoch with which this site may now take over.
-    pub(super) fn granted_epoch(&self, now: Instant) -> Option<u64> {
+    pub(super) fn granted_epoch(&self, now: Instant) -> Option<Epoch> {
         self.own_claim().filter(|_| self.have_leases_expired(now))
     }
 
@@ -424,7 +424,7 @@ impl Machine {
         })
     }
 
-    fn new_record(&self, epoch: u64) -> Record {
+    fn new_record(&self, epoch: Epoch) -> Record {
         Record {
             home: self.region.clone(),
             epoch,

@@ -2,6 +2,7 @@
 //! outcomes, and late, lost and duplicated messages. Planted bugs prove that each check can fail.
 
 use super::*;
+use meridian_revlog::Epoch;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Bug {
@@ -60,7 +61,7 @@ struct Node {
     /// The record in the state file.
     state: Option<Topology>,
     /// The highest epoch received from a peer.
-    reported_epoch: u64,
+    reported_epoch: Epoch,
     role: Role,
     /// Whether the mirror is running.
     mirrors: bool,
@@ -98,7 +99,7 @@ struct Simulator {
     faults_off: bool,
     operator: Operator,
     /// The epoch that the last failover ended.
-    failed_epoch: u64,
+    failed_epoch: Epoch,
 }
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -117,7 +118,7 @@ impl Simulator {
             guard: 0,
             guard_read: 0,
             state: None,
-            reported_epoch: 0,
+            reported_epoch: Epoch::ZERO,
             role: Role::Unknown,
             mirrors: false,
             drains: false,
@@ -137,7 +138,7 @@ impl Simulator {
             config_version: 0,
             faults_off: false,
             operator,
-            failed_epoch: 0,
+            failed_epoch: Epoch::ZERO,
         };
         (0..3).for_each(|at| simulator.start(at));
         simulator
@@ -153,7 +154,7 @@ impl Simulator {
         node.run += 1;
         node.site = Machine::new(versioned_config(NAMES[at], self.config_version));
         let (run, state) = (node.run, node.state.clone());
-        let seen = state.as_ref().map_or(0, |state| state.epoch);
+        let seen = state.as_ref().map_or(Epoch::ZERO, |state| state.epoch);
         self.event(at, Event::Started(seen, state));
         self.net.push(Message::Event(at, run, Event::PeersQueried));
     }
@@ -205,8 +206,10 @@ impl Simulator {
                 if takes_over && record.is_lossy() {
                     let former = record.succession.iter().rev().nth(1).unwrap().epoch;
                     record.epoch = match bug {
-                        Bug::ReusesSwitchoverEpoch => former + 1,
-                        Bug::SharedFailoverEpoch => record.epoch / 10_000 * 10_000,
+                        Bug::ReusesSwitchoverEpoch => former.next(),
+                        Bug::SharedFailoverEpoch => {
+                            Epoch::new(record.epoch.get() / 10_000 * 10_000)
+                        }
                         _ => record.epoch,
                     };
                     record.succession.last_mut().unwrap().epoch = record.epoch;
@@ -294,7 +297,7 @@ impl Simulator {
             let matches = node.record().map_or(0, |(_, at)| at) == expect
                 && guard.is_none_or(|guard| guard == node.guard);
             if matches {
-                let takes_over = record.epoch > 1 && record.phase == Phase::Open && {
+                let takes_over = record.epoch > Epoch::FIRST && record.phase == Phase::Open && {
                     node.record()
                         .is_some_and(|(old, _)| old.epoch < record.epoch)
                 };
@@ -465,7 +468,7 @@ impl Simulator {
         // A sequential operator does not fail over during a move, and does not switch over from an outdated
         // home.
         let record_at = |site: usize| self.nodes[site].record().map(|(record, _)| record);
-        let epoch = |site: usize| record_at(site).map_or(0, |record| record.epoch);
+        let epoch = |site: usize| record_at(site).map_or(Epoch::ZERO, |record| record.epoch);
         let is_newest = (0..3).all(|other| epoch(other) <= epoch(at));
         let is_open = |other| record_at(other).is_none_or(|record| record.phase == Phase::Open);
         let is_idle = (0..3).all(is_open)
@@ -495,7 +498,7 @@ impl Simulator {
             self.failovers += 1;
             self.failed_epoch = self.nodes[at]
                 .record()
-                .map_or(0, |(record, _)| record.epoch);
+                .map_or(Epoch::ZERO, |(record, _)| record.epoch);
             return self.event(at, Event::Failover);
         }
         if self.operator == Operator::Overlapping && self.moves > 0 {
@@ -640,7 +643,7 @@ fn explore_with(seeds: u64, bug: Bug, fails_over: bool, operator: Operator) -> (
         });
         match std::panic::catch_unwind(run) {
             Ok((seen, writes)) => {
-                epochs += seen;
+                epochs += seen.get();
                 acked += writes;
             }
             Err(reason) => {

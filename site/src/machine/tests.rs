@@ -9,14 +9,14 @@ fn at(revision: i64) -> Revision {
 /// Returns site `a` as the home of epoch 1, and its record, written at revision 5.
 fn leading() -> (Machine, Topology) {
     let mut site = Machine::new(config("a"));
-    site.apply(Event::Started(0, None));
+    site.apply(Event::Started(Epoch::ZERO, None));
     site.apply(Event::Read(None, at(4)));
     let first = match &site.apply(Event::PeersQueried)[..] {
         [Command::Write { record, .. }] => record.clone(),
         other => panic!("{other:?}"),
     };
     site.apply(Event::WriteFinished(WriteOutcome::Applied(at(5))));
-    site.apply(Event::Persisted(1));
+    site.apply(Event::Persisted(Epoch::FIRST));
     let set_role = site.apply(Event::Promoted);
     assert_eq!(set_role, [Command::SetRole(Role::Leading(first.clone()))]);
     (site, first)
@@ -92,7 +92,7 @@ fn second_demotion_restarts_the_drain() {
 fn saved_record_is_rewritten_only_after_querying_peers() {
     let (_, first) = leading();
     let mut site = Machine::new(config("a"));
-    site.apply(Event::Started(1, Some(first.clone())));
+    site.apply(Event::Started(Epoch::FIRST, Some(first.clone())));
     assert_eq!(site.apply(Event::Read(None, at(9))), []);
     assert_eq!(site.apply(Event::PeersQueried), [rewrite(&first)]);
 }
@@ -101,7 +101,7 @@ fn saved_record_is_rewritten_only_after_querying_peers() {
 fn home_recovers_its_record_from_peers() {
     let (_, first) = leading();
     let mut site = Machine::new(config("a"));
-    site.apply(Event::Started(1, None));
+    site.apply(Event::Started(Epoch::FIRST, None));
     assert_eq!(site.apply(Event::Read(None, at(9))), []);
     // No peer responded in time, so the site is a standby until one does.
     let set_role = site.apply(Event::PeersQueried);
@@ -118,7 +118,7 @@ fn home_recovers_its_record_from_peers() {
 fn empty_cluster_does_not_replace_the_home() {
     let (_, first) = leading();
     let mut site = Machine::new(config("a"));
-    site.apply(Event::Started(1, Some(first.clone())));
+    site.apply(Event::Started(Epoch::FIRST, Some(first.clone())));
     site.apply(Event::PeersQueried);
     let commands = site.apply(Event::Read(None, EMPTY_REVISION));
     let set_role = Command::SetRole(Role::Standby(first));
@@ -130,7 +130,7 @@ fn successor() -> (Machine, Topology) {
     let (_, first) = leading();
     let (to, id) = ("b".to_owned(), "m".to_owned());
     let mut site = Machine::new(config("b"));
-    site.apply(Event::Started(1, Some(first.clone())));
+    site.apply(Event::Started(Epoch::FIRST, Some(first.clone())));
     (site, first.with_phase(Phase::HandedOver { to, id }))
 }
 
@@ -179,12 +179,12 @@ fn site_follows_the_known_home_while_its_etcd_is_down() {
     let set_role = |record: &Topology| [Command::SetRole(Role::Standby(record.clone()))];
     // From the state file.
     let mut site = Machine::new(config("b"));
-    site.apply(Event::Started(1, Some(first.clone())));
+    site.apply(Event::Started(Epoch::FIRST, Some(first.clone())));
     assert_eq!(site.apply(Event::ReadFailed), set_role(&first));
     assert_eq!(site.apply(Event::ReadFailed), []);
     // From a peer.
     let mut site = Machine::new(config("b"));
-    site.apply(Event::Started(1, None));
+    site.apply(Event::Started(Epoch::FIRST, None));
     assert_eq!(site.apply(Event::ReadFailed), []);
     assert_eq!(
         site.apply(Event::PeerRecord(first.clone())),
@@ -194,7 +194,7 @@ fn site_follows_the_known_home_while_its_etcd_is_down() {
     assert_eq!(follows.last(), Some(&Command::StartMirror));
     // The home itself waits for its cluster.
     let mut home = Machine::new(config("a"));
-    home.apply(Event::Started(1, Some(first)));
+    home.apply(Event::Started(Epoch::FIRST, Some(first)));
     assert_eq!(home.apply(Event::ReadFailed), []);
 }
 
@@ -205,7 +205,7 @@ fn changed_site_list_is_written_once() {
     now.sites.insert("d".to_owned(), vec!["d:7470".to_owned()]);
     let sites = now.sites.clone();
     let mut site = Machine::new(now);
-    site.apply(Event::Started(1, Some(first.clone())));
+    site.apply(Event::Started(Epoch::FIRST, Some(first.clone())));
     site.apply(Event::PeersQueried);
     let written = match &site.apply(Event::Read(Some((first.clone(), at(5))), at(9)))[..] {
         [Command::Write { record, expect, .. }] if *expect == at(5) => record.clone(),
@@ -232,7 +232,7 @@ fn changed_site_list_is_written_once() {
 fn standby_restarts_its_mirror_for_a_newer_epoch() {
     let (_, first) = leading();
     let mut site = Machine::new(config("c"));
-    site.apply(Event::Started(1, Some(first.clone())));
+    site.apply(Event::Started(Epoch::FIRST, Some(first.clone())));
     let follows = site.apply(Event::Read(Some((first.clone(), at(5))), at(9)));
     assert_eq!(follows.last(), Some(&Command::StartMirror));
     let next = first.successor("b", at(8), true);

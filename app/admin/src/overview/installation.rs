@@ -35,7 +35,7 @@ pub(super) struct Installation<'a> {
     /// The hub that serves as the home, if it responds.
     pub(super) home_hub: Option<&'a ObservedNode>,
     pub(super) state: HomeState<'a>,
-    pub(super) epoch: u64,
+    pub(super) epoch: Epoch,
     pub(super) revision: i64,
     /// The home's failover status, or a standby's if the home does not respond.
     pub(super) failover: FailoverStatus,
@@ -71,7 +71,7 @@ impl<'a> Installation<'a> {
                 .map(|hub| &*hub.region),
         };
         let is_at_home = |node: &ObservedNode| Some(&*node.region) == home;
-        let epoch = record.map_or(0, |record| record.epoch);
+        let epoch = record.map_or(Epoch::ZERO, |record| record.epoch);
         let current = trusted
             .clone()
             .map(|node| &node.status.engine)

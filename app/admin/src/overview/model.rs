@@ -13,7 +13,7 @@ pub struct Overview {
     pub home: Option<String>,
     /// The hub that can start a switchover.
     pub home_hub: Option<String>,
-    pub epoch: u64,
+    pub epoch: Epoch,
     pub revision: i64,
     pub verdict: Verdict,
     pub key_figures: Vec<KeyFigure>,
@@ -129,7 +129,7 @@ pub struct Move {
     pub from: Option<String>,
     pub to: String,
     /// `None` if the move failed.
-    pub epoch: Option<u64>,
+    pub epoch: Option<Epoch>,
     pub at_unix: Option<u64>,
     pub result: String,
 }

@@ -70,7 +70,7 @@ pub(super) fn publish(status: &NodeStatus) {
         (READY, status.ready.into()),
         (PROBLEMS, status.problems.len() as f64),
         (HOME_AVAILABLE, engine.home_has_leader.into()),
-        (EPOCH, engine.epoch as f64),
+        (EPOCH, engine.epoch.get() as f64),
         (STALENESS, staleness),
         (REVISION, engine.revision as f64),
         (KEYS, engine.keys as f64),

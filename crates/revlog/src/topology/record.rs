@@ -29,7 +29,7 @@ const SLOTS_MAX: u64 = 100;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EpochEntry {
     /// The epoch.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// Its first revision.
     pub base: i64,
     /// The region that was home.
@@ -66,7 +66,7 @@ pub struct Topology {
     /// The version of the record's format.
     pub v: u32,
     /// Starts at 1 and increases with each move. No two moves get the same number.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The region that is home.
     pub home: String,
     /// The first revision of the epoch.
@@ -84,7 +84,7 @@ pub struct Topology {
     pub sites: BTreeMap<String, Vec<String>>,
     /// All current and former sites. A region's index is its slot for failover epochs. An empty list stands for
     /// the keys of `sites`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty", alias = "places")]
     pub site_slots: Vec<String>,
     /// The signature of the home's hub. Records that are derived from this one do not inherit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -170,7 +170,7 @@ impl Topology {
     ) -> Self {
         let mut first = Self {
             v: VERSION,
-            epoch: 1,
+            epoch: Epoch::FIRST,
             home: home.to_owned(),
             base: base.get(),
             cluster_id,
@@ -191,7 +191,7 @@ impl Topology {
     }
 
     /// Like [`Topology::successor`], but the new epoch is higher than `epoch`.
-    pub fn successor_above(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
+    pub fn successor_above(&self, epoch: Epoch, home: &str, base: Revision, lossy: bool) -> Self {
         self.successor_at(self.epoch_above(epoch, home, lossy), home, base, lossy)
     }
 
@@ -201,16 +201,16 @@ impl Topology {
     /// A claim normally uses the next block of epoch numbers (see `EPOCHS_PER_SLOT`). But a switchover also
     /// jumps to that block when its slot has no numbers left. So if `epoch` is in the second half of its slot,
     /// the claim uses the block after the next one.
-    pub fn claimable_epoch(&self, epoch: u64, home: &str) -> u64 {
+    pub fn claimable_epoch(&self, epoch: Epoch, home: &str) -> Epoch {
         let next = self.epoch_above(epoch, home, true);
-        match epoch % EPOCHS_PER_SLOT < EPOCHS_PER_SLOT / 2 {
+        match epoch.get() % EPOCHS_PER_SLOT < EPOCHS_PER_SLOT / 2 {
             true => next,
             false => self.epoch_above(next, home, true),
         }
     }
 
     /// Like [`Topology::successor`], but the new epoch is exactly `epoch`.
-    pub fn successor_at(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
+    pub fn successor_at(&self, epoch: Epoch, home: &str, base: Revision, lossy: bool) -> Self {
         let mut next = Self {
             epoch,
             home: home.to_owned(),
@@ -228,16 +228,16 @@ impl Topology {
     /// Returns the epoch for a move that follows `epoch`. A switchover uses `epoch + 1` until the slot is full.
     /// A failover uses the first number of its region's slot in the next block of 10,000. That number exceeds the
     /// epochs of switchovers that the region has missed. Failovers to different regions get different epochs.
-    fn epoch_above(&self, epoch: u64, home: &str, lossy: bool) -> u64 {
+    fn epoch_above(&self, epoch: Epoch, home: &str, lossy: bool) -> Epoch {
         const EPOCHS_PER_FAILOVER: u64 = EPOCHS_PER_SLOT * SLOTS_MAX;
-        let next = epoch.saturating_add(1);
-        if !lossy && !next.is_multiple_of(EPOCHS_PER_SLOT) {
+        let next = epoch.next();
+        if !lossy && !next.get().is_multiple_of(EPOCHS_PER_SLOT) {
             return next;
         }
-        let block = (epoch / EPOCHS_PER_FAILOVER)
+        let block = (epoch.get() / EPOCHS_PER_FAILOVER)
             .saturating_add(1)
             .saturating_mul(EPOCHS_PER_FAILOVER);
-        block.saturating_add(self.slot(home) * EPOCHS_PER_SLOT)
+        Epoch::new(block.saturating_add(self.slot(home) * EPOCHS_PER_SLOT))
     }
 
     fn slot(&self, region: &str) -> u64 {
@@ -315,10 +315,16 @@ impl Topology {
 
     fn inconsistency(&self) -> Option<&'static str> {
         let increases = |pair: &[EpochEntry]| pair[0].epoch < pair[1].epoch;
-        let last = self.succession.last().map_or(0, |last| last.epoch);
-        let is_positive = |entry: &EpochEntry| entry.epoch > 0 && entry.base > 0;
+        let last = self
+            .succession
+            .last()
+            .map_or(Epoch::ZERO, |last| last.epoch);
+        let is_positive = |entry: &EpochEntry| entry.epoch > Epoch::ZERO && entry.base > 0;
         match &self.phase {
-            _ if self.epoch == 0 || self.base <= 0 || !self.succession.iter().all(is_positive) => {
+            _ if self.epoch == Epoch::ZERO
+                || self.base <= 0
+                || !self.succession.iter().all(is_positive) =>
+            {
                 Some("an epoch or base is below 1")
             }
             _ if self.home.is_empty() => Some("the home is empty"),
@@ -358,7 +364,7 @@ impl Topology {
     }
 
     /// A sort key that orders records from oldest to newest.
-    pub const fn order(&self) -> (u64, u64, u8) {
+    pub const fn order(&self) -> (Epoch, u64, u8) {
         (self.epoch, self.turn, self.phase.rank())
     }
 
@@ -398,7 +404,7 @@ impl Topology {
 
     /// The epoch.
     pub const fn epoch(&self) -> Epoch {
-        Epoch::new(self.epoch)
+        self.epoch
     }
 
     /// The listed epochs with their first revisions, in ascending order.
@@ -409,7 +415,7 @@ impl Topology {
             .iter()
             .filter(|entry| entry.epoch < self.epoch);
         former
-            .map(|former| (Epoch::new(former.epoch), Revision::new(former.base)))
+            .map(|former| (former.epoch, Revision::new(former.base)))
             .chain([now])
     }
 
@@ -441,7 +447,7 @@ mod tests {
         let sites = BTreeMap::from([("us".to_owned(), vec!["us:7470".to_owned()])]);
         let first = Topology::first("us", Revision::new(10), 7, sites);
         let mut second = first.successor("ap", Revision::new(50), true);
-        (second.epoch, second.succession[1].epoch) = (3, 3);
+        (second.epoch, second.succession[1].epoch) = (Epoch::new(3), Epoch::new(3));
         second.with_phase(Phase::Fenced {
             to: "us".to_owned(),
             id: "m1".to_owned(),
@@ -489,18 +495,21 @@ mod tests {
             });
             last.epoch
         };
-        assert_eq!(epochs(&[("eu", false), ("ap", false)]), 3);
-        assert_eq!(epochs(&[("ap", true)]), 10_000);
-        assert_eq!(epochs(&[("eu", true)]), 10_100);
-        assert_eq!(epochs(&[("eu", true), ("us", false)]), 10_101);
-        assert_eq!(epochs(&[("eu", true), ("us", false), ("ap", true)]), 20_000);
+        assert_eq!(epochs(&[("eu", false), ("ap", false)]), Epoch::new(3));
+        assert_eq!(epochs(&[("ap", true)]), Epoch::new(10_000));
+        assert_eq!(epochs(&[("eu", true)]), Epoch::new(10_100));
+        assert_eq!(epochs(&[("eu", true), ("us", false)]), Epoch::new(10_101));
+        assert_eq!(
+            epochs(&[("eu", true), ("us", false), ("ap", true)]),
+            Epoch::new(20_000)
+        );
         // Switchovers never reach the next region's slot.
         let many: Vec<_> = [("ap", true)]
             .into_iter()
             .chain([("eu", false); 100])
             .collect();
-        assert_eq!(epochs(&many[..100]), 10_099);
-        assert_eq!(epochs(&many), 20_100);
+        assert_eq!(epochs(&many[..100]), Epoch::new(10_099));
+        assert_eq!(epochs(&many), Epoch::new(20_100));
     }
 
     #[test]
@@ -576,11 +585,11 @@ mod tests {
     #[test]
     fn inconsistent_records_are_rejected() {
         let corruptions: [fn(&mut Topology); 6] = [
-            |r| r.epoch = 0,
+            |r| r.epoch = Epoch::ZERO,
             |r| r.base = -1,
             |r| r.home.clear(),
-            |r| r.succession[1].epoch = 1,
-            |r| r.epoch = 1,
+            |r| r.succession[1].epoch = Epoch::FIRST,
+            |r| r.epoch = Epoch::FIRST,
             |r| r.home = "us".to_owned(),
         ];
         for corrupt in corruptions {

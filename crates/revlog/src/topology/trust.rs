@@ -4,6 +4,7 @@
 //! also covers the etcd key's create revision and version, so a copy that someone writes back later
 //! is rejected. The cryptography is behind [`Keyring`].
 
+use crate::Epoch;
 use std::{fmt, sync::Arc};
 
 use meridian_keyspace::Record;
@@ -87,7 +88,7 @@ pub enum Rejection {
     Replayed,
     /// Its counters are implausible.
     #[error("its epoch {0} or its `turn` counter is implausibly high")]
-    Implausible(u64),
+    Implausible(Epoch),
 }
 
 impl Rejection {
@@ -198,13 +199,13 @@ impl Trust {
             return Err(Rejection::Signature(why));
         }
         match &self.state.lock().newest {
-            _ if record.epoch.max(record.turn) > EPOCH_MAX => {
+            _ if record.epoch.get().max(record.turn) > EPOCH_MAX => {
                 Err(Rejection::Implausible(record.epoch))
             }
             Some(newest) if record.cluster_id != newest.cluster_id => {
                 Err(Rejection::Foreign(record.cluster_id))
             }
-            Some(newest) if record.epoch > newest.epoch + EPOCH_STEP_MAX => {
+            Some(newest) if record.epoch.get() > newest.epoch.get() + EPOCH_STEP_MAX => {
                 Err(Rejection::Implausible(record.epoch))
             }
             _ => Ok(()),
@@ -342,11 +343,25 @@ impl fmt::Debug for Trust {
 /// must also raise the record's version.
 fn message(record: &Topology, key: KeyVersion) -> Vec<u8> {
     let (created, version) = (key.create_revision.to_be_bytes(), key.version.to_be_bytes());
-    [
-        SIGNATURE_CONTEXT,
-        &created,
-        &version,
-        &record.unsigned().to_bytes(),
-    ]
-    .concat()
+    let mut json = String::from_utf8(record.unsigned().to_bytes()).expect("JSON is UTF-8");
+    // Signatures in etcd outlast a release, and cover the last field under its first name.
+    if let Some(at) = json
+        .rfind("\"site_slots\":")
+        .filter(|_| !record.site_slots.is_empty())
+    {
+        json.replace_range(at..at + "\"site_slots\"".len(), "\"places\"");
+    }
+    [SIGNATURE_CONTEXT, &created, &version, json.as_bytes()].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signature_covers_the_bytes_that_an_earlier_release_has_stored() {
+        let stored = br#"{"v":1,"epoch":1,"home":"us","base":2,"cluster_id":7,"phase":"open","turn":1,"succession":[],"sites":{"site_slots":[]},"places":["us","ap"]}"#;
+        let record = Topology::parse(stored).unwrap();
+        assert!(message(&record, KeyVersion::default()).ends_with(stored));
+    }
 }

@@ -34,7 +34,7 @@ async fn start_in_epoch_one(
     home.commit_record(1);
     home.commit(&[("a", "1"), ("b", "1")]);
     let (engine, tasks) = ready_engine(&home, change).await;
-    assert_eq!(engine.epoch(), Epoch::new(1));
+    assert_eq!(engine.epoch(), Epoch::FIRST);
     (home, engine, tasks)
 }
 
@@ -153,7 +153,7 @@ async fn deleting_the_topology_record_keeps_the_epoch() {
     assert_eq!(seen, after.map(|revision| format!("a@{revision}")));
     assert!(home.logs.load(Ordering::SeqCst) > logs);
     let newest = engine.topology().borrow().clone();
-    assert_eq!(newest.map(|record| record.epoch), Some(2));
+    assert_eq!(newest.map(|record| record.epoch.get()), Some(2));
     assert_eq!(engine.replacements(), 0, "nothing was rebuilt");
 }
 
@@ -162,7 +162,7 @@ async fn only_topology_records_from_the_log_are_published() {
     let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let records = engine.topology();
     let first = records.borrow().clone().unwrap();
-    assert_eq!((first.epoch, first.home.as_str()), (1, "eu"));
+    assert_eq!((first.epoch.get(), first.home.as_str()), (1, "eu"));
 
     let base = home.keyspace.revision().next();
     let next = first.successor("ap", base, false);
@@ -175,7 +175,9 @@ async fn only_topology_records_from_the_log_are_published() {
     wait_for_revision(&engine, base).await;
     eventually("the record is published", || {
         let newest = records.borrow();
-        newest.as_ref().is_some_and(|newest| newest.epoch == 2)
+        newest
+            .as_ref()
+            .is_some_and(|newest| newest.epoch == Epoch::new(2))
     })
     .await;
 }

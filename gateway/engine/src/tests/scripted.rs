@@ -142,7 +142,8 @@ impl ScriptedHome {
             None => Topology::first("eu", base, 1, BTreeMap::new()),
         };
         assert_eq!(
-            record.epoch, epoch,
+            record.epoch,
+            Epoch::new(epoch),
             "epochs are counted from one record to the next"
         );
         let record = String::from_utf8(record.to_bytes()).expect("a record is JSON");

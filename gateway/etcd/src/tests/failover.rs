@@ -29,7 +29,11 @@ pub(super) fn record(epoch: u64, base: i64) -> String {
 
 async fn wait_for_epoch(engine: &Engine, epoch: u64) {
     let mut records = engine.topology();
-    let known = records.wait_for(|record| record.as_ref().is_some_and(|r| r.epoch >= epoch));
+    let known = records.wait_for(|record| {
+        record
+            .as_ref()
+            .is_some_and(|r| r.epoch >= Epoch::new(epoch))
+    });
     with_timeout(known).await.unwrap();
 }
 
@@ -239,7 +243,7 @@ async fn lost_revision_sent_after_a_failover_does_not_become_the_floor() {
     let lost = gateway.upstream.put("foo", "lost".to_owned()).await;
     let (epoch, base) = (Epoch::new(2), lost);
     gateway.engine.observe_epochs([EpochBase { epoch, base }]);
-    connection.raise_floor(Epoch::new(1), lost);
+    connection.raise_floor(Epoch::FIRST, lost);
     assert_eq!(connection.floor(), Ok(base.previous()));
     connection.raise_floor(epoch, base);
     assert_eq!(connection.floor(), Ok(base));

@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use meridian_home::Durability;
-use meridian_revlog::topology::Phase;
+use meridian_revlog::{Epoch, topology::Phase};
 
 use super::*;
 use crate::machine::{
@@ -97,7 +97,7 @@ impl Site {
 
 #[derive(Clone, Copy)]
 struct Call {
-    epoch: u64,
+    epoch: Epoch,
     is_write: bool,
     is_synchronous: bool,
     /// The newest revision that a client had seen when this call started.
@@ -142,7 +142,7 @@ enum Message {
 
 struct Batch {
     from: usize,
-    epoch: u64,
+    epoch: Epoch,
     after: Point,
     entries: Vec<Entry>,
 }
@@ -176,7 +176,7 @@ struct Totals {
 /// What clients have seen.
 #[derive(Default)]
 struct History {
-    epoch: u64,
+    epoch: Epoch,
     written: Point,
     read: Point,
     watched: Point,
@@ -202,7 +202,7 @@ struct Simulator<'a> {
     hubs: Vec<Hub>,
     record: (Option<Record>, Revision),
     /// Epochs claimed by an operator's failover, which may lose acknowledged writes.
-    accepted: Vec<u64>,
+    accepted: Vec<Epoch>,
     history: History,
     totals: &'a mut Totals,
     violation: Option<&'static str>,
@@ -480,7 +480,10 @@ impl<'a> Simulator<'a> {
             .filter(|_| self.random.bool());
         self.apply(
             id,
-            Event::Started(saved.as_ref().map_or(0, |saved| saved.epoch), saved),
+            Event::Started(
+                saved.as_ref().map_or(Epoch::ZERO, |saved| saved.epoch),
+                saved,
+            ),
         );
         self.notify(100, id, Event::PeersQueried);
         self.schedule(1, id, Task::Hub(Message::Tick));
@@ -586,7 +589,7 @@ impl<'a> Simulator<'a> {
                     after = next;
                 }
                 if site.contains(after) {
-                    self.send(id, from, Message::Position(at, epoch, after.0));
+                    self.send(id, from, Message::Position(at, epoch.get(), after.0));
                 }
             }
             Operation::Probe => {
@@ -728,7 +731,7 @@ impl<'a> Simulator<'a> {
                     self.send(
                         id,
                         from,
-                        Message::Promise(site, heartbeat.epoch, sent, length),
+                        Message::Promise(site, heartbeat.epoch.get(), sent, length),
                     );
                 }
             }
@@ -738,7 +741,8 @@ impl<'a> Simulator<'a> {
                 } else {
                     sent
                 };
-                hub.arbiter.handle_promise(NAMES[from], epoch, sent, length);
+                hub.arbiter
+                    .handle_promise(NAMES[from], Epoch::new(epoch), sent, length);
                 hub.policy = hub.arbiter.policy();
             }
             Message::Log(batch) if hub.is_mirroring && batch.epoch >= hub.machine.epoch() => {
@@ -748,7 +752,11 @@ impl<'a> Simulator<'a> {
                     self.send(
                         id,
                         batch.from,
-                        Message::Position(site, batch.epoch, batch.after.0 + batch.entries.len()),
+                        Message::Position(
+                            site,
+                            batch.epoch.get(),
+                            batch.after.0 + batch.entries.len(),
+                        ),
                     );
                 }
                 // A request to a cluster that is down may fail.
@@ -756,7 +764,9 @@ impl<'a> Simulator<'a> {
                     self.call_etcd(0, id, Operation::Mirror(batch));
                 }
             }
-            Message::Position(from, epoch, at) if hub.arbiter.home_epoch() == Some(epoch) => {
+            Message::Position(from, epoch, at)
+                if hub.arbiter.home_epoch() == Some(Epoch::new(epoch)) =>
+            {
                 hub.positions[from] = hub.positions[from].max(revision(at));
             }
             Message::Log(_) | Message::Position(..) => {}
@@ -948,7 +958,7 @@ impl<'a> Simulator<'a> {
     }
 
     /// Returns the epoch in which the hub would release a response now, even if it is frozen.
-    fn serving_epoch(&self, id: usize) -> Option<u64> {
+    fn serving_epoch(&self, id: usize) -> Option<Epoch> {
         let hub = &self.hubs[id];
         let epoch = match (&hub.role, hub.machine.stage()) {
             (Role::Leading(record), _) | (Role::Paused(record), Stage::Draining) => record.epoch,
@@ -977,7 +987,7 @@ impl<'a> Simulator<'a> {
             let succession = &topology(&hub.role).unwrap().succession;
             for entry in succession
                 .iter()
-                .filter(|entry| entry.epoch > self.history.epoch.max(1))
+                .filter(|entry| entry.epoch > self.history.epoch.max(Epoch::FIRST))
                 .collect::<Vec<_>>()
             {
                 self.totals.failovers += u64::from(entry.lossy);
