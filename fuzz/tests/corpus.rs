@@ -38,7 +38,7 @@ fn no_input_causes_a_panic_or_a_large_allocation() {
             );
         }
     }
-    // A few bytes of the log can announce a batch of 256 MiB.
+    // A few bytes of the log can announce a batch of 8 GiB.
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let peak = status
         .split_whitespace()

@@ -7,6 +7,7 @@ pub(crate) mod guard;
 pub(crate) mod plan;
 mod prefetch;
 mod replay;
+mod shrink;
 mod start;
 
 use std::convert::Infallible;

@@ -116,7 +116,7 @@ pub struct PromotionReport {
     pub keys: u64,
     /// Keys not reattached, because a client wrote them meanwhile.
     pub keys_skipped: u64,
-    /// Leases that have no hold or do not belong to the mirror.
+    /// Leases that have no hold, do not belong to the mirror, or have a key of more than 300 KiB.
     pub leases_skipped: u64,
     /// Whether the topology record of the former home was deleted.
     pub topology_removed: bool,
@@ -513,7 +513,9 @@ impl<'a> Promotion<'a> {
             let is_within = |key: &Vec<u8>| scope.ranges.iter().any(|range| range.contains(key));
             !lease.keys.is_empty() && lease.keys.iter().all(is_within)
         });
-        is_in_scope && self.options.without_hold.get(&id) != Some(&lease.granted_ttl)
+        is_in_scope
+            && journal::fits(&lease.keys)
+            && self.options.without_hold.get(&id) != Some(&lease.granted_ttl)
     }
 
     /// Returns the number that follows the journal's last entry.
@@ -636,6 +638,7 @@ impl<'a> Promotion<'a> {
         let regrant = || async {
             match with_retries(|| standby.lease_time_to_live(id, true)).await? {
                 Some(current) if current.granted_ttl != extended_ttl => return Ok(false),
+                Some(current) if !journal::fits(&current.keys) => return Ok(false),
                 Some(current) if !current.keys.is_empty() => return Err(PromoteError::Busy(id)),
                 Some(_) => _ = with_retries(|| standby.lease_revoke(id)).await?,
                 None => {}

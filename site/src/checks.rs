@@ -88,13 +88,18 @@ pub(crate) async fn switchover(
         for line in target.describe(to, home.oldest_member()) {
             report.add_check(line);
         }
+        if let Some(warning) = target
+            .limits
+            .and_then(|limits| home.limits_warning(to, limits))
+        {
+            report.add_check(format!("warning: {warning}"));
+        }
         report.add_check(target.describe_verification(to));
         target.check_target(to, &home)?;
         report.cost.per_lease = target.per_lease;
     } else {
         report.add_check(format!("warning: {to} has not reported its etcd's health"));
     }
-    report.add_check(format!("not checked: {to}'s etcd flags --max-request-bytes and --max-txn-ops must be at least {region}'s"));
     check_lag(cx, report, to, max_pause).await?;
     check_promotion_time(cx, report, to, max_pause).await?;
     report.add_check(format!("writes will pause for at most {max_pause:?}"));

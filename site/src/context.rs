@@ -1,8 +1,8 @@
 //! The state that the tasks of one tenure share.
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use meridian_home::CallError;
+use meridian_home::{CallError, cluster::RequestLimits};
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     LeaseWriter, Standby,
@@ -143,6 +143,8 @@ pub(crate) struct Context {
     pub(crate) mirror: Mutex<MirrorState>,
     pub(crate) health: Mutex<SiteHealth>,
     pub(crate) observed: Mutex<Observed>,
+    /// What the other sites have last reported.
+    pub(crate) standby_limits: Mutex<BTreeMap<String, RequestLimits>>,
     /// Whether the home had authentication enabled when it last responded.
     pub(crate) home_auth: Mutex<Option<bool>>,
 }

@@ -5,7 +5,7 @@
 //! | layer | what it does |
 //! |---|---|
 //! | scope | For a node with a restricted certificate, the link has confined the call to its prefixes |
-//! | inspect | Scans the request once: does it write, and does it touch a lease of the hub election? |
+//! | inspect | Scans the request once: does it write, does it touch a lease of the hub election, can a standby store it? |
 //! | admit | Reads the authority. The call goes to the own cluster, is forwarded to the hub that serves, or waits |
 //! | tokens | Rejects an auth token on which this cluster would block |
 //! | audit | Notes the revision that the call creates, so that writes which bypass the hub stand out |
@@ -36,7 +36,7 @@ use meridian_home::{
     Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError,
     audit::WriteAudit,
     authority::{Authority, Deadline, Writes},
-    cluster::{AuthPolicy, PolicyRequest},
+    cluster::{AuthPolicy, MIRROR_MARGIN_BYTES, PolicyRequest},
     durability::{LeaseChange, revealed_revision},
     keepalive::{decode_response, encode_response},
 };
@@ -69,6 +69,12 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// Limits the total size of held responses. One response counts as at most half of this.
 const HELD_BYTES_MAX: usize = 512 << 20;
+
+/// The `--max-request-bytes` that the docs recommend. It applies until the actual flags are known.
+const ASSUMED_REQUEST_BYTES: usize = 1_577_000;
+
+/// How much more the mirror's nesting of transactions can take than a client's, per operation.
+const NESTED_OP_BYTES: usize = 2;
 
 /// Maximum time that a call waits to be admitted, unless a switchover has announced a longer pause.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -106,6 +112,8 @@ pub(crate) struct Gate {
     audit: Arc<WriteAudit>,
     tokens: TokenChecker,
     send_grace: Duration,
+    /// The lowest `--max-request-bytes` of any standby.
+    pub(crate) standby_request_bytes: AtomicUsize,
     writes_in_flight: watch::Sender<usize>,
     /// Whether the current pause has cancelled a lock request.
     has_cancelled_lock: AtomicBool,
@@ -180,6 +188,7 @@ impl Gate {
             standbys,
             audit,
             send_grace: config.timeouts.send_grace,
+            standby_request_bytes: AtomicUsize::new(ASSUMED_REQUEST_BYTES),
             writes_in_flight: watch::Sender::new(0),
             has_cancelled_lock: AtomicBool::new(false),
             pause_ends: Mutex::new(Instant::now()),
@@ -635,6 +644,7 @@ impl Home for Gate {
         let Inspection {
             class,
             changes_election,
+            nested_ops,
         } = Inspection::of(&call).map_err(malformed)?;
         // etcd has no permissions for leases, and the hub cannot rely on the gateways' own check.
         if changes_election {
@@ -659,7 +669,18 @@ impl Home for Gate {
             call: Some(&call),
             deadline: call.deadline,
         };
-        let local = |permit| self.execute(permit, &call, request, checks);
+        let mirrored_bytes =
+            call.message.len() + nested_ops * NESTED_OP_BYTES + MIRROR_MARGIN_BYTES;
+        let call = &call;
+        let local = |permit| async move {
+            if is_write
+                && self.standbys.exist()
+                && mirrored_bytes > self.standby_request_bytes.load(Ordering::Relaxed)
+            {
+                return Err(EtcdError::REQUEST_TOO_LARGE.into());
+            }
+            self.execute(permit, call, request, checks).await
+        };
         self.route(request, local, || self.uplink.home.unary(call.clone()))
             .await
     }

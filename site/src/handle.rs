@@ -103,6 +103,7 @@ impl SiteHandle {
             mirror: Mutex::default(),
             health: Mutex::default(),
             observed: Mutex::default(),
+            standby_limits: Mutex::default(),
             history: Mutex::default(),
             stored: Mutex::default(),
             position_requests: Notify::new(),

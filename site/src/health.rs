@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use meridian_home::cluster::RequestLimits;
 use meridian_mirror::status::VerifySummary;
 use meridian_runtime::unix_secs;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,8 @@ pub struct SiteHealth {
     pub(crate) verified: Option<VerifySummary>,
     /// Whether authentication is enabled, if known.
     pub(crate) auth: Option<bool>,
+    /// The lowest limits of any member, if known.
+    pub(crate) limits: Option<RequestLimits>,
     /// The measured time to restore one lease.
     pub(crate) per_lease: Option<Duration>,
     /// Why the site cannot write its state file.
@@ -236,6 +239,14 @@ impl SiteHealth {
         (self.auth == Some(false) && home_auth != Some(false)).then(|| {
             format!("{region}'s etcd has authentication disabled, so every client could read and write every key")
         })
+    }
+
+    /// Describes the flags that the standby in `region` lacks, if this is the home.
+    pub(crate) fn limits_warning(&self, region: &str, standby: RequestLimits) -> Option<String> {
+        let flags = standby.missing_flags(self.limits?, 0)?;
+        Some(format!(
+            "{region}'s etcd does not accept requests as large as the home's. Restart its members with {flags}"
+        ))
     }
 
     fn version_problem(&self, region: &str, home: Option<&MemberHealth>) -> Option<String> {

@@ -1,9 +1,13 @@
 //! Background tasks that observe the site's cluster and its peers. They run until the site stops.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
-use meridian_home::cluster::Cluster;
+use meridian_home::cluster::{Cluster, RequestLimits};
 use meridian_keyspace::Revision;
 use meridian_mirror::leases::Hold;
 use meridian_revlog::topology::KeyVersion;
@@ -13,13 +17,14 @@ use crate::{
     context::{Context, Input},
     health::{MemberHealth, SiteHealth},
     machine::Event,
-    promotion_cost, record,
+    peers, promotion_cost, record,
 };
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const AUTH_INTERVAL: Duration = Duration::from_secs(10);
 const AUTH_RETRY_DELAY: Duration = Duration::from_millis(500);
+const LIMITS_INTERVAL: Duration = Duration::from_secs(10);
 const MEASURE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Free space that the state file needs, with a wide margin.
@@ -32,6 +37,7 @@ pub(crate) async fn run(cx: Arc<Context>, peer_wait: Duration) {
         forward_peer_records(&cx, peer_wait),
         poll_health(&cx),
         poll_auth(&cx),
+        poll_limits(&cx),
     );
 }
 
@@ -198,6 +204,50 @@ pub(crate) async fn check_auth(cx: &Context) -> Option<bool> {
     cx.health.lock().auth = enabled;
     cx.arbiter.set_auth(enabled);
     enabled
+}
+
+/// Finds etcd's request limits at all sites, and makes the gate reject the writes that a standby could not store.
+async fn poll_limits(cx: &Context) {
+    let (members, mut probed) = (&cx.local.members, None);
+    while !cx.parts.config.is_alone() {
+        // A member's flags change only when it restarts.
+        let connections: u64 = members
+            .iter()
+            .map(|member| member.home().connections())
+            .sum();
+        if probed != Some(connections)
+            && let Some(limits) = RequestLimits::of(members).await
+        {
+            (cx.health.lock().limits, probed) = (Some(limits), Some(connections));
+        }
+        let (mut lowest, mut has_all) = (None, true);
+        for region in cx.parts.config.others() {
+            let reported = peers::health(&cx.parts.hub, region)
+                .await
+                .and_then(|health| health.limits);
+            has_all &= reported.is_some();
+            let (own, mut known) = (cx.health.lock().limits, cx.standby_limits.lock());
+            known.extend(reported.map(|limits| (region.clone(), limits)));
+            let bytes = known
+                .get(region)
+                .copied()
+                .or(own)
+                .map(|limits| limits.bytes);
+            lowest = lowest.into_iter().chain(bytes).min();
+        }
+        if let Some(bytes) = lowest {
+            cx.parts
+                .gate
+                .standby_request_bytes
+                .store(bytes, Ordering::Relaxed);
+        }
+        sleep(if has_all {
+            LIMITS_INTERVAL
+        } else {
+            POLL_INTERVAL
+        })
+        .await;
+    }
 }
 
 async fn auth_enabled(cluster: &Cluster) -> Option<bool> {

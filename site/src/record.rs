@@ -43,7 +43,8 @@ impl LocalState {
     /// Returns the last mirrored revision, if someone else has written later ones.
     pub(crate) fn direct_writes_after(&self) -> Option<Revision> {
         let mirrored = self.guard.mod_revision;
-        (mirrored > Revision::ZERO && mirrored < self.revision).then_some(mirrored)
+        (mirrored > Revision::ZERO && mirrored < self.revision && !self.is_mirrored)
+            .then_some(mirrored)
     }
 }
 

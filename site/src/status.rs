@@ -206,6 +206,9 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
         return problems;
     }
     problems.extend(site.health.write_problem(&site.region));
+    for (region, limits) in &*cx.standby_limits.lock() {
+        problems.extend(site.health.limits_warning(region, *limits));
+    }
     for region in cx.parts.config.others() {
         let problem = match cx.parts.standbys.position(region) {
             None => "is not connected",

@@ -2,13 +2,14 @@
 //!
 //! A revision number alone does not show that: a cluster whose disk has lost revisions uses their numbers again.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::StreamExt;
 use meridian_home::{CallError, Outcome, cluster::Cluster};
 use meridian_keyspace::{Commit, Revision};
 use meridian_mirror::user_records;
 use meridian_revlog::Log;
+use tokio::time::timeout;
 use tonic::Code;
 
 use crate::record::with_timeout;
@@ -18,6 +19,9 @@ pub(crate) const TAIL_COMMITS: usize = 8;
 
 /// The first revision that a write creates.
 const FIRST_COMMIT: i64 = 2;
+
+/// Long, because one commit can be as large as the database, and a home that cannot read its tail does not serve.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The end of a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,7 +43,7 @@ impl Tail {
     pub(crate) async fn read(cluster: &Cluster, revision: Revision) -> Result<Self, CallError> {
         let unreadable =
             |reason: String| CallError::new(Code::Unavailable, reason, Outcome::Unknown);
-        with_timeout(async {
+        timeout(READ_TIMEOUT, async {
             // A watch of the compacted revision itself would miss its deletes.
             let compacted = cluster.compacted_revision().await?;
             let first = (revision.get() - TAIL_COMMITS as i64 + 1)
@@ -69,6 +73,7 @@ impl Tail {
             })
         })
         .await
+        .map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))?
     }
 
     /// Whether `cluster` has this history, as far as its compactions let that be checked.

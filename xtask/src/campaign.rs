@@ -32,6 +32,8 @@ pub(crate) enum Campaign {
     RelayFaults(Options),
     /// Kill, freeze and partition a mirror and both its clusters, then compare the clusters.
     MirrorFaults(Options),
+    /// Mirror the largest and oddest revisions that etcd accepts, and compare the clusters.
+    MirrorLimits(Options),
     /// Move the home between regions while killing processes.
     Moves(Options),
     /// Run ZooKeeper locks, elections, queues and barriers while gateways fail and the home moves.
@@ -87,6 +89,7 @@ const SOAK: &str = "--workspace --test differential --test histories";
 const FAULTS: &str = "--workspace --test faults sites::";
 const RELAY_FAULTS: &str = "--workspace --test faults faults_leave_every_replica";
 const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
+const MIRROR_LIMITS: &str = "--workspace --test it parity::limits::largest_revisions";
 const MOVES: &str = "--workspace --test moves killing_any_process";
 const ALERTS: &str = "--workspace --test moves monitoring::alerts";
 const RECIPES: &str = "--workspace --test zookeeper recipes_never";
@@ -123,6 +126,14 @@ impl Campaign {
             Self::MirrorFaults(options) => {
                 // `ETCD` is a version prefix: rounds alternate between the newest etcd and 3.4.
                 options.repeat(workspace, MIRROR_FAULTS, 10, &["ETCD=3.", "ETCD=3.4."])
+            }
+            Self::MirrorLimits(options) => {
+                let limits = [
+                    "REQUEST_BYTES=1577000",
+                    "REQUEST_BYTES=100000",
+                    "REQUEST_BYTES=20000",
+                ];
+                options.repeat(workspace, MIRROR_LIMITS, 1, &limits)
             }
             Self::Moves(options) => {
                 let sites = [

@@ -27,6 +27,8 @@ pub(super) struct WatchBatch {
     pub(super) canceled: bool,
     pub(super) compacted: Revision,
     pub(super) cancel_reason: String,
+    /// Whether the next response continues this one.
+    pub(super) is_fragment: bool,
     /// Ordered by revision, then by operation.
     pub(super) events: Vec<Event>,
 }
@@ -55,7 +57,7 @@ pub(super) fn range_page(message: &[u8]) -> Result<RangePage, Malformed> {
 }
 
 /// Reads a `WatchResponse`: header 1, created 3, canceled 4, compact_revision 5, cancel_reason 6,
-/// events 11.
+/// fragment 7, events 11.
 pub(super) fn watch_batch(message: &[u8]) -> Result<WatchBatch, Malformed> {
     let mut batch = WatchBatch::default();
     let mut fields = Fields(message);
@@ -66,6 +68,7 @@ pub(super) fn watch_batch(message: &[u8]) -> Result<WatchBatch, Malformed> {
             (4, Value::Varint(canceled)) => batch.canceled = canceled != 0,
             (5, Value::Varint(revision)) => batch.compacted = Revision::new(revision as i64),
             (6, Value::Bytes(why)) => batch.cancel_reason = String::from_utf8_lossy(why).into(),
+            (7, Value::Varint(fragment)) => batch.is_fragment = fragment != 0,
             (11, Value::Bytes(event)) => batch.events.push(read_event(event)?),
             _ => {}
         }

@@ -28,8 +28,7 @@ const SINGLE_WATCH_REVISIONS: i64 = 16 * SEGMENT_REVISIONS;
 const BUFFER_BATCHES: usize = 4096;
 const BUFFER_BYTES: u32 = 8 << 20;
 
-/// etcd's `watchBatchMaxRevs`, so a segment is one response. The watches do not set `fragment`, because etcd
-/// takes quadratic time to split a response.
+/// etcd's `watchBatchMaxRevs`, so a segment is one response.
 const SEGMENT_REVISIONS: i64 = 1000;
 
 const CATCH_UP_REVISIONS_MIN: i64 = 4 * SEGMENT_REVISIONS;

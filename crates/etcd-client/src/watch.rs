@@ -1,6 +1,7 @@
 //! One watch on etcd, with its events grouped by revision.
 //!
-//! etcd splits a revision over several responses only on request, and these watches never request that.
+//! etcd sends up to 1,000 revisions in one response, and fails if that exceeds 2 GiB. Only then does a watch
+//! request fragments, because etcd takes quadratic time to split a response.
 
 use std::time::Duration;
 
@@ -40,18 +41,24 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// How long history is read from a member without a leader before another member is tried.
 const LEADERLESS_WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Clone, Copy)]
-pub(super) enum WatchKind<'a> {
+#[derive(Clone)]
+pub(super) enum WatchKind {
     /// All keys, without previous values. A response above the size limit fails; see [`is_too_large`].
     Log { response_bytes_max: usize },
     /// All keys, filtered locally. Replaces `Range` if etcd's progress notifications are unreliable.
     AllKeys,
     /// A client's range, with progress requests.
-    Range(&'a KeyRange),
+    Range(KeyRange),
 }
 
 pub(super) struct HomeWatch {
+    client: NodeClient,
+    kind: WatchKind,
     replies: Replies,
+    /// The events of a fragmented response so far. `None` unless this watch has requested fragments.
+    fragments: Option<Vec<Event>>,
+    /// Whether to open the watch again before the next response, with fragments if it has none, and vice versa.
+    must_switch: bool,
     sequencer: Sequencer,
     /// etcd's confirmation, which may already have events.
     first: Option<WatchBatch>,
@@ -63,13 +70,22 @@ impl HomeWatch {
     /// Opens a watch and waits for etcd's confirmation.
     pub(super) async fn open(
         client: &NodeClient,
-        kind: WatchKind<'_>,
+        kind: WatchKind,
         from: Revision,
+    ) -> Result<Self, WatchError> {
+        Self::open_with(client, &kind, from, false).await
+    }
+
+    async fn open_with(
+        client: &NodeClient,
+        kind: &WatchKind,
+        from: Revision,
+        fragment: bool,
     ) -> Result<Self, WatchError> {
         let open = || async {
             let opened = timeout(
                 WATCH_OPEN_TIMEOUT + client.call_timeout,
-                Self::open_once(client, kind, from),
+                Self::open_once(client, kind, from, fragment),
             )
             .await;
             opened.unwrap_or_else(|_| Err(grpc::timed_out().into()))
@@ -82,13 +98,14 @@ impl HomeWatch {
 
     async fn open_once(
         client: &NodeClient,
-        kind: WatchKind<'_>,
+        kind: &WatchKind,
         from: Revision,
+        fragment: bool,
     ) -> Result<Self, WatchError> {
         let all = KeySpan::ALL.to_owned();
         let (range, bytes_max, consumer, expected) = match kind {
             WatchKind::Log { response_bytes_max } => {
-                (&all, response_bytes_max, Consumer::Node, from)
+                (&all, *response_bytes_max, Consumer::Node, from)
             }
             // Revision 1 is the empty keyspace and has no events.
             WatchKind::AllKeys => (
@@ -106,6 +123,7 @@ impl HomeWatch {
                 range_end: Bytes::copy_from_slice(range_end),
                 start_revision: from.get(),
                 prev_kv: !matches!(kind, WatchKind::Log { .. }),
+                fragment,
                 ..Default::default()
             },
         ))]);
@@ -138,7 +156,11 @@ impl HomeWatch {
             allows_gaps: is_range,
         };
         Ok(Self {
+            client: client.clone(),
+            kind: kind.clone(),
             replies,
+            fragments: fragment.then(Vec::new),
+            must_switch: false,
             sequencer,
             head: first.header.revision,
             first: Some(first),
@@ -150,14 +172,38 @@ impl HomeWatch {
         &mut self,
         convert: fn(Event) -> T,
     ) -> Result<Vec<(Revision, Vec<T>)>, WatchError> {
-        let batch = match self.first.take() {
-            Some(first) => first,
-            None => receive(&mut self.replies).await?,
+        if self.must_switch {
+            let (from, fragment) = (self.sequencer.expected, self.fragments.is_none());
+            *self = Self::open_with(&self.client, &self.kind, from, fragment).await?;
+        }
+        let received = match self.first.take() {
+            Some(first) => Ok(first),
+            None => receive(&mut self.replies).await,
         };
+        let mut batch = match received {
+            Err(error) if self.fragments.is_none() && self.needs_fragments(&error) => {
+                self.must_switch = true;
+                return Ok(Vec::new());
+            }
+            received => received?,
+        };
+        if let Some(fragments) = self.fragments.as_mut().filter(|_| !batch.events.is_empty()) {
+            fragments.append(&mut batch.events);
+            if batch.is_fragment {
+                return Ok(Vec::new());
+            }
+            (batch.events, self.must_switch) = (std::mem::take(fragments), true);
+        }
         if self.sequencer.allows_gaps && batch.is_progress() {
             self.sequencer.expected = self.sequencer.expected.max(batch.header.revision.next());
         }
         self.sequencer.group(batch.events, convert)
+    }
+
+    /// Whether etcd could not send a response. A watch with a size limit would not accept it in fragments either.
+    fn needs_fragments(&self, error: &WatchError) -> bool {
+        !matches!(self.kind, WatchKind::Log { response_bytes_max } if response_bytes_max < usize::MAX)
+            && matches!(error, WatchError::Call(error) if error.code == Code::ResourceExhausted && error.message.contains("message"))
     }
 
     pub(super) async fn next_commits(&mut self) -> Result<Vec<Commit>, WatchError> {
@@ -258,7 +304,7 @@ async fn open_range(
     let is_trusted =
         versions.all(|known| known.is_some_and(|(known, _)| version::progress_is_trusted(known)));
     let kind = if is_trusted {
-        WatchKind::Range(&range)
+        WatchKind::Range(range.clone())
     } else {
         WatchKind::AllKeys
     };

@@ -33,6 +33,8 @@ pub struct Inspection {
     /// Whether it grants or revokes a lease that is reserved for hub elections, or attaches a key to one.
     /// Renewals do not count: only the elected hub forwards them, and it renews its own lease anyway.
     pub changes_election: bool,
+    /// The number of operations inside nested transactions.
+    pub nested_ops: usize,
 }
 
 impl Inspection {
@@ -43,10 +45,10 @@ impl Inspection {
         if call.method.latency() == Latency::Blocking {
             class = CallClass::Waits;
         }
-        let mut changes_election = false;
+        let (mut changes_election, mut nested_ops) = (false, 0);
         match call.method {
             Method::KvTxn => {
-                if scan_txn(message, DEPTH_MAX, &mut changes_election)? {
+                if scan_txn(message, DEPTH_MAX, &mut changes_election, &mut nested_ops)? {
                     class = CallClass::Reads;
                 }
             }
@@ -69,6 +71,7 @@ impl Inspection {
         Ok(Self {
             class,
             changes_election,
+            nested_ops,
         })
     }
 }
@@ -115,12 +118,18 @@ impl CallClass {
 }
 
 /// Returns whether every operation of both branches is a read.
-fn scan_txn(txn: &[u8], depth: u32, changes_election: &mut bool) -> Result<bool, MalformedField> {
+fn scan_txn(
+    txn: &[u8],
+    depth: u32,
+    changes_election: &mut bool,
+    nested_ops: &mut usize,
+) -> Result<bool, MalformedField> {
     let (mut fields, mut is_read_only) = (Fields(txn), true);
     while let Some(field) = fields.try_next()? {
         let (TXN_SUCCESS | TXN_FAILURE, Value::Bytes(operation)) = field else {
             continue;
         };
+        *nested_ops += usize::from(depth < DEPTH_MAX);
         let (mut requests, mut reads, mut writes) = (Fields(operation), false, false);
         while let Some(request) = requests.try_next()? {
             match request {
@@ -131,7 +140,7 @@ fn scan_txn(txn: &[u8], depth: u32, changes_election: &mut bool) -> Result<bool,
                 }
                 (OP_TXN, Value::Bytes(nested)) => {
                     let depth = depth.checked_sub(1).ok_or(MalformedField)?;
-                    writes |= !scan_txn(nested, depth, changes_election)?;
+                    writes |= !scan_txn(nested, depth, changes_election, nested_ops)?;
                     reads = true;
                 }
                 (OP_PUT | OP_DELETE | OP_TXN, _) => writes = true,

@@ -5,6 +5,7 @@
 mod auth;
 mod credentials;
 mod lease;
+mod limits;
 mod login;
 mod maintenance;
 
@@ -27,6 +28,7 @@ use crate::{
 pub use auth::*;
 pub use credentials::Credentials;
 pub use lease::*;
+pub use limits::{MIRROR_MARGIN_BYTES, RequestLimits};
 pub use login::Login;
 pub use maintenance::*;
 pub use proposer::{PeerPortError, Proposer, ProposerError, RaftPort};

@@ -12,6 +12,9 @@ const FIRST_PAGE_KEYS: i64 = 100;
 /// A range with more pages than this is narrowed. Counting four pages costs etcd less than sending one.
 const PAGES_PER_RANGE_MAX: i64 = 4;
 
+/// A range starts after a key, which can be as long as a request. gRPC allows only 512 KiB more.
+const END_BYTES_MAX: usize = 64 << 10;
+
 /// The position of a scan, and the size of its next page.
 pub struct PageCursor {
     /// The start of the next range, or `None` after the last page.
@@ -90,7 +93,7 @@ impl PageCursor {
     }
 
     fn end_after_prefix(&mut self, key: &[u8], depth: usize) {
-        let prefix = &key[..depth.min(key.len())];
+        let prefix = &key[..depth.min(key.len()).min(END_BYTES_MAX)];
         self.depth = prefix.len();
         self.end = prefix_end(prefix)
             .into_iter()

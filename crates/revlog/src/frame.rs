@@ -5,9 +5,9 @@
 use bytes::Bytes;
 use meridian_keyspace::varint;
 
-/// Maximum size of a batch frame. A revision is never split, and a range delete writes a tombstone of about
-/// 60 bytes per key, so this allows deleting four million keys at once.
-pub const FRAME_BYTES_MAX: usize = 256 << 20;
+/// Maximum size of a batch frame. A revision is never split, and a short request can delete or rewrite a whole
+/// database, so this is the largest database that etcd recommends.
+pub const FRAME_BYTES_MAX: usize = 8 << 30;
 
 /// Maximum size of a snapshot chunk. A record is never split, and etcd advises against requests above 10 MiB.
 pub const CHUNK_BYTES_MAX: usize = 64 << 20;

@@ -44,8 +44,11 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// The log is reopened if it delivers nothing for two such intervals while the home is ahead. That
-/// leaves time for etcd's largest default commit (1.5 MiB), which takes 12 s at 1 Mbit/s.
+/// leaves time for etcd's largest default request (1.5 MiB), which takes 12 s at 1 Mbit/s.
 const STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 8000 });
+
+/// The interval grows up to this, because a revision can be much larger than its request.
+const STALL_INTERVAL_MAX: Duration = Duration::from_secs(512);
 
 const REVISIONS_PER_YIELD: usize = 256;
 
@@ -84,6 +87,7 @@ struct InstalledReplica {
     last_rollback: Option<EpochBase>,
     /// The revision at which an error was last logged.
     error_logged_at: Option<Revision>,
+    watchdog: Watchdog,
 }
 
 enum Retry {
@@ -188,6 +192,7 @@ impl Replicator {
             epoch,
             last_rollback: None,
             error_logged_at: None,
+            watchdog: Watchdog::new(STALL_INTERVAL, STALL_INTERVAL_MAX),
         })
     }
 
@@ -282,7 +287,7 @@ impl Replicator {
         };
         let mut replaced = engine.home_replaced();
         let error = tokio::select! {
-            result = self.follow(keyspace, backoff) => result.err(),
+            result = self.follow(keyspace, &mut state.watchdog, backoff) => result.err(),
             () = engine.replica.epochs.wait_until(has_diverged) => None,
             _ = replaced.wait_for(|count| *count != self.replacements) => return Err(RebuildReason::HomeReplaced),
         };
@@ -312,6 +317,7 @@ impl Replicator {
     async fn follow(
         &self,
         keyspace: &SharedKeyspace,
+        watchdog: &mut Watchdog,
         backoff: &mut Backoff,
     ) -> Result<Infallible, LogError> {
         if let Some(write) = self.engine.last_write()
@@ -327,7 +333,6 @@ impl Replicator {
             Anomaly::Gap => counter!(names::GAPS).increment(1),
         });
         counter!(names::LOGS_OPENED).increment(1);
-        let mut watchdog = Watchdog::new(STALL_INTERVAL, STALL_INTERVAL);
         let missing = || async { self.engine.replica.freshness.missing_revision() };
         loop {
             let commits = watchdog.next(&mut follower, missing).await?;

@@ -18,6 +18,9 @@ const SAMPLE_KEYS_MAX: usize = 64;
 /// Enough to bisect 64 times, and to skip some common prefixes.
 const SAMPLE_REQUESTS_MAX: usize = 400;
 
+/// The keys after a longer key are not sampled, because a request with two such bounds can exceed etcd's limit.
+const GAP_BOUND_BYTES_MAX: usize = 4 << 10;
+
 /// After this many bisections with an empty upper half, search for a common prefix instead.
 const MISSES_MAX: u32 = 2;
 
@@ -239,7 +242,7 @@ async fn sample_keys(cluster: &Cluster, at: Revision) -> Result<Vec<Vec<u8>>, Ca
 
 /// Prefers the last gap until the last key is found, and then the largest.
 fn next_gap(gaps: &mut Vec<Gap>) -> Option<Gap> {
-    gaps.retain(|gap| gap.keys > 0);
+    gaps.retain(|gap| gap.keys > 0 && gap.low.len() <= GAP_BOUND_BYTES_MAX);
     let last = gaps.iter().position(|gap| gap.high.is_none());
     let largest = || (0..gaps.len()).max_by_key(|i| gaps[*i].keys);
     last.or_else(largest).map(|i| gaps.swap_remove(i))

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_home::cluster::{WRITE_OPS_MAX, WriteOp};
+use meridian_home::cluster::WriteOp;
 use meridian_keyspace::Commit;
 use meridian_revlog::{Epoch, topology::Trust};
 
@@ -26,7 +26,6 @@ const REQUEST_RESERVE: usize = 48 * 1024;
 
 /// etcd 3.4 and 3.6 had their best throughput at this size, with about 20 ms per transaction.
 const BATCH_OPS: usize = 2048;
-const _: () = assert!(BATCH_OPS <= WRITE_OPS_MAX);
 
 /// Limits on the size of one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +89,7 @@ pub(super) struct Batcher<'a> {
     pub(super) limits: Limits,
     /// Commits that did not fit yet, with their remaining operations. Each operation is paired with
     /// its effect on the key count: 1, 0 or -1.
-    queue: VecDeque<(Commit, Vec<(WriteOp, i64)>)>,
+    queue: VecDeque<(Commit, VecDeque<(WriteOp, i64)>)>,
     batch: Batch,
     /// The position after the batch.
     pub(super) position: Position,
@@ -179,7 +178,9 @@ impl<'a> Batcher<'a> {
     fn fill(&mut self) {
         let (batch, limits) = (&mut self.batch, self.limits);
         while let Some((commit, ops)) = self.queue.front_mut() {
-            let bytes = batch.bytes + ops.iter().map(|(op, _)| op.bytes()).sum::<usize>();
+            // More operations do not fit anyway, and adding them up for each part would take quadratic time.
+            let counted = ops.iter().take(limits.ops);
+            let bytes = batch.bytes + counted.map(|(op, _)| op.bytes()).sum::<usize>();
             let is_first = batch.ops.is_empty();
             let fits = batch.ops.len() + ops.len() <= limits.ops
                 && (bytes <= limits.bytes || (is_first && bytes <= limits.request_bytes));
@@ -299,7 +300,7 @@ mod tests {
                 WriteOp::Put { key, value, lease } => {
                     store.insert(key.to_vec(), (value.to_vec(), *lease));
                 }
-                WriteOp::DeleteRange { .. } => panic!("{op:?}"),
+                WriteOp::Update { .. } | WriteOp::DeleteRange { .. } => panic!("{op:?}"),
                 WriteOp::Delete { key } => {
                     store.remove(&key[..]);
                 }

@@ -10,6 +10,10 @@
 //! - A revision that writes a topology record. The guard's version restarts there, so that a former
 //!   home, which has no guard, can become a standby. The conditions also compare the record's
 //!   value: after a failover, the former home can have a different record at the same revision.
+//!
+//! One kind of revision does not write the guard: the end of a lease whose keys fit into no transaction. The mirror
+//! announces that revision in a lease ([`announce_revocation`]), and then revokes the home's lease on the standby.
+//! From then on, the guard's value is the *offset* by which its version trails its `mod_revision`.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -18,7 +22,7 @@ use meridian_home::{
     CallError,
     cluster::{Cluster, ExpectedKey},
 };
-use meridian_keyspace::{Commit, Record, Revision};
+use meridian_keyspace::{Commit, LeaseId, Record, Revision};
 use meridian_revlog::topology;
 
 use crate::{
@@ -26,12 +30,17 @@ use crate::{
     reserved::{GUARD, VERIFY_MARK},
 };
 
+/// Added to the TTL of a lease that announces a revocation, so that it never expires: 31 years.
+const ANNOUNCEMENT_BASE_S: i64 = 1_000_000_000;
+
 /// The state of the guard after a revision. Fields of a key that does not exist are zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Guard {
     /// The last revision that put the guard.
     pub mod_revision: Revision,
     pub(crate) version: i64,
+    /// The standby's revision minus `version`, if the log alone does not show that difference. Otherwise zero.
+    pub(crate) offset: i64,
     /// Whether the guard was restored from the home's snapshot. Its version then does not count the
     /// standby's revisions.
     pub(crate) is_inherited: bool,
@@ -48,13 +57,20 @@ impl Guard {
         mark: Option<&Record>,
         record: Option<&Record>,
         at: Revision,
+        is_revocation: bool,
     ) -> Self {
+        let fields = guard.map(Record::fields).unwrap_or_default();
         Self {
-            mod_revision: guard.map_or(Revision::ZERO, Record::mod_revision),
-            version: guard.map_or(0, |guard| guard.fields().version),
-            is_inherited: guard.is_some_and(|guard| {
-                guard.mod_revision() != at || miscounted_since(guard).is_some()
-            }),
+            mod_revision: fields.mod_revision,
+            version: fields.version,
+            offset: match is_revocation {
+                true => at.get() - fields.version,
+                false => offset_in(fields.value),
+            },
+            is_inherited: !is_revocation
+                && guard.is_some_and(|guard| {
+                    guard.mod_revision() != at || miscounted_since(guard).is_some()
+                }),
             mark: mark.map_or(Revision::ZERO, Record::mod_revision),
             topology: record.map_or(Revision::ZERO, Record::mod_revision),
             topology_value: record.map(value).unwrap_or_default(),
@@ -66,10 +82,19 @@ impl Guard {
         (guard.mod_revision, guard.version) == (self.mod_revision, self.version)
     }
 
-    /// Returns the conditions for the next revision. They hold in this state and in no other.
+    /// The guard's value, if it has an offset.
+    pub(super) fn offset_value(&self) -> Option<Bytes> {
+        (self.offset != 0).then(|| self.offset.to_string().into())
+    }
+
+    /// Returns the conditions for the next revision. They hold in this state and in no later one.
     pub fn conditions(&self) -> Vec<ExpectedKey> {
         let mut guard = modified_at(GUARD, self.mod_revision);
         guard.version = Some(self.version);
+        // Directly after a revocation, the guard does not have the new offset yet.
+        if self.mod_revision.get() - self.version == self.offset {
+            guard.value = self.offset_value();
+        }
         if self.mod_revision != Revision::ZERO {
             return vec![guard];
         }
@@ -93,6 +118,7 @@ impl Guard {
         let mut next = Self {
             mod_revision: at,
             version: if is_recreated { 1 } else { self.version + 1 },
+            offset: if is_recreated { 0 } else { self.offset },
             is_inherited: self.is_inherited && !is_recreated,
             mark: match last_write(commit, VERIFY_MARK) {
                 Some(deleted) if deleted.is_tombstone() => Revision::ZERO,
@@ -109,9 +135,47 @@ impl Guard {
         let is_deleted = last_write(commit, GUARD).is_some_and(Record::is_tombstone);
         if next.topology == at || (is_deleted && (next.mark == at || self.is_inherited)) {
             (next.mod_revision, next.version, next.is_inherited) = (Revision::ZERO, 0, false);
+            next.offset = 0;
         }
         next
     }
+}
+
+/// Parses the guard's value.
+pub(super) fn offset_in(value: &[u8]) -> i64 {
+    str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0)
+}
+
+/// Returns the id and the TTL of the lease that announces a revocation at `revision`. Two ids alternate, so that
+/// the announcement of the previous revision stays. Like the leases of hub elections, they are never mirrored.
+fn announcement(revision: Revision) -> (LeaseId, i64) {
+    let number = revision.get() as u32;
+    (
+        LeaseId::for_hub_election(u32::MAX - number % 2),
+        ANNOUNCEMENT_BASE_S + i64::from(number),
+    )
+}
+
+async fn is_announced(standby: &Cluster, revision: Revision) -> Result<bool, CallError> {
+    let (id, ttl) = announcement(revision);
+    let lease = standby.lease_time_to_live(id, false).await?;
+    Ok(lease.is_some_and(|lease| lease.granted_ttl == ttl))
+}
+
+/// Records that the mirror creates `revision` by revoking a lease, so that it does not look like a foreign write.
+pub(super) async fn announce_revocation(
+    standby: &Cluster,
+    revision: Revision,
+) -> Result<(), CallError> {
+    if !is_announced(standby, revision).await? {
+        let (id, ttl) = announcement(revision);
+        standby.lease_revoke(id).await?;
+        standby.lease_grant(id, ttl).await?;
+    }
+    Ok(())
 }
 
 fn value(record: &Record) -> Bytes {
@@ -128,7 +192,11 @@ fn last_write<'a>(commit: &'a Commit, key: &[u8]) -> Option<&'a Record> {
 fn miscounted_since(guard: &Record) -> Option<Revision> {
     let fields = guard.fields();
     let since = fields.create_revision;
-    (guard.mod_revision().get() - since.get() + 1 != fields.version).then_some(since)
+    let offset = match offset_in(fields.value) {
+        0 => since.get() - 1,
+        offset => offset,
+    };
+    (guard.mod_revision().get() - fields.version != offset).then_some(since)
 }
 
 /// Returns the indexes of the tombstones whose key is put later in the same revision.
@@ -160,6 +228,8 @@ pub struct StandbyState {
     /// The topology record. Its signature has not been verified.
     pub topology: Option<Record>,
     pub(super) miscounted_since: Option<Revision>,
+    /// Whether the mirror created `revision` by revoking a lease.
+    pub(super) is_revocation: bool,
 }
 
 impl StandbyState {
@@ -170,10 +240,19 @@ impl StandbyState {
         let (revision, guard) = (header.revision, guard.as_ref());
         let read = |key| get_at(standby, key, revision);
         let (mark, topology) = tokio::try_join!(read(VERIFY_MARK), read(topology::KEY))?;
+        let is_guarded = guard.is_some_and(|guard| guard.mod_revision() == revision);
+        let is_revocation = !is_guarded && is_announced(standby, revision).await?;
         Ok(Self {
             revision,
+            is_revocation,
             cluster_id: header.cluster_id,
-            guard: Guard::from_records(guard, mark.as_ref(), topology.as_ref(), revision),
+            guard: Guard::from_records(
+                guard,
+                mark.as_ref(),
+                topology.as_ref(),
+                revision,
+                is_revocation,
+            ),
             topology,
             miscounted_since: guard.and_then(miscounted_since),
         })
@@ -193,7 +272,7 @@ impl StandbyState {
     pub fn is_mirrored(&self) -> bool {
         let is_counted =
             self.guard.mod_revision == self.revision && self.miscounted_since.is_none();
-        is_counted || self.new_topology().is_some()
+        is_counted || self.is_revocation || self.new_topology().is_some()
     }
 }
 
@@ -262,7 +341,7 @@ mod tests {
 
     #[test]
     fn guard_deletion_is_replayed_only_for_an_inherited_guard() {
-        let restored = Guard::from_records(Some(&put(GUARD, 5)), None, None, rev(10));
+        let restored = Guard::from_records(Some(&put(GUARD, 5)), None, None, rev(10), false);
         let deleted = commit(11, vec![Record::tombstone(GUARD, Revision::new(11))]);
         assert_eq!(restored.after(&deleted), at(0, 0));
         assert_eq!(at(10, 4).after(&deleted), at(11, 5));
@@ -291,7 +370,7 @@ mod tests {
         let after = at(10, 4).after(&commit(11, vec![record.clone()]));
         assert_eq!(
             after,
-            Guard::from_records(None, None, Some(&record), rev(11))
+            Guard::from_records(None, None, Some(&record), rev(11), false)
         );
         assert_eq!(after.conditions()[1].value, Some("v".into()));
         assert_eq!(after.after(&parse_commit(12, "+a")).version, 1);

@@ -7,18 +7,17 @@
 //! (decision 0011).
 
 use std::{
-    collections::{BTreeSet, HashSet, VecDeque},
+    collections::{HashSet, VecDeque},
     mem,
 };
 
-use bytes::Bytes;
-use meridian_home::{
-    CallError,
-    cluster::{Cluster, Step, WRITE_OPS_MAX, WriteOp},
-};
-use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision};
+use meridian_home::cluster::{Step, WriteOp};
+use meridian_keyspace::{Commit, LeaseId, Record, Revision};
 
-use super::guard::{Guard, unbounded_deletes};
+use super::{
+    guard::{Guard, offset_in, unbounded_deletes},
+    shrink::UNBOUNDED,
+};
 use crate::{
     clusters::{attached_leases, put_op, replay_op},
     reserved::GUARD,
@@ -36,16 +35,12 @@ const BATCH_BYTES: usize = 1 << 20;
 pub(super) const PROPOSALS_MAX: usize = 512;
 const ALTERNATIVES_MAX: usize = 2;
 
-/// Shorter runs of deletes are not worth a count request.
-const COALESCE_RUN_MIN: usize = 16;
-
-/// Maximum number of count requests for one revision.
-const COALESCE_COUNTS_MAX: usize = 512;
-
 /// A revision that is ready to send. Its operations are in the home's order, followed by the guard.
 pub(crate) struct PlannedRevision {
     pub(crate) revision: Revision,
+    pub(super) commit: Commit,
     pub(crate) step: Step,
+    pub(super) is_shrunk: bool,
     /// The guard after this revision.
     pub(crate) after: Guard,
     pub(super) bytes: usize,
@@ -60,12 +55,14 @@ impl PlannedRevision {
         let (records, mut keys) = (&commit.records, HashSet::new());
         let (expect, after) = (before.conditions(), before.after(commit));
         let mut ops = replay_ops(records);
-        write_guard(&mut ops, after.mod_revision != Revision::ZERO);
+        write_guard(&mut ops, &after);
         Self {
             revision: commit.revision,
             bytes: ops.iter().map(WriteOp::bytes).sum(),
             leases: attached_leases(&ops),
+            commit: commit.clone(),
             step: Step { expect, ops },
+            is_shrunk: false,
             after,
             repeats_key: records.len() > 1 && !records.iter().all(|r| keys.insert(r.key())),
         }
@@ -79,7 +76,7 @@ impl PlannedRevision {
     /// Only small revisions qualify. Repeating a large one in other transactions costs more than
     /// resending it.
     fn can_be_alternative(&self) -> bool {
-        !self.repeats_key && self.step.ops.len() <= 8 && self.bytes <= 4 << 10
+        !self.repeats_key && !self.is_shrunk && self.step.ops.len() <= 8 && self.bytes <= 4 << 10
     }
 
     /// Returns whether `inner` can be nested in this revision's else branch. etcd reports a
@@ -90,57 +87,27 @@ impl PlannedRevision {
         deletes.all(|delete| puts().all(|put| put.key() != delete.key()))
     }
 
-    /// Shrinks an oversized revision by replacing runs of deletes with range deletes.
-    ///
-    /// The standby must be at the previous revision, with nothing in flight. If it then has exactly
-    /// as many keys in a run's range as the run deletes, they are the same keys.
-    pub(super) async fn coalesce_deletes(&mut self, standby: &Cluster) -> Result<(), CallError> {
-        let ops = &self.step.ops;
-        if ops.len() <= WRITE_OPS_MAX && self.bytes <= BATCH_BYTES {
-            return Ok(());
+    /// Returns whether the revision should be shrunk before it is sent for the first time.
+    pub(super) fn is_large(&self) -> bool {
+        self.bytes > BATCH_BYTES && self.commit.records.len() > 1
+    }
+
+    /// Replaces the operations with the result of [`shrink`](super::shrink::shrink). That can change [`Self::after`].
+    pub(super) fn set_shrunk(&mut self, mut ops: Vec<WriteOp>) {
+        let removes_guard = |op: &WriteOp| matches!(op, WriteOp::DeleteRange { key, end } if **key <= *GUARD && *end == UNBOUNDED);
+        if self.after.version > 1 && ops.iter().any(removes_guard) {
+            // The offset tells another mirror that the version has restarted.
+            let after = &mut self.after;
+            (after.version, after.offset, after.is_inherited) = (1, self.revision.get() - 1, false);
         }
-        let puts: BTreeSet<&Bytes> = ops
-            .iter()
-            .filter(|op| is_put(op))
-            .map(WriteOp::key)
-            .collect();
-        let mut runs: Vec<&[WriteOp]> = ops.chunk_by(continues_run).rev().collect();
-        let (mut coalesced, mut counts) = (Vec::new(), 0);
-        while let Some(run) = runs.pop() {
-            if run.len() < COALESCE_RUN_MIN || counts == COALESCE_COUNTS_MAX {
-                coalesced.extend_from_slice(run);
-                continue;
-            }
-            let key = run[0].key().clone();
-            let end = Bytes::from([&run[run.len() - 1].key()[..], &[0]].concat());
-            // etcd rejects a transaction that puts a key inside a range that it deletes.
-            if puts.range::<&Bytes, _>(&key..&end).next().is_none() {
-                counts += 1;
-                let range = KeyRange::from_wire(&key, &end);
-                if standby.count(&range, None).await? == run.len() as i64 {
-                    coalesced.push(WriteOp::DeleteRange { key, end });
-                    continue;
-                }
-            }
-            let (left, right) = run.split_at(run.len() / 2);
-            runs.extend([right, left]);
-        }
-        self.bytes = coalesced.iter().map(WriteOp::bytes).sum();
-        self.step.ops = coalesced;
-        Ok(())
+        write_guard(&mut ops, &self.after);
+        self.bytes = ops.iter().map(WriteOp::bytes).sum();
+        (self.step.ops, self.is_shrunk) = (ops, true);
     }
 }
 
 fn is_put(op: &WriteOp) -> bool {
     matches!(op, WriteOp::Put { .. })
-}
-
-/// A run consists of deletes in ascending key order, and its range must not include the guard.
-fn continues_run(previous: &WriteOp, next: &WriteOp) -> bool {
-    let (WriteOp::Delete { key: low }, WriteOp::Delete { key: high }) = (previous, next) else {
-        return false;
-    };
-    low < high && !(&low[..]..=&high[..]).contains(&GUARD)
 }
 
 /// Returns the operations that replay `records`. A delete without an upper bound stays a range
@@ -158,7 +125,7 @@ fn replay_ops(records: &[Record]) -> Vec<WriteOp> {
             ops.push(replay_op(key, record));
             continue;
         }
-        let (key, end) = (key.into(), Bytes::from_static(&[0]));
+        let (key, end) = (key.into(), UNBOUNDED);
         ops.push(WriteOp::DeleteRange { key, end });
         // Skip the other keys that this delete removed.
         while let Some((_, next)) =
@@ -170,24 +137,31 @@ fn replay_ops(records: &[Record]) -> Vec<WriteOp> {
     ops
 }
 
-/// Makes `ops` put the guard (if `puts`) or delete it, exactly once. If the home's revision already
+/// Makes `ops` put or delete the guard as `after` requires, exactly once. If the home's revision already
 /// contains that operation, it stays in its position, so that `verify --hashkv` finds equal
 /// histories.
-fn write_guard(ops: &mut Vec<WriteOp>, puts: bool) {
+fn write_guard(ops: &mut Vec<WriteOp>, after: &Guard) {
+    let puts = after.mod_revision != Revision::ZERO;
     // A range delete can remove the guard after the home's put.
     let may_keep = !ops
         .iter()
         .any(|op| matches!(op, WriteOp::DeleteRange { .. }));
     let mut is_written = false;
     ops.retain(|op| match op {
+        WriteOp::Put { key, value, .. } if key == GUARD && offset_in(value) != after.offset => {
+            false
+        }
         WriteOp::Put { key, .. } | WriteOp::Delete { key } if key == GUARD => {
             may_keep && is_put(op) == puts && !mem::replace(&mut is_written, true)
         }
-        WriteOp::Put { .. } | WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => true,
+        WriteOp::Put { .. }
+        | WriteOp::Update { .. }
+        | WriteOp::Delete { .. }
+        | WriteOp::DeleteRange { .. } => true,
     });
     match (is_written, puts) {
         (true, _) => {}
-        (false, true) => ops.push(put_op(GUARD, "")),
+        (false, true) => ops.push(put_op(GUARD, after.offset_value().unwrap_or_default())),
         (false, false) => ops.push(WriteOp::Delete { key: GUARD.into() }),
     }
 }
@@ -261,7 +235,9 @@ mod tests {
             let guard = str::from_utf8(GUARD).unwrap();
             let planned = plan(parse_commit(5, &written.replace('G', guard)));
             let ops = planned.step.ops.iter().map(|op| match op {
-                WriteOp::Put { key, .. } => format!("+{}", key.escape_ascii()),
+                WriteOp::Put { key, .. } | WriteOp::Update { key, .. } => {
+                    format!("+{}", key.escape_ascii())
+                }
                 WriteOp::Delete { key } => format!("-{}", key.escape_ascii()),
                 WriteOp::DeleteRange { key, .. } => format!("-{}..", key.escape_ascii()),
             });
@@ -293,12 +269,5 @@ mod tests {
             let queue = (1..=revisions).map(put).collect();
             assert_eq!(next_batch(&queue, BATCH_WIDTH_MAX).len(), expected);
         }
-    }
-
-    #[test]
-    fn run_of_deletes_ascends_and_never_spans_the_guard() {
-        let ops = replay_ops(&parse_commit(2, "-b -a -c +d -e -y -z").records);
-        let runs: Vec<_> = ops.chunk_by(continues_run).map(<[_]>::len).collect();
-        assert_eq!(runs, [1, 2, 1, 1, 2]);
     }
 }

@@ -16,7 +16,7 @@ use meridian_home::{
     CallError,
     cluster::{Cluster, Proposer, ProposerError, Step},
 };
-use meridian_keyspace::{Commit, LeaseId, Revision};
+use meridian_keyspace::{Commit, LeaseId, Record, Revision, txn::TXN_OPS_MAX};
 use meridian_revlog::{
     Epoch,
     topology::{Phase, Topology, Trust},
@@ -26,15 +26,16 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    guard::{Guard, StandbyState},
+    guard::{Guard, StandbyState, announce_revocation},
     plan::{
         BATCH_WIDTH_MAX, PROPOSALS_MAX, PlannedRevision, next_batch, next_width, proposable_count,
     },
     prefetch::Prefetcher,
+    shrink::shrink,
     start::Stop,
 };
 use crate::{
-    clusters::{REBUILD_ADVICE, Source, Standby, topology_in},
+    clusters::{REBUILD_ADVICE, Source, Standby, get_at, topology_in},
     leases::keeper::LeaseKeeper,
     retry::{Failure, NO_SPACE_MESSAGE, Retry, call_within},
     status::tracker::{State, StatusTracker},
@@ -186,6 +187,18 @@ impl Queue {
             self.guard.clone_from(&planned.after);
             self.bytes += planned.bytes;
             self.revisions.push_back(planned);
+        }
+    }
+
+    /// Plans the revisions that have not been shrunk again, starting from `guard`.
+    fn replan(&mut self, guard: Guard) {
+        (self.guard, self.bytes) = (guard, 0);
+        for planned in &mut self.revisions {
+            if !planned.is_shrunk {
+                *planned = PlannedRevision::new(&planned.commit, &self.guard);
+            }
+            self.guard.clone_from(&planned.after);
+            self.bytes += planned.bytes;
         }
     }
 
@@ -358,13 +371,9 @@ impl<'a> Replay<'a> {
     }
 
     async fn send_next(&mut self) -> Result<(), Stop> {
-        let front = &mut self.queue.revisions[0];
-        self.queue.bytes -= front.bytes;
-        let coalesced = front.coalesce_deletes(&self.context.standby.cluster).await;
-        self.queue.bytes += front.bytes;
-        match coalesced.map_err(Stop::standby) {
-            Err(Stop::Unavailable(_)) => return self.resync().await,
-            result => result?,
+        let front = &self.queue.revisions[0];
+        if front.is_large() && !front.is_shrunk {
+            return self.shrink_next().await;
         }
         let is_isolated = mem::take(&mut self.isolate_next);
         let mut result = if is_isolated {
@@ -387,6 +396,55 @@ impl<'a> Replay<'a> {
             None => self.set_state(State::Following, ""),
         }
         Ok(())
+    }
+
+    async fn shrink_next(&mut self) -> Result<(), Stop> {
+        let front = &mut self.queue.revisions[0];
+        let ops = shrink(&front.commit, &self.context.standby.cluster);
+        match self.context.unless_draining(ops).await? {
+            Ok(ops) => {
+                front.set_shrunk(ops);
+                self.queue.replan(self.guard.clone());
+                Ok(())
+            }
+            Err(error) => self.recover(error).await,
+        }
+    }
+
+    async fn recover(&mut self, error: CallError) -> Result<(), Stop> {
+        match Stop::standby(error) {
+            Stop::Unavailable(reason) => self.set_state(State::Waiting, reason),
+            stop => return Err(stop),
+        }
+        sleep(FAILURE_DELAY).await;
+        self.resync().await
+    }
+
+    /// Sends the next revision, which fits into no transaction, as the revocation of a lease or as a raft
+    /// proposal. Returns whether the standby has advanced.
+    async fn send_oversized(&self) -> Result<bool, CallError> {
+        let (front, standby) = (&self.queue.revisions[0], &self.target.member);
+        let lease = ended_lease(&front.commit, standby).await?;
+        let has_advanced = || async { Ok(standby.read_index().await?.revision > self.revision) };
+        // If an earlier attempt or another mirror has revoked the lease, the guard would still match.
+        if has_advanced().await? {
+            return Ok(true);
+        }
+        if let Some(id) = lease {
+            announce_revocation(standby, front.revision).await?;
+            self.context.leases.invalidate(id);
+            standby.lease_revoke(id).await?;
+            return Ok(true);
+        }
+        // The peer port has no limits, and gives no response.
+        match &self.target.proposer {
+            Some(proposer) if proposer.propose(&[&front.step]).await.is_ok() => {
+                let poll = Retry::POLL.timeout(REQUEST_TIMEOUT);
+                poll.run(has_advanced, |result| matches!(result, Ok(false)))
+                    .await
+            }
+            _ => Ok(false),
+        }
     }
 
     async fn send_pipelined(&mut self, width: usize) -> Result<BatchResult, Stop> {
@@ -519,8 +577,15 @@ impl<'a> Replay<'a> {
             self.queue.end.take().map_or(Ok(()), Err)?;
         }
         let planned = self.queue.revisions.iter().find(|p| p.revision == actual);
-        if *planned.map_or(&self.guard, |planned| &planned.after) == state.guard {
+        let predicted = planned.map_or(&self.guard, |planned| &planned.after);
+        if *predicted == state.guard {
             self.confirm(actual);
+            Ok(())
+        } else if state.is_mirrored() && state.guard.offset > predicted.offset {
+            // A mirror has revoked a lease or restarted the guard, instead of sending the planned transaction.
+            self.confirm(actual);
+            self.guard = state.guard.clone();
+            self.queue.replan(state.guard);
             Ok(())
         } else if had_outage {
             // It may have been rebuilt. The next session checks it again.
@@ -567,8 +632,6 @@ impl<'a> Replay<'a> {
         was_isolated: bool,
     ) -> Result<(), Stop> {
         let is_next = self.revision.next() == revision;
-        let front = self.queue.revisions.front();
-        let (bytes, ops) = front.map_or((0, 0), |front| (front.bytes, front.step.ops.len()));
         let reason = match Failure::of(&error) {
             Failure::Unavailable => {
                 self.set_state(
@@ -598,21 +661,27 @@ impl<'a> Replay<'a> {
                     "the standby rejected revision {revision}: {error}. {REBUILD_ADVICE}"
                 )));
             }
-            Failure::TooLarge => {
-                // etcd also counts its own envelope.
-                let needed = (bytes + bytes / 64 + 4096).next_multiple_of(4096);
-                format!(
-                    "revision {revision} is too large for the standby: about {bytes} bytes. \
-                 Restart its members with --max-request-bytes={needed} or more"
-                )
+            Failure::TooLarge | Failure::TooManyOps if !self.queue.revisions[0].is_shrunk => {
+                return self.shrink_next().await;
             }
-            Failure::TooManyOps => {
-                // `home::cluster` nests a large transaction in three levels, of which the lower two
-                // are 43 operations wide. etcd's limit applies to the sum of the widths.
-                let needed = (ops.div_ceil(43 * 43) + 1 + 2 * 43).max(128);
+            failure @ (Failure::TooLarge | Failure::TooManyOps) => {
+                match self.send_oversized().await {
+                    Ok(true) => return self.resync().await,
+                    Ok(false) => {}
+                    Err(error) => return self.recover(error).await,
+                }
+                let bytes = self.queue.revisions[0].step.encoded_len();
+                let flag = match failure {
+                    Failure::TooManyOps => format!("--max-txn-ops={TXN_OPS_MAX}"),
+                    // etcd also counts its own envelope.
+                    _ => format!(
+                        "--max-request-bytes={}",
+                        (bytes + 4096).next_multiple_of(4096)
+                    ),
+                };
                 format!(
-                    "revision {revision} has too many operations for the standby: {ops}. Restart \
-                 its members with --max-txn-ops={needed} or more"
+                    "revision {revision} is too large for the standby: {bytes} bytes. Restart its members with \
+                     {flag} or more, or set [mirror.standby.peers] or a site's [home.peers]"
                 )
             }
         };
@@ -622,6 +691,26 @@ impl<'a> Replay<'a> {
         self.target = Target::choose(self.context).await;
         Ok(())
     }
+}
+
+/// Returns the lease on the standby whose revocation creates exactly the records of `commit`.
+async fn ended_lease(commit: &Commit, standby: &Cluster) -> Result<Option<LeaseId>, CallError> {
+    let records = &commit.records;
+    if !records.iter().all(Record::is_tombstone) {
+        return Ok(None);
+    }
+    let first = get_at(standby, records[0].key(), commit.revision.previous()).await?;
+    let id = first.map_or(LeaseId::NONE, |first| first.fields().lease);
+    let mut keys = standby
+        .lease_time_to_live(id, true)
+        .await?
+        .unwrap_or_default()
+        .keys;
+    keys.sort_unstable();
+    Ok(keys
+        .iter()
+        .eq(records.iter().map(Record::key))
+        .then_some(id))
 }
 
 #[cfg(test)]

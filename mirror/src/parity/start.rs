@@ -180,6 +180,7 @@ async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) ->
     let Some(from) = is_stale
         .then_some(mirrored.next())
         .or(state.miscounted_since)
+        .filter(|_| !state.is_revocation)
     else {
         return Ok(());
     };

@@ -16,6 +16,16 @@ const ENTRY_BYTES_MAX: usize = 1 << 20;
 const KEY_OVERHEAD: usize = 96;
 const LEASE_OVERHEAD: usize = 64;
 
+/// Returns whether each key fits into a transaction together with its entry.
+pub(super) fn fits(keys: &[Vec<u8>]) -> bool {
+    keys.iter().all(|key| key_bytes(key) <= ENTRY_BYTES_MAX)
+}
+
+/// A key appears in the compare, in the put, and as base64 in the entry.
+fn key_bytes(key: &[u8]) -> usize {
+    KEY_OVERHEAD + key.len() * 10 / 3
+}
+
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JournalEntry {
     /// A lease with many keys appears in several entries.
@@ -103,8 +113,7 @@ impl JournalBuilder {
         }
         add_lease(self);
         for key in keys {
-            // The key appears in the compare, in the put, and as base64 in the entry.
-            let bytes = KEY_OVERHEAD + key.len() * 10 / 3;
+            let bytes = key_bytes(&key);
             if self.keys == MOVE_KEYS_MAX || self.bytes + bytes > ENTRY_BYTES_MAX {
                 full.extend(self.flush());
                 add_lease(self);

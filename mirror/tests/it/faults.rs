@@ -321,6 +321,15 @@ impl Home for ChaosHome {
         }
         match call.method {
             Method::KvTxn => self.transaction(call).await,
+            // etcd has no conditional revocation, so a late one is not simulated.
+            Method::LeaseRevoke => match self.random_delivery() {
+                Delivery::Normal | Delivery::Delayed(_) => self.inner.unary(call).await,
+                Delivery::Twice | Delivery::Repeated(_) | Delivery::Unanswered => {
+                    drop(self.inner.unary(call).await);
+                    Err(CallError::connection_lost())
+                }
+                Delivery::Late(_) | Delivery::Lost => Err(CallError::connection_lost()),
+            },
             _ => self.inner.unary(call).await,
         }
     }

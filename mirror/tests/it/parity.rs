@@ -1,6 +1,7 @@
 //! Parity mirrors, between two clusters that start empty.
 
 mod divergence;
+mod limits;
 mod operations;
 mod replay;
 

@@ -627,3 +627,16 @@ async fn fallback_ttl_is_corrected_when_the_home_returns() {
     assert_eq!(standby.granted(1).await, Some(900));
     assert!(standby.has("a").await);
 }
+
+#[tokio::test]
+async fn lease_with_a_key_too_long_for_the_journal_is_skipped() {
+    let standby = TestCluster::etcd(newest()).await;
+    fill_standby(&standby).await;
+    standby.put_leased("k".repeat(300 << 10), "v", 1).await;
+    standby.put_leased("l".repeat(1_500_000), "v", 2).await;
+    let promoted = run(&standby).await.unwrap();
+    assert_eq!((promoted.leases, promoted.leases_skipped), (3, 1));
+    assert_eq!(standby.granted(1).await, Some(100));
+    assert_eq!(standby.lease(2).await.unwrap().keys.len(), 3);
+    standby.stop().await;
+}

@@ -14,7 +14,7 @@ use meridian_admin::{
 };
 use meridian_conf::{Cluster, Conf};
 use meridian_etcd_client::version;
-use meridian_home::cluster::MemberStatus;
+use meridian_home::cluster::{MIRROR_MARGIN_BYTES, MemberStatus, RequestLimits};
 use meridian_runtime::{TaskGroup, unix_ms};
 use rustix::net::sockopt;
 use tokio::net::{TcpStream, lookup_host};
@@ -179,7 +179,27 @@ pub(super) async fn probe_clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Findin
             )),
         }
     }
+    if let (Some(home), Some(mirror)) = (roles.home(), roles.mirror()) {
+        findings.extend(compare_limits(home, &mirror.standby, tasks).await);
+    }
     findings
+}
+
+async fn compare_limits(home: &Cluster, standby: &Cluster, tasks: &TaskGroup) -> Option<Finding> {
+    let limits = async |settings| {
+        let members = meridian_node::connect_cluster(settings, tasks)
+            .ok()?
+            .members;
+        tokio::time::timeout(TIMEOUT, RequestLimits::of(&members))
+            .await
+            .ok()?
+    };
+    let (home, standby) = tokio::join!(limits(home), limits(standby));
+    let flags = standby?.missing_flags(home?, MIRROR_MARGIN_BYTES)?;
+    Some(Check::Etcd.warning(
+        "[mirror.standby] cannot store the largest requests that [home] accepts",
+        &format!("Restart the standby's members with {flags}."),
+    ))
 }
 
 /// Returns the cluster's id, if it serves linearizable reads.

@@ -3,8 +3,6 @@
 //! Each call is one etcd transaction and creates at most one revision. After an error with an unknown
 //! outcome, it may still be committed.
 
-use std::collections::HashSet;
-
 use bytes::Bytes;
 use meridian_etcd_api::{
     Method,
@@ -15,7 +13,7 @@ use meridian_etcd_api::{
         response_op::Response,
     },
 };
-use meridian_keyspace::{LeaseId, Record, Revision, txn::TXN_OPS_MAX};
+use meridian_keyspace::{LeaseId, Record, Revision, prefix_end, txn::TXN_OPS_MAX};
 
 use super::{Cluster, read::record};
 use crate::{CallError, ResponseHeader};
@@ -27,18 +25,14 @@ use crate::{CallError, ResponseHeader};
 /// checkpoint of a [`CheckpointedWrite`].
 const FLAT_OPS_MAX: usize = TXN_OPS_MAX - 1;
 
-/// The top level has 63 nested transactions and the checkpoint's put. That leaves a width of 64 for each
-/// nested transaction.
-const TWO_LEVEL_WIDTH: usize = 64;
+/// The width of the innermost transactions. The levels above them share the rest of [`FLAT_OPS_MAX`].
+const RUN_OPS_MAX: usize = 64;
 
-/// The top level has 41 nested transactions and the checkpoint's put. That leaves a width of 43 for each of
-/// the two lower levels.
-const THREE_LEVEL_WIDTH: usize = 43;
-const THREE_LEVEL_TOP_WIDTH: usize = TXN_OPS_MAX - 2 * THREE_LEVEL_WIDTH;
+/// Eight levels with a width of 7 hold 370 million operations.
+const LEVELS_MAX: usize = 8;
 
-/// Maximum number of operations in a [`CheckpointedWrite`] or [`Step`] with etcd's default flags.
-pub const WRITE_OPS_MAX: usize =
-    (THREE_LEVEL_TOP_WIDTH - 1) * THREE_LEVEL_WIDTH * THREE_LEVEL_WIDTH;
+/// See [`ExpectedKey::value`].
+const COMPARED_BYTES_MAX: usize = 1024;
 
 /// Approximate encoded size of an operation without its key and value.
 pub const WRITE_OP_BYTES: usize = 32;
@@ -54,6 +48,15 @@ pub enum WriteOp {
         value: Bytes,
         /// The lease it is attached to, which must exist.
         lease: LeaseId,
+    },
+    /// Writes a key, which must exist if its value or its lease is kept.
+    Update {
+        /// The key.
+        key: Bytes,
+        /// Its value, or `None` to keep it.
+        value: Option<Bytes>,
+        /// Its lease, or `None` to keep it.
+        lease: Option<LeaseId>,
     },
     /// Deletes a key if it exists.
     Delete {
@@ -73,7 +76,10 @@ impl WriteOp {
     /// The key, or the first key of the range.
     pub fn key(&self) -> &Bytes {
         match self {
-            Self::Put { key, .. } | Self::Delete { key } | Self::DeleteRange { key, .. } => key,
+            Self::Put { key, .. }
+            | Self::Update { key, .. }
+            | Self::Delete { key }
+            | Self::DeleteRange { key, .. } => key,
         }
     }
 
@@ -81,6 +87,9 @@ impl WriteOp {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Put { key, value, .. } => key.len() + value.len() + WRITE_OP_BYTES,
+            Self::Update { key, value, .. } => {
+                key.len() + value.as_ref().map_or(0, Bytes::len) + WRITE_OP_BYTES
+            }
             Self::Delete { key } => key.len() + WRITE_OP_BYTES,
             Self::DeleteRange { key, end } => key.len() + end.len() + WRITE_OP_BYTES,
         }
@@ -158,15 +167,16 @@ pub(super) fn operations(ops: &[WriteOp]) -> Vec<RequestOp> {
     if run_length(ops, FLAT_OPS_MAX) == ops.len() {
         return leaves(ops);
     }
-    let wide = runs(ops, TWO_LEVEL_WIDTH);
-    if wide.len() < TXN_OPS_MAX - TWO_LEVEL_WIDTH {
-        return nest_runs(&wide);
+    let runs = runs(ops, RUN_OPS_MAX);
+    let width = |levels: usize| (FLAT_OPS_MAX - RUN_OPS_MAX) / levels;
+    let levels = (1..LEVELS_MAX).find(|levels| width(*levels).pow(*levels as u32) >= runs.len());
+    let levels = levels.unwrap_or(LEVELS_MAX);
+    let mut level = Vec::from_iter(runs.iter().map(|run| nested_txn(leaves(run))));
+    for _ in 1..levels {
+        let groups = level.chunks(width(levels));
+        level = groups.map(|group| nested_txn(group.to_vec())).collect();
     }
-    let narrow = runs(ops, THREE_LEVEL_WIDTH);
-    let branches = narrow.chunks(THREE_LEVEL_WIDTH);
-    branches
-        .map(|branch| nested_txn(nest_runs(branch)))
-        .collect()
+    level
 }
 
 /// Returns the length of the first *run*: the leading `ops`, at most `max`, that fit into one flat transaction.
@@ -175,11 +185,15 @@ pub(super) fn operations(ops: &[WriteOp]) -> Vec<RequestOp> {
 /// it across two nested ones.
 fn run_length(ops: &[WriteOp], max: usize) -> usize {
     let max = max.min(ops.len());
-    let mut put = HashSet::new();
+    let mut put = Vec::new();
     for (index, op) in ops[..max].iter().enumerate() {
         match op {
-            WriteOp::Put { key, .. } => drop(put.insert(key)),
-            WriteOp::Delete { key } if put.contains(key) => return index,
+            WriteOp::Put { key, .. } | WriteOp::Update { key, .. } => put.push(key),
+            WriteOp::Delete { key } if put.contains(&key) => return index,
+            // Like etcd's check, this takes a range without an upper bound as empty.
+            WriteOp::DeleteRange { key, end } if put.iter().any(|put| (key..end).contains(put)) => {
+                return index;
+            }
             WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => {}
         }
     }
@@ -196,10 +210,6 @@ fn runs(mut ops: &[WriteOp], max: usize) -> Vec<&[WriteOp]> {
     runs
 }
 
-fn nest_runs(runs: &[&[WriteOp]]) -> Vec<RequestOp> {
-    runs.iter().map(|run| nested_txn(leaves(run))).collect()
-}
-
 pub(super) fn nested_txn(success: Vec<RequestOp>) -> RequestOp {
     operation(Request::RequestTxn(TxnRequest {
         success,
@@ -214,6 +224,14 @@ pub(super) fn leaves(ops: &[WriteOp]) -> Vec<RequestOp> {
 fn leaf(op: &WriteOp) -> RequestOp {
     match op {
         WriteOp::Put { key, value, lease } => put_op(key, value, *lease),
+        WriteOp::Update { key, value, lease } => operation(Request::RequestPut(PutRequest {
+            key: key.clone(),
+            value: value.clone().unwrap_or_default(),
+            lease: lease.map_or(0, LeaseId::get),
+            ignore_value: value.is_none(),
+            ignore_lease: lease.is_none(),
+            prev_kv: false,
+        })),
         WriteOp::Delete { key } => delete_op(key, &Bytes::new()),
         WriteOp::DeleteRange { key, end } => delete_op(key, end),
     }
@@ -340,7 +358,7 @@ pub struct ExpectedKey {
     pub mod_revision: Revision,
     /// Its version, if that is checked.
     pub version: Option<i64>,
-    /// Its value, if that is checked.
+    /// Its value, if that is checked. Only the first KiB is compared, so that the conditions stay small.
     pub value: Option<Bytes>,
 }
 
@@ -351,6 +369,13 @@ pub struct Step {
     pub expect: Vec<ExpectedKey>,
     /// The writes, in their order.
     pub ops: Vec<WriteOp>,
+}
+
+impl Step {
+    /// The size of the step's request.
+    pub fn encoded_len(&self) -> usize {
+        prost::Message::encoded_len(&steps_request(&[self]))
+    }
 }
 
 /// The result of [`Cluster::commit_step`].
@@ -387,14 +412,31 @@ pub(super) fn steps_request(steps: &[&Step]) -> TxnRequest {
     inner.unwrap_or_default()
 }
 
-fn compares(expect: &ExpectedKey) -> impl Iterator<Item = Compare> {
-    let revision = TargetUnion::ModRevision(expect.mod_revision.get());
-    let version = expect.version.map(TargetUnion::Version);
-    let value = expect.value.clone().map(TargetUnion::Value);
-    [Some(revision), version, value]
-        .into_iter()
-        .flatten()
-        .map(|value| equals(&expect.key, value))
+fn compares(expect: &ExpectedKey) -> Vec<Compare> {
+    let key = &expect.key;
+    let mut all = vec![modified_at(key, expect.mod_revision)];
+    all.extend(
+        expect
+            .version
+            .map(|version| equals(key, TargetUnion::Version(version))),
+    );
+    let value_is = |result: CompareResult, value| Compare {
+        result: result.into(),
+        ..equals(key, TargetUnion::Value(value))
+    };
+    match &expect.value {
+        Some(value) if value.len() > COMPARED_BYTES_MAX => {
+            let start = value.slice(..COMPARED_BYTES_MAX);
+            all.extend(prefix_end(&start).map(|end| value_is(CompareResult::Less, end.into())));
+            all.push(value_is(CompareResult::Greater, start));
+        }
+        value => all.extend(
+            value
+                .clone()
+                .map(|value| value_is(CompareResult::Equal, value)),
+        ),
+    }
+    all
 }
 
 fn committed_step(response: &TxnResponse) -> Option<usize> {
@@ -455,8 +497,6 @@ mod tests {
         txn.success.iter().flat_map(of).collect()
     }
 
-    const TWO_LEVELS: usize = (TXN_OPS_MAX - TWO_LEVEL_WIDTH - 1) * TWO_LEVEL_WIDTH;
-
     #[test]
     fn nested_writes_stay_within_max_txn_ops() {
         let sizes = [
@@ -464,9 +504,10 @@ mod tests {
             1,
             FLAT_OPS_MAX,
             FLAT_OPS_MAX + 1,
-            TWO_LEVELS,
-            TWO_LEVELS + 1,
-            WRITE_OPS_MAX,
+            63 * 64,
+            63 * 64 + 1,
+            31 * 31 * 64,
+            31 * 31 * 64 + 1,
         ];
         for size in sizes {
             let batch = write(size);
@@ -476,14 +517,6 @@ mod tests {
             expected.push(batch.checkpoint.clone());
             assert_eq!(puts(&request), expected);
         }
-    }
-
-    #[test]
-    fn write_ops_max_is_tight() {
-        assert!(!is_within(
-            &checkpointed_request(&write(WRITE_OPS_MAX + 1)),
-            TXN_OPS_MAX
-        ));
     }
 
     #[test]

@@ -1,0 +1,184 @@
+//! Finds a small transaction for a revision that is too large to replay key by key (decision 0008).
+//!
+//! A short request can delete many or long keys, or rewrite large values with `ignore_value`. The standby holds the
+//! state on which that request ran, so the same shortcuts work there. Each operation of the original request maps
+//! to at most one operation here, of at most the same size.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    ops::Bound::{Excluded, Included, Unbounded},
+};
+
+use bytes::Bytes;
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, WriteOp},
+};
+use meridian_keyspace::{Commit, KeyRange, Record};
+
+use crate::reserved::GUARD;
+
+/// The end of a range that has no upper bound.
+pub(super) const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
+
+/// A scan skips ahead to a prefix of a key of at most this length. Each byte can cost one count request.
+const SKIP_PREFIX_BYTES: usize = 64;
+
+/// What the standby holds around the keys of a commit, while that commit is applied.
+#[derive(Default)]
+struct Surroundings<'a> {
+    /// The keys that exist, as far as they belong to the commit or are next to one that does. May also contain a
+    /// lower bound in place of a neighbour that was not read.
+    live: BTreeSet<Bytes>,
+    /// The keys that are still to be put. etcd rejects a transaction that has a bounded delete over one of them.
+    pending: BTreeSet<&'a [u8]>,
+    /// For each key that is put, whether it keeps its value and whether it keeps its lease.
+    keeps: HashMap<&'a [u8], (bool, bool)>,
+}
+
+/// Returns operations that create the same records as `commit` in the same order, without writing the guard.
+pub(super) async fn shrink(commit: &Commit, standby: &Cluster) -> Result<Vec<WriteOp>, CallError> {
+    let mut state = Surroundings::read(commit, standby).await?;
+    let records = commit.records.iter().filter(|record| record.key() != GUARD);
+    let (mut records, mut ops) = (records.peekable(), Vec::new());
+    while let Some(record) = records.next() {
+        if !record.is_tombstone() {
+            ops.push(state.put(record));
+            continue;
+        }
+        let mut run = vec![record.key()];
+        while let Some(next) = records.next_if(|next| {
+            next.is_tombstone() && state.live_after(run[run.len() - 1]) == Some(next.key())
+        }) {
+            run.push(next.key());
+        }
+        state.delete(&run, &mut ops);
+    }
+    Ok(ops)
+}
+
+impl<'a> Surroundings<'a> {
+    /// Scans the standby at the previous revision, and skips the stretches that the commit does not touch.
+    async fn read(commit: &'a Commit, standby: &Cluster) -> Result<Self, CallError> {
+        let (mut state, at) = (Self::default(), commit.revision.previous());
+        // Each key of the commit, and the record that puts it.
+        let mut touched = BTreeMap::from([(GUARD, None)]);
+        for record in &commit.records {
+            let put = touched.entry(record.key()).or_default();
+            if !record.is_tombstone() {
+                *put = Some(record);
+                state.pending.insert(record.key());
+            }
+        }
+        let next_touched = |from: &[u8]| {
+            let mut rest = touched.range::<[u8], _>((Included(from), Unbounded));
+            rest.next().map(|(key, put)| (*key, *put))
+        };
+        let (mut scan, mut last, mut may_skip) =
+            (standby.scan(&KeyRange::all(), at), Bytes::new(), true);
+        while let Some((next, _)) = next_touched(&last) {
+            let start = &next[..next.len().min(SKIP_PREFIX_BYTES)];
+            if may_skip && *start > *last {
+                // The longest prefix with a key below `start` serves as the lower neighbour.
+                let prefixes = (1..start.len()).rev().map(|len| &start[..len]);
+                for prefix in prefixes.take_while(|prefix| **prefix > *last) {
+                    let below = KeyRange::from_wire(prefix, start);
+                    if standby.count(&below, Some(at)).await? > 0 {
+                        state.live.insert(Bytes::copy_from_slice(prefix));
+                        break;
+                    }
+                }
+                scan = standby.scan(&KeyRange::from_wire(start, &[0]), at);
+            }
+            let Some(page) = scan.next_page().await? else {
+                break;
+            };
+            may_skip = true;
+            for stored in &page {
+                let key = Bytes::copy_from_slice(stored.key());
+                if next_touched(&last).is_some_and(|(next, _)| *next <= *key) {
+                    state.live.extend([last, key.clone()]);
+                    may_skip = false;
+                }
+                if let Some(Some(put)) = touched.get(stored.key()) {
+                    let (old, new) = (stored.fields(), put.fields());
+                    // Version 1 means that the commit has deleted the stored key first.
+                    let keeps_value =
+                        new.version > 1 && !new.value.is_empty() && new.value == old.value;
+                    let keeps_lease =
+                        new.version > 1 && !new.lease.is_none() && new.lease == old.lease;
+                    state.keeps.insert(put.key(), (keeps_value, keeps_lease));
+                }
+                last = key;
+            }
+        }
+        state.live.insert(last);
+        state.live.remove(GUARD);
+        state.pending.insert(GUARD);
+        Ok(state)
+    }
+
+    fn live_after(&self, key: &[u8]) -> Option<&[u8]> {
+        let mut rest = self.live.range::<[u8], _>((Excluded(key), Unbounded));
+        rest.next().map(|key| &**key)
+    }
+
+    fn put(&mut self, record: &Record) -> WriteOp {
+        let (key, fields) = (Bytes::copy_from_slice(record.key()), record.fields());
+        let (keeps_value, keeps_lease) = self.keeps.remove(record.key()).unwrap_or_default();
+        self.pending.remove(record.key());
+        self.live.insert(key.clone());
+        WriteOp::Update {
+            key,
+            value: (!keeps_value).then(|| Bytes::copy_from_slice(fields.value)),
+            lease: (!keeps_lease).then_some(fields.lease),
+        }
+    }
+
+    /// Deletes `run`, a list of consecutive live keys.
+    fn delete(&mut self, run: &[&[u8]], ops: &mut Vec<WriteOp>) {
+        for key in run {
+            self.live.remove(*key);
+        }
+        let mut below = self.live.range::<[u8], _>((Unbounded, Excluded(run[0])));
+        let low = below.next_back().map_or(&[][..], |key| key);
+        let Some(high) = self.live_after(run[0]) else {
+            let key = separator(low, run[0]);
+            return ops.push(match self.pending.contains(run[0]) {
+                true => WriteOp::DeleteRange {
+                    key,
+                    end: UNBOUNDED,
+                },
+                false => shortest_delete(run, key, UNBOUNDED),
+            });
+        };
+        let pending = |low: &[u8], high: &[u8]| {
+            let between = self
+                .pending
+                .range::<[u8], _>((Excluded(low), Excluded(high)));
+            between.copied()
+        };
+        for part in run.chunk_by(|a, b| pending(a, b).next().is_none()) {
+            let (first, last) = (part[0], part[part.len() - 1]);
+            let key = separator(pending(low, first).next_back().unwrap_or(low), first);
+            let end = separator(last, pending(last, high).next().unwrap_or(high));
+            ops.push(shortest_delete(part, key, end));
+        }
+    }
+}
+
+fn shortest_delete(keys: &[&[u8]], key: Bytes, end: Bytes) -> WriteOp {
+    match keys {
+        // A range also needs a tag and a length for its end.
+        [only] if only.len() <= key.len() + end.len() + 2 => WriteOp::Delete {
+            key: Bytes::copy_from_slice(only),
+        },
+        _ => WriteOp::DeleteRange { key, end },
+    }
+}
+
+/// Returns the shortest key that is above `low` and not above `high`.
+fn separator(low: &[u8], high: &[u8]) -> Bytes {
+    let common = low.iter().zip(high).take_while(|(a, b)| a == b).count();
+    Bytes::copy_from_slice(&high[..=common])
+}
