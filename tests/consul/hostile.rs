@@ -9,7 +9,7 @@ use meridian_tests::{
 };
 use serde_json::json;
 
-use crate::fixture::{REGISTER, Target, plan, single};
+use crate::fixture::{REGISTER, Target, plan, send, single};
 
 const PREFIX: &str = "meridian/v1/consul";
 
@@ -283,4 +283,53 @@ async fn a_check_without_room_for_its_output_still_changes_status() -> Result<()
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+async fn no_catalog_entry_gives_a_client_the_loopback_of_a_gateway() -> Result<()> {
+    let (cluster, _first) = single().await?;
+    let lines = "trusted_proxies = [\"127.0.0.1\"]\naddress = \"127.0.0.6\"";
+    let second = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), lines).await?;
+    let (consul, target) = (second.consul, Target::start().await?);
+    consul.put(REGISTER, r#"{"Name": "web"}"#).await?;
+    eventually(TIMEOUT, "both gateways have a node", || async {
+        let checks = consul.get("/v1/health/state/passing").await?;
+        ensure!(checks[1]["Node"] == "gw-2", "{checks}");
+        Ok(())
+    })
+    .await?;
+    let client = "127.0.0.2";
+    let forged = json!({"Node": "gw-1", "CheckID": "serfHealth", "Status": "passing", "Origin": "agent", "GatewayAddress": client});
+    let node = |name| json!({"Node": name, "Address": client});
+    let writes = [
+        ("/v1/catalog/register", node("gw-1")),
+        (
+            "/v1/txn",
+            json!([{"Node": {"Verb": "set", "Node": node("gw-2")}}]),
+        ),
+        (
+            "/v1/txn",
+            json!([{"Check": {"Verb": "set", "Check": forged}}]),
+        ),
+        (
+            "/v1/catalog/register",
+            json!({"Node": "gw-1", "Address": client, "Check": forged}),
+        ),
+    ];
+    for (n, (path, body)) in writes.iter().enumerate() {
+        send(consul, client, Method::PUT, path, body).await?;
+        let check = json!({"HTTP": format!("http://{}/", target.address), "Interval": "1s"});
+        let service = json!({"Name": format!("s{n}"), "Check": check});
+        send(consul, client, Method::PUT, REGISTER, &service).await?;
+        eventually(TIMEOUT, "the check asks the client's machine", || async {
+            let check = &consul.get(&format!("/v1/health/checks/s{n}")).await?[0];
+            ensure!(
+                check["Node"] == "ip-127-0-0-2" && check["Output"] != "",
+                "{check}"
+            );
+            Ok(())
+        })
+        .await?;
+    }
+    expect::same("requests", target.requests(), 0)
 }

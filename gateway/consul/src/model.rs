@@ -234,6 +234,9 @@ pub(crate) struct CheckRecord {
     /// The client machine that `localhost` in the definition refers to; none for a gateway's machine.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) machine: Option<std::net::IpAddr>,
+    /// In the `serfHealth` check of a gateway's machine, the address that the gateway is configured with.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) gateway_address: String,
 }
 
 /// How a check is run. Durations are nanoseconds.

@@ -131,9 +131,10 @@ impl Agent {
         }
         let gateway_node = store.read_local_region(|region| {
             let mut checks = region.nodes_at(&address).filter_map(serf_health);
-            // The address of a dead gateway may now belong to an ordinary client.
+            // Any client can change a node's address, but only its gateway writes this check. The address of a
+            // dead gateway may now belong to an ordinary client.
             let check = checks.find(|check| {
-                check.record.machine.is_none() && check.record.status != Status::Critical
+                check.record.gateway_address == address && check.record.status != Status::Critical
             })?;
             Some(check.record.node.clone())
         });
@@ -189,6 +190,10 @@ impl Agent {
             origin: Origin::Agent,
             runner,
             machine: self.machine,
+            gateway_address: match self.is_own {
+                true => self.address.clone(),
+                false => String::new(),
+            },
             ..CheckRecord::default()
         };
         draft.put_json(key, &check);
