@@ -39,8 +39,7 @@ tables! {
         advertise: Advertise = optional(list(endpoint())),
         /// Other gateways for the member list. Gateways linked to the same hub need no entry.
         peers: Vec<EtcdPeer> = or_empty(list(string("NAME=URL", peer))),
-        /// Largest write that the gateway forwards. etcd's own `--max-request-bytes` also applies. With sites, set
-        /// that flag 4 KiB higher than this value.
+        /// Largest write that the gateway forwards. etcd's own `--max-request-bytes` also applies.
         // The minimum is etcd's default. The maximum is half of the largest snapshot chunk on a link.
         max_request_bytes: u64 = or(10 * MIB, number(3 * MIB / 2..=32 * MIB)),
         /// Interval between progress notifications on idle watches that request them.

@@ -1,5 +1,5 @@
-//! Grants, renews and revokes the standby's leases. None of this may create a revision, so a lease
-//! that has keys is never revoked.
+//! Grants, renews and revokes the standby's leases. None of this may create a revision, so the
+//! keeper never revokes a lease that has keys.
 
 use std::{
     collections::{BTreeSet, HashSet},
