@@ -349,3 +349,21 @@ async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_d
         .wait_for_stage("following", STAGE_TIMEOUT)
         .await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hub_rejects_only_the_writes_that_a_standby_could_not_store() -> Result<()> {
+    let _permit = permit().await;
+    let sites = start().await?;
+    sites.write_marker("eu").await?;
+    let client = Client::connect(&sites.site("eu").endpoint())?;
+    // etcd itself accepts both. The first is the largest that etcd accepts with its default flags.
+    client.put(request::put("k", vec![0; 1_572_840])).await?;
+    let rejected = client.put(request::put("k", vec![0; 1_576_900])).await;
+    let message = rejected.as_ref().err().map(tonic::Status::message);
+    ensure!(
+        message == Some("etcdserver: request is too large"),
+        "{rejected:?}"
+    );
+    let revision = sites.write_marker("eu").await?;
+    sites.wait_for_revision(&REGIONS, revision).await
+}

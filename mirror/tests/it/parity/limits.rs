@@ -29,7 +29,7 @@ use crate::{
 /// Every round uses this id again.
 const LEASE: i64 = i64::MAX - 7;
 
-/// The round's number selects its sizes and its kind of request, so a multiple of this covers all combinations.
+/// A round's number selects one of five kinds of family and one of four kinds of request.
 const ROUNDS: usize = 20;
 
 fn setting(name: &str) -> Option<usize> {
@@ -139,6 +139,7 @@ impl Family {
         if round % 4 == 2 {
             // Only this kind of delete lets the transaction put keys in its range, old ones or new ones.
             runs[0].push(delete(&self.group(rng.usize(..self.groups / 2)), b"\0"));
+            bytes -= runs[0][0].encoded_len();
             kinds = [6..7, 6..9][rng.usize(..2)].clone();
         }
         for group in groups {
