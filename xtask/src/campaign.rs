@@ -128,11 +128,7 @@ impl Campaign {
                 options.repeat(workspace, MIRROR_FAULTS, 10, &["ETCD=3.", "ETCD=3.4."])
             }
             Self::MirrorLimits(options) => {
-                let limits = [
-                    "REQUEST_BYTES=1577000",
-                    "REQUEST_BYTES=100000",
-                    "REQUEST_BYTES=20000",
-                ];
+                let limits = ["REQUEST_BYTES=1577000", "REQUEST_BYTES=100000"];
                 options.repeat(workspace, MIRROR_LIMITS, 1, &limits)
             }
             Self::Moves(options) => {

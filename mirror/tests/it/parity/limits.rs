@@ -228,7 +228,7 @@ async fn send_largest(
 
 async fn check_largest_revisions(use_peer_port: bool) {
     let seed = setting("MERIDIAN_SEED").map_or_else(|| fastrand::u64(..), |seed| seed as u64);
-    let limit = setting("MERIDIAN_REQUEST_BYTES").unwrap_or(60_000);
+    let limit = setting("MERIDIAN_REQUEST_BYTES").unwrap_or(25_000);
     eprintln!("MERIDIAN_SEED={seed} MERIDIAN_REQUEST_BYTES={limit}");
     let (mut rng, pair) = (Rng::with_seed(seed), start_pair(limit, seed).await);
     let (pair, mut record) = (
