@@ -175,14 +175,15 @@ const MISMATCHES: [(Puts, Puts); 3] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Result<()> {
     let mut fixture = pair(&[]).await?;
-    fixture.mirrors[0].process.launch()?;
-    fixture.mirrors[0].process.ready().await?;
+    // The other mirror has peer ports, which have no limit.
+    fixture.mirrors[1].process.launch()?;
+    fixture.mirrors[1].process.ready().await?;
     let home = fixture.home.connect(0)?;
     let before = write(&home, "a", 10).await?;
     let largest = largest(&home).await?;
     ensure!(largest == before + 1, "one revision");
     write(&home, "b", 10).await?;
-    let status = fixture.mirrors[0]
+    let status = fixture.mirrors[1]
         .wait_for_state("blocked", STALL_TIMEOUT)
         .await?;
     assert_reason(&status, &["--max-request-bytes=", &largest.to_string()])?;
@@ -205,7 +206,7 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
     fixture.standby.wait_healthy(0).await?;
     let caught_up = write(&home, "c", 10).await?;
     fixture.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
-    fixture.mirrors[0]
+    fixture.mirrors[1]
         .wait_for_state("following", STALL_TIMEOUT)
         .await?;
     println!(
