@@ -53,6 +53,18 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
     let healthy = json!({"/home": "us", "/verdict/answer": "manual", "/verdict/level": "ok", "/history/charts/0/series/1/region": "eu"});
     expect(gateway, healthy).await?;
 
+    sites
+        .site("us")
+        .cluster
+        .connect(0)?
+        .write("direct", "x")
+        .await?;
+    expect(
+        gateway,
+        json!({"/verdict/level": "warning", "/key_figures/2/value": "Direct writes"}),
+    )
+    .await?;
+
     // The hub of eu still responds, but has nowhere to store writes.
     sites.site_mut("eu").cluster.kill(0);
     expect(gateway, json!({"/verdict/successor": "ap", "/regions/2/name": "eu", "/regions/2/level": "critical"})).await?;
