@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use meridian_keyspace::Revision;
+use meridian_keyspace::{Revision, SharedKeyspace};
 use meridian_revlog::{
     Epoch, EpochStart,
     topology::{Topology, Trust},
@@ -99,6 +99,11 @@ impl Host {
     /// The newest topology record from any source.
     pub fn topology(&self) -> watch::Ref<'_, Option<Topology>> {
         self.topology.borrow()
+    }
+
+    /// The process's replica, once it is loaded.
+    pub fn replica(&self) -> Option<Arc<SharedKeyspace>> {
+        self.components()?.replica.replica()
     }
 
     pub(crate) fn newest_epoch(&self) -> Epoch {

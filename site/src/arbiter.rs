@@ -13,6 +13,7 @@ use self::machine::{Machine, Record, Request, Response};
 use crate::{
     authority::{Policy, TenureHandle},
     config::{FailoverConfig, SiteConfig, Timeouts},
+    gate::load::ClusterLoad,
     peers::encode,
 };
 use meridian_home::{
@@ -290,6 +291,7 @@ impl ArbiterClient {
     pub(crate) async fn run_probes(
         &self,
         members: &[Cluster],
+        load: &ClusterLoad,
         position: impl Fn(&str) -> Revision,
         is_intact: impl Fn() -> bool,
     ) {
@@ -299,10 +301,12 @@ impl ArbiterClient {
             Revision::new(i64::MAX),
             WriteOp::Delete { key },
         );
-        let (probe, mut member) = (&probe, None::<usize>);
+        let (probe, mut member, mut shedding) = (&probe, None::<usize>, None);
+        let is_busy = || self.update(|machine, now| machine.handle_busy(now));
         loop {
             sleep(self.timeouts.arbiter_interval).await;
             if self.state.lock().machine.home_epoch().is_none() || !is_intact() {
+                shedding = None;
                 continue;
             }
             // After a failure, trying one member at a time could take longer than the lease.
@@ -318,9 +322,14 @@ impl ArbiterClient {
                 }
                 .boxed()
             });
-            if let Ok(Ok(((index, result), _))) =
-                timeout(self.timeouts.probe_timeout, select_ok(calls)).await
-            {
+            let result = tokio::select! {
+                result = timeout(self.timeouts.probe_timeout, select_ok(calls)) => result,
+                never = shedding.get_or_insert_with(|| Box::pin(load.shed_until_dropped(is_busy))) => match never {},
+            };
+            if result.is_ok() {
+                shedding = None;
+            }
+            if let Ok(Ok(((index, result), _))) = result {
                 member = Some(index);
                 self.update(|machine, now| {
                     machine.handle_probe(now, result.header.revision, &position)

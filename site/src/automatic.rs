@@ -23,7 +23,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
     let is_intact = || cx.history.lock().blocking.is_none();
     let probes = cx
         .arbiter
-        .run_probes(&cx.local.members, position, is_intact);
+        .run_probes(&cx.local.members, &cx.parts.gate.load, position, is_intact);
     if !config.has_arbiter {
         return match config.continue_without_standby {
             true => probes.await,

@@ -8,6 +8,7 @@
 //! | inspect | Scans the request once: does it write, does it touch a lease of the hub election, can a standby store it? |
 //! | admit | Reads the authority. The call goes to the own cluster, is forwarded to the hub that serves, or waits |
 //! | tokens | Rejects an auth token on which this cluster would block |
+//! | load | Waits for the call's turn at etcd, or refuses a call that is too expensive. Then it is admitted again |
 //! | audit | Notes the revision that the call creates, so that writes which bypass the hub stand out |
 //! | etcd | Sends the call, unless the authority has ended by then |
 //! | release | Holds the response until the standbys have its revision, and reads the authority again |
@@ -17,6 +18,7 @@
 //! hub has stopped serving. An interrupted write fails with an unknown outcome.
 
 mod keepalive;
+pub(crate) mod load;
 pub(crate) mod permit;
 mod tokens;
 
@@ -31,6 +33,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream, stream::BoxStream};
+use meridian_delegate::Host;
 use meridian_home::{
     Call, CallClass, CallError, Durability, EtcdError, Home, HomeStatus, Inspection, Method,
     Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError,
@@ -39,6 +42,7 @@ use meridian_home::{
     cluster::{AuthPolicy, MIRROR_MARGIN_BYTES, PolicyRequest},
     durability::{LeaseChange, revealed_revision},
     keepalive::{decode_response, encode_response},
+    load::Admitted,
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::TaskGroup;
@@ -51,6 +55,7 @@ use tokio::{
 use tonic::Code;
 
 use self::{
+    load::ClusterLoad,
     permit::{Checks, Failure, Permit},
     tokens::TokenChecker,
 };
@@ -111,6 +116,7 @@ pub(crate) struct Gate {
     standbys: Arc<Standbys>,
     audit: Arc<WriteAudit>,
     tokens: TokenChecker,
+    pub(crate) load: ClusterLoad,
     send_grace: Duration,
     /// The lowest `--max-request-bytes` of any standby.
     pub(crate) standby_request_bytes: AtomicUsize,
@@ -175,6 +181,7 @@ impl Gate {
         config: &SiteConfig,
         authority: Arc<Publisher>,
         (etcd, uplink): (Arc<dyn Home>, Uplink),
+        host: Arc<Host>,
         standbys: Arc<Standbys>,
         audit: Arc<WriteAudit>,
         tasks: TaskGroup,
@@ -183,6 +190,7 @@ impl Gate {
             this: this.clone(),
             authority,
             tokens: TokenChecker::new(etcd.clone()),
+            load: ClusterLoad::new(&config.timeouts, host, &tasks),
             etcd,
             uplink,
             standbys,
@@ -234,10 +242,10 @@ impl Gate {
     }
 
     /// Runs a call where the authority allows it.
-    async fn route<T, L, F>(
-        &self,
+    async fn route<'g, T, L, F>(
+        &'g self,
         request: Request<'_>,
-        local: impl Fn(Permit) -> L,
+        local: impl Fn(Permit, Option<Admitted<'g>>) -> L,
         forward: impl Fn() -> F,
     ) -> Result<T, CallError>
     where
@@ -250,8 +258,20 @@ impl Gate {
                 .deadline
                 .is_none_or(|deadline| Instant::now() < deadline)
         };
+        let mut next_turn = None;
         loop {
-            let (permit, write) = match self.admit(request).await? {
+            // A call gives up its turn if it has to wait again, or goes elsewhere.
+            let (route, turn) = match next_turn
+                .take()
+                .and_then(|turn| Some((self.try_admit(request).ok()?, turn)))
+            {
+                Some((route, turn)) => {
+                    let turn = matches!(route, Route::Local(..)).then_some(turn);
+                    (route, turn)
+                }
+                None => (self.admit(request).await?, None),
+            };
+            let (permit, write) = match route {
                 Route::Local(permit, write) => (permit, write),
                 Route::Forward => match forward().await {
                     // This hub may have been promoted meanwhile.
@@ -264,15 +284,25 @@ impl Gate {
                 },
             };
             let epoch = permit.cluster.epoch;
-            if let Some(call) =
-                unchecked.take_if(|call| self.tokens.may_block(epoch, call, request.class))
-            {
+            if let Some(call) = unchecked.take_if(|call| self.tokens.may_block(epoch, call)) {
                 // A switchover must not wait for this check.
                 drop(write);
-                Box::pin(self.tokens.check(epoch, call)).await?;
+                Box::pin(self.tokens.check(epoch, call, request.class)).await?;
                 continue;
             }
-            match permit.unless_revoked(local(permit.clone())).await {
+            // Mirrors do not wait behind clients.
+            if let Some(call) = request
+                .call
+                .filter(|call| turn.is_none() && !call.is_ungated)
+            {
+                drop(write);
+                next_turn = permit
+                    .unless_revoked(self.load.admit(call))
+                    .await
+                    .transpose()?;
+                continue;
+            }
+            match permit.unless_revoked(local(permit.clone(), turn)).await {
                 // etcd was not connected before the authority had to be read again.
                 Some(Err(error))
                     if error.is_no_connection()
@@ -410,7 +440,7 @@ impl Gate {
     /// Sends an admitted call to this hub's own cluster, and releases the response.
     async fn execute(
         &self,
-        permit: Permit,
+        (permit, turn): (Permit, Option<Admitted<'_>>),
         call: &Call,
         request: Request<'_>,
         checks: Checks,
@@ -437,7 +467,10 @@ impl Gate {
             .is_write()
             .then(|| self.audit.begin(method))
             .flatten();
-        let result = self.etcd.unary(sent).await;
+        let result = match turn {
+            Some(turn) => turn.send(call, self.etcd.unary(sent)).await,
+            None => self.etcd.unary(sent).await,
+        };
         audited.into_iter().for_each(|write| write.finish(&result));
 
         let responded = Instant::now();
@@ -612,7 +645,7 @@ impl Gate {
         F: Future<Output = Result<T, CallError>>,
     {
         let request = Request::query(CallClass::Reads, Some(Instant::now() + QUERY_TIMEOUT));
-        self.route(request, local, forward)
+        self.route(request, |permit, _| local(permit), forward)
             .await
             .map_err(query_error)
     }
@@ -672,15 +705,15 @@ impl Home for Gate {
         let mirrored_bytes =
             call.message.len() + nested_ops * NESTED_OP_BYTES + MIRROR_MARGIN_BYTES;
         let call = &call;
-        let local = |permit| async move {
-            if is_write
+        let local = |permit, turn| async move { if is_write
                 && self.standbys.exist()
                 && mirrored_bytes > self.standby_request_bytes.load(Ordering::Relaxed)
             {
                 return Err(EtcdError::REQUEST_TOO_LARGE.into());
             }
-            self.execute(permit, call, request, checks).await
+            self.execute((permit, turn), call, request, checks).await
         };
+        
         self.route(request, local, || self.uplink.home.unary(call.clone()))
             .await
     }

@@ -5,6 +5,8 @@ meridian_runtime::declare_metrics! {
     Gauge HUB_SERVING = "meridian_hub_serving";
     /// Calls waiting at this hub for the home to become available.
     Gauge CALLS_WAITING = "meridian_hub_calls_waiting";
+    /// Times this hub held back calls because its etcd was slow to commit.
+    Counter LOAD_SHED = "meridian_hub_load_shed_total";
     /// Calls that this hub forwarded to the home's hub.
     Counter CALLS_FORWARDED = "meridian_hub_calls_forwarded_total";
 }

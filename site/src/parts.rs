@@ -129,6 +129,7 @@ impl Parts {
             &config,
             authority.clone(),
             targets,
+            host.clone(),
             standbys.clone(),
             audit.clone(),
             threads.clients.clone(),

@@ -5,7 +5,10 @@ use futures_core::stream::BoxStream;
 use meridian_etcd_api::{EtcdError, Method, etcdserverpb as pb};
 use meridian_keyspace::Revision;
 use meridian_revlog::LogError;
-use meridian_runtime::trace::{Span, SpanKind};
+use meridian_runtime::{
+    limits::{self, Origin},
+    trace::{Span, SpanKind},
+};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Code, Status, metadata::MetadataMap};
@@ -39,10 +42,12 @@ pub struct Call {
     pub is_ungated: bool,
     /// When the sender's authority ends. A write that has not left the process by then fails instead.
     pub send_by: Option<Instant>,
+    /// Whose share of etcd the call uses.
+    pub origin: Origin,
 }
 
 impl Call {
-    /// Creates a call without metadata, with the default timeout.
+    /// Creates a call for the client of the current request, without metadata, with the default timeout.
     pub fn new(method: Method, message: Bytes) -> Self {
         Self {
             method,
@@ -52,6 +57,7 @@ impl Call {
             durability: Durability::Home,
             is_ungated: false,
             send_by: None,
+            origin: limits::current_origin(),
         }
     }
 
@@ -231,6 +237,11 @@ impl CallError {
     /// Whether this is [`CallError::no_connection`].
     pub fn is_no_connection(&self) -> bool {
         self.outcome == Outcome::NotSent && self.message == NO_CONNECTION
+    }
+
+    /// Whether a limit or quota of Meridian kept the call from being sent.
+    pub fn is_over_limit(&self) -> bool {
+        (self.outcome, self.code) == (Outcome::NotSent, Code::ResourceExhausted)
     }
 
     /// Whether the home returned `error`.

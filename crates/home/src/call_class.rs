@@ -9,7 +9,7 @@ use meridian_keyspace::LeaseId;
 use crate::Call;
 
 /// The nesting limit of the protobuf decoder, which the frontends use.
-const DEPTH_MAX: u32 = 100;
+pub(crate) const DEPTH_MAX: u32 = 100;
 
 // Protobuf field numbers, named after their message and field.
 const TXN_SUCCESS: u32 = 2;

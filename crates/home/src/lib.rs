@@ -11,6 +11,8 @@ pub mod cluster;
 pub mod durability;
 mod follower;
 pub mod keepalive;
+pub mod load;
+pub mod operations;
 pub mod paging;
 pub mod scoped;
 mod virtual_cluster;

@@ -169,7 +169,7 @@ impl Server {
                         handler(Connection { stream, peer, common_name, account, draining })
                     }));
                     tokio::select! {
-                        () = serving => {}
+                        () = charge.account.meter(serving) => {}
                         () = charge.account.evicted.notified() => {}
                         () = tokio::time::sleep(REJECTION_TIMEOUT), if charge.account.is_rejected() => {}
                     }

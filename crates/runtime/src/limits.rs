@@ -1,18 +1,23 @@
-//! Limits on what the clients of a gateway can hold, per client and in total.
+//! Limits on what the clients of a gateway can hold, and fair shares of the work that they cause.
 //!
 //! A client is an IPv4 address or an IPv6 /64 network. All frontends share one [`Limiter`]. Each
 //! connection has an [`Account`], and whatever it holds is a [`Charge`] that is released on drop.
-//! [`serve`] applies the limits to an HTTP or gRPC request. `docs/security.md` describes the rules.
+//! [`serve`] applies the limits to an HTTP or gRPC request. Work is not limited but ordered: it waits in a
+//! [`FairQueue`] when the CPU or etcd is busy. `docs/limits.md` describes the rules.
 
+mod cpu;
+mod queue;
 mod rate;
 mod request;
+mod usage;
 
 use std::{
     collections::HashMap,
+    hash::{BuildHasher, RandomState},
     net::{IpAddr, Ipv6Addr},
     sync::{
-        Arc, Weak,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        Arc, OnceLock, Weak,
+        atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -22,17 +27,23 @@ use parking_lot::Mutex;
 use rustix::process::{Resource::Nofile, getrlimit, setrlimit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+pub use cpu::{Executor, Metered, expect_long_work, thread_time, yield_if_due};
+pub use queue::{FairQueue, Origin, Turn};
 pub use rate::RateLimit;
 pub use request::{
     Chunk, MeteredBody, ResponseBody, ResponseKind, add_json_tree, add_request_bytes,
-    charge_current, meter_upstream, note_upstream_bytes, read_message, reserve_response,
-    run_history_read, serve, wait_for_oversize_slot,
+    charge_current, current_origin, meter_upstream, note_etcd_work, note_upstream_bytes,
+    read_message, reserve_response, run_history_read, serve, wait_for_oversize_slot,
 };
+pub use usage::ClientWork;
 
 /// One eighth of each total limit is reserved for light clients.
 const RESERVED_FRACTION: usize = 8;
 /// A light client uses at most 1/64 of its per-client limit.
 const LIGHT_FRACTION: usize = 64;
+/// A light connection uses at most 1/1024 of the per-client limit. Such connections may exceed that limit by an
+/// eighth, so that one program does not lock out the others behind its address.
+const LIGHT_CONNECTION_FRACTION: usize = 1024;
 
 /// File descriptors kept for the admin port, the home, health checks, DNS forwarding and files.
 const RESERVED_DESCRIPTORS: usize = 4096;
@@ -180,7 +191,22 @@ pub struct LimitExceeded {
     scope: &'static str,
 }
 
-/// Tracks what the clients of one gateway hold.
+impl LimitExceeded {
+    /// Work has waited too long for its turn.
+    fn of_share(name: &'static str) -> Self {
+        Self {
+            name,
+            scope: "per_client",
+        }
+    }
+
+    fn counted(self) -> Self {
+        counter!(REJECTED, "limit" => self.name, "scope" => self.scope).increment(1);
+        self
+    }
+}
+
+/// Tracks what the clients of one gateway hold and do.
 #[derive(Debug)]
 pub struct Limiter {
     config: ClientLimits,
@@ -188,6 +214,10 @@ pub struct Limiter {
     /// Locked only when an account is opened or a client's last account is dropped.
     clients: Mutex<HashMap<IpAddr, Weak<Client>>>,
     last_warning: Mutex<Option<Instant>>,
+    cpu: cpu::Cpu,
+    work: Mutex<usage::WorkLog>,
+    hasher: RandomState,
+    last_connection: AtomicU32,
 }
 
 impl Limiter {
@@ -198,6 +228,10 @@ impl Limiter {
             used: Default::default(),
             clients: Mutex::default(),
             last_warning: Mutex::default(),
+            cpu: cpu::Cpu::new(),
+            work: Mutex::new(usage::WorkLog::new()),
+            hasher: RandomState::new(),
+            last_connection: AtomicU32::new(0),
         })
     }
 
@@ -219,6 +253,11 @@ impl Limiter {
             Account::new(self.client(peer), Some(exceeded)).charge(Resource::RejectedConnections, 1)
         };
         admitted.or_else(reject).ok()
+    }
+
+    /// Returns the `count` clients that have caused the most work in the last 10 to 20 seconds.
+    pub fn busiest_clients(&self, count: usize) -> Vec<ClientWork> {
+        self.work.lock().top(count)
     }
 
     /// Sets the gauges to the current usage, and starts the counters at zero.
@@ -243,6 +282,8 @@ impl Limiter {
             let client = Arc::new(Client {
                 limiter: Arc::clone(self),
                 address,
+                address_hash: self.hasher.hash_one(address) as u32,
+                first_poll_nanos: AtomicU64::new(0),
                 used: Default::default(),
                 oversize_slot: Arc::new(Semaphore::new(1)),
                 history_reads: Semaphore::new(HISTORY_READS_MAX),
@@ -258,6 +299,9 @@ impl Limiter {
 struct Client {
     limiter: Arc<Limiter>,
     address: IpAddr,
+    address_hash: u32,
+    /// The expected cost of a new connection's polls.
+    first_poll_nanos: AtomicU64,
     used: [AtomicUsize; RESOURCES],
     /// Exempts one response at a time from the per-client limit. It still counts towards the total.
     oversize_slot: Arc<Semaphore>,
@@ -266,12 +310,12 @@ struct Client {
 }
 
 impl Client {
-    /// Checks the client's usage `own` and the usage of all clients, `total`, against their limits. `quarters`
-    /// is how many quarters of the per-client limit may be used; `None` skips the per-client check.
+    /// Checks the usage of a connection, of its client (`own`) and of all clients (`total`) against the limits.
+    /// `quarters` is how many quarters of the per-client limit may be used; `None` skips the per-client check.
     fn check(
         &self,
         resource: Resource,
-        own: usize,
+        (connection, own): (usize, usize),
         total: usize,
         quarters: Option<usize>,
     ) -> Result<(), LimitExceeded> {
@@ -280,7 +324,14 @@ impl Client {
             true => 0,
             false => limit.total / RESERVED_FRACTION,
         };
-        let scope = if quarters.is_some_and(|n| own > limit.per_client.saturating_mul(n) / 4) {
+        let is_exempt = || {
+            resource != Resource::Connections
+                && connection <= limit.per_client / LIGHT_CONNECTION_FRACTION
+                && own.saturating_sub(limit.per_client) <= limit.per_client / RESERVED_FRACTION
+        };
+        let scope = if quarters
+            .is_some_and(|n| own > limit.per_client.saturating_mul(n) / 4 && !is_exempt())
+        {
             "per_client"
         } else if total > limit.total - reserved {
             "total"
@@ -294,8 +345,7 @@ impl Client {
     /// Counts and logs a rejection.
     #[cold]
     fn report(&self, exceeded: LimitExceeded) -> LimitExceeded {
-        let LimitExceeded { name, scope } = exceeded;
-        counter!(REJECTED, "limit" => name, "scope" => scope).increment(1);
+        let LimitExceeded { name, scope } = exceeded.counted();
         let mut last = self.limiter.last_warning.lock();
         if last.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *last = Some(Instant::now());
@@ -320,6 +370,11 @@ impl Drop for Client {
 pub struct Account {
     client: Arc<Client>,
     rejected: Option<LimitExceeded>,
+    number: u32,
+    /// The first etcd user that has used the connection, and a hash of its name.
+    user: OnceLock<(Arc<str>, u32)>,
+    used: [AtomicUsize; RESOURCES],
+    polls: cpu::PollHistory,
     /// Notified when the connection must be closed.
     pub(crate) evicted: Notify,
 }
@@ -327,10 +382,49 @@ pub struct Account {
 impl Account {
     fn new(client: Arc<Client>, rejected: Option<LimitExceeded>) -> Arc<Self> {
         Arc::new(Self {
+            number: client
+                .limiter
+                .last_connection
+                .fetch_add(1, Relaxed)
+                .wrapping_add(1)
+                .max(1),
             client,
             rejected,
+            user: OnceLock::new(),
+            used: Default::default(),
+            polls: Default::default(),
             evicted: Notify::new(),
         })
+    }
+
+    /// Identifies the connection's work in a [`FairQueue`].
+    pub fn origin(&self) -> Origin {
+        Origin {
+            node: 0,
+            user: self.user.get().map_or(0, |(_, hash)| *hash),
+            address: self.client.address_hash,
+            connection: self.number,
+        }
+    }
+
+    /// Counts the connection's work towards the share of a user. `user` is called until it returns one.
+    #[inline]
+    pub fn identify(&self, user: impl FnOnce() -> Option<Arc<str>>) {
+        if self.user.get().is_none()
+            && let Some(name) = user()
+        {
+            let hash = self.client.limiter.hasher.hash_one(&name) as u32;
+            let _ = self.user.set((name, hash));
+        }
+    }
+
+    fn record_work(&self, gateway: Duration, etcd: Duration) {
+        let user = self.user.get().map(|(name, _)| Arc::clone(name));
+        self.client
+            .limiter
+            .work
+            .lock()
+            .record((self.client.address, user), gateway, etcd);
     }
 
     /// Whether the connection is over the limit and must only be used to report that.
@@ -400,14 +494,12 @@ impl Charge {
 
     fn check(&self, more: usize, quarters: usize) -> Result<(), LimitExceeded> {
         let (client, index) = (&self.account.client, self.resource as usize);
-        let own = client.used[index].load(Relaxed).saturating_add(more);
-        let total = client.limiter.used[index]
-            .load(Relaxed)
-            .saturating_add(more);
+        let [connection, own, total] = [&self.account.used, &client.used, &client.limiter.used]
+            .map(|used| used[index].load(Relaxed).saturating_add(more));
         match self.oversize_slot {
-            None => client.check(self.resource, own, total, Some(quarters)),
+            None => client.check(self.resource, (connection, own), total, Some(quarters)),
             // `usize::MAX` keeps an oversize response out of the share that is reserved for light clients.
-            Some(_) => client.check(self.resource, usize::MAX, total, None),
+            Some(_) => client.check(self.resource, (connection, usize::MAX), total, None),
         }
     }
 
@@ -422,12 +514,15 @@ impl Charge {
         client.limiter.used[index].fetch_add(difference, Relaxed);
         if self.oversize_slot.is_none() {
             client.used[index].fetch_add(difference, Relaxed);
+            self.account.used[index].fetch_add(difference, Relaxed);
         }
         self.amount = amount;
     }
 
     fn move_to_slot(&mut self, slot: OwnedSemaphorePermit) {
-        self.account.client.used[self.resource as usize].fetch_sub(self.amount, Relaxed);
+        for used in [&self.account.used, &self.account.client.used] {
+            used[self.resource as usize].fetch_sub(self.amount, Relaxed);
+        }
         self.oversize_slot = Some(slot);
     }
 }
@@ -486,6 +581,20 @@ mod tests {
         drop((first, second));
         assert!(limiter.clients.lock().is_empty());
         assert!(limiter.used.iter().all(|used| used.load(Relaxed) == 0));
+    }
+
+    #[test]
+    fn a_heavy_connection_leaves_room_for_light_ones_from_its_address() {
+        let limiter = limiter(Resource::Streams, 16_384, 65_536);
+        let charge = |amount| {
+            limiter
+                .account(ip("10.0.0.1"))
+                .charge(Resource::Streams, amount)
+        };
+        let heavy = charge(16_384).unwrap();
+        assert!(heavy.account.charge(Resource::Streams, 1).is_err() && charge(17).is_err());
+        let light = Vec::from_iter(std::iter::from_fn(|| charge(16).ok()));
+        assert_eq!(light.len(), 128);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use meridian_home::{
     WatchError,
 };
 use meridian_keyspace::Revision;
+use meridian_runtime::limits::Origin;
 use tokio::time::Instant;
 use tonic::{Code, metadata::MetadataMap};
 
@@ -53,11 +54,10 @@ impl CallHead {
             u64::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
         });
         Self {
-            needs_standby: false,
-            is_ungated: false,
             method: method.path().to_owned(),
             metadata: encode_metadata(metadata),
             timeout_ms,
+            ..Self::default()
         }
     }
 
@@ -65,6 +65,9 @@ impl CallHead {
         Self {
             needs_standby: call.durability == Durability::Standby,
             is_ungated: call.is_ungated,
+            user: call.origin.user,
+            address: call.origin.address,
+            connection: call.origin.connection,
             ..Self::new(call.method, &call.metadata, call.deadline)
         }
     }
@@ -88,6 +91,12 @@ impl CallHead {
             },
             is_ungated: self.is_ungated,
             send_by: None,
+            origin: Origin {
+                node: 0,
+                user: self.user,
+                address: self.address,
+                connection: self.connection,
+            },
         })
     }
 }

@@ -4,7 +4,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_home::{CallError, Home, Method, Outcome, StreamCall};
+use meridian_home::{CallError, EtcdError, Home, Method, Outcome, StreamCall};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::encode_changes;
 use meridian_runtime::trace::Span;
@@ -29,6 +29,9 @@ use crate::link::{
 
 const POLICY_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A larger request counts towards the peer's quota until it is answered.
+const SMALL_REQUEST_BYTES: usize = 4 << 10;
+
 /// A message that the peer has not read yet, with its share of the backlog quota.
 type QueuedMessage = (Result<Bytes, Failure>, Reservation);
 
@@ -45,9 +48,18 @@ pub(crate) async fn serve_call(
         StreamKind::UnaryCall => {
             let head: CallHead = recv.message().await?;
             let message = recv.frame().await?.ok_or(StreamError::Ended)?;
+            let quotas = recv.quotas();
             let result = async {
+                let mut held = quotas.bytes.reservation();
+                if message.len() > SMALL_REQUEST_BYTES && held.grow(message.len()).is_err() {
+                    return Err(CallError::etcd(
+                        EtcdError::TOO_MANY_REQUESTS,
+                        Outcome::NotSent,
+                    ));
+                }
                 let mut call = head.into_call(message)?;
                 call.is_ungated &= peer_is_hub;
+                call.origin.node = quotas.peer;
                 let mut span = Span::continued("serve call", call.metadata.as_ref())
                     .with("rpc.method", call.method.name());
                 let reply = span.scope(pin!(home.unary(call))).await;

@@ -26,18 +26,20 @@ const HISTORY_WATCHES_MAX: usize = 128;
 /// Bytes per peer that etcd has sent on streaming calls and that the peer has not read.
 const BACKLOG_BYTES_MAX: usize = 256 << 20;
 
-/// Bytes of incomplete requests and unread responses per peer.
+/// Bytes of requests and unread responses per peer.
 const BYTES_MAX: usize = if cfg!(test) { 96 << 20 } else { 512 << 20 };
 
 /// One peer's quotas.
 pub(crate) struct Quotas {
+    /// Identifies the peer's share of etcd. Never zero, which stands for this node.
+    pub(crate) peer: u32,
     pub(super) links: Quota,
     pub(super) subscriptions: Quota,
     pub(super) snapshots: Quota,
     pub(crate) downloads: Quota,
     pub(crate) history_watches: Quota,
     pub(crate) backlog: Quota,
-    pub(super) bytes: Quota,
+    pub(crate) bytes: Quota,
 }
 
 impl Default for Quotas {
@@ -47,6 +49,7 @@ impl Default for Quotas {
             limit,
         };
         Self {
+            peer: fastrand::u32(1..),
             links: quota(LINKS_MAX),
             subscriptions: quota(SUBSCRIPTIONS_MAX),
             snapshots: quota(SNAPSHOTS_MAX),

@@ -541,6 +541,13 @@ pub struct CallHead {
     /// See [`Call::is_ungated`](meridian_home::Call::is_ungated).
     #[prost(bool, tag = "5")]
     pub is_ungated: bool,
+    /// The fields of the call's [`Origin`](meridian_runtime::limits::Origin), except for the node.
+    #[prost(uint32, tag = "6")]
+    pub user: u32,
+    #[prost(uint32, tag = "7")]
+    pub address: u32,
+    #[prost(uint32, tag = "8")]
+    pub connection: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

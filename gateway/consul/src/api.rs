@@ -51,6 +51,8 @@ use response::Response;
 
 const HEAD_BYTES_MAX: usize = 128 << 10;
 const BODY_BYTES_MAX: usize = 2 << 20;
+/// Indenting a response of this size takes a millisecond or more.
+const LONG_PRETTY_BYTES: usize = 64 << 10;
 
 /// Maximum time to receive a request's headers, and then its body.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -383,6 +385,9 @@ async fn execute(request: &Request, route: Option<&Route>, blocks: bool) -> Resu
         limits::reserve_response(response.0.body().len(), ResponseKind::Complete)?;
     }
     Ok(if request.has("pretty") {
+        if response.0.body().len() >= LONG_PRETTY_BYTES {
+            limits::expect_long_work().await;
+        }
         response.pretty()
     } else {
         response

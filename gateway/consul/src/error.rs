@@ -50,6 +50,9 @@ impl From<CallError> for ApiError {
             // Clients would retry a 500 in vain.
             return api_error!(PAYLOAD_TOO_LARGE, "{message}");
         }
+        if error.is_over_limit() {
+            return api_error!(TOO_MANY_REQUESTS, "Too many requests: {message}");
+        }
         match error.outcome {
             Outcome::NotSent => api_error!("No cluster leader ({message})"),
             Outcome::Rejected => api_error!("rpc error making call: {message}"),

@@ -166,6 +166,17 @@ pub(crate) fn scan(
     scan.revision().get() as u64
 }
 
+/// Counts the keys that start with `prefix`, without visiting each.
+pub(crate) fn count(keyspace: &SharedKeyspace, prefix: &[u8]) -> usize {
+    let range = KeyRange::prefix(prefix);
+    let query = RangeQuery {
+        count_only: true,
+        ..RangeQuery::of(range.span())
+    };
+    let summary = keyspace.read(|keyspace| keyspace.range(&query, &mut |_| {}));
+    summary.map_or(0, |summary| summary.count as usize)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -294,6 +294,18 @@ impl Authorizer {
         self.tokens.accepted.contains_key(token)
     }
 
+    /// Returns the user that a credential belongs to, if that is known without asking the home.
+    pub fn user_name(&self, credential: Credential<'_>) -> Option<Arc<str>> {
+        match credential {
+            Credential::CommonName(name) => Some(name.into()),
+            Credential::Token(token) => match self.tokens.identity(token, &self.state.load())? {
+                Identity::User(name) => Some(name),
+                Identity::OneOfRoots(_) => Some(policy::ROOT.into()),
+                Identity::Unknown => None,
+            },
+        }
+    }
+
     /// Finds the user that a token was issued to. The token may have expired since.
     pub async fn identify(self: &Arc<Self>, token: &[u8]) -> Result<Identity, CallError> {
         if let Some(identity) = self.tokens.identity(token, &self.state.load()) {

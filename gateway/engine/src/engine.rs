@@ -15,6 +15,7 @@ use meridian_home::{
     CallError, Home, ResponseHeader,
     cluster::{Cluster, Credentials},
     keepalive::Renewal,
+    load::{Destination, Load},
 };
 use meridian_keyspace::{Fingerprint, HistoryLimits, KeyScope, LeaseId, Revision, SharedKeyspace};
 use meridian_revlog::{
@@ -23,7 +24,7 @@ use meridian_revlog::{
 };
 use meridian_runtime::{
     TaskGroup,
-    limits::Account,
+    limits::{self, Account},
     trace::{Span, SpanKind},
 };
 use tokio::{sync::watch, time::Instant};
@@ -32,6 +33,7 @@ use crate::{
     auth::{AuthConfig, Authorizer},
     epoch::{EpochBase, LostPosition},
     error::{REQUEST_TIMEOUT, with_timeout},
+    forward::Forwarder,
     health::HomeHealth,
     keepalive::KeepAlives,
     mode::{Mode, ModeState},
@@ -69,6 +71,8 @@ pub struct EngineConfig {
     pub trust: Trust,
     /// The keys that this node's certificate allows. The replica holds no others.
     pub scope: KeyScope,
+    /// Whether calls go directly to etcd.
+    pub destination: Destination,
 }
 
 impl EngineConfig {
@@ -88,6 +92,7 @@ impl EngineConfig {
             auth: AuthConfig::default(),
             trust: Trust::without_ca(),
             scope: KeyScope::default(),
+            destination: Destination::Etcd,
         }
     }
 }
@@ -135,13 +140,22 @@ pub fn member_id_of(node: &str) -> u64 {
 impl Engine {
     pub(crate) fn new(config: EngineConfig, home: Arc<dyn Home>, tasks: TaskGroup) -> Self {
         let (mode, replica) = (Arc::<ModeState>::default(), Arc::<Replica>::default());
+        let auth = Authorizer::new(config.auth, mode.clone(), home.clone(), tasks.clone());
+        let home: Arc<dyn Home> = Arc::new(Forwarder {
+            home,
+            destination: config.destination,
+            load: Load::new(config.destination, tasks.clone()),
+            replica: replica.clone(),
+            mode: mode.clone(),
+            auth: auth.clone(),
+        });
         Self {
             member_id: member_id_of(&config.node),
             cluster: Cluster::new(home.clone(), config.credentials.clone()),
             health: HomeHealth::new(),
             probes: ProbesByReader::default(),
             watches: Arc::new(Watches::new(replica.clone(), home.clone(), tasks.clone())),
-            auth: Authorizer::new(config.auth, mode.clone(), home.clone(), tasks.clone()),
+            auth,
             keepalives: KeepAlives::new(&home, &tasks),
             writes: WriteRevisions::default(),
             config,
@@ -200,7 +214,7 @@ impl Engine {
     /// Like [`KeepAlives::renew`], but uses this node's login if the home may require one.
     pub async fn renew_as_node(&self, lease: LeaseId) -> Result<Renewal, CallError> {
         if self.mode() == Mode::Local {
-            return self.keepalives.renew(lease).await;
+            return self.keepalives.renew(lease, limits::current_origin()).await;
         }
         let renewals = with_timeout(REQUEST_TIMEOUT, self.cluster.lease_keep_alive(&[lease])).await;
         renewals?.pop().ok_or_else(CallError::connection_lost)

@@ -7,11 +7,14 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
 use meridian_home::{
-    CallError, EtcdError, Home, Method, StreamCall,
+    CallError, EtcdError, Home, Method, Outcome, StreamCall,
     keepalive::{self, Renewal},
 };
 use meridian_keyspace::LeaseId;
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{
+    TaskGroup,
+    limits::{FairQueue, Origin},
+};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep_until},
@@ -27,7 +30,7 @@ use crate::{
 /// renewal delays fewer others.
 const STREAMS: usize = 4;
 
-/// Renewals in flight per stream.
+/// Renewals in flight. All of them may be on one stream.
 const IN_FLIGHT_MAX: usize = 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -35,11 +38,15 @@ type Responder = oneshot::Sender<Result<Renewal, CallError>>;
 type Request = (LeaseId, Responder);
 
 /// The shared keepalive streams. They carry no credentials.
-pub struct KeepAlives([mpsc::Sender<Request>; STREAMS]);
+pub struct KeepAlives {
+    streams: [mpsc::Sender<Request>; STREAMS],
+    /// The streams are first in, first out, so renewals wait here.
+    turns: Arc<FairQueue>,
+}
 
 impl KeepAlives {
     pub(crate) fn new(home: &Arc<dyn Home>, tasks: &TaskGroup) -> Self {
-        Self(std::array::from_fn(|n| {
+        let streams = std::array::from_fn(|n| {
             let (sender, mut queue) = mpsc::channel::<Request>(IN_FLIGHT_MAX);
             let home = Arc::clone(home);
             tasks.spawn_until_stopped(&format!("keepalive-{n}"), async move {
@@ -48,15 +55,22 @@ impl KeepAlives {
                 }
             });
             sender
-        }))
+        });
+        Self {
+            streams,
+            turns: FairQueue::new("renewals", IN_FLIGHT_MAX as u64),
+        }
     }
 
     /// Renews a lease once. The TTL is zero if the lease does not exist. After an error, the lease
     /// may still have been renewed.
-    pub async fn renew(&self, lease: LeaseId) -> Result<Renewal, CallError> {
+    pub async fn renew(&self, lease: LeaseId, origin: Origin) -> Result<Renewal, CallError> {
         HANDLES.keepalives.increment(1);
+        let turn = self.turns.acquire(origin, 1, 1).await;
+        let _turn =
+            turn.map_err(|_| CallError::etcd(EtcdError::TOO_MANY_REQUESTS, Outcome::NotSent))?;
         let (responder, response) = oneshot::channel();
-        let queue = &self.0[lease.get().rem_euclid(STREAMS as i64) as usize];
+        let queue = &self.streams[lease.get().rem_euclid(STREAMS as i64) as usize];
         let renewal = async {
             // A failed send drops the responder.
             let _ = queue.send((lease, responder)).await;

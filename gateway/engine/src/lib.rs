@@ -12,6 +12,7 @@ mod engine;
 mod epoch;
 mod error;
 mod frontend;
+mod forward;
 mod health;
 mod keepalive;
 mod metrics;

@@ -191,9 +191,14 @@ async fn renew(client: Arc<Connection>, request: Result<Bytes, Failure>) -> Resu
         .charge(Resource::RequestBytes, RENEWAL_BYTES)?;
     let LeaseKeepAliveRequest { id } =
         Message::decode(request?).map_err(Failure::malformed_stream_request)?;
+
     // The response has no epoch. With one that is too early, the floor rises less, but never to a lost revision.
     let epoch = client.engine().state_epoch();
-    let renewal = client.engine().keepalives().renew(LeaseId::new(id)).await?;
+    let renewal = client
+        .engine()
+        .keepalives()
+        .renew(LeaseId::new(id), client.account.origin())
+        .await?;
     let response = LeaseKeepAliveResponse {
         header: None,
         id,

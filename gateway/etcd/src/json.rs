@@ -12,7 +12,10 @@ use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header, request::Parts};
 use hyper::body::Incoming;
 use meridian_etcd_api::{Method, Shape, response_to_json};
-use meridian_runtime::{browser::Verdict, limits::add_request_bytes};
+use meridian_runtime::{
+    browser::Verdict,
+    limits::{add_request_bytes, expect_long_work},
+};
 use tonic::Code;
 
 use self::{dialect::Dialect, request::JsonReader};
@@ -31,6 +34,8 @@ use crate::{
 
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// Converting a response of this size to JSON takes milliseconds.
+const LONG_RESPONSE_BYTES: usize = 256 << 10;
 /// The prefix of HTTP headers that carry gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
@@ -117,6 +122,9 @@ async fn serve_call(
 async fn unary(call: &Call<'_>, reader: JsonReader) -> Result<Response, Failure> {
     let limit = call.frontend().api.max_message_bytes();
     let reply = route::unary(call, reader.single(limit).await?).await?;
+    if reply.body.len() >= LONG_RESPONSE_BYTES {
+        expect_long_work().await;
+    }
     let text = to_json(call.method, &reply.body[PREFIX_BYTES..])?;
     limits::reserve_response(call.method, text.len())?;
     Ok(to_response(reply.map(|_| ResponseBody::Full(text.into()))))

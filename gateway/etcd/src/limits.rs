@@ -52,7 +52,7 @@ pub(crate) fn read_ahead(call: &Call<'_>, resource: Resource, mut messages: Fram
     let (sender, mut receiver) = mpsc::channel(Semaphore::MAX_PERMITS);
     let account = Arc::clone(&call.connection.account);
     let tasks = call.frontend().server.tasks();
-    tasks.spawn("read-ahead", async move {
+    let reading = async move {
         loop {
             let message = tokio::select! {
                 () = sender.closed() => return,
@@ -64,7 +64,8 @@ pub(crate) fn read_ahead(call: &Call<'_>, resource: Resource, mut messages: Fram
                 return;
             }
         }
-    });
+    };
+    tasks.spawn("read-ahead", call.connection.account.meter(reading));
     Box::pin(stream::poll_fn(move |cx| receiver.poll_recv(cx)))
 }
 

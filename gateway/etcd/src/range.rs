@@ -2,14 +2,14 @@
 //!
 //! Functions that read the replica return `None` if the request must be forwarded instead.
 
-use std::time::Duration;
+use std::{cmp::Ordering, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_engine::{Admission, View};
 use meridian_etcd_api::{
     EtcdError, Method, convert,
-    etcdserverpb::{RangeRequest, RangeResponse, request_op::Request},
+    etcdserverpb::{RangeRequest, RangeResponse, range_request::SortOrder, request_op::Request},
 };
 use meridian_keyspace::{
     ReadError, RevisionFilter,
@@ -40,6 +40,8 @@ const INITIAL_CAPACITY: usize = 16 << 10;
 /// Memory that one step of a sorted scan can add: references to 512 records.
 const SORT_STEP_BYTES: usize = 8 << 10;
 
+/// Sorting the records of this many steps takes milliseconds, and cannot be interrupted.
+const LONG_SORT_STEPS: usize = 16;
 /// Chunks of a `RangeStream` that are read ahead of the client. Each has up to 1 MiB.
 const CHUNKS_AHEAD: usize = 2;
 
@@ -162,12 +164,16 @@ async fn try_read_range(
             let frame = response.finish_range(view.header, &summary);
             return Ok(call.local_reply(view, summary.current, frame));
         }
-        if request.sort_order != 0 || request.sort_target != 0 {
+        if request.sort_order() == SortOrder::Descend || request.sort_target != 0 {
             sort_bytes += SORT_STEP_BYTES;
         }
         check_response_size(response.body().len())?;
         limits::reserve_response(response.body().len() + sort_bytes, ResponseKind::Range)?;
-        tokio::task::yield_now().await;
+        match sort_bytes.cmp(&(LONG_SORT_STEPS * SORT_STEP_BYTES)) {
+            Ordering::Less => limits::yield_if_due().await,
+            Ordering::Equal => limits::expect_long_work().await,
+            Ordering::Greater => {}
+        }
     }
 }
 
@@ -223,7 +229,7 @@ fn spawn_scan(
 ) -> body::Frames {
     let (sender, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
     let tasks = call.frontend().server.tasks();
-    tasks.spawn("range-stream", async move {
+    let scanning = async move {
         let mut scan = match start_scan(&view, &request, hidden) {
             Ok(Some(scan)) => scan,
             Ok(None) => return,
@@ -231,6 +237,7 @@ fn spawn_scan(
         };
         let sending = async {
             while let Ok(slot) = sender.reserve().await {
+                limits::yield_if_due().await;
                 let mut chunk = ResponseBuilder::with_capacity(INITIAL_CAPACITY);
                 match scan.step(&mut |record| chunk.put_record(record, request.keys_only)) {
                     Step::More => slot.send(Ok(wire::frame_range_chunk(chunk.body()))),
@@ -245,7 +252,8 @@ fn spawn_scan(
             drop(scan);
             let _ = sender.send(Err(Failure::deadline())).await;
         }
-    });
+    };
+    tasks.spawn("range-stream", call.connection.account.meter(scanning));
     stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed()
 }
 

@@ -99,6 +99,9 @@ async fn dispatch_stream(call: &Call<'_>, requests: Requests) -> StreamResult {
 }
 
 fn check_options(call: &Call<'_>) -> Result<(), Failure> {
+    call.connection
+        .account
+        .identify(|| call.engine().auth().user_name(call.credential()?));
     call.check_deadline()?;
     if call.options.require_leader && !call.engine().has_leader() {
         return Err(EtcdError::NO_LEADER.into());

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use hyper::{Request, body::Incoming, service::service_fn};
 use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
+    rt::{TokioIo, TokioTimer},
     server::conn::auto,
 };
 use meridian_engine::{Engine, FrontendStatus};
@@ -12,7 +12,7 @@ use meridian_runtime::{
     TaskGroup,
     accept::{self, Server},
     browser::BrowserPolicy,
-    limits::{self, LimitExceeded, Limiter},
+    limits::{self, Executor, LimitExceeded, Limiter},
     tls::ReloadableServer,
 };
 use tokio::net::TcpListener;
@@ -96,6 +96,7 @@ pub fn serve(config: FrontendConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> 
 }
 
 async fn serve_connection(frontend: Arc<Frontend>, client: accept::Connection) {
+    let http = http(Executor(Arc::clone(&client.account)));
     let connection = Arc::new(Connection::new(
         frontend,
         client.account,
@@ -107,7 +108,7 @@ async fn serve_connection(frontend: Arc<Frontend>, client: accept::Connection) {
         limits::serve(&connection.account, request, reject, handler)
     });
     let socket = TokioIo::new(authority::Socket::new(client.stream));
-    accept::serve_http(http().serve_connection(socket, service), &client.draining).await;
+    accept::serve_http(http.serve_connection(socket, service), &client.draining).await;
 }
 
 /// Not an `async fn`, which would store the request twice in a future that is moved several times.
@@ -128,8 +129,8 @@ fn reject(request: &Request<Incoming>, exceeded: LimitExceeded) -> Response {
     }
 }
 
-fn http() -> auto::Builder<TokioExecutor> {
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+fn http(executor: Executor) -> auto::Builder<Executor> {
+    let mut builder = auto::Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())

@@ -37,6 +37,9 @@ const LOCAL_ITEMS_MAX: usize = 1024;
 /// Maximum `limit` of a range that is read under the lock. 128 such ranges take a few milliseconds.
 const LOCAL_RECORDS_MAX: i64 = 64;
 
+/// Encoding a response of this size takes milliseconds.
+const LONG_RESPONSE_BYTES: usize = 2 << 20;
+
 /// Runs a transaction that has passed the check for reserved keys.
 pub(crate) async fn run(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
     let attempt = || execute(call, request);
@@ -65,7 +68,7 @@ async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
                 && message.len() <= MESSAGE_BYTES_MAX
                 && txn_items(&message) <= LOCAL_ITEMS_MAX
                 && let Admission::Local(view) = admit(call, request).await?
-                && let Some(reply) = evaluate(call, &view, &txn, request)?
+                && let Some(reply) = evaluate(call, &view, &txn, request).await?
             {
                 return Ok(reply);
             }
@@ -103,17 +106,29 @@ fn make_linearizable(request: &mut TxnRequest) {
 }
 
 /// Evaluates a read-only transaction under one lock. Returns `None` if it must be forwarded.
-fn evaluate(
+async fn evaluate(
     call: &Call<'_>,
     view: &View,
     txn: &Txn,
     request: &TxnRequest,
 ) -> Result<Option<Reply>, Failure> {
     let mut header = view.header;
-    let result = view.keyspace.read(|keyspace| {
-        header.revision = keyspace.revision();
-        keyspace.evaluate(txn)
-    });
+    let mut read = || {
+        view.keyspace.read(|keyspace| {
+            header.revision = keyspace.revision();
+            keyspace.evaluate(txn)
+        })
+    };
+    let mut result = read();
+    if result
+        .as_ref()
+        .is_ok_and(|result| record_bytes(result) >= LONG_RESPONSE_BYTES)
+    {
+        // Read again, because the replica may be rolled back during the wait.
+        drop(result);
+        limits::expect_long_work().await;
+        result = read();
+    }
     let result = match result {
         Err(TxnError::Read(ReadError::Evicted { .. })) => return Ok(None),
         result => result.map_err(EtcdError::from)?,

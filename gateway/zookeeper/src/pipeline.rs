@@ -233,6 +233,16 @@ impl<'a> Pipeline<'a> {
                 Ok(Bytes::new())
             }
             Ok(Request::CloseSession) => return self.submit_writes(),
+            // Clients ignore the reply to these, so an error would lose their watches silently.
+            Ok(request)
+                if conn.account.is_overdue()
+                    && !matches!(
+                        request,
+                        Request::SetWatches { .. } | Request::SetWatches2 { .. }
+                    ) =>
+            {
+                Err(Error::Throttled)
+            }
             Ok(Request::Sync { .. }) if is_read_only() => Err(Error::NotReadOnly),
             Ok(Request::Sync { path }) if is_synced => Ok(path.to_bytes()),
             Ok(Request::Sync { .. }) => return Err(WaitReason::Sync),

@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use meridian_runtime::limits::thread_time;
 use parking_lot::Mutex;
 
 use crate::{
@@ -21,9 +22,9 @@ use crate::{
     watches::{ANY, CHILDREN, DATA, PERSISTENT, RECURSIVE, WatchKinds, Watches},
 };
 
-/// Time limit of a multi-read. It blocks the replica, and even a small request can scan millions of
-/// keys or ACL entries.
-const MULTI_TIMEOUT: Duration = Duration::from_secs(1);
+/// Limit on the CPU time of a multi-read, which is enough for 50,000 ordinary operations. It blocks the replica,
+/// and even a small request can scan millions of keys or ACL entries.
+const MULTI_TIME_MAX: Duration = Duration::from_millis(50);
 
 pub(crate) struct ReadExecutor<'a> {
     pub(crate) store: &'a Store,
@@ -114,9 +115,9 @@ impl ReadExecutor<'_> {
         if operations.iter().any(Request::is_write) {
             return Err(Error::Marshalling);
         }
-        let (mut out, started) = (Vec::new(), Instant::now());
+        let (mut out, started, cpu) = (Vec::new(), Instant::now(), thread_time());
         for operation in operations {
-            if started.elapsed() > MULTI_TIMEOUT {
+            if started.elapsed() > MULTI_TIME_MAX && thread_time() - cpu > MULTI_TIME_MAX {
                 return Err(Error::Marshalling);
             }
             let mut operation = operation.clone();

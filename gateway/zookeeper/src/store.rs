@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use meridian_keyspace::{KeySpan, Keyspace, RangeQuery, Record, Revision, SharedKeyspace};
+use meridian_keyspace::{KeyRange, RangeQuery, Record, Revision, SharedKeyspace, shared::Step};
 
 use crate::jute::{Decode, Encode, decode};
 
@@ -174,8 +174,10 @@ impl Store {
                     .unwrap_or((key, Some(record.fields().value))),
             );
         };
-        self.replica
-            .read(|replica| self.range(replica, prefix, Some(&mut merge)));
+        let range = KeyRange::prefix(&self.etcd_key(prefix));
+        let scan = self.replica.scan(RangeQuery::of(range.span()));
+        let mut scan = scan.expect("the current revision is readable");
+        while scan.step(&mut merge) == Step::More {}
         overlay.for_each(emit);
     }
 
@@ -200,7 +202,13 @@ impl Store {
             let added = self.overlaid(prefix).map(|(key, value)| {
                 i64::from(value.is_some()) - i64::from(replica.get(&self.etcd_key(key)).is_some())
             });
-            self.range(replica, prefix, None) + added.sum::<i64>()
+            let range = KeyRange::prefix(&self.etcd_key(prefix));
+            let query = RangeQuery {
+                count_only: true,
+                ..RangeQuery::of(range.span())
+            };
+            let stored = replica.range(&query, &mut |_| {});
+            stored.expect("the current revision is readable").count + added.sum::<i64>()
         })
     }
 
@@ -212,22 +220,5 @@ impl Store {
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
             .take_while(move |(key, _)| key.starts_with(prefix))
             .map(|(key, (_, value))| (key.as_str(), value.as_deref()))
-    }
-
-    fn range(
-        &self,
-        replica: &Keyspace,
-        prefix: &str,
-        sink: Option<&mut dyn FnMut(&Record)>,
-    ) -> i64 {
-        let start = self.etcd_key(prefix);
-        // UTF-8 never contains this byte.
-        let end = [&start[..], &[0xff]].concat();
-        let query = RangeQuery {
-            count_only: sink.is_none(),
-            ..RangeQuery::of(KeySpan::from_wire(&start, &end))
-        };
-        let result = replica.range(&query, sink.unwrap_or(&mut |_| {}));
-        result.expect("the current revision is readable").count
     }
 }

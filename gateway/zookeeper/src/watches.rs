@@ -5,14 +5,14 @@ use std::{
     hash::{BuildHasher, Hash, Hasher, RandomState},
     ops::Range,
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use meridian_runtime::limits::{Charge, Resource};
 
 use crate::{
     acl,
-    connection_handle::ConnectionHandle,
+    connection_handle::{ConnectionHandle, Phase},
     proto::{Acl, Error, EventType},
     tree::{Event, validate_path},
 };
@@ -28,8 +28,17 @@ pub(crate) const ANY: WatchKinds = DATA | CHILDREN | PERSISTENT | RECURSIVE;
 /// Enough for about 50,000 events.
 const HISTORY_BYTES_MAX: usize = 8 << 20;
 
+/// The replica waits while events are delivered, and a million take about a fifth of the period. Beyond that,
+/// the connections that have received the most are closed. Their clients reconnect, and get the events that they
+/// missed within their own share of the CPU.
+const DELIVERIES_MAX: usize = 1 << 20;
+const DELIVERY_PERIOD: Duration = Duration::from_secs(1);
+
 #[derive(Default)]
 pub(crate) struct Watches {
+    /// When the current period began, and the events delivered since.
+    period: Option<Instant>,
+    deliveries: usize,
     by_path: HashMap<Arc<str>, HashMap<i64, WatchKinds>>,
     by_connection: HashMap<i64, Watcher>,
     recursive: AncestorFilter,
@@ -42,6 +51,8 @@ pub(crate) struct Watches {
 struct Watcher {
     conn: Arc<ConnectionHandle>,
     paths: HashMap<Arc<str>, Charge>,
+    /// The period of its last event, and its number of events in that period.
+    deliveries: (Option<Instant>, usize),
 }
 
 /// Finds the ancestors of a path that may have a recursive watch, by counting watches per path hash.
@@ -102,6 +113,7 @@ impl Watches {
         let new = || Watcher {
             conn: Arc::clone(conn),
             paths: HashMap::new(),
+            deliveries: (None, 0),
         };
         let watcher = self.by_connection.entry(conn.id).or_insert_with(new);
         let path = self
@@ -181,8 +193,26 @@ impl Watches {
         }
         connections.sort_unstable();
         connections.dedup();
+        if self
+            .period
+            .is_none_or(|began| now - began >= DELIVERY_PERIOD)
+        {
+            (self.period, self.deliveries) = (Some(now), 0);
+        }
         for connection in &connections {
-            deliver(&self.by_connection[connection].conn, &event);
+            if let Some(Watcher {
+                conn,
+                deliveries: (period, count),
+                ..
+            }) = self.by_connection.get_mut(connection)
+            {
+                *count = if std::mem::replace(period, self.period) == self.period {
+                    *count + 1
+                } else {
+                    1
+                };
+                deliver(conn, &event);
+            }
             self.remove(
                 *connection,
                 &event.path,
@@ -190,6 +220,10 @@ impl Watches {
             );
         }
 
+        self.deliveries += connections.len();
+        if self.deliveries > DELIVERIES_MAX {
+            self.close_busiest();
+        }
         let size = |event: &Event| 128 + event.path.len() + event.acl.len();
         self.history_bytes += size(&event);
         self.history.push_back((zxid, now, event));
@@ -199,6 +233,26 @@ impl Watches {
             self.history_bytes -= size(&oldest);
         }
         connections.len()
+    }
+
+    /// Closes the connections that have received half of this period's events.
+    fn close_busiest(&mut self) {
+        let active = self
+            .by_connection
+            .values()
+            .filter(|watcher| watcher.deliveries.0 == self.period);
+        let mut active =
+            Vec::from_iter(active.map(|watcher| (watcher.deliveries.1, watcher.conn.id)));
+        active.sort_unstable();
+        while self.deliveries > DELIVERIES_MAX / 2
+            && let Some((count, id)) = active.pop()
+        {
+            self.deliveries -= count;
+            // `Aborted` would discard the queued events, which the history may no longer have.
+            self.by_connection[&id].conn.close(Phase::Closing);
+            self.remove_connection(id);
+        }
+        self.deliveries = self.deliveries.min(DELIVERIES_MAX / 2);
     }
 
     /// Sends the events after `last_zxid` to the watches in `restored`, as if they had been
@@ -314,6 +368,34 @@ mod tests {
         paths.iter().for_each(|path| watches.remove(0, path, ANY));
         assert!(watches.by_connection[&0].paths.capacity() < 100);
         assert!(watches.recursive.counts.is_empty());
+    }
+
+    #[test]
+    fn connections_that_flood_the_replica_with_deliveries_are_closed() {
+        let mut watches = Watches::default();
+        let mut connect = |id, path| {
+            let mut caller = crate::tree::Caller::default();
+            caller.session.connection = id;
+            let conn =
+                ConnectionHandle::new(caller, conn().address, conn().account.clone()).unwrap();
+            watches.add(&conn, path, RECURSIVE).map(|()| conn).unwrap()
+        };
+        let (quiet, busy) = (
+            connect(0, "/a/7"),
+            Vec::from_iter((1..=500).map(|id| connect(id, "/a"))),
+        );
+        let now = Instant::now();
+        for number in 0..=DELIVERIES_MAX / busy.len() {
+            let event = Event {
+                kind: EventType::Created,
+                path: format!("/a/{number}"),
+                acl: Default::default(),
+            };
+            watches.trigger(1, now, event);
+        }
+        assert!(
+            quiet.is_open() && busy.iter().filter(|conn| conn.is_open()).count() <= busy.len() / 2
+        );
     }
 
     #[test]

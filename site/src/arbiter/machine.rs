@@ -322,6 +322,14 @@ impl Machine {
         }
     }
 
+    /// Counts the home's etcd as healthy although a probe is late, because it works on a large call of a client.
+    /// That call would block the standby's etcd just the same.
+    pub(super) fn handle_busy(&mut self, now: Instant) {
+        if let Some(leadership) = &mut self.leadership {
+            leadership.last_probe = now;
+        }
+    }
+
     /// Returns the heartbeat to send to the other sites, if this site is the home.
     pub(super) fn heartbeat(&self, now: Instant) -> Option<Heartbeat> {
         let leadership = self.leadership.as_ref()?;

@@ -12,6 +12,7 @@ use futures_util::{
 };
 use meridian_home::{Call, CallClass, CallError, Method, Replies, StreamCall};
 
+use meridian_revlog::Epoch;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
@@ -83,9 +84,10 @@ impl KeepAliveProxy {
             ..Call::new(Method::LeaseKeepAlive, Bytes::new())
         };
         if let Some(epoch) = permit.as_ref().map(|permit| permit.cluster.epoch)
-            && gate.tokens.may_block(epoch, &login, CallClass::Reads)
+            && epoch > Epoch::FIRST
+            && gate.tokens.may_block(epoch, &login)
         {
-            gate.tokens.check(epoch, &login).await?;
+            gate.tokens.check(epoch, &login, CallClass::Reads).await?;
         }
         let moved = async {
             match &permit {

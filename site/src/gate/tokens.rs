@@ -45,39 +45,52 @@ impl TokenChecker {
     }
 
     /// Whether etcd could block on the call's token. At the first home, that happens only if a client forges a
-    /// token with a high index, and matters only for a write.
-    pub(super) fn may_block(&self, epoch: Epoch, call: &Call, class: CallClass) -> bool {
-        let matters = epoch > Epoch::FIRST || (epoch == Epoch::FIRST && class == CallClass::Writes);
+    /// token with a high index.
+    pub(super) fn may_block(&self, epoch: Epoch, call: &Call) -> bool {
         // etcd ignores an old token on a login request.
-        matters
-            && call.method != Method::AuthAuthenticate
+        call.method != Method::AuthAuthenticate
             && index_of(&call.metadata).is_some_and(|index| !self.is_applied(epoch, index))
     }
 
     /// Checks a token that [may block](TokenChecker::may_block). On error, the call must not be sent.
-    pub(super) async fn check(&self, epoch: Epoch, call: &Call) -> Result<(), CallError> {
-        match epoch == Epoch::FIRST {
-            true => self.check_before_write(call).await,
+    pub(super) async fn check(
+        &self,
+        epoch: Epoch,
+        call: &Call,
+        class: CallClass,
+    ) -> Result<(), CallError> {
+        match epoch <= Epoch::FIRST {
+            true => self.check_with_read(epoch, call, class).await,
             false => self.probe_token(epoch, &call.metadata).await,
         }
     }
 
-    /// Tries the write's token on a read first, because a blocked write would delay a switchover.
-    async fn check_before_write(&self, write: &Call) -> Result<(), CallError> {
+    /// Tries the token on a read first. A blocked call would keep its turn at etcd, and a write would delay a switchover.
+    async fn check_with_read(
+        &self,
+        epoch: Epoch,
+        call: &Call,
+        class: CallClass,
+    ) -> Result<(), CallError> {
         let home = &*self.etcd;
         let read = Call {
             method: Method::KvTxn,
             message: Bytes::new(),
             durability: Durability::Home,
-            ..write.clone()
+            ..call.clone()
         };
         let invalid = EtcdError::INVALID_AUTH_TOKEN.message();
         match tokio::join!(validates_tokens(home), home.unary(read)) {
             // If etcd ignores tokens, a response does not prove that it has reached the token's index.
             (true, Ok(_)) => {
-                self.record_applied(Epoch::FIRST, index_of(&write.metadata).unwrap_or_default())
+                self.record_applied(epoch, index_of(&call.metadata).unwrap_or_default())
             }
-            (_, Err(error)) if !error.is_final() || error.message == invalid => return Err(error),
+            (_, Err(error))
+                if !error.is_final()
+                    || (class == CallClass::Writes && error.message == invalid) =>
+            {
+                return Err(error);
+            }
             _ => {}
         }
         Ok(())

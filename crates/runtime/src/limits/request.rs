@@ -19,7 +19,7 @@ use http_body_util::Full;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::Sleep;
 
-use super::{Account, Charge, LimitExceeded, Resource};
+use super::{Account, Charge, LimitExceeded, Origin, Resource};
 
 /// A request or response up to this size counts only towards [`Resource::Streams`]. Small calls
 /// therefore still work when the byte limits are reached.
@@ -89,6 +89,8 @@ impl Usage {
     fn admit<B>(account: &Arc<Account>, request: &Request<B>) -> Result<Self, LimitExceeded> {
         if let Some(exceeded) = account.rejected {
             return Err(exceeded);
+        } else if account.is_overdue() {
+            return Err(account.client.report(LimitExceeded::of_share("cpu")));
         }
         let mut usage = Self::new(account.charge(Resource::Streams, 1)?);
         let uri = request.uri();
@@ -251,6 +253,16 @@ pub fn add_json_tree(text: &[u8]) -> Result<(), LimitExceeded> {
 /// Takes one unit of a resource for the client of the current request.
 pub fn charge_current(resource: Resource) -> Result<Option<Charge>, LimitExceeded> {
     with_current_usage(|usage| usage.stream.account.charge(resource, 1)).transpose()
+}
+
+/// Returns whose request this is. Outside a request, the work is the node's own.
+pub fn current_origin() -> Origin {
+    with_current_usage(|usage| usage.stream.account.origin()).unwrap_or_default()
+}
+
+/// Records that the current request keeps one of etcd's cores busy for about `time`.
+pub fn note_etcd_work(time: Duration) {
+    with_current_usage(|usage| usage.stream.account.record_work(Duration::ZERO, time));
 }
 
 /// Declares that the current request's response takes at least `bytes`.

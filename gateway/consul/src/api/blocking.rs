@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use meridian_engine::{Level, View};
+use meridian_runtime::limits;
 use tokio::time::Instant;
 
 use super::{request::Request, response::Response};
 use crate::{
     catalog::{CatalogIndex, Topic, Waiter},
     error::{Result, api_error, ensure},
-    go,
+    go, keys,
     store::Store,
 };
 
@@ -18,6 +19,11 @@ const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The largest random extension of a wait, so that clients do not all return at once.
 const JITTER: f64 = 1.0 / 16.0;
+
+/// A read of this many steps takes a millisecond or more.
+const LONG_STEPS: usize = 2000;
+/// The size of a typical term of a filter.
+const TERM_BYTES: usize = 64;
 
 /// The read parameters of a request.
 pub(super) struct ReadOptions<'a> {
@@ -168,6 +174,10 @@ pub(super) async fn read_optional<T>(
             // The replica may have been replaced before the waiter was registered.
             view = store.admit(Level::Serializable).await?;
         }
+        if estimate_steps(request, &topic, &view) >= LONG_STEPS {
+            limits::expect_long_work().await;
+            view = store.admit(Level::Serializable).await?;
+        }
         let (data, index) = store.catalog.read(|catalog| query(catalog, &view));
         // An empty KV listing has the index of the whole store, so every KV write changes it.
         let empty_listing = data.is_none() && matches!(topic, Topic::Prefix(_));
@@ -186,6 +196,19 @@ pub(super) async fn read_optional<T>(
         }
         drop(data);
         options.wait(&waiter).await;
+    }
+}
+
+/// Estimates the work of a read as the records that it can visit, times the terms that it tests on each. Lists of
+/// the catalog count only if the client adds such terms.
+fn estimate_steps(request: &Request, topic: &Topic, view: &View) -> usize {
+    let terms = request.uri.query().map_or(0, str::len) / TERM_BYTES;
+    let count = |prefix: &[u8]| keys::count(&view.keyspace, prefix);
+    match topic {
+        Topic::Key(_) => 1,
+        Topic::Prefix(prefix) => count(&request.store.kv_key(prefix)),
+        _ if terms > 2 || request.has("filter") => count(keys::PREFIX.as_bytes()) * (1 + terms),
+        _ => 1,
     }
 }
 

@@ -79,6 +79,12 @@ struct Versioned<T: Default> {
 }
 
 impl Op {
+    fn is_tree(&self) -> bool {
+        self.kv
+            .as_ref()
+            .is_some_and(|kv| kv.verb.ends_with("-tree"))
+    }
+
     fn is_read(&self) -> bool {
         let verbs = [
             self.kv.as_ref().map(|kv| kv.verb.as_str()),
@@ -113,9 +119,13 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
         }
         .run(&ops)
     };
+    let has_tree = ops.iter().any(Op::is_tree);
     if ops.iter().all(Op::is_read) {
         let options = ReadOptions::new(request)?;
         let view = store.admit(options.level).await?;
+        if has_tree {
+            limits::expect_long_work().await;
+        }
         let (status, mut body, _) = Draft::read_snapshot(&view.keyspace, run)?;
         // Consul adds these fields to read-only transactions.
         body["Index"] = json!(0);
@@ -123,6 +133,9 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
         body["KnownLeader"] = json!(store.engine.has_leader());
         body["ConsistencyLevel"] = json!("");
         return Ok(options.add_headers(Response::json(&body).with_status(status), &view, 1));
+    }
+    if has_tree {
+        limits::expect_long_work().await;
     }
     let ((status, mut body, missing), revision) = store.write_with_revision(run).await?;
     let results = body["Results"].as_array_mut().into_iter().flatten();

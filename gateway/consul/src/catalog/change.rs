@@ -1,7 +1,7 @@
 //! Change tracking for blocking queries: Consul's indexes, and subscriptions to topics.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -122,12 +122,17 @@ impl Waiters {
         if topics.is_empty() {
             return;
         }
-        for topic in changed_topics {
-            if let Some(wakers) = topics.get(topic) {
+        // A revision can change thousands of keys under a prefix that has thousands of waiters.
+        let mut woken = HashSet::new();
+        let mut wake_once = |wakers: &Wakers| {
+            if woken.insert(std::ptr::from_ref(wakers)) {
                 wake(wakers);
             }
+        };
+        for topic in changed_topics {
+            topics.get(topic).into_iter().for_each(&mut wake_once);
             if let Topic::Key(key) = topic {
-                wake_prefixes(&topics, key);
+                wake_prefixes(&topics, key, &mut wake_once);
             }
         }
     }
@@ -144,7 +149,7 @@ fn wake(wakers: &Wakers) {
 }
 
 /// Wakes the waiters for every prefix of `key`.
-fn wake_prefixes(topics: &HashMap<Topic, Wakers>, key: &[u8]) {
+fn wake_prefixes(topics: &HashMap<Topic, Wakers>, key: &[u8], mut wake: impl FnMut(&Wakers)) {
     // Looking up every prefix is quadratic in the key's length, so compare a long key with each topic.
     if key.len() > 256 {
         for (topic, wakers) in topics {

@@ -1,17 +1,19 @@
 //! The UDP, TCP and TLS sockets of the DNS server. A packet is answered in the task that reads it.
 
 use std::{
+    collections::HashMap,
+    hash::BuildHasher,
     io::ErrorKind,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use hickory_proto::op::ResponseCode;
 use meridian_runtime::{
     TaskGroup,
     accept::{Connection, Server},
-    limits::{Limiter, RateLimit, Resource},
+    limits::{self, Limiter, RateLimit, Resource},
     tls::ReloadableServer,
 };
 use tokio::{
@@ -29,6 +31,11 @@ use crate::{metrics, model::is_localhost};
 
 /// Packets to answer before yielding to other tasks: about 0.2 ms of work.
 const BURST: usize = 40;
+/// An answer that takes this long is slow. That needs a service with thousands of instances.
+const SLOW_ANSWER: Duration = Duration::from_micros(50);
+/// While a socket has a backlog, one sender or question gets slow answers for this long per period.
+const SLOW_SHARE: Duration = Duration::from_millis(20);
+const SLOW_PERIOD: Duration = Duration::from_millis(200);
 
 const REQUEST_BYTES_MAX: usize = 4096;
 
@@ -123,10 +130,15 @@ impl DnsServer {
             server: Server::new("dns", tasks),
         });
         if let Some(ports) = ports {
+            // Source addresses can be forged, so all datagrams together count as one client of the CPU.
+            let account = limiter.account(Ipv4Addr::UNSPECIFIED.into());
             for socket in ports.udp {
                 let serving =
                     serve_udp(Arc::clone(&shared), Arc::new(UdpSocket::from_std(socket)?));
-                shared.server.tasks().spawn_until_stopped("udp", serving);
+                shared
+                    .server
+                    .tasks()
+                    .spawn_until_stopped("udp", account.meter(serving));
             }
             serve_tcp(&shared, TcpListener::from_std(ports.tcp)?, None);
         }
@@ -179,9 +191,50 @@ impl Shared {
     }
 }
 
+/// The time that slow answers have taken since a socket last had no backlog.
+struct SlowAnswers {
+    since: Instant,
+    /// By the hashes of [`Self::keys`]. Each entry stands for at least [`SLOW_ANSWER`] of [`SLOW_PERIOD`].
+    spent: HashMap<u64, Duration>,
+}
+
+impl SlowAnswers {
+    /// Identifies the sender's socket, and the question that its address asks.
+    fn keys(&self, packet: &[u8], from: SocketAddr) -> [u64; 2] {
+        let name = packet
+            .get(12..)
+            .and_then(|rest| rest.split(|byte| *byte == 0).next());
+        let question = (from.ip(), name.map(<[u8]>::to_ascii_lowercase));
+        [
+            self.spent.hasher().hash_one(from),
+            self.spent.hasher().hash_one(question),
+        ]
+    }
+
+    fn is_over_share(&mut self, packet: &[u8], from: SocketAddr, now: Instant) -> bool {
+        if now - self.since > SLOW_PERIOD {
+            self.since = now;
+            self.spent.clear();
+        }
+        let is_over = |key| self.spent.get(key).is_some_and(|spent| *spent > SLOW_SHARE);
+        !self.spent.is_empty() && self.keys(packet, from).iter().any(is_over)
+    }
+
+    fn record(&mut self, packet: &[u8], from: SocketAddr, time: Duration) {
+        for key in self.keys(packet, from) {
+            // Limited, because the thread may have been preempted.
+            *self.spent.entry(key).or_default() += time.min(SLOW_SHARE / 8);
+        }
+    }
+}
+
 async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
     let mut packet = vec![0; REQUEST_BYTES_MAX];
     let mut reply = Vec::with_capacity(REQUEST_BYTES_MAX);
+    let mut slow = SlowAnswers {
+        since: Instant::now(),
+        spent: HashMap::new(),
+    };
     loop {
         if socket.readable().await.is_err() {
             // Avoid a busy loop.
@@ -190,12 +243,25 @@ async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
         for _ in 0..BURST {
             let (length, from) = match socket.try_recv_from(&mut packet) {
                 Ok(received) => received,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    slow.spent.clear();
+                    break;
+                }
                 // An ICMP error for an earlier reply.
                 Err(_) => continue,
             };
-            let packet = &packet[..length];
-            if let Some(pending) = shared.answer(packet, from.ip(), Transport::Udp, &mut reply) {
+            let (packet, started) = (&packet[..length], Instant::now());
+            if slow.is_over_share(packet, from, started) {
+                truncate(&socket, packet, from).await;
+                continue;
+            }
+            let pending = shared.answer(packet, from.ip(), Transport::Udp, &mut reply);
+            let elapsed = started.elapsed();
+            if elapsed >= SLOW_ANSWER {
+                slow.record(packet, from, elapsed);
+                limits::yield_if_due().await;
+            }
+            if let Some(pending) = pending {
                 let tasks = shared.server.tasks();
                 let (shared, socket, query) =
                     (Arc::clone(&shared), Arc::clone(&socket), packet.to_vec());
@@ -224,7 +290,14 @@ async fn send(shared: &Shared, socket: &UdpSocket, query: &[u8], reply: &[u8], t
         || shared.rate.allow(ip);
     if allowed {
         send_datagram(socket, reply, to).await;
-    } else if let Some(truncated) = empty_response(query, ResponseCode::NoError) {
+    } else {
+        truncate(socket, query, to).await;
+    }
+}
+
+/// Makes a client repeat its query over TCP.
+async fn truncate(socket: &UdpSocket, query: &[u8], to: SocketAddr) {
+    if let Some(truncated) = empty_response(query, ResponseCode::NoError) {
         metrics::count(metrics::DNS_RATE_LIMITED);
         send_datagram(socket, &truncated, to).await;
     }
@@ -270,13 +343,14 @@ async fn serve_connection(shared: Arc<Shared>, connection: Connection) -> Option
     let mut packet = vec![0; REQUEST_BYTES_MAX];
     let mut reply = Vec::new();
     loop {
+        limits::yield_if_due().await;
         let length = timeout(IDLE_TIMEOUT, stream.read_u16()).await.ok()?.ok()?;
         let packet = packet.get_mut(..usize::from(length))?;
         timeout(IDLE_TIMEOUT, stream.read_exact(packet))
             .await
             .ok()?
             .ok()?;
-        if connection.account.is_rejected() {
+        if connection.account.is_rejected() || connection.account.is_overdue() {
             reply = empty_response(packet, ResponseCode::Refused)?;
         } else if let Some(pending) =
             shared.answer(packet, connection.peer.ip(), Transport::Tcp, &mut reply)

@@ -178,10 +178,18 @@ async fn abandoned_renewal_is_not_sent() {
     let home = ScriptedHome::new();
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let lease = LeaseId::new(5);
-    let mut abandoned = Box::pin(engine.keepalives().renew(lease));
+    let mut abandoned = Box::pin(engine.keepalives().renew(lease, Default::default()));
     assert!(futures_util::poll!(&mut abandoned).is_pending());
     drop(abandoned);
-    assert_eq!(engine.keepalives().renew(lease).await.unwrap().ttl, 5);
+    assert_eq!(
+        engine
+            .keepalives()
+            .renew(lease, Default::default())
+            .await
+            .unwrap()
+            .ttl,
+        5
+    );
     assert_eq!(home.renewals.load(Ordering::SeqCst), 1);
 }
 
@@ -196,7 +204,7 @@ async fn renewals_share_a_few_streams() {
                 lease,
                 engine
                     .keepalives()
-                    .renew(LeaseId::new(lease))
+                    .renew(LeaseId::new(lease), Default::default())
                     .await
                     .unwrap()
                     .ttl,
@@ -214,11 +222,33 @@ async fn renewal_fails_while_the_home_is_down() {
     let home = ScriptedHome::new();
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let lease = LeaseId::new(5);
-    assert_eq!(engine.keepalives().renew(lease).await.unwrap().ttl, 5);
+    assert_eq!(
+        engine
+            .keepalives()
+            .renew(lease, Default::default())
+            .await
+            .unwrap()
+            .ttl,
+        5
+    );
     home.set_up(false);
-    assert!(engine.keepalives().renew(lease).await.is_err());
+    assert!(
+        engine
+            .keepalives()
+            .renew(lease, Default::default())
+            .await
+            .is_err()
+    );
     home.set_up(true);
-    assert_eq!(engine.keepalives().renew(lease).await.unwrap().ttl, 5);
+    assert_eq!(
+        engine
+            .keepalives()
+            .renew(lease, Default::default())
+            .await
+            .unwrap()
+            .ttl,
+        5
+    );
 }
 
 #[tokio::test]

@@ -90,6 +90,51 @@ async fn stalled_stream_is_bounded_and_catches_up_from_history() {
     assert_eq!(events(&slow, 200).await, expected);
 }
 
+/// Without a budget, the deletion would take 400 million visits, each with a search of the revision.
+#[tokio::test]
+async fn many_watchers_of_a_large_revision_delay_neither_the_replica_nor_other_watchers() {
+    let home = ScriptedHome::new();
+    let keys = Vec::from_iter((0..20_000).map(|n| format!("a{n:05}")));
+    let all = |value| Vec::from_iter(keys.iter().map(|key| (key.as_str(), value)));
+    home.commit(&all("1"));
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let (hostile, floor) = (engine.open_watch_stream(None), at(0, Revision::ZERO));
+    for n in 0..20_000 {
+        let range = KeyRange::from_wire(b"a", format!("b{}", n / 2).as_bytes());
+        hostile
+            .create(
+                WatchSpec {
+                    range,
+                    deletes: false,
+                    ..prefix(0)
+                },
+                floor,
+            )
+            .await;
+        next_delivery(&hostile).await;
+    }
+    // One is served within the budget, and the other only matches beyond it.
+    let (early, late) = (watch_from(&engine, 0).await, engine.open_watch_stream(None));
+    late.create(
+        WatchSpec {
+            range: KeyRange::single(b"a19999"),
+            ..prefix(0)
+        },
+        floor,
+    )
+    .await;
+    home.commit(&all(""));
+    home.commit(&[("a19999", "2")]);
+    assert_eq!(events(&late, 2).await, ["a19999@3", "a19999@4"]);
+    assert_eq!(
+        events(&early, 20_001).await[19_999..],
+        ["a19999@3", "a19999@4"]
+    );
+    home.commit(&[("a19999", "3")]);
+    assert_eq!(events(&late, 1).await, ["a19999@5"]);
+    assert_eq!(events(&early, 1).await, ["a19999@5"]);
+}
+
 #[tokio::test]
 async fn progress_comes_only_after_every_event_up_to_it() {
     let home = ScriptedHome::new();

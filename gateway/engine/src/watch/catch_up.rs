@@ -29,6 +29,9 @@ const STEP_REVISIONS: usize = 1000;
 /// Bytes of changes delivered in one step. A larger revision is still delivered completely.
 const STEP_BYTES: usize = 512 << 10;
 
+/// Events examined in one step, likewise.
+const STEP_EVENTS: usize = 8192;
+
 /// A new cluster starts at revision 1, which has no events.
 const FIRST_WRITE: Revision = Revision::new(2);
 
@@ -116,15 +119,18 @@ impl Watches {
         history: Vec<Arc<Change>>,
     ) -> Option<Delivery> {
         let (mut changes, mut bytes, mut last) = (SmallVec::new(), 0, None);
+        let mut events = 0;
         cursor.next = cursor.next.max(FIRST_WRITE);
         for change in history {
             cursor.next = change.revision.next();
+            events += change.events.len();
             if cursor.spec.matches_any(&change) {
                 bytes += change.bytes();
                 last = Some(change.revision);
                 changes.push(change);
             }
-            if bytes >= STEP_BYTES {
+
+            if bytes >= STEP_BYTES || events >= STEP_EVENTS {
                 break;
             }
         }

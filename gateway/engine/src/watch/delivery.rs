@@ -38,10 +38,20 @@ impl WatchSpec {
     /// Returns whether the watcher receives this event.
     #[inline]
     pub fn matches(&self, event: &Event) -> bool {
-        let (key, is_delete) = (event.record.key(), event.record.is_tombstone());
-        (if is_delete { self.deletes } else { self.puts })
-            && self.range.contains(key)
-            && !self.excluded.is_some_and(|span| span.contains(key))
+        self.range.contains(event.record.key()) && self.passes_filters(event)
+    }
+
+    #[inline]
+    pub(super) fn passes_filters(&self, Event { record, .. }: &Event) -> bool {
+        ((self.puts && self.deletes)
+            || if record.is_tombstone() {
+                self.deletes
+            } else {
+                self.puts
+            })
+            && !self
+                .excluded
+                .is_some_and(|span| span.contains(record.key()))
     }
 
     pub(super) fn matches_any(&self, change: &Change) -> bool {

@@ -1,14 +1,19 @@
 //! Tracks all watchers, and queues each applied change for those that match it.
 //!
 //! For a live watcher, all matching changes from `Watcher::next` to `Dispatcher::dispatched` were queued.
+//!
+//! The replica waits for the dispatcher, so its work has a budget. Beyond that, it takes the watchers that match
+//! out of its index. They read the history in their client's own task, which gets only its share of the CPU.
 
 use std::{
     collections::{HashMap, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 
-use meridian_keyspace::{Change, Revision, watch::WatchIndex};
+use meridian_keyspace::{Change, Event, Revision, watch::WatchIndex};
 use slab::Slab;
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
@@ -21,9 +26,16 @@ use crate::epoch::EpochBase;
 /// ran, and it runs for seconds.
 const ROLLBACKS_MAX: usize = 64;
 
+/// The budget: one visit of a watcher per interval, which is about a quarter of a core, and bursts of some 10 ms.
+const VISIT_INTERVAL: Duration = Duration::from_nanos(200);
+const VISITS_MAX: u32 = 1 << 17;
+
 #[derive(Default)]
 pub(crate) struct Dispatcher {
+    /// Has every live watcher. Others leave it when they match a change beyond the budget.
     index: WatchIndex<u32>,
+    /// When the budget is full again.
+    rested_at: Option<Instant>,
     watchers: Slab<Watcher>,
     pub(super) dispatched: Revision,
     last_serial: u64,
@@ -43,6 +55,7 @@ struct Watcher {
     first: Revision,
     /// Revisions below this one are not delivered (again).
     next: Revision,
+    is_indexed: bool,
     /// Prevents a second delivery of a revision that has several matching events.
     last_matched: Revision,
     last_event: Revision,
@@ -90,11 +103,56 @@ impl Dispatcher {
     /// Queues a change for the watchers that match it. Must be called for each revision, in order.
     pub(crate) fn dispatch(&mut self, change: &Arc<Change>) {
         let bytes = change.bytes();
+        let (now, budget) = (Instant::now(), VISIT_INTERVAL * VISITS_MAX);
+        let rested_at = self.rested_at.map_or(now, |at| at.max(now));
+        let allowed =
+            (budget.saturating_sub(rested_at - now).as_nanos() / VISIT_INTERVAL.as_nanos()) as u32;
+        let (mut visits, mut deferred) = (0, Vec::new());
         self.dispatched = change.revision;
         for event in &change.events {
-            self.index.matches(event.record.key(), &mut |slot| {
-                self.watchers[slot as usize].deliver(change, bytes);
-            });
+            self.index
+                .matches(event.record.key(), &mut |slot| match visits < allowed {
+                    true => {
+                        visits += 1;
+                        self.watchers[slot as usize].deliver(change, event, bytes);
+                    }
+                    false => deferred.push(slot),
+                });
+            if !deferred.is_empty() {
+                self.defer(std::mem::take(&mut deferred));
+            }
+        }
+        self.rested_at = Some(rested_at + VISIT_INTERVAL * visits);
+    }
+
+    /// Takes watchers out of the index while a revision is dispatched. They catch up from history.
+    fn defer(&mut self, slots: Vec<u32>) {
+        // Adding a range to a new index costs about as much as removing one.
+        let rebuilds = slots.len() > self.watchers.len() / 2;
+        for slot in slots {
+            let watcher = &mut self.watchers[slot as usize];
+            watcher.is_indexed = false;
+            if !rebuilds {
+                self.index.remove(&watcher.spec.range, slot);
+            }
+            if watcher.phase == Phase::Live {
+                let is_queued = watcher.last_matched == self.dispatched;
+                watcher.catch_up_from(watcher.next.max(if is_queued {
+                    self.dispatched.next()
+                } else {
+                    self.dispatched
+                }));
+            }
+        }
+        if rebuilds {
+            self.index = WatchIndex::new();
+            for (slot, watcher) in self
+                .watchers
+                .iter()
+                .filter(|(_, watcher)| watcher.is_indexed)
+            {
+                self.index.insert(&watcher.spec.range, slot as u32);
+            }
         }
     }
 
@@ -181,6 +239,7 @@ impl Dispatcher {
             phase: Phase::Live,
             first: next,
             next,
+            is_indexed: true,
             last_matched: Revision::ZERO,
             last_event: Revision::ZERO,
             last_progress: Revision::ZERO,
@@ -241,6 +300,9 @@ impl Dispatcher {
                 (watcher.phase, watcher.next) = (Phase::Live, cursor.next);
                 // A progress request may be waiting for this.
                 watcher.queue.wake.notify_one();
+                if !std::mem::replace(&mut watcher.is_indexed, true) {
+                    self.index.insert(&cursor.spec.range, cursor.handle.slot);
+                }
             }
             None => watcher.catch_up_from(cursor.next),
             // This cursor is obsolete: a new read from the home has started since the rollback.
@@ -300,17 +362,18 @@ impl Dispatcher {
 }
 
 impl Watcher {
-    fn deliver(&mut self, change: &Arc<Change>, bytes: usize) {
-        let (spec, revision) = (&self.spec, change.revision);
-        if std::mem::replace(&mut self.last_matched, revision) == revision
+    /// Queues `change` if the watcher receives `event`, whose key is in its range.
+    fn deliver(&mut self, change: &Arc<Change>, event: &Event, bytes: usize) {
+        let revision = change.revision;
+        if self.last_matched == revision
             || self.phase != Phase::Live
             || revision < self.next
+            || !self.spec.passes_filters(event)
         {
             return;
         }
-        // The index has already matched the range.
-        let is_unfiltered = spec.puts && spec.deletes && spec.excluded.is_none();
-        if (is_unfiltered || spec.matches_any(change)) && !self.push(change, bytes) {
+        self.last_matched = revision;
+        if !self.push(change, bytes) {
             self.catch_up_from(revision);
         }
     }

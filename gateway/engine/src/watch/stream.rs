@@ -9,7 +9,7 @@ use std::{
 use meridian_home::EtcdError;
 use meridian_keyspace::Revision;
 use meridian_revlog::Position;
-use meridian_runtime::limits::{Account, Charge, Resource};
+use meridian_runtime::limits::{self, Account, Charge, Resource};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -159,6 +159,9 @@ impl WatchStream {
     /// Waits until `out` has at least one delivery. Cancel-safe. Only one task may call this at a time.
     pub async fn next(&self, out: &mut Vec<Delivery>) {
         loop {
+            if !self.queue.is_drained() {
+                limits::yield_if_due().await;
+            }
             let progress_due = self.step(out);
             if !out.is_empty() {
                 return;
@@ -166,7 +169,7 @@ impl WatchStream {
             let wake = self.queue.wake.notified();
             match progress_due {
                 // A catch-up step found no matching events.
-                _ if !self.queue.is_drained() => tokio::task::yield_now().await,
+                _ if !self.queue.is_drained() => {}
                 Some(due) => _ = tokio::time::timeout_at(due.into(), wake).await,
                 None => wake.await,
             }

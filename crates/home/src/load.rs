@@ -1,0 +1,482 @@
+//! Limits the work that is at etcd at one time, and shares it fairly between nodes and clients.
+//!
+//! etcd starts every request at once, so its memory and its latency grow with what it is sent. Here calls wait
+//! instead, in one of four [`FairQueue`]s, so that a cheap call never waits for an expensive one to end.
+
+use std::{
+    hash::{BuildHasher, Hash, RandomState},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use meridian_etcd_api::Latency;
+use meridian_keyspace::SharedKeyspace;
+use meridian_runtime::{
+    TaskGroup,
+    limits::{self, FairQueue, Origin, Turn},
+};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::{
+    Call, CallError, EtcdError, Method, Outcome, Reply,
+    operations::{self, bytes, number},
+};
+
+/// The cost of the smallest call, in the unit of [`operations`], and of the largest one that counts as light.
+const CALL_COST: u64 = 8 << 10;
+const LIGHT_COST_MAX: u64 = 64 << 10;
+
+/// The cost of the light calls in flight, and of the heavy ones: 512 small writes, or four of the largest. That
+/// keeps etcd busy, and it finishes them in some tens of milliseconds. A larger call runs alone.
+const WINDOW_COST: u64 = 4 << 20;
+
+/// The keys of a lease and the list of leases cost at least this, because the replica cannot show their size.
+const LEASE_LIST_COST: u64 = 128 << 10;
+/// bcrypt at etcd's default cost.
+const PASSWORD_COST: u64 = 6 << 20;
+/// A compaction, hash or defragmentation.
+const MAINTENANCE_COST: u64 = 256 << 20;
+
+/// A gateway keeps this many times more in flight towards a hub, to cover the round trip.
+const LINK_FACTOR: u64 = 4;
+
+/// etcd continues a cancelled call. Its turn ends after this time plus twice its expected duration.
+const LINGER_MIN: Duration = Duration::from_millis(50);
+
+/// A call that runs alone explains a slow etcd for this many times its expected duration, up to the limit.
+const SLOWNESS_MAX: u32 = 16;
+const EXPLAINED_MAX: Duration = Duration::from_secs(30);
+
+/// A login goes first if its password has the same fingerprint as the last correct one of that user and address.
+/// The order of the responses reveals that, so the fingerprint is short: it speeds up guessing by at most this factor.
+const FINGERPRINTS: u64 = 32;
+
+const SLOTS: usize = 4096;
+
+/// Where the calls go.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Destination {
+    /// Directly to etcd.
+    #[default]
+    Etcd,
+    /// To a hub, which has its own [`Load`].
+    Hub,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lane {
+    Light,
+    Heavy,
+    Passwords,
+    Maintenance,
+}
+
+/// The calls that one node has at the home.
+pub struct Load {
+    lanes: [Arc<FairQueue>; 4],
+    capacities: [u64; 4],
+    /// For each lane, until when its call explains a slow etcd.
+    explained: Mutex<[Option<Instant>; 4]>,
+    hasher: RandomState,
+    /// Hash tables in which a collision replaces the entry, so that clients cannot make them grow.
+    fingerprints: Box<[AtomicU64]>,
+    unsuccessful_logins: Box<[AtomicU64]>,
+    lease_costs: Box<[AtomicU64]>,
+    tasks: TaskGroup,
+}
+
+/// The permission to send one call.
+pub struct Admitted<'a> {
+    load: &'a Load,
+    turn: Option<Turn>,
+    lane: Lane,
+    cost: u64,
+    sent: Option<Instant>,
+}
+
+/// While this exists, only a few light calls and one login at a time reach etcd.
+pub struct Shedding<'a>(&'a Load);
+
+/// Roughly how long etcd works on a call.
+fn duration(cost: u64) -> Duration {
+    Duration::from_nanos(cost.saturating_mul(10))
+}
+
+impl Load {
+    /// Creates the queues.
+    pub fn new(destination: Destination, tasks: TaskGroup) -> Self {
+        // etcd's machine is assumed to be like this one. Passwords may take half of it.
+        let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
+        let factor = if destination == Destination::Hub {
+            LINK_FACTOR
+        } else {
+            1
+        };
+        let capacities = [
+            WINDOW_COST,
+            WINDOW_COST,
+            (cores / 2).max(1) * PASSWORD_COST,
+            MAINTENANCE_COST,
+        ]
+        .map(|cost| cost * factor);
+        let names = ["light_calls", "heavy_calls", "logins", "maintenance"];
+        let table = || (0..SLOTS).map(|_| AtomicU64::new(0)).collect();
+        Self {
+            lanes: std::array::from_fn(|lane| FairQueue::new(names[lane], capacities[lane])),
+            capacities,
+            explained: Mutex::default(),
+            hasher: RandomState::new(),
+            fingerprints: table(),
+            unsuccessful_logins: table(),
+            lease_costs: table(),
+            tasks,
+        }
+    }
+
+    /// Waits until `call` may be sent. `replica` shows how much it will read.
+    ///
+    /// # Errors
+    /// The call is too expensive, or it has waited too long. It must not be sent.
+    pub async fn admit(
+        &self,
+        call: &Call,
+        replica: Option<Arc<SharedKeyspace>>,
+    ) -> Result<Admitted<'_>, CallError> {
+        let (lane, cost) = match call.method {
+            Method::AuthAuthenticate | Method::AuthUserAdd | Method::AuthUserChangePassword => {
+                (Lane::Passwords, PASSWORD_COST)
+            }
+            Method::KvCompact
+            | Method::MaintenanceDefragment
+            | Method::MaintenanceHash
+            | Method::MaintenanceHashKv => (Lane::Maintenance, MAINTENANCE_COST),
+            _ => {
+                let loaded = operations::cost(operations::list(call)?, replica).await?;
+                let cost = CALL_COST + call.message.len() as u64 + loaded + self.lease_cost(call);
+                (
+                    if cost <= LIGHT_COST_MAX {
+                        Lane::Light
+                    } else {
+                        Lane::Heavy
+                    },
+                    cost,
+                )
+            }
+        };
+        let (origin, share) = if lane == Lane::Passwords {
+            self.rank_login(call)
+        } else {
+            (call.origin, cost)
+        };
+        let turn = tokio::select! {
+            biased;
+            turn = self.lanes[lane as usize].acquire(origin, cost, share) => turn,
+            () = async { sleep_until(call.deadline.unwrap_or_else(Instant::now)).await }, if call.deadline.is_some() => {
+                return Err(CallError::deadline_exceeded(Outcome::NotSent));
+            }
+        };
+        let turn =
+            turn.map_err(|_| CallError::etcd(EtcdError::TOO_MANY_REQUESTS, Outcome::NotSent))?;
+        Ok(Admitted {
+            load: self,
+            turn: Some(turn),
+            lane,
+            cost,
+            sent: None,
+        })
+    }
+
+    /// Holds back calls until the result is dropped, so that etcd can finish what it has.
+    pub fn shed(&self) -> Shedding<'_> {
+        self.set_capacities([WINDOW_COST / 16, 0, PASSWORD_COST, 0]);
+        Shedding(self)
+    }
+
+    /// Whether etcd has a call that is so large that it may be blocked by it.
+    pub fn explains_slowness(&self) -> bool {
+        self.explained
+            .lock()
+            .iter()
+            .flatten()
+            .any(|until| Instant::now() < *until)
+    }
+
+    fn set_capacities(&self, capacities: [u64; 4]) {
+        self.lanes
+            .iter()
+            .zip(capacities)
+            .for_each(|(lane, capacity)| lane.set_capacity(capacity));
+    }
+
+    fn slot<'a>(&self, table: &'a [AtomicU64], key: impl Hash) -> &'a AtomicU64 {
+        &table[self.hasher.hash_one(key) as usize % SLOTS]
+    }
+
+    /// Returns the entry for a call whose cost depends on the keys of a lease, or on the number of leases.
+    fn lease_slot(&self, call: &Call) -> Option<&AtomicU64> {
+        let lease = match call.method {
+            Method::LeaseTimeToLive if number(&call.message, 2) != 0 => number(&call.message, 1),
+            Method::LeaseRevoke => number(&call.message, 1),
+            Method::LeaseLeases => 0,
+            _ => return None,
+        };
+        Some(self.slot(&self.lease_costs, lease))
+    }
+
+    /// Estimates from the last response. A gateway lists the keys of a lease before it revokes it.
+    fn lease_cost(&self, call: &Call) -> u64 {
+        let least = if call.method.is_write() {
+            0
+        } else {
+            LEASE_LIST_COST
+        };
+        self.lease_slot(call)
+            .map_or(0, |last| last.load(Relaxed).max(least))
+    }
+
+    /// Returns the entry and the value of a login's fingerprint.
+    fn fingerprint(&self, call: &Call) -> (&AtomicU64, u64) {
+        let account = (call.origin.address, bytes(&call.message, 1));
+        let fingerprint = self.hasher.hash_one((account, bytes(&call.message, 2))) % FINGERPRINTS;
+        (self.slot(&self.fingerprints, account), 1 + fingerprint)
+    }
+
+    fn unsuccessful_login(&self, call: &Call) -> &AtomicU64 {
+        self.slot(
+            &self.unsuccessful_logins,
+            (call.origin.node, call.origin.connection),
+        )
+    }
+
+    /// Returns the origin and cost with which a login waits. Addresses get equal shares, then the user names of an
+    /// address, then the passwords for a name. Connections that try several passwords count as one password.
+    fn rank_login(&self, call: &Call) -> (Origin, u64) {
+        let (
+            Origin {
+                node,
+                address,
+                connection,
+                ..
+            },
+            name,
+        ) = (call.origin, bytes(&call.message, 1));
+        let credentials = self.hasher.hash_one((name, bytes(&call.message, 2))) as u32;
+        let attempt = u64::from(connection) << 32 | u64::from(credentials);
+        let keep_first = |first: u64| (first >> 32 != u64::from(connection)).then_some(attempt);
+        let first = self
+            .unsuccessful_login(call)
+            .fetch_update(Relaxed, Relaxed, keep_first)
+            .err();
+        let is_guessing = connection != 0 && first.is_some_and(|first| first != attempt);
+        let (last_correct, fingerprint) = self.fingerprint(call);
+        let is_likely = !is_guessing && last_correct.load(Relaxed) == fingerprint;
+        let origin = Origin {
+            node,
+            user: address,
+            address: self.hasher.hash_one((name, is_likely)) as u32,
+            connection: if is_guessing { 0 } else { credentials },
+        };
+        (origin, if is_likely { 1 } else { 8 })
+    }
+
+    fn record_success(&self, call: &Call, reply: &Reply) {
+        if call.method == Method::AuthAuthenticate {
+            let (last_correct, fingerprint) = self.fingerprint(call);
+            last_correct.store(fingerprint, Relaxed);
+            self.unsuccessful_login(call).store(0, Relaxed);
+        } else if let Some(cost) = self.lease_slot(call) {
+            // Names are short, and etcd needs much longer for each than for its bytes.
+            cost.store(16 * reply.message.len() as u64, Relaxed);
+        }
+    }
+}
+
+impl Admitted<'_> {
+    /// Awaits the response to `call`, and then lets the next call go.
+    pub async fn send(
+        mut self,
+        call: &Call,
+        response: impl Future<Output = Result<Reply, CallError>>,
+    ) -> Result<Reply, CallError> {
+        let (load, now, expected) = (self.load, Instant::now(), duration(self.cost));
+        limits::note_etcd_work(expected);
+        self.sent = Some(now);
+        if self.runs_alone() {
+            load.explained.lock()[self.lane as usize] =
+                Some(now + EXPLAINED_MAX.min(expected * SLOWNESS_MAX));
+        }
+        if call.method.latency() == Latency::Blocking {
+            // Nothing shows when etcd stops working on a lock and starts to wait.
+            let mut response = std::pin::pin!(response);
+            tokio::select! {
+                result = &mut response => {
+                    self.finish();
+                    return result;
+                }
+                () = sleep(LINGER_MIN + 2 * expected) => self.finish(),
+            }
+            return response.await;
+        }
+        let result = response.await;
+        match &result {
+            Ok(reply) => load.record_success(call, reply),
+            Err(error) if error.is_final() => {}
+            Err(_) => return result,
+        }
+        self.finish();
+        result
+    }
+
+    fn runs_alone(&self) -> bool {
+        self.lane != Lane::Passwords && self.cost > WINDOW_COST
+    }
+
+    fn finish(mut self) {
+        if self.runs_alone() {
+            self.load.explained.lock()[self.lane as usize] = None;
+        }
+        self.sent = None;
+    }
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        if let Some(sent) = self.sent {
+            let (turn, end, stop) = (
+                self.turn.take(),
+                sent + LINGER_MIN + 2 * duration(self.cost),
+                self.load.tasks.token(),
+            );
+            self.load.tasks.spawn("cancelled-call", async move {
+                stop.run_until_cancelled(sleep_until(end)).await;
+                drop(turn);
+            });
+        }
+    }
+}
+
+impl Drop for Shedding<'_> {
+    fn drop(&mut self) {
+        self.0.set_capacities(self.0.capacities);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+    use meridian_etcd_api::etcdserverpb as pb;
+
+    use super::*;
+
+    const BCRYPT: Duration = Duration::from_millis(60);
+
+    /// A node in front of an etcd that checks one password at a time.
+    fn load() -> Load {
+        let load = Load::new(Destination::Etcd, TaskGroup::root("test"));
+        load.lanes[Lane::Passwords as usize].set_capacity(PASSWORD_COST);
+        load
+    }
+
+    async fn login(
+        load: &Load,
+        (address, connection): (u32, u32),
+        name: &str,
+        password: String,
+    ) -> Result<Reply, CallError> {
+        let is_correct = password == "secret";
+        let call = Call {
+            origin: Origin {
+                address,
+                connection,
+                ..Origin::default()
+            },
+            ..Call::encode(
+                Method::AuthAuthenticate,
+                &pb::AuthenticateRequest {
+                    name: name.to_owned(),
+                    password,
+                },
+            )
+        };
+        let etcd = async {
+            sleep(BCRYPT).await;
+            let reply = Reply {
+                metadata: Default::default(),
+                message: Default::default(),
+            };
+            is_correct
+                .then_some(reply)
+                .ok_or(EtcdError::AUTH_FAILED.into())
+        };
+        load.admit(&call, None).await?.send(&call, etcd).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wrong_passwords_do_not_lock_out_a_client_that_knows_its_own() {
+        // The attacker's connections and passwords, and the client's address, name and earlier login.
+        let cases = [
+            (4, 500, 1, "root", false),
+            (500, 1, 1, "root", false),
+            (500, 500, 2, "root", false),
+            (500, 500, 1, "alice", false),
+            (500, 500, 1, "root", true),
+        ];
+        for case @ (connections, passwords, address, name, has_logged_in) in cases {
+            let load = &load();
+            if has_logged_in {
+                login(load, (address, 1001), name, "secret".into())
+                    .await
+                    .unwrap();
+            }
+            let guess = |n: u32| {
+                login(
+                    load,
+                    (1, 1 + n % connections),
+                    "root",
+                    format!("guess{}", n % passwords),
+                )
+            };
+            let mut attack = FuturesUnordered::from_iter((0..500).map(guess)).count();
+            let _ = tokio::time::timeout(Duration::from_secs(1), &mut attack).await;
+            let started = Instant::now();
+            let client = login(load, (address, 1002), name, "secret".into())
+                .map(|result| (result, started.elapsed()));
+            let ((result, waited), _) = tokio::join!(client, attack);
+            assert!(
+                result.is_ok() && waited <= 25 * BCRYPT,
+                "{case:?}: {waited:?}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_call_runs_alone_even_if_its_client_cancels_it() {
+        let load = load();
+        let large = Call::encode(
+            Method::KvRange,
+            &pb::RangeRequest {
+                key: "a".into(),
+                range_end: "z".into(),
+                ..Default::default()
+            },
+        );
+        let small = Call::new(Method::KvPut, Default::default());
+        let sent = load
+            .admit(&large, None)
+            .await
+            .unwrap()
+            .send(&large, std::future::pending());
+        assert!(sent.now_or_never().is_none() && load.explains_slowness());
+        assert!(load.admit(&large, None).now_or_never().is_none());
+        assert!(load.admit(&small, None).now_or_never().is_some());
+        let shedding = load.shed();
+        sleep(EXPLAINED_MAX).await;
+        assert!(!load.explains_slowness() && load.admit(&large, None).now_or_never().is_none());
+        drop(shedding);
+        assert!(load.admit(&large, None).now_or_never().is_some());
+    }
+}
