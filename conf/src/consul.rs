@@ -18,7 +18,8 @@ use crate::{
     },
 };
 
-const KV_PREFIX: &str = "meridian/v1/consul/kv/";
+/// The default of `gateway.consul.kv_prefix`.
+pub const KV_PREFIX: &str = "meridian/v1/consul/kv/";
 const PRIVATE_NETWORKS: &str =
     "127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10, ::1/128, fc00::/7";
 

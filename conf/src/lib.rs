@@ -13,6 +13,7 @@ mod link;
 mod listener;
 mod mirror;
 mod node;
+mod quota;
 mod section;
 mod values;
 mod zookeeper;
@@ -26,9 +27,10 @@ use meridian_runtime::address;
 pub use meridian_runtime::address::{AddressError, Endpoint, HostPort, Scheme};
 pub use mirror::*;
 pub use node::*;
+pub use quota::Quota;
 pub use section::Environment;
 pub use values::{Secret, check_name};
-pub use zookeeper::ZooKeeper;
+pub use zookeeper::{PREFIX as ZOOKEEPER_PREFIX, ZooKeeper};
 
 #[cfg(test)]
 mod tests;

@@ -13,6 +13,7 @@ use crate::{
     link::{Hub, Link, Uplink, read_link},
     listener::{Admin, check_listeners},
     mirror::{Mirror, Move},
+    quota::{Quota, read_quotas},
     section::{Environment, Fallback, Reader, Section, TableInfo, tables},
     values::{Parser, endpoint, name, number, one_of, string_if, timeout},
 };
@@ -26,6 +27,8 @@ pub struct Conf {
     pub node: Node,
     /// What the node does, and how it reaches the home.
     pub roles: Roles,
+    /// The quotas, by name.
+    pub quotas: std::collections::BTreeMap<String, Quota>,
     /// The admin port.
     pub admin: Admin,
     /// Logging.
@@ -288,6 +291,8 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     let doc = "Makes this hub's region a site, which can become the home by switchover or failover. A site \
                runs its own mirror and needs no `[mirror]`. If it has several hubs, they elect one.";
     let moving = root.key("move", doc).optional_table(Move::read);
+    let doc = "Limits on what tenants store and write. Use the same ones on all hubs and gateways.";
+    let quotas = root.key("quotas", doc).table(read_quotas);
     let doc = "The port for health probes, metrics, status and operator commands.";
     let admin = root.key("admin", doc).table(Admin::read);
     let log = root.key("log", "Logging to stderr.").table(Log::read);
@@ -338,6 +343,7 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     Some(Conf {
         node: node?,
         roles,
+        quotas: quotas?,
         admin: admin?,
         log: log?,
         tracing: tracing?,

@@ -9,7 +9,8 @@ use crate::{
     values::{Secret, address, boolean, duration, list, secret, string_if},
 };
 
-const PREFIX: &str = "meridian/v1/zookeeper/";
+/// The default of `gateway.zookeeper.prefix`.
+pub const PREFIX: &str = "meridian/v1/zookeeper/";
 
 tables! {
     /// The ZooKeeper frontend.

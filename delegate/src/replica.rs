@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
+use meridian_home::Home;
 use meridian_keyspace::{Commit, Fingerprint, Revision, SharedKeyspace};
 use meridian_revlog::Epoch;
 use parking_lot::Mutex;
@@ -25,6 +26,11 @@ pub trait ReplicaSource: Send + Sync + 'static {
 
     /// Discards the replica because it belongs to a different history from the home's.
     fn discard(&self);
+
+    /// Applies the owner's quotas to calls to `home`.
+    fn with_quotas(&self, home: Arc<dyn Home>) -> Arc<dyn Home> {
+        home
+    }
 }
 
 /// Holds the replica's owner, which starts after the hub or node.

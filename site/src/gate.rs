@@ -5,6 +5,7 @@
 //! | layer | what it does |
 //! |---|---|
 //! | scope | For a node with a restricted certificate, the link has confined the call to its prefixes |
+//! | quotas | The node's engine has checked a client's write against the quotas |
 //! | inspect | Scans the request once: does it write, does it touch a lease of the hub election, can a standby store it? |
 //! | admit | Reads the authority. The call goes to the own cluster, is forwarded to the hub that serves, or waits |
 //! | tokens | Rejects an auth token on which this cluster would block |

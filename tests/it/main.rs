@@ -11,6 +11,7 @@ mod levels;
 mod limits;
 mod member;
 mod ports;
+mod quotas;
 mod region;
 mod reserved;
 mod restarted;

@@ -13,6 +13,7 @@ pub mod consul;
 pub mod deployment;
 pub mod expect;
 pub mod gateway;
+pub mod hostile;
 pub mod linearize;
 pub mod link;
 pub mod mirror;

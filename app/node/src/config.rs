@@ -6,9 +6,14 @@ use meridian_conf::{
     Scheme,
 };
 use meridian_delegate::{Congestion, LinkConfig, NodeName};
-use meridian_engine::{EngineConfig, auth::AuthConfig};
+use meridian_engine::{
+    EngineConfig,
+    auth::AuthConfig,
+    quota::{Amounts, Content, QuotaConfig},
+};
 use meridian_etcd_client::{RemoteConfig, RemoteTls};
 use meridian_home::cluster::Credentials;
+use meridian_keyspace::KeyRange;
 use meridian_keyspace::{HistoryLimits, KeyScope};
 use meridian_revlog::topology::Trust;
 use meridian_runtime::{
@@ -65,7 +70,10 @@ pub(super) fn key_scope(conf: &Conf) -> Result<KeyScope> {
 }
 
 pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
-    let config = EngineConfig::new(conf.node.name.clone(), conf.node.region.clone());
+    let config = EngineConfig {
+        quotas: quota_configs(conf),
+        ..EngineConfig::new(conf.node.name.clone(), conf.node.region.clone())
+    };
     let Some(gateway) = conf.roles.gateway() else {
         return config;
     };
@@ -86,6 +94,42 @@ pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
         progress_interval: gateway.etcd.progress_notify_interval,
         ..config
     }
+}
+
+fn quota_configs(conf: &Conf) -> Vec<QuotaConfig> {
+    let gateway = conf.roles.gateway();
+    let consul = gateway
+        .and_then(|gateway| gateway.consul.as_ref())
+        .map_or(meridian_conf::KV_PREFIX, |consul| &consul.kv_prefix);
+    let zookeeper = gateway
+        .and_then(|gateway| gateway.zookeeper.as_ref())
+        .map_or(meridian_conf::ZOOKEEPER_PREFIX, |zookeeper| {
+            &zookeeper.prefix
+        });
+    let ranges = |prefix: &String| {
+        let name = prefix.strip_prefix('/').unwrap_or(prefix);
+        let keys = |prefix: &str| (KeyRange::prefix(prefix.as_bytes()), Content::Keys);
+        let mut ranges = vec![keys(&format!("{consul}{name}"))];
+        ranges.extend(meridian_gateway_zookeeper::quota::ranges(
+            zookeeper,
+            &format!("/{name}"),
+        ));
+        let own = keys(prefix);
+        ranges.retain(|(range, _)| !range.span().overlaps(&own.0.span()));
+        ranges.push(own);
+        ranges
+    };
+    let config = |(name, quota): (&String, &meridian_conf::Quota)| QuotaConfig {
+        name: name.clone(),
+        user: quota.user.as_deref().map(Into::into),
+        ranges: quota.prefix.iter().flat_map(ranges).collect(),
+        limits: Amounts {
+            keys: quota.keys,
+            bytes: quota.bytes,
+            writes_per_second: quota.writes_per_second,
+        },
+    };
+    conf.quotas.iter().map(config).collect()
 }
 
 /// Converts a configured limit, saturating.

@@ -205,4 +205,8 @@ impl ReplicaSource for EngineReplica {
     fn discard(&self) {
         self.0.discard_replica();
     }
+
+    fn with_quotas(&self, home: Arc<dyn Home>) -> Arc<dyn Home> {
+        self.0.with_quotas(home)
+    }
 }

@@ -139,14 +139,19 @@ impl CachedPolicy {
             });
         }
         for (name, permissions) in &self.inventory.roles {
-            let reads = permissions.iter().filter(|p| p.access != Access::Write);
-            let reads = reads.map(|permission| ReadRange {
-                key: permission.key.clone(),
-                range_end: permission.range_end.clone(),
-            });
+            let except = |only| {
+                let granted = permissions
+                    .iter()
+                    .filter(|permission| permission.access != only);
+                Vec::from_iter(granted.map(|permission| ReadRange {
+                    key: permission.key.clone(),
+                    range_end: permission.range_end.clone(),
+                }))
+            };
             policy.roles.push(PolicyRole {
                 name: name.clone(),
-                reads: reads.collect(),
+                reads: except(Access::Write),
+                writes: except(Access::Read),
             });
         }
         policy

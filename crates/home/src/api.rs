@@ -192,6 +192,9 @@ pub struct PolicyRole {
     /// The ranges that it may read.
     #[prost(message, repeated, tag = "2")]
     pub reads: Vec<ReadRange>,
+    /// The ranges that it may write.
+    #[prost(message, repeated, tag = "3")]
+    pub writes: Vec<ReadRange>,
 }
 
 /// A key range in the form of etcd's requests.

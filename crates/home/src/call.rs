@@ -112,6 +112,13 @@ pub struct Reply {
     pub message: Bytes,
 }
 
+impl Reply {
+    /// The revision in the response's header.
+    pub fn revision(&self) -> Option<Revision> {
+        meridian_etcd_api::fields::header_revision(&self.message)
+    }
+}
+
 /// The responses of a streaming call.
 pub struct Replies {
     /// The home's initial metadata.

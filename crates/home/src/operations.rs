@@ -4,14 +4,18 @@
 
 use std::sync::Arc;
 
-use meridian_etcd_api::fields::{Fields, Value};
+use meridian_etcd_api::{
+    etcdserverpb::AuthenticateRequest,
+    fields::{Fields, Value},
+};
 use meridian_keyspace::{
     KeyRange, RangeQuery, ReadError, Revision, SharedKeyspace, SpanEnd, shared::Step,
 };
 use meridian_runtime::limits;
+use prost::Message;
 use tonic::Code;
 
-use crate::{Call, CallError, EtcdError, Method, Outcome, call_class::DEPTH_MAX};
+use crate::{Call, CallError, EtcdError, Method, Outcome, Reply, call_class::DEPTH_MAX};
 
 /// The cost of loading or deleting a record, besides its size, and of counting a key.
 const RECORD_COST: u64 = 256;
@@ -172,6 +176,14 @@ fn add_request(all: &mut Vec<Operation>, field: u32, request: &[u8], depth: u32)
         }
         _ => {}
     }
+}
+
+/// Returns the user and the token if `call` is a login. A request that is not in its canonical encoding is
+/// ignored, because etcd could have read another name from it.
+pub fn login<'a>(call: &Call, reply: &'a Reply) -> Option<(String, &'a [u8])> {
+    let message = (call.method == Method::AuthAuthenticate).then_some(&*call.message)?;
+    let request = AuthenticateRequest::decode(message).ok()?;
+    (request.encode_to_vec() == message).then(|| (request.name, bytes(&reply.message, 2)))
 }
 
 /// Like etcd, this and [`number`] use the last occurrence of a field.

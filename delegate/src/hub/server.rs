@@ -193,7 +193,11 @@ impl HubServer {
                 })
             }
             _ => {
-                let home = scoped::restrict(backend.home.clone(), &link.peer_identity().scope);
+                let mut home = backend.home.clone();
+                if let Some(components) = self.local.host.components() {
+                    home = components.replica.with_quotas(home);
+                }
+                let home = scoped::restrict(home, &link.peer_identity().scope);
                 let index = match kind {
                     StreamKind::NodeReadIndex => &backend.node_index,
                     _ => &backend.anonymous_index,

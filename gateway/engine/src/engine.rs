@@ -38,6 +38,7 @@ use crate::{
     keepalive::KeepAlives,
     mode::{Mode, ModeState},
     probe::{ProbeResult, Probes},
+    quota::{QuotaConfig, Quotas},
     replica::Replica,
     watch::{WatchStream, Watches},
 };
@@ -73,6 +74,8 @@ pub struct EngineConfig {
     pub scope: KeyScope,
     /// Whether calls go directly to etcd.
     pub destination: Destination,
+    /// Limits on what tenants may store and write.
+    pub quotas: Vec<QuotaConfig>,
 }
 
 impl EngineConfig {
@@ -93,6 +96,7 @@ impl EngineConfig {
             trust: Trust::without_ca(),
             scope: KeyScope::default(),
             destination: Destination::Etcd,
+            quotas: Vec::new(),
         }
     }
 }
@@ -111,6 +115,7 @@ pub struct Engine {
     pub(crate) watches: Arc<Watches>,
     auth: Arc<Authorizer>,
     keepalives: KeepAlives,
+    quotas: Arc<Quotas>,
     writes: WriteRevisions,
 }
 
@@ -141,10 +146,14 @@ impl Engine {
     pub(crate) fn new(config: EngineConfig, home: Arc<dyn Home>, tasks: TaskGroup) -> Self {
         let (mode, replica) = (Arc::<ModeState>::default(), Arc::<Replica>::default());
         let auth = Authorizer::new(config.auth, mode.clone(), home.clone(), tasks.clone());
+        let quotas = Quotas::new(&config.quotas, replica.clone(), auth.clone());
         let home: Arc<dyn Home> = Arc::new(Forwarder {
             home,
-            destination: config.destination,
-            load: Load::new(config.destination, tasks.clone()),
+            load: Some((
+                Load::new(config.destination, tasks.clone()),
+                config.destination,
+            )),
+            quotas: quotas.clone(),
             replica: replica.clone(),
             mode: mode.clone(),
             auth: auth.clone(),
@@ -158,6 +167,7 @@ impl Engine {
             auth,
             keepalives: KeepAlives::new(&home, &tasks),
             writes: WriteRevisions::default(),
+            quotas,
             config,
             tasks,
             home,
@@ -204,6 +214,27 @@ impl Engine {
     /// The local copy of the home's users and permissions.
     pub fn auth(&self) -> &Arc<Authorizer> {
         &self.auth
+    }
+
+    /// The quotas, which [`Engine::home`] applies.
+    pub fn quotas(&self) -> &Arc<Quotas> {
+        &self.quotas
+    }
+
+    /// Applies this node's quotas to the calls that its hub serves for other nodes.
+    pub fn with_quotas(&self, home: Arc<dyn Home>) -> Arc<dyn Home> {
+        if self.quotas.is_empty() {
+            return home;
+        }
+        let (quotas, replica) = (self.quotas.clone(), self.replica.clone());
+        Arc::new(Forwarder {
+            home,
+            load: None,
+            quotas,
+            replica,
+            mode: self.mode.clone(),
+            auth: self.auth.clone(),
+        })
     }
 
     /// The keepalive streams to the home.

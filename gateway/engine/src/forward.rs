@@ -1,4 +1,4 @@
-//! The way to the home for the calls of clients: each waits for its turn before it leaves this gateway.
+//! The way to the home for the calls of clients: each passes the quotas, and waits for its turn.
 
 use std::sync::Arc;
 
@@ -8,19 +8,24 @@ use meridian_home::{
     ResponseHeader, StreamCall, WatchError,
     cluster::{AuthPolicy, PolicyRequest, TokenCheck},
     load::{Destination, Load},
+    operations,
 };
 use meridian_keyspace::{KeyRange, Revision};
+
+use tokio::time::Instant;
 
 use crate::{
     auth::{Authorizer, Credential},
     mode::{Mode, ModeState},
+    quota::Quotas,
     replica::Replica,
 };
 
 pub(crate) struct Forwarder {
     pub(crate) home: Arc<dyn Home>,
-    pub(crate) destination: Destination,
-    pub(crate) load: Load,
+    /// `None` for calls that a hub has received from other nodes. They wait at its gate.
+    pub(crate) load: Option<(Load, Destination)>,
+    pub(crate) quotas: Arc<Quotas>,
     pub(crate) replica: Arc<Replica>,
     pub(crate) mode: Arc<ModeState>,
     pub(crate) auth: Arc<Authorizer>,
@@ -39,19 +44,21 @@ pub(crate) fn token_of(call: &Call) -> Option<&[u8]> {
     )
 }
 
-#[async_trait]
-impl Home for Forwarder {
-    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+impl Forwarder {
+    async fn send(&self, call: &Call) -> Result<Reply, CallError> {
+        let Some((load, destination)) = &self.load else {
+            return self.home.unary(call.clone()).await;
+        };
         // etcd blocks on a forged token, which must not happen while the call has a turn. A hub checks for that itself.
-        if let Some(token) = token_of(&call)
+        if let Some(token) = token_of(call)
             && call.origin.connection != 0
             && self.mode.get() == Mode::Authorizing
             && !self.auth.is_issued_token(token)
         {
             // This starts verifying the token.
             self.auth.permissions(Credential::Token(token));
-            if self.destination == Destination::Hub {
-                return self.home.unary(call).await;
+            if *destination == Destination::Hub {
+                return self.home.unary(call.clone()).await;
             }
             match (TokenCheck {
                 home: &*self.home,
@@ -69,8 +76,33 @@ impl Home for Forwarder {
                 Ok(_) | Err(_) => {}
             }
         }
-        let admitted = self.load.admit(&call, self.replica.keyspace()).await?;
-        admitted.send(&call, self.home.unary(call.clone())).await
+        let admitted = load.admit(call, self.replica.keyspace()).await?;
+        admitted.send(call, self.home.unary(call.clone())).await
+    }
+}
+
+#[async_trait]
+impl Home for Forwarder {
+    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        let (reservation, sent) = (self.quotas.admit_call(&call).await?, Instant::now());
+        let result = self.send(&call).await;
+        match (&result, reservation) {
+            (Ok(reply), Some(reservation)) => {
+                reservation.settle(reply.revision().unwrap_or_default())
+            }
+            (Err(error), Some(reservation)) if error.is_final() => {
+                reservation.settle(Revision::ZERO)
+            }
+            _ => {}
+        }
+        if let Some((user, token)) = result
+            .as_ref()
+            .ok()
+            .and_then(|reply| operations::login(&call, reply))
+        {
+            self.auth.note_login(&user, token, sent);
+        }
+        result
     }
 
     fn describe(&self) -> HomeStatus {

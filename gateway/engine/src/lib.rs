@@ -19,6 +19,7 @@ mod metrics;
 mod mode;
 mod monitor;
 mod probe;
+pub mod quota;
 mod replica;
 mod replication;
 mod status;

@@ -27,6 +27,12 @@ meridian_runtime::declare_metrics! {
     Counter PROBE_FAILURES = "meridian_read_index_probe_failures_total";
     /// Latency of successful probes of the home's revision.
     Histogram PROBE_SECONDS = "meridian_read_index_probe_seconds";
+    /// Usage of a quota, through all gateways.
+    Gauge QUOTA_USED = "meridian_quota_used" { quota, resource: "keys" | "bytes" | "writes_per_second" };
+    /// Limit of a quota.
+    Gauge QUOTA_LIMIT = "meridian_quota_limit" { quota, resource: "keys" | "bytes" | "writes_per_second" };
+    /// Writes that this node refused because of a quota.
+    Counter QUOTA_REJECTIONS = "meridian_quota_rejections_total" { quota };
     /// Lease renewals requested by clients.
     Counter KEEPALIVES = "meridian_lease_keepalives_total";
 }

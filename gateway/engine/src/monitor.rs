@@ -58,6 +58,9 @@ impl Engine {
         tasks.spawn_until_stopped("replica", replicator.run());
         tasks.spawn_until_stopped("probes", probe_anonymously(engine.clone()));
         tasks.spawn_until_stopped("mode", track_mode(engine.clone(), installed));
+        if !engine.quotas().is_empty() {
+            tasks.spawn_until_stopped("quotas", engine.quotas().clone().run());
+        }
         tasks.spawn_until_stopped("auth", maintain_authorization(engine.clone()));
         engine
     }

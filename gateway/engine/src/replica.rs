@@ -49,6 +49,8 @@ pub(crate) struct Replica {
     /// A copy of that count that is read without a lock.
     pub(crate) replacements: AtomicU64,
     pub(crate) is_rolling_back: AtomicBool,
+    /// Counts how often the position has moved back.
+    pub(crate) rollbacks: AtomicU64,
     /// The newest write in the snapshot that the replica was built from.
     pub(crate) snapshot_write: Mutex<Option<Fingerprint>>,
     pub(crate) bootstrap: Mutex<Option<BootstrapProgress>>,
@@ -99,6 +101,7 @@ impl Replica {
 
     /// Moves the position back to `revision`. The staleness is unknown until the next probe.
     pub(crate) fn reset_to(&self, revision: Revision) {
+        self.rollbacks.fetch_add(1, SeqCst);
         self.freshness.reset_to(revision);
         self.applied.store(Arc::new(Watermark::new(revision.get())));
         self.compacted.fetch_min(revision.get(), SeqCst);

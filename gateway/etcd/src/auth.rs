@@ -4,10 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_engine::auth::{Access, Credential, Identity, OPERATOR_ROLE};
-use meridian_etcd_api::{
-    Method,
-    etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
-};
+use meridian_etcd_api::{Method, etcdserverpb::AuthenticateRequest};
 use meridian_home::cluster::TokenCheck;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
@@ -56,19 +53,11 @@ pub(crate) async fn is_operator(call: &Call<'_>) -> Result<bool, Failure> {
     }
 }
 
-/// Forwards `Authenticate` and records which user the new token belongs to.
+/// Forwards `Authenticate`. The engine records which user the new token belongs to.
 pub(crate) async fn authenticate(call: &Call<'_>, message: Bytes) -> UnaryResult {
-    let sent = Instant::now();
-    let Ok(request) = AuthenticateRequest::decode(message.clone()) else {
-        return forward::unary(call, message).await;
-    };
     // Encoded again, so that crafted bytes cannot make etcd and this gateway read different names.
-    let reply = forward::unary(call, request.encode_to_vec().into()).await?;
-    if let Ok(response) = reply.decode::<AuthenticateResponse>() {
-        let token = response.token.as_bytes();
-        call.engine().auth().note_login(&request.name, token, sent);
-    }
-    Ok(reply)
+    let request = AuthenticateRequest::decode(message).map_err(Failure::malformed_request)?;
+    forward::unary(call, request.encode_to_vec().into()).await
 }
 
 /// Forwards a change of users, roles or the authentication setting. It takes effect on this gateway

@@ -19,6 +19,7 @@ pub mod jute;
 mod metrics;
 mod pipeline;
 pub mod proto;
+pub mod quota;
 mod reads;
 mod reaper;
 mod server;

@@ -8,6 +8,8 @@ use std::{
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bytes::Bytes;
+use meridian_engine::quota::Reservation;
+use meridian_keyspace::Revision;
 use meridian_runtime::telemetry::requests::{self, RequestTimer};
 
 use crate::{
@@ -20,6 +22,7 @@ use crate::{
     jute::{Encode, decode},
     metrics::record_reply,
     proto::{Error, Identity, Reply, Request},
+    quota::QuotaCheck,
     reads::ReadExecutor,
     tree::{Session, Transaction},
     writer::BATCH_BYTES,
@@ -105,6 +108,8 @@ pub(crate) struct Pipeline<'a> {
     pub(crate) synced_at: Option<Instant>,
     /// When the first of the writes in flight was received.
     writing_since: Option<Instant>,
+    /// What those writes may add to quotas.
+    reservations: Vec<Reservation>,
     last_progress: Instant,
     pub(crate) last_opcode: i32,
 }
@@ -127,6 +132,7 @@ impl<'a> Pipeline<'a> {
             queued_bytes: 0,
             synced_at: None,
             writing_since: None,
+            reservations: Vec::new(),
             last_progress: Instant::now(),
             last_opcode: 0,
         }
@@ -193,6 +199,9 @@ impl<'a> Pipeline<'a> {
             shared if shared.in_flight > 0 => return Err(WaitReason::Writes),
             _ => self.writing_since = None,
         }
+        for reservation in std::mem::take(&mut self.reservations) {
+            reservation.settle(Revision::ZERO);
+        }
         let Some(frame) = self.queue.front() else {
             self.queue.shrink_to(16);
             return Err(WaitReason::Idle);
@@ -219,6 +228,7 @@ impl<'a> Pipeline<'a> {
         {
             return Err(WaitReason::Replica);
         }
+        let mut quotas = QuotaCheck::new(writer.engine.quotas(), store);
         let reply = match &request {
             Err(error) => Err(*error),
             Ok(Request::Ping) => Ok(Bytes::new()),
@@ -232,7 +242,7 @@ impl<'a> Pipeline<'a> {
             {
                 Ok(Bytes::new())
             }
-            Ok(Request::CloseSession) => return self.submit_writes(),
+            Ok(Request::CloseSession) => return self.submit_writes(quotas),
             // Clients ignore the reply to these, so an error would lose their watches silently.
             Ok(request)
                 if conn.account.is_overdue()
@@ -257,11 +267,18 @@ impl<'a> Pipeline<'a> {
                 let mut trial = Transaction::new(store, position.zxid, 0);
                 let reply = execute_request(&mut trial, &conn.caller.read(), write);
                 if !trial.writes.values.is_empty() {
-                    return self.submit_writes();
+                    match quotas.admit(write) {
+                        Ok(reservation) => {
+                            self.reservations.extend(reservation);
+                            return self.submit_writes(quotas);
+                        }
+                        Err(error) => Err(error),
+                    }
                 } else if !is_synced {
                     return Err(WaitReason::Sync);
+                } else {
+                    reply
                 }
-                reply
             }
             Ok(read)
                 if is_too_stale()
@@ -300,7 +317,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Submits the first request and the writes that directly follow it.
-    fn submit_writes(&mut self) -> Result<(), WaitReason> {
+    fn submit_writes(&mut self, mut quotas: QuotaCheck<'_>) -> Result<(), WaitReason> {
         self.writing_since = self.waiting_since();
         let (mut commands, mut timers, mut creates_ephemeral) =
             (Vec::new(), VecDeque::new(), false);
@@ -309,6 +326,13 @@ impl<'a> Pipeline<'a> {
             && (timers.is_empty()
                 || (request.is_write() && commands.len() + frame.size() <= BATCH_BYTES))
         {
+            if !timers.is_empty() {
+                // A refused write gets its reply when it is the first in the queue.
+                let Ok(reservation) = quotas.admit(&request) else {
+                    break;
+                };
+                self.reservations.extend(reservation);
+            }
             let is_last = request == Request::CloseSession;
             creates_ephemeral |= request.creates_ephemeral();
             Command::Request {

@@ -38,6 +38,7 @@ pub enum Error {
     NotReadOnly = -119,
     NoWatcher = -121,
     ReconfigDisabled = -123,
+    QuotaExceeded = -125,
     Throttled = -127,
 }
 

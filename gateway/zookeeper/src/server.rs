@@ -80,6 +80,9 @@ pub fn serve(
     limiter: &Arc<Limiter>,
     tasks: &TaskGroup,
 ) -> io::Result<FrontendHandle> {
+    if !engine.quotas().is_empty() {
+        let _ = state.quotas.set(engine.quotas().clone());
+    }
     let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX);
     let frontend = Arc::new(Frontend {
         config,

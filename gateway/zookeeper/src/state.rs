@@ -5,14 +5,14 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicI64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use meridian_engine::DerivedState;
+use meridian_engine::{DerivedState, quota::Quotas};
 use meridian_keyspace::{Change, HistoryLimits, Keyspace, SharedKeyspace};
 use metrics::counter;
 use parking_lot::{Mutex, RwLock};
@@ -26,6 +26,7 @@ use crate::{
     proto::{Error, Request},
     sessions::{Sessions, random_id},
     store::{GATEWAYS, id_key, value_of},
+    tree::node_key,
     watches::Watches,
 };
 
@@ -41,6 +42,8 @@ pub struct State {
     pub(crate) journal: RwLock<Journal>,
     pub(crate) sessions: Mutex<Sessions>,
     pub(crate) watches: Mutex<Watches>,
+    /// Set if there are any.
+    pub(crate) quotas: OnceLock<Arc<Quotas>>,
     started: Instant,
     heartbeat_key: Bytes,
     /// When this gateway sent the last heartbeat that has reached its replica, in milliseconds of uptime.
@@ -60,6 +63,7 @@ impl State {
             journal: RwLock::new(journal),
             sessions: Mutex::default(),
             watches: Mutex::default(),
+            quotas: OnceLock::new(),
             started: Instant::now(),
             heartbeat_ms: AtomicI64::new(0),
         })
@@ -168,6 +172,13 @@ impl DerivedState for State {
         let (now, mut triggered) = (Instant::now(), 0);
         let mut journal = self.journal.write();
         let expected = journal.apply(change, &mut |mut executed| {
+            if let Some(quotas) = self.quotas.get() {
+                let keys = executed
+                    .events
+                    .iter()
+                    .map(|event| self.prefix.clone() + &node_key(&event.path));
+                quotas.note_node_write(&Vec::from_iter(keys));
+            }
             for event in executed.events.drain(..) {
                 triggered += self.watches.lock().trigger(executed.zxid, now, event);
             }

@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
+use meridian_engine::quota::Size;
 use meridian_keyspace::{KeyRange, RangeQuery, Record, Revision, SharedKeyspace, shared::Step};
 
 use crate::jute::{Decode, Encode, decode};
@@ -209,6 +210,20 @@ impl Store {
             };
             let stored = replica.range(&query, &mut |_| {});
             stored.expect("the current revision is readable").count + added.sum::<i64>()
+        })
+    }
+
+    /// Returns by how much the next checkpoints will grow the etcd keys that start with `start`.
+    pub(crate) fn unstored(&self, start: &[u8]) -> Size {
+        let relative = start
+            .strip_prefix(self.prefix.as_bytes())
+            .and_then(|start| str::from_utf8(start).ok());
+        let changes = relative
+            .into_iter()
+            .flat_map(|prefix| self.overlaid(prefix));
+        changes.fold(Size::default(), |sum, (key, value)| {
+            sum + Size::of(&self.etcd_key(key), value.map(<[u8]>::len))
+                - Size::of_record(self.stored(key).as_ref())
         })
     }
 

@@ -10,6 +10,7 @@ use meridian_home::{
     CallError, Home,
     cluster::{AuthPolicy, ReadRange, TokenCheck},
 };
+use meridian_keyspace::KeyRange;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
@@ -53,6 +54,8 @@ pub struct Permissions {
     is_operator: bool,
     /// Sorted, neither overlapping nor adjacent. No `range_end` is empty.
     pub(super) ranges: Vec<ReadRange>,
+    /// The ranges that the user may write. They do not overlap.
+    pub(crate) writable: Vec<KeyRange>,
     /// The user's probes, started by the first linearizable read. Dropping the guard stops their task.
     pub(crate) probes: OnceLock<(Arc<UserProbes>, DropGuard)>,
 }
@@ -110,11 +113,12 @@ impl PolicyState {
 
 impl Policy {
     pub(super) fn new(policy: &AuthPolicy) -> Self {
-        let roles: HashMap<_, _> = policy.roles.iter().map(|r| (&r.name, &r.reads)).collect();
+        let roles: HashMap<_, _> = policy.roles.iter().map(|r| (&r.name, r)).collect();
         let users = policy.users.iter().map(|user| {
             let has = |role: &str| user.roles.iter().any(|name| name == role);
             let granted = user.roles.iter().filter_map(|name| roles.get(name));
-            let granted = granted.flat_map(|reads| reads.iter().cloned());
+            let reads = granted.clone().flat_map(|role| role.reads.iter().cloned());
+            let writes = granted.flat_map(|role| role.writes.iter().cloned());
             let everything = has(ROOT).then(|| ReadRange {
                 key: vec![0],
                 range_end: UNBOUNDED.to_vec(),
@@ -122,7 +126,11 @@ impl Policy {
             let permissions = Permissions {
                 is_root: has(ROOT),
                 is_operator: has(ROOT) || has(OPERATOR_ROLE),
-                ranges: merge(granted.chain(everything).collect()),
+                ranges: merge(reads.chain(everything.clone()).collect()),
+                writable: merge(writes.chain(everything).collect())
+                    .iter()
+                    .map(|range| KeyRange::from_wire(&range.key, &range.range_end))
+                    .collect(),
                 probes: OnceLock::new(),
             };
             (user.name.as_str().into(), Arc::new(permissions))

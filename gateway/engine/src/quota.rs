@@ -1,0 +1,653 @@
+//! Limits the keys, bytes and writes per second of a prefix or a user.
+//!
+//! Every node counts the usage in its own replica, which has the writes of all gateways and protocols. It adds the
+//! writes that it has admitted and that the replica does not show yet.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::{Add, Sub},
+    sync::{Arc, Weak, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use meridian_home::{
+    Call, CallClass, CallError, EtcdError, Method, Outcome,
+    operations::{self, Operation, OperationKind},
+};
+use meridian_keyspace::{
+    KeyRange, KeySpan, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
+};
+use metrics::{counter, gauge};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use crate::{
+    auth::{Access, Authorizer, Identity},
+    forward::token_of,
+    metrics::{QUOTA_LIMIT, QUOTA_REJECTIONS, QUOTA_USED},
+    replica::Replica,
+};
+
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// How long a write with an unknown outcome stays reserved. After that, the replica shows it if it took effect.
+const UNKNOWN_OUTCOME_DELAY: Duration = Duration::from_secs(2);
+
+/// The settings of one quota.
+#[derive(Clone, Debug, Default)]
+pub struct QuotaConfig {
+    /// Its name in errors and metrics.
+    pub name: String,
+    /// The etcd user that it applies to. The ranges are then those that this user may write.
+    pub user: Option<Arc<str>>,
+    /// The keys that it covers. They must not overlap.
+    pub ranges: Vec<(KeyRange, Content)>,
+    /// The limits.
+    pub limits: Amounts<Option<u64>>,
+}
+
+/// What the keys of a range stand for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Content {
+    /// Each is a key of a client, and each revision is a write.
+    Keys,
+    /// Each is a znode. The frontend reports the writes, which a revision stores later and in batches.
+    Nodes,
+    /// Each holds the data of a znode, so only its bytes count.
+    NodeData,
+}
+
+/// A number for each thing that a quota limits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Amounts<T> {
+    /// Keys, Consul entries and znodes.
+    pub keys: T,
+    /// The bytes of their current names and values.
+    pub bytes: T,
+    /// Requests that change them.
+    pub writes_per_second: T,
+}
+
+/// The state of one quota.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaStatus {
+    /// The quota's name.
+    pub name: String,
+    /// The usage through all gateways.
+    pub used: Amounts<u64>,
+    /// The limits.
+    pub limits: Amounts<Option<u64>>,
+}
+
+/// Why a write is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QuotaError {
+    /// The write would exceed the keys or bytes.
+    #[error(
+        "meridian: the quota {name:?} allows at most {limit} {unit}. Delete keys, or raise quotas.{name}.{unit}"
+    )]
+    #[expect(missing_docs, reason = "the message describes the fields")]
+    Full {
+        name: String,
+        unit: &'static str,
+        limit: u64,
+    },
+    /// The writes of this second are used up.
+    #[error("{}", EtcdError::TOO_MANY_REQUESTS.message())]
+    TooFast,
+    /// The node cannot tell which user a call belongs to.
+    #[error(
+        "meridian: a quota names a user, but this node may not read the home's users. Set home.user to a user with the role root"
+    )]
+    NoUsers,
+    /// The usage is not known yet.
+    #[error(
+        "meridian: a quota applies to this write, and this node's replica is still loading; retry"
+    )]
+    Loading,
+}
+
+impl From<QuotaError> for CallError {
+    fn from(error: QuotaError) -> Self {
+        let code = match error {
+            QuotaError::Full { .. } | QuotaError::TooFast => Code::ResourceExhausted,
+            QuotaError::NoUsers => Code::FailedPrecondition,
+            QuotaError::Loading => Code::Unavailable,
+        };
+        Self::new(code, error.to_string(), Outcome::NotSent)
+    }
+}
+
+/// Stored keys and bytes, or a change of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// The number of keys.
+    pub keys: i64,
+    /// The bytes of the keys and their values.
+    pub bytes: i64,
+}
+
+impl Size {
+    /// The size of a key with a value of this length. Zero without a value.
+    pub fn of(key: &[u8], value: Option<usize>) -> Self {
+        value.map_or_else(Self::default, |value| Self {
+            keys: 1,
+            bytes: (key.len() + value) as i64,
+        })
+    }
+
+    /// The size of a record. Zero for a deletion.
+    pub fn of_record(record: Option<&Record>) -> Self {
+        let live = record.filter(|record| !record.is_tombstone());
+        live.map_or_else(Self::default, |record| {
+            Self::of(record.key(), Some(record.fields().value.len()))
+        })
+    }
+
+    fn counted_as(self, content: Content) -> Self {
+        Self {
+            keys: if content == Content::NodeData {
+                0
+            } else {
+                self.keys
+            },
+            ..self
+        }
+    }
+}
+
+impl Add for Size {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            keys: self.keys + other.keys,
+            bytes: self.bytes + other.bytes,
+        }
+    }
+}
+
+impl Sub for Size {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self {
+            keys: self.keys - other.keys,
+            bytes: self.bytes - other.bytes,
+        }
+    }
+}
+
+/// One request, as far as quotas are concerned.
+#[derive(Debug, Default)]
+pub struct Write {
+    /// The users that may have sent it.
+    pub users: Vec<Arc<str>>,
+    /// The keys that it may change, and by how much each range can grow.
+    pub changes: Vec<(KeyRange, Size)>,
+}
+
+/// The quotas of one node.
+pub struct Quotas {
+    all: Mutex<Vec<Quota>>,
+    count: usize,
+    has_users: bool,
+    replica: Arc<Replica>,
+    auth: Arc<Authorizer>,
+}
+
+struct Quota {
+    config: QuotaConfig,
+    /// The replica that `stored` describes, how often it had been rolled back, and its revision.
+    counted: Option<(Weak<SharedKeyspace>, u64, Revision)>,
+    stored: Size,
+    /// The growth by admitted writes that `stored` may not include yet.
+    reserved: Size,
+    /// The part of `reserved` that ends at a revision, or else at a time.
+    settling: VecDeque<(Revision, Instant, Size)>,
+    second: Second,
+    writes_last_second: u64,
+}
+
+/// The writes of the current second.
+struct Second {
+    began: Instant,
+    /// Those that this node admitted under the quota, plus the excess of the second before.
+    admitted: u64,
+    /// Those to the quota's keys that passed this node, and those in the log. The difference came through other nodes.
+    passed: u64,
+    logged: u64,
+}
+
+/// Keeps the growth by an admitted write reserved.
+pub struct Reservation {
+    quotas: Arc<Quotas>,
+    growth: Vec<(usize, Size)>,
+    until: Revision,
+}
+
+impl Reservation {
+    /// Ends the reservation once the replica has `revision`.
+    pub fn settle(mut self, revision: Revision) {
+        self.until = revision;
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        for (index, growth) in self.growth.drain(..) {
+            self.quotas.all.lock()[index].settling.push_back((
+                self.until,
+                Instant::now() + UNKNOWN_OUTCOME_DELAY,
+                growth,
+            ));
+        }
+    }
+}
+
+impl Quotas {
+    pub(crate) fn new(
+        configs: &[QuotaConfig],
+        replica: Arc<Replica>,
+        auth: Arc<Authorizer>,
+    ) -> Arc<Self> {
+        let quota = |config: &QuotaConfig| Quota {
+            config: config.clone(),
+            counted: None,
+            stored: Size::default(),
+            reserved: Size::default(),
+            settling: VecDeque::new(),
+            second: Second {
+                began: Instant::now(),
+                admitted: 0,
+                passed: 0,
+                logged: 0,
+            },
+            writes_last_second: 0,
+        };
+        let (all, has_users) = (
+            Mutex::new(configs.iter().map(quota).collect()),
+            configs.iter().any(|config| config.user.is_some()),
+        );
+        Arc::new(Self {
+            all,
+            count: configs.len(),
+            has_users,
+            replica,
+            auth,
+        })
+    }
+
+    /// Whether none is configured.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Admits a write. `unstored` returns the growth of a range of znodes that the replica does not show yet.
+    ///
+    /// # Errors
+    /// It would exceed a quota. A write that adds nothing passes even if the quota is full.
+    pub fn admit(
+        self: &Arc<Self>,
+        write: &Write,
+        mut unstored: impl FnMut(KeySpan<'_>) -> Size,
+    ) -> Result<Reservation, QuotaError> {
+        let (mut all, mut affected) = (self.all.lock(), Vec::new());
+        for (index, quota) in all.iter_mut().enumerate() {
+            let is_own = quota
+                .config
+                .user
+                .as_ref()
+                .map(|user| write.users.contains(user));
+            if is_own == Some(true) {
+                self.follow_permissions(quota);
+            }
+            let changes = write.changes.iter().filter_map(|(range, growth)| {
+                Some(growth.counted_as(quota.content(range.span())?))
+            });
+            let growth = changes.reduce(Add::add);
+            let applies = is_own.unwrap_or(growth.is_some());
+            if applies {
+                let nodes = quota
+                    .config
+                    .ranges
+                    .iter()
+                    .filter(|(_, content)| *content != Content::Keys);
+                let unstored = nodes.fold(Size::default(), |sum, (range, content)| {
+                    sum + unstored(range.span()).counted_as(*content)
+                });
+                self.refresh(quota);
+                let rejections = |quota: &Quota| counter!(QUOTA_REJECTIONS, "quota" => quota.config.name.clone());
+                quota
+                    .check(growth.unwrap_or_default(), unstored)
+                    .inspect_err(|_| rejections(quota).increment(1))?;
+            }
+            affected.extend((applies || growth.is_some()).then_some((index, applies, growth)));
+        }
+        let mut reservation = Reservation {
+            quotas: Arc::clone(self),
+            growth: Vec::new(),
+            until: Revision::new(i64::MAX),
+        };
+        for (index, applies, growth) in affected {
+            let quota = &mut all[index];
+            quota.second.admitted += u64::from(applies);
+            quota.second.passed += u64::from(growth.is_some());
+            if let Some(growth) = growth.filter(|growth| applies && *growth != Size::default()) {
+                quota.reserved = quota.reserved + growth;
+                reservation.growth.push((index, growth));
+            }
+        }
+        Ok(reservation)
+    }
+
+    /// Counts a write of any gateway to the znodes with these keys.
+    pub fn note_node_write(&self, keys: &[impl AsRef<[u8]>]) {
+        for quota in self.all.lock().iter_mut() {
+            quota.second.logged +=
+                u64::from(keys.iter().any(|key| {
+                    quota.content(KeySpan::single(key.as_ref())) == Some(Content::Nodes)
+                }));
+        }
+    }
+
+    /// Admits an encoded call. A node's own calls are exempt, so that it can always end sessions and store checkpoints.
+    pub(crate) async fn admit_call(
+        self: &Arc<Self>,
+        call: &Call,
+    ) -> Result<Option<Reservation>, CallError> {
+        let may_write =
+            || CallClass::of(call).is_write() && call.method != Method::AuthAuthenticate;
+        if self.is_empty() || call.origin.connection == 0 || !may_write() {
+            return Ok(None);
+        }
+        let mut write = Write {
+            users: Vec::new(),
+            changes: self.changes(operations::list(call)?),
+        };
+        let is_covered = |quota: &Quota| {
+            write
+                .changes
+                .iter()
+                .any(|(range, _)| quota.content(range.span()).is_some())
+        };
+        if !self.has_users && !self.all.lock().iter().any(is_covered) {
+            return Ok(None);
+        }
+        // What etcd will deny must not use up a tenant's quota.
+        let identity = match (self.auth.access_now(&Identity::Unknown), token_of(call)) {
+            (Some(Access::Open), _) => None,
+            (_, None) => return Ok(None),
+            (Some(Access::HomeOnly), _) if self.has_users => return Err(QuotaError::NoUsers.into()),
+            (Some(Access::HomeOnly) | None, _) if !self.has_users => None,
+            (_, Some(token)) => match self.auth.identify(token).await {
+                // After a new login, the user is known.
+                Ok(Identity::Unknown) if self.has_users => {
+                    return Err(EtcdError::INVALID_AUTH_TOKEN.into());
+                }
+                Ok(identity) => Some(identity),
+                Err(error) => {
+                    return Err(CallError {
+                        outcome: Outcome::NotSent,
+                        ..error
+                    });
+                }
+            },
+        };
+        match &identity {
+            Some(Identity::User(name)) => write.users.push(name.clone()),
+            Some(Identity::OneOfRoots(names)) => write.users.extend_from_slice(names),
+            Some(Identity::Unknown) | None => {}
+        }
+        if let Some(user @ Identity::User(_)) = &identity
+            && let Some(Access::Limited(permissions)) = self.auth.access_now(user)
+        {
+            write.changes.retain(|(changed, _)| {
+                permissions
+                    .writable
+                    .iter()
+                    .any(|range| range.contains(changed.span().start))
+            });
+        }
+        Ok(Some(self.admit(&write, |_| Size::default())?))
+    }
+
+    /// Returns the state of each quota.
+    pub fn status(&self) -> Vec<QuotaStatus> {
+        let status = |quota: &Quota| QuotaStatus {
+            name: quota.config.name.clone(),
+            used: Amounts {
+                keys: quota.stored.keys as u64,
+                bytes: quota.stored.bytes as u64,
+                writes_per_second: quota.writes_last_second,
+            },
+            limits: quota.config.limits,
+        };
+        self.all.lock().iter().map(status).collect()
+    }
+
+    /// Returns what the puts and deletes among `operations` can change.
+    fn changes(&self, operations: Vec<Operation>) -> Vec<(KeyRange, Size)> {
+        // Both branches of a transaction may put the same key.
+        let (mut puts, mut changes, keyspace) = (
+            BTreeMap::<_, usize>::new(),
+            Vec::new(),
+            self.replica.keyspace(),
+        );
+        for Operation { range, kind } in operations {
+            match kind {
+                OperationKind::Put { bytes } => {
+                    let largest = puts.entry(range.span().start.to_vec()).or_default();
+                    *largest = bytes.max(*largest);
+                }
+                OperationKind::Delete => changes.push((range, Size::default())),
+                OperationKind::Read { .. } => {}
+            }
+        }
+        for (key, bytes) in puts {
+            let old = keyspace
+                .as_ref()
+                .map(|keyspace| keyspace.read(|keyspace| Size::of_record(keyspace.get(&key))));
+            let growth = Size::of(&key, Some(bytes)) - old.unwrap_or_default();
+            changes.push((
+                KeyRange::single(&key),
+                Size {
+                    bytes: growth.bytes.max(0),
+                    ..growth
+                },
+            ));
+        }
+        changes
+    }
+
+    /// Keeps the usage and its metrics current. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        loop {
+            for index in 0..self.count {
+                let quota = &mut self.all.lock()[index];
+                self.follow_permissions(quota);
+                self.refresh(quota);
+            }
+            for QuotaStatus { name, used, limits } in self.status() {
+                counter!(QUOTA_REJECTIONS, "quota" => name.clone()).increment(0);
+                for (resource, used, limit) in [
+                    ("keys", used.keys, limits.keys),
+                    ("bytes", used.bytes, limits.bytes),
+                    (
+                        "writes_per_second",
+                        used.writes_per_second,
+                        limits.writes_per_second,
+                    ),
+                ] {
+                    let labels = [("quota", name.clone()), ("resource", resource.to_owned())];
+                    gauge!(QUOTA_USED, &labels).set(used as f64);
+                    limit.inspect(|limit| gauge!(QUOTA_LIMIT, &labels).set(*limit as f64));
+                }
+            }
+            sleep(REFRESH_INTERVAL).await;
+        }
+    }
+
+    fn follow_permissions(&self, quota: &mut Quota) {
+        if let Some(user) = quota.config.user.clone()
+            && let Some(Access::Limited(permissions)) = self.auth.access_now(&Identity::User(user))
+            && !permissions
+                .writable
+                .iter()
+                .eq(quota.config.ranges.iter().map(|(range, _)| range))
+        {
+            quota.config.ranges = permissions
+                .writable
+                .iter()
+                .map(|range| (range.clone(), Content::Keys))
+                .collect();
+            quota.counted = None;
+        }
+    }
+
+    /// Applies the revisions since the last call, or counts again if the replica no longer has them.
+    fn refresh(&self, quota: &mut Quota) {
+        let now = Instant::now();
+        quota.roll_second(now);
+        let rollbacks = self.replica.rollbacks.load(SeqCst);
+        let Some(keyspace) = self.replica.keyspace().filter(|_| self.replica.is_usable()) else {
+            return;
+        };
+        let counted = quota
+            .counted
+            .as_ref()
+            .filter(|(of, at, _)| of.as_ptr() == Arc::as_ptr(&keyspace) && *at == rollbacks);
+        let changes = counted.and_then(|&(.., revision)| {
+            // A compaction removes the previous values from its own revision.
+            let is_complete = |keyspace: &meridian_keyspace::Keyspace| {
+                revision >= keyspace.floor() && revision.next() >= keyspace.first_change()
+            };
+            keyspace.read(|keyspace| {
+                is_complete(keyspace).then(|| {
+                    (
+                        keyspace.revision(),
+                        Vec::from_iter(keyspace.changes(revision.next()).cloned()),
+                    )
+                })
+            })
+        });
+        let revision = match changes {
+            Some((revision, changes)) => {
+                changes
+                    .iter()
+                    .for_each(|change| quota.apply(&change.events));
+                revision
+            }
+            None => quota.count(&keyspace),
+        };
+        quota.counted = Some((Arc::downgrade(&keyspace), rollbacks, revision));
+        let reserved = &mut quota.reserved;
+        quota.settling.retain(|&(until, deadline, growth)| {
+            let has_ended = until <= revision || deadline <= now;
+            *reserved = *reserved - if has_ended { growth } else { Size::default() };
+            !has_ended
+        });
+    }
+}
+
+impl Quota {
+    fn content(&self, span: KeySpan<'_>) -> Option<Content> {
+        let found = self
+            .config
+            .ranges
+            .iter()
+            .find(|(range, _)| range.span().overlaps(&span));
+        found.map(|(_, content)| *content)
+    }
+
+    fn check(&self, growth: Size, unstored: Size) -> Result<(), QuotaError> {
+        let (limits, total) = (
+            self.config.limits,
+            self.stored + self.reserved + unstored + growth,
+        );
+        for (unit, limit, growth, total) in [
+            ("keys", limits.keys, growth.keys, total.keys),
+            ("bytes", limits.bytes, growth.bytes, total.bytes),
+        ] {
+            match limit.filter(|_| growth > 0) {
+                Some(_) if self.counted.is_none() => return Err(QuotaError::Loading),
+                Some(limit) if total.max(0) as u64 > limit => {
+                    return Err(QuotaError::Full {
+                        name: self.config.name.clone(),
+                        unit,
+                        limit,
+                    });
+                }
+                Some(_) | None => {}
+            }
+        }
+        match limits.writes_per_second {
+            Some(limit) if self.writes() >= limit => Err(QuotaError::TooFast),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn writes(&self) -> u64 {
+        self.second.admitted + self.second.logged.saturating_sub(self.second.passed)
+    }
+
+    fn roll_second(&mut self, now: Instant) {
+        if now - self.second.began >= SECOND {
+            // Several nodes can admit the same rest of a second. The following seconds make up for that.
+            let excess = self.config.limits.writes_per_second.map_or(0, |limit| {
+                self.writes().saturating_sub(limit).min(10 * limit)
+            });
+            self.writes_last_second = self.writes() - excess;
+            self.second = Second {
+                began: now,
+                admitted: excess,
+                passed: 0,
+                logged: 0,
+            };
+        }
+    }
+
+    fn apply(&mut self, events: &[meridian_keyspace::Event]) {
+        let mut is_write = false;
+        for event in events {
+            if let Some(content) = self.content(KeySpan::single(event.record.key())) {
+                let growth =
+                    Size::of_record(Some(&event.record)) - Size::of_record(event.previous.as_ref());
+                self.stored = self.stored + growth.counted_as(content);
+                // Expiring leases delete keys without any request.
+                is_write |= content == Content::Keys && !event.record.is_tombstone();
+            }
+        }
+        self.second.logged += u64::from(is_write);
+    }
+
+    /// Counts all keys, and returns the revision at which it did.
+    fn count(&mut self, keyspace: &Arc<SharedKeyspace>) -> Revision {
+        // This repeats if the revision is compacted before all scans have started.
+        loop {
+            let revision = keyspace.revision();
+            let scans = self.config.ranges.iter().map(|(range, content)| {
+                let query = RangeQuery {
+                    revision: Some(revision),
+                    ..RangeQuery::of(range.span())
+                };
+                Some((keyspace.scan(query).ok()?, *content))
+            });
+            let Some(scans) = scans.collect::<Option<Vec<_>>>() else {
+                continue;
+            };
+            let mut stored = Size::default();
+            for (mut scan, content) in scans {
+                while scan.step(&mut |record| {
+                    stored = stored + Size::of_record(Some(record)).counted_as(content)
+                }) == Step::More
+                {}
+            }
+            self.stored = stored;
+            return revision;
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Quotas hold in every protocol, and through any number of gateways.
+
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use futures_util::future::join_all;
+use http::Method;
+use meridian_etcd_api::{authpb::Permission, etcdserverpb as pb, v3lockpb::LockRequest};
+use meridian_gateway_zookeeper::proto::{Error, Request};
+use meridian_tests::{
+    client::Client,
+    cluster::Cluster,
+    consul::ConsulGateway,
+    gateway::GatewayPlan,
+    hostile::{Target, create},
+    plain_http, ports,
+    regions::{Regions, RegionsPlan},
+    release::Release,
+    request, users,
+    wait::{TIMEOUT, eventually},
+};
+use tonic::Code;
+
+async fn start(home: &Cluster, name: &str, quotas: &str) -> Result<(ConsulGateway, Target)> {
+    let [zookeeper] = ports::free()?;
+    let plan = GatewayPlan {
+        node: name.to_owned(),
+        tables: format!("[gateway.zookeeper]\nlisten = '{zookeeper}'\n{quotas}"),
+        ..GatewayPlan::new(vec![home.endpoint(0)])
+    };
+    let node = ConsulGateway::start(&plan, "").await?;
+    let target = Target {
+        etcd: node.gateway.client,
+        consul: Some(node.consul),
+        dns: None,
+        zookeeper: Some(zookeeper),
+    };
+    Ok((node, target))
+}
+
+async fn wait_for_keys(node: &ConsulGateway, keys: usize) -> Result<()> {
+    let line = format!("meridian_quota_used{{quota=\"a\",resource=\"keys\"}} {keys}\n");
+    eventually(TIMEOUT, &line, || async {
+        let metrics = plain_http::get(node.gateway.admin, "/metrics").await?.body;
+        ensure!(String::from_utf8_lossy(&metrics).contains(&line));
+        Ok(())
+    })
+    .await
+}
+
+/// Puts `count` new keys at once, and returns how many were accepted.
+async fn put_many(client: &Client, prefix: &str, count: usize) -> Result<usize> {
+    let results =
+        join_all((0..count).map(|n| client.put(request::put(format!("{prefix}{n}"), "x")))).await;
+    for error in results.iter().filter_map(|result| result.as_ref().err()) {
+        ensure!(error.code() == Code::ResourceExhausted, "{error}");
+    }
+    Ok(results.iter().flatten().count())
+}
+
+#[tokio::test]
+async fn all_protocols_and_gateways_share_the_keys_and_bytes_of_a_prefix() -> Result<()> {
+    let (home, quotas) = (
+        Cluster::single(Release::newest()?).await?,
+        "[quotas.a]\nprefix = '/a/'\nkeys = 30\nbytes = 20000",
+    );
+    let ((first, one), (second, two)) = (
+        start(&home, "one", quotas).await?,
+        start(&home, "two", quotas).await?,
+    );
+    let (etcd, mut zookeeper) = (one.connect()?, two.open_session().await?);
+    ensure!(put_many(&etcd, "/a/etcd", 10).await? == 10);
+    for n in 0..10 {
+        second.consul.put(&format!("/v1/kv/a/{n}"), "x").await?;
+    }
+    wait_for_keys(&second, 20).await?;
+    zookeeper
+        .call(create("/a".into()))
+        .await?
+        .parse::<String>()?;
+    let responses = zookeeper
+        .pipeline(&Vec::from_iter((0..15).map(|n| create(format!("/a/{n}")))))
+        .await?;
+    let errors = Vec::from_iter(responses.iter().map(|response| response.header.error));
+    ensure!(
+        errors == [vec![0; 10], vec![Error::QuotaExceeded as i32; 5]].concat(),
+        "{errors:?}"
+    );
+
+    wait_for_keys(&first, 30).await?;
+    let error = etcd.put(request::put("/a/more", "")).await.unwrap_err();
+    ensure!(error.message().contains("quotas.a.keys"), "{error}");
+    let nested = request::op_txn(request::txn(vec![request::op_put("/a/more", "")]));
+    ensure!(etcd.txn(request::txn(vec![nested])).await.is_err());
+    ensure!(
+        etcd.lock(LockRequest {
+            name: "/a/lock".into(),
+            lease: etcd.grant(60).await?
+        })
+        .await
+        .is_err()
+    );
+    ensure!(
+        first
+            .consul
+            .request(Method::PUT, "/v1/kv/a/more", "")
+            .await?
+            .status
+            == 429
+    );
+    etcd.write("/b/other", vec![0; 30_000]).await?;
+
+    etcd.write("/a/etcd0", vec![0; 15_000]).await?;
+    let error = etcd
+        .put(request::put("/a/etcd1", vec![0; 15_000]))
+        .await
+        .unwrap_err();
+    ensure!(error.message().contains("quotas.a.bytes"), "{error}");
+    zookeeper.call(Request::Sync { path: "/".into() }).await?;
+    let set = Request::SetData {
+        path: "/a/0".into(),
+        data: Some(vec![0; 15_000].into()),
+        version: -1,
+    };
+    ensure!(zookeeper.call(set).await?.header.error == Error::QuotaExceeded as i32);
+
+    etcd.delete(request::delete_all(&"/a/etcd".into())).await?;
+    wait_for_keys(&first, 20).await?;
+    ensure!(put_many(&etcd, "/a/burst", 100).await? == 10);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_user_is_limited_on_all_gateways_and_others_are_not() -> Result<()> {
+    const RATE: usize = 10;
+    let (home, dir) = (
+        Cluster::single(Release::newest()?).await?,
+        tempfile::tempdir()?,
+    );
+    let root = users::enable(&home).await?;
+    users::add_reader(&root, "alice", &[]).await?;
+    let perm = Some(Permission {
+        perm_type: 2,
+        key: "/a/".into(),
+        range_end: "/a0".into(),
+    });
+    root.role_grant_permission(pb::AuthRoleGrantPermissionRequest {
+        name: "alice".into(),
+        perm,
+    })
+    .await?;
+    let login = users::login_config(dir.path(), "root", users::PASSWORD)?;
+    let tables = format!("[quotas.a]\nuser = 'alice'\nkeys = 3\nwrites_per_second = {RATE}");
+    let mut gateways = Vec::new();
+    for node in ["one", "two", "three"] {
+        let plan = GatewayPlan {
+            node: node.into(),
+            home_lines: login.clone(),
+            tables: tables.clone(),
+            ..GatewayPlan::new(vec![home.endpoint(0)])
+        };
+        let gateway = meridian_tests::gateway::Gateway::start(&plan).await?;
+        let client = Client::connect(&format!("http://{}", gateway.client))?;
+        let alice = users::login(&client, "alice").await?;
+        users::wait_for_local_reads(&alice, "/a/0").await?;
+        gateways.push((gateway, client, alice));
+    }
+    ensure!(put_many(&gateways[0].2, "/a/", 8).await? == 3);
+    ensure!(put_many(&users::login(&gateways[0].1, "root").await?, "/a/", 8).await? == 8);
+
+    let (started, mut accepted, mut attempts) = (Instant::now(), 0, gateways.iter().cycle());
+    while accepted < 4 * RATE
+        && let Some((.., alice)) = attempts.next()
+    {
+        ensure!(
+            started.elapsed() < TIMEOUT,
+            "only {accepted} writes were accepted"
+        );
+        accepted += usize::from(alice.write("/a/0", "x").await.is_ok());
+    }
+    ensure!(
+        started.elapsed().as_secs_f64() > 1.5,
+        "each gateway accepts the whole rate"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_hub_applies_its_quotas_to_the_clients_of_all_gateways() -> Result<()> {
+    let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
+    let hub = &mut regions.hubs[0].process;
+    hub.kill();
+    hub.env = vec![
+        ("MERIDIAN__QUOTAS__A__PREFIX", "a/".into()),
+        ("MERIDIAN__QUOTAS__A__KEYS", "10".into()),
+    ];
+    hub.launch()?;
+    hub.ready().await?;
+    let nodes = [regions.add("eu")?, regions.add("ap")?];
+    regions.ready().await?;
+    let [eu, ap] = [
+        regions.nodes[nodes[0]].connect()?,
+        regions.nodes[nodes[1]].connect()?,
+    ];
+    let (eu, ap) = tokio::try_join!(put_many(&eu, "a/eu", 50), put_many(&ap, "a/ap", 50))?;
+    // A write can count twice for a moment, but never not at all.
+    ensure!((5..=10).contains(&(eu + ap)), "{eu} + {ap}");
+    Ok(())
+}

@@ -1,0 +1,586 @@
+//! A client that sends the most expensive requests that its limits allow. `docs/limits.md` has a row for each.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
+use hickory_proto::{
+    op::{Message as DnsMessage, Query},
+    rr::RecordType,
+};
+use meridian_etcd_api::{Method, etcdserverpb as pb, v3lockpb};
+use meridian_gateway_zookeeper::{
+    client::Client as ZooKeeper,
+    proto::{Acl, ConnectRequest, NewNode, Operations, Request},
+};
+use prost::Message;
+use serde_json::json;
+use tokio::{
+    net::{TcpStream, UdpSocket},
+    sync::oneshot,
+    time::{sleep, timeout},
+};
+
+use crate::{client::Client, consul::Consul, plain_http, request};
+
+const SMALL: Bytes = Bytes::from_static(b"hostile/small/");
+const LARGE: &str = "hostile/large";
+const LEASE: i64 = 0x4057;
+const BATCH: usize = 64;
+
+/// The ports of one gateway, or of etcd alone.
+#[derive(Clone, Debug)]
+pub struct Target {
+    pub etcd: SocketAddr,
+    pub consul: Option<Consul>,
+    pub dns: Option<SocketAddr>,
+    pub zookeeper: Option<SocketAddr>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Etcd,
+    /// etcd with authentication enabled. The attacker has no valid credentials.
+    EtcdLogin,
+    Consul,
+    Dns,
+    ZooKeeper,
+}
+
+/// One kind of request, repeated `in_flight` times at once on each of `connections`.
+#[derive(Clone, Debug)]
+pub struct Attack {
+    pub name: &'static str,
+    pub protocol: Protocol,
+    pub connections: usize,
+    pub in_flight: usize,
+    action: Action,
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    Call(Method, Bytes),
+    /// Sends a call with this metadata.
+    CallWith(&'static str, &'static str, Method, Bytes),
+    /// Posts JSON to the etcd port on a new connection. `RANDOM` is replaced with a number.
+    Json(&'static str, String),
+    /// The first connection rewrites keys, and the others open watches of them.
+    Watches,
+    Renewals,
+    Consul(http::Method, String, String),
+    Dns,
+    ZooKeeper(Request),
+    ZooKeeperWatches,
+}
+
+/// Returns all attacks.
+pub fn attacks() -> Vec<Attack> {
+    use Protocol::{Consul, Dns, Etcd, EtcdLogin, ZooKeeper};
+    fn call(method: Method, message: impl Message) -> Action {
+        Action::Call(method, message.encode_to_vec().into())
+    }
+    let list = pb::RangeRequest {
+        serializable: true,
+        ..request::list(&SMALL)
+    };
+    let filtered = pb::RangeRequest {
+        min_mod_revision: i64::MAX,
+        ..list.clone()
+    };
+    let sorted = pb::RangeRequest {
+        sort_order: 2,
+        sort_target: 4,
+        limit: 1,
+        ..list
+    };
+    let reads = |count| vec![request::op_range(request::get(LARGE)); count];
+    let with_write = |mut operations: Vec<_>| {
+        operations.push(request::op_put("hostile/mark", ""));
+        request::txn(operations)
+    };
+    let scan = request::txn(vec![request::op_range(filtered.clone())]);
+    let rewrite = pb::PutRequest {
+        ignore_value: true,
+        ..request::put(LARGE, "")
+    };
+    let lock = v3lockpb::LockRequest {
+        name: "hostile/small".into(),
+        lease: LEASE,
+    };
+    let login = pb::AuthenticateRequest {
+        name: "root".into(),
+        password: "guess".into(),
+    };
+    let base64 = |key: &[u8]| BASE64_STANDARD.encode(key);
+    let json_list = json!({"key": base64(&SMALL), "range_end": base64(&filtered.range_end), "serializable": true});
+    let guess = json!({"name": "root", "password": "guessRANDOM"});
+    let get = |path: String| Action::Consul(http::Method::GET, path, String::new());
+    let filter = vec!["Service.Port==1"; 200].join("+or+");
+    let trees = json!(vec![
+        json!({"KV": {"Verb": "get-tree", "Key": "hostile/"}});
+        8
+    ])
+    .to_string();
+    let children = Request::GetChildren {
+        path: "/hostile".into(),
+        watch: false,
+    };
+    let multi = Request::MultiRead {
+        operations: Operations(vec![children.clone(); 1000]),
+    };
+    let set = Request::SetData {
+        path: "/hostile".into(),
+        data: Some(vec![0; 100_000].into()),
+        version: -1,
+    };
+    let rows = [
+        (
+            "point-reads",
+            Etcd,
+            16,
+            1200,
+            call(Method::KvRange, request::get("hostile/mark")),
+        ),
+        (
+            "filtered-ranges",
+            Etcd,
+            16,
+            1000,
+            call(Method::KvRange, filtered),
+        ),
+        ("sorted-ranges", Etcd, 200, 1, call(Method::KvRange, sorted)),
+        (
+            "json-lists",
+            Etcd,
+            32,
+            1,
+            Action::Json("/v3/kv/range", json_list.to_string()),
+        ),
+        (
+            "local-transactions",
+            Etcd,
+            12,
+            1,
+            call(Method::KvTxn, request::txn(reads(100))),
+        ),
+        (
+            "repeated-reads",
+            Etcd,
+            12,
+            1,
+            call(Method::KvTxn, with_write(reads(100))),
+        ),
+        (
+            "large-transactions",
+            Etcd,
+            32,
+            1,
+            call(Method::KvTxn, with_write(reads(30))),
+        ),
+        (
+            "scanning-transactions",
+            Etcd,
+            16,
+            16,
+            call(Method::KvTxn, scan.clone()),
+        ),
+        (
+            "cancelled-transactions",
+            Etcd,
+            16,
+            16,
+            Action::CallWith(
+                "grpc-timeout",
+                "20m",
+                Method::KvTxn,
+                scan.encode_to_vec().into(),
+            ),
+        ),
+        (
+            "small-writes",
+            Etcd,
+            16,
+            1000,
+            call(Method::KvPut, request::put("hostile/mark", "x")),
+        ),
+        ("large-writes", Etcd, 16, 4, call(Method::KvPut, rewrite)),
+        ("locks", Etcd, 16, 16, call(Method::LockLock, lock)),
+        (
+            "lease-keys",
+            Etcd,
+            16,
+            16,
+            call(
+                Method::LeaseTimeToLive,
+                pb::LeaseTimeToLiveRequest {
+                    id: LEASE,
+                    keys: true,
+                },
+            ),
+        ),
+        ("renewals", Etcd, 16, 4, Action::Renewals),
+        ("hashes", Etcd, 16, 16, call(Method::MaintenanceHashKv, ())),
+        ("watches", Etcd, 5, 1, Action::Watches),
+        (
+            "logins",
+            EtcdLogin,
+            4,
+            500,
+            call(Method::AuthAuthenticate, login),
+        ),
+        (
+            "json-logins",
+            EtcdLogin,
+            200,
+            1,
+            Action::Json("/v3/auth/authenticate", guess.to_string()),
+        ),
+        (
+            "forged-tokens",
+            EtcdLogin,
+            16,
+            100,
+            Action::CallWith(
+                "token",
+                "forged.999999999",
+                Method::KvTxn,
+                scan.encode_to_vec().into(),
+            ),
+        ),
+        (
+            "consul-lists",
+            Consul,
+            64,
+            1,
+            get("/v1/kv/hostile/?recurse&stale".into()),
+        ),
+        (
+            "consul-filters",
+            Consul,
+            64,
+            1,
+            get(format!("/v1/health/service/hostile?stale&filter={filter}")),
+        ),
+        (
+            "consul-transactions",
+            Consul,
+            16,
+            1,
+            Action::Consul(http::Method::PUT, "/v1/txn?stale".into(), trees),
+        ),
+        ("dns", Dns, 16, 16, Action::Dns),
+        (
+            "zookeeper-lists",
+            ZooKeeper,
+            64,
+            1,
+            Action::ZooKeeper(children),
+        ),
+        (
+            "zookeeper-multi-reads",
+            ZooKeeper,
+            16,
+            1,
+            Action::ZooKeeper(multi),
+        ),
+        ("zookeeper-writes", ZooKeeper, 16, 1, Action::ZooKeeper(set)),
+        (
+            "zookeeper-watches",
+            ZooKeeper,
+            500,
+            1,
+            Action::ZooKeeperWatches,
+        ),
+    ];
+    let attack = |(name, protocol, connections, in_flight, action)| Attack {
+        name,
+        protocol,
+        connections,
+        in_flight,
+        action,
+    };
+    rows.map(attack).into()
+}
+
+impl Target {
+    /// Stores what the attacks of `protocol` read: `keys` keys for etcd, and fewer for the others.
+    pub async fn fill(&self, protocol: Protocol, keys: usize) -> Result<()> {
+        let batches = |count: usize| (0..count).step_by(BATCH).map(|first| first..first + BATCH);
+        match protocol {
+            Protocol::Etcd | Protocol::EtcdLogin => {
+                let client = self.connect()?;
+                // The lease exists if this is not the first attack.
+                let _ = client
+                    .lease_grant(pb::LeaseGrantRequest {
+                        id: LEASE,
+                        ttl: 86_400,
+                    })
+                    .await;
+                client.write(LARGE, vec![b'x'; 1 << 20]).await?;
+                for batch in batches(keys) {
+                    client.txn(small_puts(batch, LEASE)).await?;
+                }
+            }
+            Protocol::Consul | Protocol::Dns => {
+                let consul = self.consul.context("no Consul port")?;
+                for batch in batches(keys / 4) {
+                    let set = |n| json!({"KV": {"Verb": "set", "Key": format!("hostile/{n}")}});
+                    consul
+                        .put(
+                            "/v1/txn",
+                            &json!(Vec::from_iter(batch.map(set))).to_string(),
+                        )
+                        .await?;
+                }
+                let register = |n: usize| async move {
+                    let address = format!("10.0.{}.{}", n / 256, n % 256);
+                    let body = json!({"Node": format!("hostile-{n}"), "Address": address, "Service": {"Service": "hostile", "Port": 80}});
+                    consul
+                        .put("/v1/catalog/register", &body.to_string())
+                        .await
+                        .map(drop)
+                };
+                stream::iter(0..keys / 8)
+                    .map(register)
+                    .buffer_unordered(16)
+                    .try_collect::<()>()
+                    .await?;
+            }
+            Protocol::ZooKeeper => {
+                let paths = (0..keys / 4).map(|n| format!("/hostile/{n}"));
+                let creates =
+                    Vec::from_iter(["/hostile".to_owned()].into_iter().chain(paths).map(create));
+                self.open_session().await?.pipeline(&creates).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn connect(&self) -> Result<Client> {
+        Client::connect(&format!("http://{}", self.etcd))
+    }
+
+    pub async fn open_session(&self) -> Result<ZooKeeper> {
+        let stream = TcpStream::connect(self.zookeeper.context("no ZooKeeper port")?).await?;
+        stream.set_nodelay(true)?;
+        let request = ConnectRequest {
+            timeout_ms: 30_000,
+            password: vec![0; 16].into(),
+            ..Default::default()
+        };
+        Ok(ZooKeeper::connect(stream, request, false).await?)
+    }
+
+    /// Asks for the A records of `name` over UDP. Returns whether the response is complete.
+    pub async fn resolve(&self, name: &str) -> Result<bool> {
+        let (socket, mut query, mut header) = (
+            UdpSocket::bind("127.0.0.1:0").await?,
+            DnsMessage::query(),
+            [0; 12],
+        );
+        query.add_query(Query::query(name.parse()?, RecordType::A));
+        socket
+            .send_to(&query.to_vec()?, self.dns.context("no DNS port")?)
+            .await?;
+        timeout(Duration::from_secs(1), socket.recv(&mut header)).await??;
+        Ok(header[2] & 2 == 0)
+    }
+}
+
+/// An attack in progress. Dropping it ends the attack.
+pub struct Attacker {
+    served: Arc<AtomicU64>,
+    _stop: oneshot::Sender<()>,
+}
+
+impl Attacker {
+    /// How many of its requests have succeeded.
+    pub fn served(&self) -> u64 {
+        self.served.load(Relaxed)
+    }
+}
+
+impl Attack {
+    /// Starts the attack on a thread with a low priority, because a real attacker has its own machine. It continues
+    /// whatever the responses are.
+    pub fn start(self, target: Target) -> Result<Attacker> {
+        let ((_stop, stopped), served) = (oneshot::channel(), Arc::<AtomicU64>::default());
+        let (runtime, counter) = (
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?,
+            served.clone(),
+        );
+        std::thread::spawn(move || {
+            let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), 10);
+            runtime.block_on(async {
+                tokio::select! {
+                    result = self.run(&target, &counter) => result.expect("the target's address is valid"),
+                    _ = stopped => {}
+                }
+            });
+        });
+        Ok(Attacker { served, _stop })
+    }
+
+    async fn run(&self, target: &Target, served: &AtomicU64) -> Result<()> {
+        let clients = (0..self.connections)
+            .map(|_| target.connect())
+            .collect::<Result<Vec<_>>>()?;
+        let repeat = async |(number, client)| loop {
+            match self.attempt(target, number, client, served).await {
+                Ok(()) => _ = served.fetch_add(1, Relaxed),
+                // The attacker shares its machine with the victim, so it must not just spin on cheap refusals.
+                Err(_) => sleep(Duration::from_millis(self.in_flight.min(500) as u64)).await,
+            }
+        };
+        let attempts = clients
+            .iter()
+            .enumerate()
+            .flat_map(|client| std::iter::repeat_n(client, self.in_flight));
+        join_all(attempts.map(repeat)).await;
+        Ok(())
+    }
+
+    async fn attempt(
+        &self,
+        target: &Target,
+        number: usize,
+        client: &Client,
+        served: &AtomicU64,
+    ) -> Result<()> {
+        match &self.action {
+            Action::Call(method, message) => {
+                drop(client.unary_bytes(method.path(), message.clone()).await?)
+            }
+            Action::CallWith(key, value, method, message) => {
+                client
+                    .with(key, value)?
+                    .unary_bytes(method.path(), message.clone())
+                    .await?;
+            }
+            Action::Json(path, body) => {
+                let body = body.replace("RANDOM", &fastrand::u64(..).to_string());
+                ensure!(
+                    plain_http::post(target.etcd, path, body)
+                        .await?
+                        .status
+                        .is_success()
+                );
+            }
+            Action::Watches if number == 0 => {
+                let nested =
+                    (0..20).map(|n| request::op_txn(small_puts(n * BATCH..(n + 1) * BATCH, 0)));
+                client.txn(request::txn(nested.collect())).await?;
+            }
+            Action::Watches => {
+                let mut stream = client.stream_bytes(Method::Watch.path());
+                for n in 0..60_000 {
+                    let (key, range_end) = (SMALL, format!("hostile/t{number}-{n}").into());
+                    let filters = vec![pb::watch_create_request::FilterType::Noput.into()];
+                    let create = pb::WatchCreateRequest {
+                        key,
+                        range_end,
+                        filters,
+                        ..Default::default()
+                    };
+                    let request_union =
+                        Some(pb::watch_request::RequestUnion::CreateRequest(create));
+                    stream.send(pb::WatchRequest { request_union }.encode_to_vec().into());
+                }
+                while stream.next().await.is_ok() {}
+            }
+            Action::Renewals => {
+                let mut stream = client.stream_bytes(Method::LeaseKeepAlive.path());
+                let renewal = Bytes::from(pb::LeaseKeepAliveRequest { id: LEASE }.encode_to_vec());
+                (0..256).for_each(|_| stream.send(renewal.clone()));
+                loop {
+                    stream.next().await?;
+                    stream.send(renewal.clone());
+                    served.fetch_add(1, Relaxed);
+                }
+            }
+            Action::Consul(method, path, body) => {
+                let consul = target.consul.context("no Consul port")?;
+                ensure!(
+                    consul
+                        .request(method.clone(), path, body)
+                        .await?
+                        .status
+                        .is_success()
+                );
+            }
+            Action::Dns => ensure!(target.resolve("hostile.service.consul.").await?),
+            Action::ZooKeeper(request) => {
+                let mut session = target.open_session().await?;
+                loop {
+                    let responses = session.pipeline(&vec![request.clone(); 16]).await?;
+                    served.fetch_add(
+                        responses
+                            .iter()
+                            .filter(|response| response.header.error == 0)
+                            .count() as u64,
+                        Relaxed,
+                    );
+                }
+            }
+            Action::ZooKeeperWatches if number == 0 => {
+                let set = |n| Request::SetData {
+                    path: format!("/hostile/{n}"),
+                    data: None,
+                    version: -1,
+                };
+                let operations = Operations((0..4000).map(set).collect());
+                target
+                    .open_session()
+                    .await?
+                    .call(Request::Multi { operations })
+                    .await?;
+            }
+            Action::ZooKeeperWatches => {
+                let mut session = target.open_session().await?;
+                session
+                    .call(Request::AddWatch {
+                        path: "/hostile".into(),
+                        mode: 1,
+                    })
+                    .await?;
+                // Reading the events would take more of the machine than sending them.
+                sleep(Duration::from_secs(3)).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn small_puts(numbers: std::ops::Range<usize>, lease: i64) -> pb::TxnRequest {
+    let put = |n| pb::PutRequest {
+        lease,
+        ..request::put(
+            format!("hostile/small/{n:07}"),
+            fastrand::u128(..).to_string(),
+        )
+    };
+    request::txn(numbers.map(put).map(request::op_put_request).collect())
+}
+
+/// Creates a persistent znode that everyone may use.
+pub fn create(path: String) -> Request {
+    Request::Create {
+        node: NewNode {
+            path,
+            data: None,
+            acl: Acl::world(Acl::ALL),
+            flags: 0,
+        },
+    }
+}
