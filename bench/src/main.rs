@@ -9,6 +9,7 @@ mod delay;
 mod failover;
 mod gateway;
 mod grpc;
+mod hostile;
 mod load;
 mod measure;
 mod mirror;
@@ -72,6 +73,8 @@ enum Command {
     Move(moves::Options),
     /// Compare synchronous mode and automatic failover with a stretched etcd cluster.
     Failover(failover::Options),
+    /// Measure what a hostile client does to a well-behaved one, with Meridian and with etcd alone.
+    Hostile(hostile::Options),
     /// Send load to any running etcd endpoint without TLS.
     Load(workload::Options),
     /// Answer every gRPC call with a fixed response.
@@ -86,9 +89,11 @@ fn main() -> Result<()> {
     let cli = Cli::parse();
     let mut runtime = match cli.command {
         // One thread for the load leaves the other cores to the server.
-        Command::Gateway(_) | Command::Query(_) | Command::Zookeeper(_) | Command::Load(_) => {
-            Builder::new_current_thread()
-        }
+        Command::Gateway(_)
+        | Command::Query(_)
+        | Command::Zookeeper(_)
+        | Command::Hostile(_)
+        | Command::Load(_) => Builder::new_current_thread(),
         Command::Relay(_)
         | Command::Mirror(_)
         | Command::Move(_)
@@ -130,6 +135,7 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Failover(options) => {
             failover::run(options, cli.quick, &launcher()?, report).await?
         }
+        Command::Hostile(options) => hostile::run(options, cli.quick, &launcher()?, report).await?,
         Command::Load(options) => workload::run(options, report).await?,
         Command::Echo {
             listen,

@@ -14,7 +14,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     campaign::Campaign,
-    deployment::{Deployment, Network, Roles, poll},
+    consul::Consul,
+    deployment::{Component, Deployment, Network, Roles, poll},
+    hostile::{self, Attack, Attacker, Protocol, Target},
     linearize,
     sites::REGIONS,
 };
@@ -30,6 +32,9 @@ const EPOCHS_PER_FAILOVER: u64 = 10_000;
 
 /// Longer than the home's lease, so that faults also end just before and during a takeover.
 const HOLD_MS_MAX: u64 = 9_000;
+/// The hostile client has less data and fewer requests than in the benchmark, because fifteen servers share the machine.
+const HOSTILE_KEYS: usize = 2000;
+const HOSTILE_DIVISOR: usize = 4;
 
 #[tokio::test]
 async fn synchronous_sites_survive_every_fault() -> Result<()> {
@@ -61,6 +66,7 @@ async fn synchronous_sites_survive_every_fault() -> Result<()> {
         roles: sites.settle().await?,
         sites,
         network,
+        attacks: Vec::new(),
         rng: fastrand::Rng::with_seed(campaign.seed),
         started: Instant::now(),
         summary: Summary::default(),
@@ -130,6 +136,8 @@ struct Run {
     sites: Deployment,
     network: Network,
     roles: Roles,
+    /// Empty in the short run, which shares its machine with other tests.
+    attacks: Vec<Attack>,
     rng: fastrand::Rng,
     started: Instant,
     summary: Summary,
@@ -150,6 +158,19 @@ impl Run {
                 .await?;
             }
             return Ok(());
+        }
+        for protocol in [Protocol::Etcd, Protocol::Consul] {
+            self.target(Component::Gateway)?
+                .fill(protocol, HOSTILE_KEYS)
+                .await?;
+            let attacks = hostile::attacks()
+                .into_iter()
+                .filter(|attack| attack.protocol == protocol);
+            // The checks need the whole history, so nothing is compacted, and floods of writes would fill the disk.
+            self.attacks
+                .extend(attacks.filter(|attack| {
+                    !attack.name.ends_with("-writes") && attack.name != "watches"
+                }));
         }
         while !campaign.is_over(self.started) {
             let next = self.summary.rounds % kinds.len();
@@ -183,6 +204,7 @@ impl Run {
             REGIONS[home], REGIONS[in_sync]
         ));
         let clients = Clients::start(&self.sites, home, round, &mut self.rng).await?;
+        let _attacker = self.attack()?;
         self.hold(1_500).await;
         let is_lossless = verdict::wait_for_promise(&self.sites, fault.other_regions()[0]).await?;
         self.summary.lossless_promises += usize::from(is_lossless);
@@ -238,6 +260,44 @@ impl Run {
             .for_each(|violation| self.report(violation));
         self.roles = self.sites.settle().await?;
         Ok(())
+    }
+
+    /// Starts the hostile client at the home's gateway or one of its hubs.
+    fn attack(&mut self) -> Result<Option<Attacker>> {
+        let Some(mut attack) = self.rng.choice(&self.attacks).cloned() else {
+            return Ok(None);
+        };
+        let part = if self.rng.bool() {
+            Component::Gateway
+        } else {
+            Component::Hub(self.rng.usize(..2))
+        };
+        self.log(&format!("  attacking {part:?} with {}", attack.name));
+        count(&mut self.summary.operations, "attacks", 1);
+        for count in [&mut attack.connections, &mut attack.in_flight] {
+            *count = count.div_ceil(HOSTILE_DIVISOR);
+        }
+        Ok(Some(attack.start(self.target(part)?)?))
+    }
+
+    fn target(&self, part: Component) -> Result<Target> {
+        let (home, consul) = (
+            self.roles.home,
+            Consul {
+                address: self.sites.consul[self.roles.home],
+            },
+        );
+        let etcd = self
+            .sites
+            .url(home, part)
+            .trim_start_matches("http://")
+            .parse()?;
+        Ok(Target {
+            etcd,
+            consul: Some(consul),
+            dns: None,
+            zookeeper: None,
+        })
     }
 
     async fn inject(&mut self, fault: Fault) -> Result<()> {

@@ -11,7 +11,7 @@ const PROFILE: &str = "dist";
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
     /// Benchmark to run. See bench/README.md.
-    #[arg(value_parser = ["gateway", "relay", "query", "move", "failover", "mirror", "zookeeper"])]
+    #[arg(value_parser = ["gateway", "relay", "query", "move", "failover", "mirror", "zookeeper", "hostile"])]
     name: String,
     /// Options for the benchmark, such as `--quick` or `--json FILE`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]

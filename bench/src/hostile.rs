@@ -1,0 +1,328 @@
+//! Attacks the gateway of the home's hub with each of the most expensive requests, beside a well-behaved client
+//! from the same address. etcd alone gets the same attacks.
+
+use std::{
+    cell::{Cell, RefCell},
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use meridian_testkit::{
+    ports,
+    process::Process,
+    wait::{TIMEOUT, eventually},
+};
+use meridian_tests::{
+    client::{Client, PASSWORD},
+    consul::Consul,
+    hostile::{self, Attack, Protocol, Target},
+    pki::NodeCertificate,
+    plain_http, users,
+};
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    load::Schedule,
+    measure::{Latencies, Latency, peak_mib},
+    report::{Goal, Report},
+    servers::{Cluster, Launcher, endpoints},
+};
+
+/// The well-behaved client's requests per second, and its timeout, which is etcdctl's.
+const RATE: f64 = 50.0;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const P99_MS_MAX: f64 = 100.0;
+/// What `docs/limits.md` allows one address at a gateway.
+const MEMORY_MIB_MAX: f64 = 8.0 * 1024.0;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// The length of each attack [default: 20, or 5 with --quick].
+    #[arg(long)]
+    seconds: Option<u64>,
+    /// Attack a gateway behind the hub instead of the hub's own.
+    #[arg(long)]
+    behind_hub: bool,
+    /// Do not attack etcd alone.
+    #[arg(long)]
+    meridian_only: bool,
+}
+
+/// Two sites with automatic failover. `us` is the home.
+struct Installation {
+    target: Target,
+    admin: SocketAddr,
+    /// The home's hub, the standby's hub, and possibly a gateway.
+    nodes: Vec<Process>,
+    /// The home, the standby and the arbiter.
+    clusters: Vec<Cluster>,
+}
+
+#[derive(Serialize)]
+struct Sample {
+    latency_ms: Latency,
+    failed: u64,
+    first_error: Option<String>,
+    hostile_served: u64,
+    etcd_mib: f64,
+}
+
+pub(crate) async fn run(
+    options: &Options,
+    quick: bool,
+    launcher: &Launcher,
+    report: &Report,
+) -> Result<()> {
+    let duration = Duration::from_secs(options.seconds.unwrap_or(if quick { 5 } else { 20 }));
+    let keys = if quick { 20_000 } else { 40_000 };
+    for attack in &hostile::attacks() {
+        let row = async {
+            let sites =
+                Installation::start(launcher, options.behind_hub, attack.protocol, keys).await?;
+            let mut samples = vec![(
+                "meridian",
+                measure(attack, &sites.target, &sites.clusters[0], duration).await?,
+            )];
+            let epoch = plain_http::admin_json(sites.admin, "/move.json").await?["epoch"].as_u64();
+            let memory = sites
+                .nodes
+                .iter()
+                .map(|node| peak_mib(node.id()))
+                .collect::<Result<Vec<_>>>()?;
+            drop(sites);
+            if matches!(attack.protocol, Protocol::Etcd | Protocol::EtcdLogin)
+                && !options.meridian_only
+            {
+                let cluster = launcher.cluster(1, true).await?;
+                let target = etcd_alone(&cluster);
+                prepare_cluster(&target, attack.protocol, keys).await?;
+                samples.push(("etcd", measure(attack, &target, &cluster, duration).await?));
+            }
+            let compare = |metric, unit, value: fn(&Sample) -> f64, goal| {
+                let values = samples
+                    .iter()
+                    .map(|(system, sample)| (*system, value(sample)));
+                report.compare(format!("{}: {metric}", attack.name), unit, values, goal);
+            };
+            samples.iter().for_each(|(system, sample)| {
+                report.detail(format!("{}, {system}", attack.name), sample)
+            });
+            compare(
+                "p99",
+                "ms",
+                |sample| sample.latency_ms.p99,
+                Goal::AtMost(P99_MS_MAX),
+            );
+            compare(
+                "failed",
+                "",
+                |sample| sample.failed as f64,
+                Goal::AtMost(0.0),
+            );
+            compare("etcd's memory", "MiB", |sample| sample.etcd_mib, Goal::None);
+            let memory = memory.into_iter().fold(0.0, f64::max);
+            report.value(
+                format!("{}: memory", attack.name),
+                "MiB",
+                memory,
+                Goal::AtMost(MEMORY_MIB_MAX),
+            );
+            report.value(
+                format!("{}: failovers", attack.name),
+                "",
+                f64::from(epoch != Some(1)),
+                Goal::AtMost(0.0),
+            );
+            Ok(())
+        };
+        report.section(attack.name, row).await;
+    }
+    Ok(())
+}
+
+async fn measure(
+    attack: &Attack,
+    target: &Target,
+    cluster: &Cluster,
+    duration: Duration,
+) -> Result<Sample> {
+    let mut client = target.connect()?;
+    if attack.protocol == Protocol::EtcdLogin {
+        client = users::login(&client, "root").await?;
+    }
+    client.write("good", "x").await?;
+    let attacker = attack.clone().start(target.clone())?;
+    let (latencies, failed, first_error) = (
+        RefCell::new(Latencies::default()),
+        Cell::new(0),
+        RefCell::new(None),
+    );
+    let request = async |number| {
+        let started = Instant::now();
+        let result = timeout(
+            REQUEST_TIMEOUT,
+            behave(attack.protocol, target, &client, number),
+        )
+        .await;
+        // A login takes as long as etcd's bcrypt, so only its success counts.
+        if !is_login(attack.protocol, number) {
+            latencies.borrow_mut().record(started.elapsed());
+        }
+        if let Err(error) = result.map_err(Into::into).flatten() {
+            failed.set(failed.get() + 1);
+            first_error.borrow_mut().get_or_insert(format!("{error:#}"));
+        }
+        Ok(())
+    };
+    Schedule::Rate(RATE, duration).run(1000, request).await?;
+    Ok(Sample {
+        latency_ms: latencies.into_inner().percentiles(),
+        failed: failed.get(),
+        first_error: first_error.into_inner(),
+        hostile_served: attacker.served(),
+        etcd_mib: peak_mib(cluster.members[0].process.id())?,
+    })
+}
+
+fn is_login(protocol: Protocol, number: usize) -> bool {
+    protocol == Protocol::EtcdLogin && number % RATE as usize == 25
+}
+
+/// Writes and reads on one etcd connection, and makes every third request on a new connection of `protocol`.
+async fn behave(protocol: Protocol, target: &Target, client: &Client, number: usize) -> Result<()> {
+    match (number % 3, protocol, target.consul) {
+        _ if is_login(protocol, number) => drop(users::token(&target.connect()?, "root").await?),
+        (0, ..) => drop(client.write("good", "x").await?),
+        (2, Protocol::Etcd, _) => drop(target.connect()?.revision().await?),
+        (2, Protocol::Consul, Some(consul)) => drop(consul.get("/v1/kv/hostile/1").await?),
+        (2, Protocol::Dns, _) => {
+            ensure!(target.resolve("hostile-1.node.consul.").await?, "truncated")
+        }
+        (2, Protocol::ZooKeeper, _) => {
+            let response = target
+                .open_session()
+                .await?
+                .call(hostile::create(format!("/good-{number}")))
+                .await?;
+            response.parse::<String>()?;
+        }
+        _ => drop(client.revision().await?),
+    }
+    Ok(())
+}
+
+fn etcd_alone(cluster: &Cluster) -> Target {
+    Target {
+        etcd: cluster.leader(),
+        consul: None,
+        dns: None,
+        zookeeper: None,
+    }
+}
+
+async fn prepare_cluster(target: &Target, protocol: Protocol, keys: usize) -> Result<()> {
+    target.fill(protocol, keys).await?;
+    if protocol == Protocol::EtcdLogin {
+        users::enable_through(&target.connect()?).await?;
+    }
+    Ok(())
+}
+
+impl Installation {
+    async fn start(
+        launcher: &Launcher,
+        behind_hub: bool,
+        protocol: Protocol,
+        keys: usize,
+    ) -> Result<Self> {
+        let mut clusters = Vec::new();
+        for _ in 0..3 {
+            clusters.push(launcher.cluster(1, true).await?);
+        }
+        let [us, eu, us_uplink, eu_uplink, etcd, http, dns, zookeeper] = ports::free()?;
+        let mut frontends = format!("[gateway.etcd]\nlisten = '{etcd}'\n");
+        frontends += &match protocol {
+            Protocol::Etcd | Protocol::EtcdLogin => String::new(),
+            Protocol::Consul | Protocol::Dns => {
+                format!("[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'\n")
+            }
+            Protocol::ZooKeeper => format!("[gateway.zookeeper]\nlisten = '{zookeeper}'\n"),
+        };
+        let login = match protocol {
+            Protocol::EtcdLogin => {
+                users::login_config(&launcher.new_dir("login")?, "root", PASSWORD)?
+            }
+            _ => String::new(),
+        };
+        let mut files = Vec::new();
+        for (region, hub, uplink, cluster) in [
+            ("us", us, us_uplink, &clusters[0]),
+            ("eu", eu, eu_uplink, &clusters[1]),
+        ] {
+            let tables = format!(
+                "[home]\n{login}\n{}[hub]\nlisten = '{hub}'\n{}\
+                 [move]\nfirst = 'us'\nstate_dir = {:?}\nlisten = '{uplink}'\n\
+                 [move.sites]\nus = ['{us}']\neu = ['{eu}']\n[move.arbiter]\n{}{}",
+                endpoints(cluster.addresses()),
+                launcher.link_table(&NodeCertificate {
+                    is_hub: true,
+                    ..NodeCertificate::node(region, "hub")
+                })?,
+                launcher.new_dir("state")?,
+                endpoints(clusters[2].addresses()),
+                if region == "us" && !behind_hub {
+                    &frontends
+                } else {
+                    ""
+                },
+            );
+            files.push(launcher.configure(region, "hub", &tables)?);
+        }
+        if behind_hub {
+            let link = launcher.link_table(&NodeCertificate::node("us", "gateway"))?;
+            files.push(launcher.configure(
+                "us",
+                "gateway",
+                &format!("{link}hubs = ['{us}']\nlisten = '127.0.0.1:0'\n{frontends}"),
+            )?);
+        }
+        let nodes = files
+            .iter()
+            .map(|file| launcher.spawn_node(file))
+            .collect::<Result<_>>()?;
+        let target = Target {
+            etcd,
+            consul: Some(Consul { address: http }),
+            dns: Some(dns),
+            zookeeper: Some(zookeeper),
+        };
+        let (admin, client) = (files[1].admin, target.connect()?);
+        let is_in_sync = || async {
+            let status = plain_http::admin_json(admin, "/move.json").await?;
+            ensure!(status["failover"]["in_sync"] == "eu", "{status}");
+            anyhow::Ok(())
+        };
+        for file in &files {
+            eventually(TIMEOUT, "a node is ready", || {
+                plain_http::check_ready(file.admin)
+            })
+            .await?;
+        }
+        eventually(TIMEOUT, "the first write", || client.write("good", "x")).await?;
+        if protocol == Protocol::EtcdLogin {
+            users::enable_through(&etcd_alone(&clusters[1]).connect()?).await?;
+        }
+        prepare_cluster(&target, protocol, keys).await?;
+        // The standby may have dropped out of sync during the writes.
+        sleep(Duration::from_secs(1)).await;
+        eventually(TIMEOUT, "the standby is in sync", is_in_sync).await?;
+        Ok(Self {
+            target,
+            admin,
+            nodes,
+            clusters,
+        })
+    }
+}
