@@ -39,10 +39,12 @@ async fn start(home: &Cluster, name: &str, quotas: &str) -> Result<(ConsulGatewa
 }
 
 async fn wait_for_keys(node: &ConsulGateway, keys: usize) -> Result<()> {
-    let line = format!("meridian_quota_used{{quota=\"a\",resource=\"keys\"}} {keys}\n");
+    let line = format!(",quota=\"a\",resource=\"keys\"}} {keys}");
     eventually(TIMEOUT, &line, || async {
         let metrics = plain_http::get(node.gateway.admin, "/metrics").await?.body;
-        ensure!(String::from_utf8_lossy(&metrics).contains(&line));
+        let is_usage =
+            |text: &str| text.starts_with("meridian_quota_used") && text.ends_with(&line);
+        ensure!(String::from_utf8_lossy(&metrics).lines().any(is_usage));
         Ok(())
     })
     .await
