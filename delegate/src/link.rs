@@ -12,6 +12,8 @@ mod identity;
 mod peers;
 mod quota;
 mod signing;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 mod stream;
 mod tls;
 mod verify;

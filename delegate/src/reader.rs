@@ -87,6 +87,7 @@ impl Log for RelayLog {
             changes: relay.changes(),
             cluster_id: relay.cluster_id(),
             discards: relay.discards(),
+            retractions: relay.retractions(),
             epoch: epoch.or_else(|| relay.at().map(|at| at.epoch)),
             relay,
             origin: self.origin.clone(),
@@ -112,6 +113,8 @@ struct Reader {
     cluster_id: ClusterId,
     /// [`Relay::discards`] when this reader started.
     discards: u64,
+    /// [`Relay::retractions`] at the same time.
+    retractions: u64,
     /// The epoch of the revisions delivered so far, if known.
     epoch: Option<Epoch>,
     /// Set after a cache miss, until the reader has caught up.
@@ -181,6 +184,9 @@ impl Reader {
         }
         self.cluster_id = cluster_id;
         self.check_divergence()?;
+        if self.reads_unreleased && self.relay.retractions() != self.retractions {
+            return Err(unavailable("its unreleased revisions must be read again"));
+        }
         match self.relay.seek(self.next_revision, None) {
             Ok(cursor) => {
                 let decoder = Decoder::new();

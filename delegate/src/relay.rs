@@ -88,6 +88,8 @@ struct State {
     newest_epoch: Epoch,
     /// How many times the log was discarded because its history differed from the home's.
     discards: u64,
+    /// How many times unreleased revisions were removed.
+    retractions: u64,
     /// The last revision that clients may see, if the relay is gated. Never beyond the window's position.
     released: Option<Revision>,
     /// The regions whose hubs get unreleased revisions. `None` at a delegate, which relays everything.
@@ -120,6 +122,7 @@ impl Relay {
                 epoch_is_assumed: false,
                 newest_epoch: Epoch::ZERO,
                 discards: 0,
+                retractions: 0,
                 released: None,
                 unreleased_to: None,
             }),
@@ -307,6 +310,27 @@ impl Relay {
     /// How often [`Relay::discard`] was called.
     pub(crate) fn discards(&self) -> u64 {
         self.state.lock().discards
+    }
+
+    /// The position before the window's unreleased revisions, if it has any.
+    pub(crate) fn before_unreleased(&self) -> Option<Position> {
+        let state = self.state.lock();
+        let at = state.window.position()?;
+        let revision = state.released?.max(state.window.first()?.previous());
+        (revision < at.revision).then_some(Position { revision, ..at })
+    }
+
+    /// Like [`Relay::reset_to`], but also fails the readers of unreleased revisions.
+    pub(crate) fn retract_to(&self, position: Position) {
+        self.reset_with(|state| {
+            state.retractions += 1;
+            state.window.reset_to(position);
+        });
+    }
+
+    /// How often [`Relay::retract_to`] was called.
+    pub(crate) fn retractions(&self) -> u64 {
+        self.state.lock().retractions
     }
 
     fn reset_with(&self, change: impl FnOnce(&mut State)) {

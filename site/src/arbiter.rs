@@ -267,10 +267,17 @@ impl ArbiterClient {
     /// Whether the standby in `region` can have revisions that clients were promised to keep.
     pub(crate) fn may_have_confirmed(&self, region: &str) -> bool {
         let machine = &self.state.lock().machine;
-        machine.policy().standbys.includes(region)
-            && machine
-                .record()
-                .is_none_or(|record| record.in_sync.as_deref() == Some(region))
+        match machine.policy().standbys {
+            RequiredStandbys::Any => self.config.is_synchronous(),
+            // A new hub requires all standbys. While none is in sync, its predecessor may have accepted any.
+            RequiredStandbys::All(required) => {
+                required.contains(region)
+                    && machine.record().is_none_or(|record| match &record.in_sync {
+                        Some(in_sync) => in_sync == region,
+                        None => machine.waits_for_standby(),
+                    })
+            }
+        }
     }
 
     /// Returns the standby that the arbiter records as in sync in `epoch`, and a revision that it has stored.

@@ -20,7 +20,10 @@ pub(crate) async fn run(cx: Arc<Context>) {
     let (cx, config) = (&*cx, cx.parts.config.failover);
     let position = |region: &str| cx.parts.standbys.position(region).unwrap_or(Revision::ZERO);
     // A home that has lost revisions lets its lease expire, and keeps its standby recorded as in sync.
-    let is_intact = || cx.history.lock().blocking.is_none();
+    let is_intact = || {
+        planted!(RenewsAfterDataLoss, return true);
+        cx.history.lock().blocking.is_none()
+    };
     let probes = cx
         .arbiter
         .run_probes(&cx.local.members, &cx.parts.gate.load, position, is_intact);

@@ -186,6 +186,7 @@ impl Timeouts {
     /// How long after its election a hub's predecessor can still send a write. A switchover does not start before
     /// then, because that write would miss the new home.
     pub(crate) fn late_write(&self) -> Duration {
+        planted!(SwitchoverIgnoresLateWrites, return Duration::ZERO);
         with_drift(self.send_grace + SEND_DELAY_MAX)
     }
 }

@@ -357,6 +357,13 @@ impl Gate {
             // A switchover waits for the mirror, which needs lease lookups.
             Writes::Drained => request.class != CallClass::LeaseReads,
         };
+        planted!(
+            WritesDuringPause,
+            return Ok(Route::Local(
+                Permit::new(&self.authority, cluster, request.class),
+                None
+            ))
+        );
         if is_paused {
             return Err(Obstacle::Authority);
         }
@@ -462,6 +469,7 @@ impl Gate {
                 Deadline::At(end) => Some(end),
                 Deadline::Never => None,
             };
+            planted!(WriteHasNoDeadline, sent.send_by = None);
         }
         let audited = request
             .class
@@ -530,6 +538,7 @@ impl Gate {
         bytes: usize,
         limit: Duration,
     ) -> Result<(), CallError> {
+        planted!(RespondsAtOnce, return Ok(()));
         if permit.failure(checks, responded).is_none() && self.standbys.allows(condition) {
             return Ok(());
         }

@@ -51,7 +51,8 @@ impl Findings {
         self.ahead.iter().map(|region| match self.blocking.as_ref() == Some(region) {
             true => format!(
                 "this site's etcd has lost revisions that {region} has stored, so it does not serve. Let {region} take over, \
-                 with `meridian move failover` if there is no arbiter. To keep this site's data instead, empty {region}'s etcd"
+                 with `meridian move failover` unless it does so by itself. To keep this site's data instead, empty {region}'s \
+                 etcd and restart its hubs"
             ),
             false => format!(
                 "this site's etcd has lost revisions that only {region} has, and has continued without them. Save a snapshot \
@@ -173,6 +174,7 @@ async fn check_home(cx: &Context, epoch: Epoch) {
 
 /// Whether etcd still has the end of this hub's log after `connections` connections.
 async fn check_own_log(cx: &Context, connections: u64) -> Result<bool, CallError> {
+    planted!(TrustsNewConnection, return Ok(true));
     let (tail, checked) = cx.parts.standbys.own_tail();
     let is_intact = checked == connections
         || tail.revision == Revision::ZERO
@@ -219,6 +221,10 @@ fn has_compared_enough(cx: &Context, since: Instant, consistent: &[String], ahea
             ..
         }
     );
+    // No standby is in sync, and an asynchronous home does not wait for one.
+    if accepts_any && !config.failover.is_synchronous() {
+        return true;
+    }
     // If any standby can confirm a write, the first to report may not be the one that did.
     let is_early = consistent.len() + ahead < config.others().count()
         && since.elapsed() < config.timeouts.standby_timeout;

@@ -12,6 +12,16 @@
 //! A switchover writes two topology records at the old home. The *fence* pauses writes and can be rolled
 //! back. The *hand-over* names the new home and is final. See `docs/decisions/`, from 0010 on.
 
+/// Runs a statement while a test has planted the bug. Other builds contain nothing of it.
+macro_rules! planted {
+    ($bug:ident, $statement:stmt) => {
+        #[cfg(test)]
+        if $crate::tests::Bug::$bug.is_planted() {
+            $statement
+        }
+    };
+}
+
 mod arbiter;
 mod authority;
 mod automatic;
@@ -47,6 +57,8 @@ mod state;
 mod status;
 mod supervisor;
 mod takeover;
+#[cfg(test)]
+mod tests;
 mod trail;
 mod verification;
 mod worker;

@@ -723,6 +723,4 @@ impl Machine {
 }
 
 #[cfg(test)]
-mod simulation;
-#[cfg(test)]
 mod tests;

@@ -357,6 +357,7 @@ impl Standbys {
             {
                 state.released = end.min(stored.max(before));
             }
+            planted!(ReleasesLogAtOnce, state.released = end);
             let is_waiting = state.released < end && state.released == before;
             state.stalled_since = is_waiting.then(|| state.stalled_since.unwrap_or(now));
             let is_stalled = state

@@ -145,6 +145,7 @@ impl Supervisor {
 
     /// Whether the home's elected hub reaches etcd, but fewer nodes reach it than are stranded at this one.
     fn should_depose(&self) -> bool {
+        planted!(KeepsUnreachableHub, return false);
         let is_home = self
             .parts
             .host

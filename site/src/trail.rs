@@ -150,6 +150,7 @@ impl Trail {
 
 /// Returns a checksum that is the same at the home and at its standbys, whatever the order of the changes.
 pub(crate) fn checksum(commit: &Commit) -> u32 {
+    planted!(PositionIsOnlyANumber, return 0);
     let records = user_records(commit).map(|record| {
         let fields = record.fields();
         let numbers = [

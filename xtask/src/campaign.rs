@@ -47,14 +47,17 @@ pub(crate) enum Campaign {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Run the deterministic simulation of automatic failover, and check that it finds deliberate bugs.
+    /// Run whole sites with seeded faults on virtual time. A seed takes a few seconds.
     FailoverSim {
         /// Number of seeds.
-        #[arg(long, default_value_t = 100_000)]
+        #[arg(long, default_value_t = 200)]
         seeds: u64,
         /// First seed.
         #[arg(long, default_value_t = 1)]
         seed: u64,
+        /// Plant one of the bugs of site/src/tests/planted.rs, to see which seeds find it.
+        #[arg(long)]
+        bug: Option<String>,
     },
     /// Run the scenarios of docs/failures.md and print the observations.
     Failures {
@@ -95,7 +98,7 @@ const ALERTS: &str = "--workspace --test moves monitoring::alerts";
 const RECIPES: &str = "--workspace --test zookeeper recipes_never";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul a_frozen_home_resumes";
-const FAILOVER_SIM: &str = "--release --package meridian-mirror --lib arbiter::machine::simulation";
+const FAILOVER_SIM: &str = "--release --package meridian-site --lib seeded_";
 const SIM: &str = "--release --package meridian-delegate --lib every_seed";
 
 impl Campaign {
@@ -141,9 +144,21 @@ impl Campaign {
             }
             Self::Recipes(options) => options.repeat(workspace, RECIPES, 2, &[""]),
             Self::Sim { seeds, seed } => once(SIM, format!("SEEDS={seeds} SEED={seed}")),
-            Self::FailoverSim { seeds, seed } => {
-                once(FAILOVER_SIM, format!("SEEDS={seeds} SEED={seed}"))
-            }
+            // A killed node's memory is not freed, so each batch gets a new process.
+            Self::FailoverSim { seeds, seed, bug } => (0..seeds).step_by(50).try_for_each(|done| {
+                let bug = bug
+                    .iter()
+                    .map(|bug| format!("BUG={bug}"))
+                    .collect::<String>();
+                once(
+                    FAILOVER_SIM,
+                    format!(
+                        "SEEDS={} SEED={} {bug}",
+                        (seeds - done).min(50),
+                        seed + done
+                    ),
+                )
+            }),
             Self::Failures { names, jobs } => once(
                 FAILURES,
                 format!("SCENARIOS={} JOBS={jobs}", names.join(",")),

@@ -11,6 +11,8 @@ mod lease;
 mod maintenance;
 mod node;
 mod services;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -38,6 +40,7 @@ use self::{
     disk::{Disk, Recovered},
     node::{Node, QUEUE_BYTES},
     state::{CommittedState, PendingState},
+    writer::Storage,
 };
 
 /// Settings of an [`EmbeddedHome`].
@@ -60,17 +63,28 @@ pub struct EmbeddedHome {
 impl EmbeddedHome {
     /// Loads the data directory, which blocks, and starts the writer. Leases get their full TTL again.
     pub fn open(config: EmbeddedConfig, tasks: &TaskGroup) -> Result<Arc<Self>, OpenError> {
-        let dir = config.dir.clone();
-        let node = Arc::new(start(config, tasks)?);
-        tasks.spawn_permanent("lease expiry", lease::expire_leases(Arc::clone(&node)));
-        let header = node.committed.header();
+        let Recovered {
+            disk,
+            identity,
+            index,
+            leases,
+        } = Disk::open(&config.dir)?;
+        let keyspaces = load(&disk)
+            .map_err(|error| OpenError::Storage(disk::file_in(&config.dir), error.into()))?;
         tracing::info!(
-            dir = %dir.display(),
-            revision = %header.revision,
-            keys = node.committed.keyspace.read(|keyspace| keyspace.len()),
+            dir = %config.dir.display(),
+            revision = %keyspaces[0].revision(),
+            keys = keyspaces[0].len(),
             "embedded home started; it is NOT replicated and only for development"
         );
-        Ok(Arc::new(Self { node, dir }))
+        let state = InitialState {
+            identity,
+            index,
+            keyspaces,
+            leases,
+            compacted: disk.compacted,
+        };
+        Ok(start(config, state, Storage::File(disk), tasks))
     }
 }
 
@@ -143,37 +157,43 @@ impl Log for EmbeddedHome {
     }
 }
 
-fn start(config: EmbeddedConfig, tasks: &TaskGroup) -> Result<Node, OpenError> {
-    let EmbeddedConfig {
-        dir,
-        name,
-        client_urls,
-    } = config;
-    let Recovered {
-        disk,
-        identity,
-        index,
-        leases,
-    } = Disk::open(&dir)?;
-    let [pending, keyspace] =
-        load(&disk).map_err(|error| OpenError::Storage(disk::file_in(&dir), error.into()))?;
-    let leases = recover_leases(&leases, &keyspace);
-    let pending = PendingState::new(pending, leases.clone(), disk.compacted);
+struct InitialState {
+    identity: ResponseHeader,
+    index: u64,
+    /// One for the writer and one for readers.
+    keyspaces: [Keyspace; 2],
+    /// Lease ids with their TTLs in seconds.
+    leases: Vec<(i64, i64)>,
+    compacted: i64,
+}
+
+fn start(
+    config: EmbeddedConfig,
+    state: InitialState,
+    storage: Storage,
+    tasks: &TaskGroup,
+) -> Arc<EmbeddedHome> {
+    let [pending, keyspace] = state.keyspaces;
+    let leases = recover_leases(&state.leases, &keyspace);
+    let pending = PendingState::new(pending, leases.clone(), state.compacted);
     let committed = Arc::new(CommittedState::new(
-        identity,
+        state.identity,
         Arc::new(SharedKeyspace::new(keyspace)),
         leases,
-        index,
+        state.index,
     ));
-    let jobs = writer::start(pending, disk, Arc::clone(&committed), tasks);
-    let queue_bytes = Arc::new(Semaphore::new(QUEUE_BYTES));
-    Ok(Node {
-        name,
-        client_urls,
+    let node = Arc::new(Node {
+        name: config.name,
+        client_urls: config.client_urls,
+        jobs: writer::start(pending, storage, Arc::clone(&committed), tasks),
         committed,
         tasks: tasks.clone(),
-        jobs,
-        queue_bytes,
+        queue_bytes: Arc::new(Semaphore::new(QUEUE_BYTES)),
+    });
+    tasks.spawn_permanent("lease expiry", lease::expire_leases(Arc::clone(&node)));
+    Arc::new(EmbeddedHome {
+        node,
+        dir: config.dir,
     })
 }
 

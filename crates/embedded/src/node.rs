@@ -62,7 +62,10 @@ impl Node {
     ) -> Result<T, CallError> {
         let job = |writer: &mut Writer, reply| {
             writer.flush()?;
-            let result = work(&mut writer.disk, writer.committed.header())?;
+            let result = match writer.storage.file() {
+                Some(disk) => work(disk, writer.committed.header())?,
+                None => Err(EtcdError::NOT_CAPABLE),
+            };
             writer.defer_reply(reply, result);
             Ok(())
         };

@@ -23,9 +23,25 @@ const BATCH_JOBS: usize = 1024;
 pub(super) type Job = Box<dyn FnOnce(&mut Writer) -> Result<(), redb::Error> + Send>;
 pub(super) type Responder<T> = oneshot::Sender<Result<T, EtcdError>>;
 
+pub(super) enum Storage {
+    File(Disk),
+    #[cfg(feature = "simulation")]
+    Memory(crate::simulation::MemoryDisk),
+}
+
+impl Storage {
+    pub(super) fn file(&mut self) -> Option<&mut Disk> {
+        match self {
+            Self::File(disk) => Some(disk),
+            #[cfg(feature = "simulation")]
+            Self::Memory(_) => None,
+        }
+    }
+}
+
 pub(super) struct Writer {
     pub(super) pending: PendingState,
-    pub(super) disk: Disk,
+    pub(super) storage: Storage,
     pub(super) committed: Arc<CommittedState>,
     /// Pending physical compactions. Each gets its response once the disk is compacted to its revision.
     pub(super) compactions: Vec<(i64, Responder<Revision>)>,
@@ -34,14 +50,14 @@ pub(super) struct Writer {
 
 pub(super) fn start(
     pending: PendingState,
-    disk: Disk,
+    storage: Storage,
     committed: Arc<CommittedState>,
     tasks: &TaskGroup,
 ) -> mpsc::Sender<Job> {
     let (sender, jobs) = mpsc::channel(QUEUE_JOBS);
-    let writer = Writer {
+    let mut writer = Writer {
         pending,
-        disk,
+        storage,
         committed,
         compactions: Vec::new(),
         replies: Vec::new(),
@@ -63,7 +79,11 @@ async fn run(mut writer: Writer, mut jobs: mpsc::Receiver<Job>, stop: Cancellati
                     return;
                 }
             }
-            () = async {}, if writer.disk.is_compacting() => {}
+            () = async {}, if writer.storage.file().is_some_and(|disk| disk.is_compacting()) => {}
+        }
+        if writer.storage.file().is_none() {
+            writer.process(batch).expect("only a file can fail");
+            continue;
         }
         writer = match tokio::task::spawn_blocking(move || writer.process(batch).map(|()| writer))
             .await
@@ -92,7 +112,11 @@ impl Writer {
         let mutations = self.pending.take_mutations();
         if !mutations.is_empty() {
             let index = self.committed.index.load(Ordering::Acquire) + mutations.len() as u64;
-            self.disk.commit(&mutations, index)?;
+            match &mut self.storage {
+                Storage::File(disk) => disk.commit(&mutations, index)?,
+                #[cfg(feature = "simulation")]
+                Storage::Memory(disk) => disk.append(&mutations),
+            }
             self.committed.publish(&mutations, index);
         }
         self.publish_sizes();
@@ -103,25 +127,29 @@ impl Writer {
     fn process(&mut self, jobs: Vec<Job>) -> Result<(), redb::Error> {
         jobs.into_iter().try_for_each(|job| job(self))?;
         self.flush()?;
-        if self.disk.is_compacting() {
-            self.disk.compact_step()?;
+        if let Some(disk) = self.storage.file().filter(|disk| disk.is_compacting()) {
+            disk.compact_step()?;
             self.publish_sizes();
         }
-        for (_, reply) in self
-            .compactions
-            .extract_if(.., |(revision, _)| self.disk.is_compacted_to(*revision))
-        {
+        let disk = self.storage.file();
+        for (_, reply) in self.compactions.extract_if(.., |(revision, _)| {
+            disk.as_ref()
+                .is_none_or(|disk| disk.is_compacted_to(*revision))
+        }) {
             let _ = reply.send(Ok(self.pending.revision()));
         }
         Ok(())
     }
 
-    fn publish_sizes(&self) {
+    fn publish_sizes(&mut self) {
+        let Some(disk) = self.storage.file() else {
+            return;
+        };
         self.committed
             .file_bytes
-            .store(self.disk.file_bytes(), Ordering::Relaxed);
+            .store(disk.file_bytes(), Ordering::Relaxed);
         self.committed
             .stored_bytes
-            .store(self.disk.stored_bytes, Ordering::Relaxed);
+            .store(disk.stored_bytes, Ordering::Relaxed);
     }
 }

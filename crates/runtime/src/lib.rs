@@ -9,6 +9,8 @@ mod clock;
 mod file;
 pub mod http_client;
 pub mod limits;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 mod tasks;
 pub mod telemetry;
 pub mod tls;

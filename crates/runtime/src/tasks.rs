@@ -268,6 +268,8 @@ impl TaskGroup {
                 guard.fail(FailureKind::Ended);
             }
         };
+        #[cfg(feature = "simulation")]
+        let body = crate::simulation::inherit(body);
         let handle = match &self.group.runtime {
             Some(runtime) => runtime.spawn(body.instrument(span)),
             None => tokio::spawn(body.instrument(span)),

@@ -26,7 +26,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 const HOME_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Bounds of the interval at which the [`Watchdog`] checks for a stalled watch.
-const MIN_STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2000 });
+const MIN_STALL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_STALL_INTERVAL: Duration = Duration::from_secs(32);
 
 /// With records of 1 KiB, this many commits take about 4 MiB, the size of one compression group.
@@ -261,7 +261,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn commits_are_relayed_from_one_watch() {
         let fixture = Fixture::new([]);
         fixture.reaches(10).await;
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn gap_reopens_the_log() {
         let fixture = Fixture::new([Fault::Gap(13)]);
         fixture.reaches(10).await;
@@ -286,7 +286,7 @@ mod tests {
         fixture.assert_complete_to(15).await;
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn duplicates_are_dropped() {
         let fixture = Fixture::new([Fault::Duplicates]);
         fixture.reaches(10).await;
@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 1);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn pump_resumes_after_errors() {
         let fixture = Fixture::new([
             Fault::FailsAfter(12),
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 4);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stalled_log_is_reopened() {
         let fixture = Fixture::new([Fault::Silent]);
         fixture.reaches(10).await;
@@ -324,7 +324,7 @@ mod tests {
         assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 2);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn compaction_resets_the_window() {
         let fixture = Fixture::new([Fault::FailsAfter(12)]);
         fixture.reaches(10).await;
@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn replaced_home_resets_the_window() {
         let fixture = Fixture::new([]);
         fixture.reaches(10).await;
@@ -362,7 +362,7 @@ mod tests {
         assert_ne!(fixture.relay.generation(), before);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn oversized_revision_resets_the_window() {
         let fixture = Fixture::new([]);
         fixture.reaches(10).await;

@@ -204,6 +204,10 @@ fn bind(
     address: SocketAddr,
     server: Option<quinn::ServerConfig>,
 ) -> Result<(quinn::Endpoint, SocketAddr), OpenError> {
+    #[cfg(feature = "simulation")]
+    if let Some(bound) = super::simulation::bind(address.port(), server.clone()) {
+        return Ok(bound);
+    }
     let failed = |source| OpenError::Bind { address, source };
     let socket = UdpSocket::bind(address).map_err(failed)?;
     let bound = socket.local_addr().map_err(failed)?;

@@ -274,6 +274,11 @@ impl SourceChooser {
         std::mem::take(&mut self.commands)
     }
 
+    /// How long a hub may be silent.
+    pub(crate) fn hub_timeout(&self) -> Duration {
+        HUB_TIMEOUT + self.grace
+    }
+
     pub(crate) fn assignment(&self) -> Option<&Assignment> {
         self.assignment.as_ref()
     }

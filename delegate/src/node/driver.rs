@@ -88,6 +88,8 @@ struct HubSession {
     /// The newest epoch that the hub has reported.
     epoch: Epoch,
     lacks_lease: bool,
+    /// The [`Driver::dial_clock`] at the session's last event.
+    last_event: Duration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -179,8 +181,25 @@ impl Driver {
         if revision != before.1 {
             self.step_source(source::Event::Advanced { revision });
         }
+        self.leave_silent_former_hub();
         self.step_hubs(hubs::Event::Tick);
         self.step_source(source::Event::Tick);
+    }
+
+    /// The source chooser monitors a hub only while it leads. A former one may restart and lead again, and its address
+    /// is not dialled while the old session lasts.
+    fn leave_silent_former_hub(&mut self) {
+        if let Some(index) = self.current_hub
+            && let Some(session) = self.sessions.get(&index)
+            && session.phase != SessionPhase::Leading
+            && self.dial_clock() > session.last_event + self.source_chooser.hub_timeout()
+        {
+            session
+                .link
+                .iter()
+                .for_each(|link| link.close("the hub is silent"));
+            self.abandon_hub(index);
+        }
     }
 
     fn on_topology(&mut self) {
@@ -242,10 +261,11 @@ impl Driver {
     }
 
     fn on_hub(&mut self, id: TaskId, event: HubEvent) {
-        let mut sessions = self.sessions.iter_mut();
+        let (now, mut sessions) = (self.dial_clock(), self.sessions.iter_mut());
         let Some((&index, session)) = sessions.find(|(_, session)| session.task.id == id) else {
             return;
         };
+        session.last_event = now;
         let address = &self.addresses[index.0];
         let is_current = self.current_hub == Some(index);
         let leads = is_current && session.phase == SessionPhase::Leading;
@@ -424,6 +444,7 @@ impl Driver {
             complaints,
             epoch: Epoch::ZERO,
             lacks_lease: false,
+            last_event: self.dial_clock(),
         };
         self.sessions.insert(index, session);
     }

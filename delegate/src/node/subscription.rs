@@ -50,7 +50,11 @@ pub(super) async fn run(
     if was_empty {
         report(StreamEvent::Up).await;
     }
-    let at = relay.wait_for(Revision::ZERO).await;
+    let end = relay.wait_for(Revision::ZERO).await;
+    // The source checks only the replica's history. If the home has lost the unreleased revisions, their numbers now
+    // belong to other commits, so fetch them again.
+    let retracted = relay.before_unreleased();
+    let at = retracted.unwrap_or(end);
     let from = at.revision.next();
     request.last_write = replica.last_write(at.epoch).map(Into::into);
     let sent_last_write = request.last_write.is_some();
@@ -60,6 +64,7 @@ pub(super) async fn run(
     let reason = match subscribe(&link, relay, from, request).await {
         Err(error) => error.to_string(),
         Ok((Ok(accepted), recv)) => {
+            retracted.into_iter().for_each(|at| relay.retract_to(at));
             enter_epoch(&node, Epoch::new(accepted.epoch));
             // Only a hub's reply can turn gating off. A delegate may reply "not gated" even in synchronous mode,
             // if it has not subscribed at the hub yet.

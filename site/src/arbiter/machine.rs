@@ -268,7 +268,7 @@ impl Machine {
     }
 
     /// Whether all writes stop while the standby is down. If so, the standby cannot fall out of sync.
-    fn waits_for_standby(&self) -> bool {
+    pub(super) fn waits_for_standby(&self) -> bool {
         self.config.is_synchronous() && !self.config.continue_without_standby
     }
 
@@ -379,11 +379,13 @@ impl Machine {
     }
 
     fn is_in_sync(&self) -> bool {
+        planted!(AnyStandbyTakesOver, return self.is_standby);
         self.record()
             .is_some_and(|record| record.in_sync.as_ref() == Some(&self.region))
     }
 
     fn have_leases_expired(&self, now: Instant) -> bool {
+        planted!(IgnoresPromises, return now >= self.renewals_expire);
         now >= self.renewals_expire.max(self.promises_expire)
     }
 

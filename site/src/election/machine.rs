@@ -172,6 +172,7 @@ impl Machine {
             true => sent,
             false => now + with_drift(self.timeouts.hub_lease),
         };
+        planted!(ElectedWithoutWaiting, self.ready_at = Some(sent));
         self.role = ElectionRole::Candidate;
         if sent >= *self.ready_at.get_or_insert(ready_at) {
             (self.role, self.exclusive_until) =

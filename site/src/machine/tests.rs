@@ -1,6 +1,16 @@
 //! Event-by-event tests of one site.
 
-use super::{simulation::config, *};
+use super::*;
+
+fn config(name: &str) -> MachineConfig {
+    let hubs = |name: &str| (name.to_owned(), vec![format!("{name}:0")]);
+    MachineConfig {
+        region: name.to_owned(),
+        configured_home: "a".to_owned(),
+        cluster_id: 7,
+        sites: ["a", "b", "c"].map(hubs).into(),
+    }
+}
 
 fn at(revision: i64) -> Revision {
     Revision::new(revision)

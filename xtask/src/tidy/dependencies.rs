@@ -62,8 +62,10 @@ pub(super) fn check(workspace: &Workspace) -> Result<Vec<String>> {
             let name = dependency.name.as_str();
             let test_support = dependency.kind == DependencyKind::Development
                 && matches!(
-                    name,
-                    "meridian-testkit" | "meridian-embedded" | "meridian-etcd-client" | "anyhow"
+                    (package.name.as_str(), name),
+                    (_, "meridian-testkit" | "meridian-embedded" | "meridian-etcd-client" | "anyhow")
+                        // Its simulation runs whole nodes.
+                        | ("meridian-site", "meridian-engine" | "meridian-etcd-api")
                 );
             if !test_support && !may_depend(package.name.trim_start_matches("meridian-"), name) {
                 problems.push(format!(

@@ -1,0 +1,101 @@
+//! Simulated processes: sets of tasks on one thread that a test can freeze and kill. Only tests enable this module.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    future::poll_fn,
+    net::IpAddr,
+    sync::Arc,
+    task::{Poll, Waker},
+};
+
+use parking_lot::Mutex;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<Process>>> = const { RefCell::new(None) };
+}
+
+/// A simulated process. A task of a [`TaskGroup`](crate::TaskGroup) belongs to the process that has started it.
+#[derive(Debug)]
+pub struct Process {
+    /// Its name in logs.
+    pub name: String,
+    /// The address of its machine.
+    pub ip: IpAddr,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    is_frozen: bool,
+    is_killed: bool,
+    last_id: u64,
+    tasks: BTreeMap<u64, Waker>,
+}
+
+impl Process {
+    /// Creates a process without tasks.
+    pub fn new(name: String, ip: IpAddr) -> Arc<Self> {
+        let state = Mutex::default();
+        Arc::new(Self { name, ip, state })
+    }
+
+    /// The process that is running on this thread.
+    pub fn current() -> Option<Arc<Self>> {
+        CURRENT.with_borrow(Clone::clone)
+    }
+
+    /// Runs `work` as this process.
+    pub fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
+        let outer = CURRENT.replace(Some(self.clone()));
+        let result = work();
+        CURRENT.set(outer);
+        result
+    }
+
+    /// Stops or resumes all tasks. They resume in a random order.
+    pub fn set_frozen(&self, is_frozen: bool) {
+        self.state.lock().is_frozen = is_frozen;
+        self.wake_all();
+    }
+
+    /// Drops all tasks without running them again.
+    pub fn kill(&self) {
+        self.state.lock().is_killed = true;
+        self.wake_all();
+    }
+
+    fn wake_all(&self) {
+        let mut tasks = Vec::from_iter(self.state.lock().tasks.values().cloned());
+        fastrand::shuffle(&mut tasks);
+        tasks.into_iter().for_each(Waker::wake);
+    }
+}
+
+/// Makes `task` a part of the current process, if there is one.
+pub fn inherit<F: Future<Output = ()>>(task: F) -> impl Future<Output = ()> + use<F> {
+    let (process, mut task, mut id) = (Process::current(), Box::pin(task), None);
+    poll_fn(move |context| {
+        let Some(process) = &process else {
+            return task.as_mut().poll(context);
+        };
+        let mut state = process.state.lock();
+        let id = *id.get_or_insert_with(|| {
+            let state = &mut *state;
+            state.last_id += 1;
+            state.tasks.insert(state.last_id, context.waker().clone());
+            state.last_id
+        });
+        let (is_killed, is_frozen) = (state.is_killed, state.is_frozen);
+        drop(state);
+        let result = match (is_killed, is_frozen) {
+            (true, _) => Poll::Ready(()),
+            (false, true) => Poll::Pending,
+            (false, false) => process.enter(|| task.as_mut().poll(context)),
+        };
+        if result.is_ready() {
+            process.state.lock().tasks.remove(&id);
+        }
+        result
+    })
+}

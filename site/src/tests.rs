@@ -1,0 +1,162 @@
+//! Runs whole installations on virtual time: the real sites, links, mirrors and replicas, in one process.
+//!
+//! The network is in memory, and each etcd cluster is the embedded home behind an imitation of `etcd-client`.
+//! `faults` makes a run from a seed. `moves`, `calls` and `lockout` are scripted. `invariants` checks every run, and
+//! `planted` proves that those checks find bugs.
+//!
+//! A seed fixes the installation and its faults, but not the order of events within a millisecond: `select!`,
+//! TLS and the election's tickets have their own random numbers. A seed that fails may therefore need several
+//! runs to fail again, so every failure prints its whole log.
+
+mod calls;
+mod clients;
+mod etcd;
+mod faults;
+mod invariants;
+mod lockout;
+mod log;
+mod moves;
+mod network;
+mod node;
+mod planted;
+mod world;
+
+use std::{str::FromStr, sync::Arc, time::Duration};
+
+use fastrand::Rng;
+use meridian_revlog::topology::Topology;
+
+pub(crate) use self::planted::Bug;
+use self::{
+    invariants::History,
+    log::RunLog,
+    world::{Mode, Setup, World},
+};
+
+/// The cheapest installation. Its clients make only the calls of the script.
+const SMALL: Setup = Setup {
+    sites: 2,
+    hubs: 1,
+    mode: Mode::Asynchronous,
+    has_arbiter: false,
+    home_lease: ms(2_000),
+    round_trip: ms(20),
+    pace: None,
+};
+
+/// An error describes a violation.
+type Checked = Result<(), String>;
+
+const fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+pub(crate) fn setting<T: FromStr>(name: &str) -> Option<T> {
+    let text = std::env::var(format!("MERIDIAN_{name}")).ok()?;
+    Some(
+        text.parse()
+            .ok()
+            .unwrap_or_else(|| panic!("MERIDIAN_{name} is invalid")),
+    )
+}
+
+struct Run {
+    result: Checked,
+    log: String,
+    time: Duration,
+    failovers: usize,
+    switchovers: usize,
+    calls: usize,
+}
+
+/// Runs `script` on a new installation, waits for that to settle, and checks the invariants.
+fn simulate(setup: Setup, seed: u64, script: impl AsyncFnOnce(&Arc<World>) -> Checked) -> Run {
+    fastrand::seed(seed);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build();
+    runtime.unwrap().block_on(async {
+        let log = RunLog::new();
+        let _logging = tracing::subscriber::set_default(log.clone());
+        tracing::info!("seed {seed}: {setup:?}");
+        let _on_panic = log.print_on_panic();
+        let world = World::start(setup);
+        let run = async {
+            script(&world).await?;
+            world.settle().await?;
+            invariants::check_end(&world)
+        };
+        let result = tokio::select! {
+            result = run => result,
+            violation = invariants::monitor(&world) => violation,
+            violation = world.rebuild_on_request() => violation,
+        };
+        let mut epochs = Vec::from_iter(History::of(&world, world.home().unwrap_or(0)).records());
+        epochs.dedup_by_key(|record| record.epoch);
+        let failovers = epochs
+            .iter()
+            .filter(|record| Topology::is_lossy(record))
+            .count();
+        Run {
+            result,
+            log: format!("{}{}", log.text.lock().clone(), world.describe()),
+            time: world.started.elapsed(),
+            failovers,
+            switchovers: epochs.len().saturating_sub(failovers + 1),
+            calls: world
+                .observations
+                .all
+                .lock()
+                .iter()
+                .filter(|seen| seen.kind != clients::Kind::Replicated)
+                .count(),
+        }
+    })
+}
+
+/// Runs `script` once the installation has settled. The operator rebuilds no site, unless the script allows it.
+fn scenario(setup: Setup, script: impl AsyncFnOnce(&Arc<World>) -> Checked) {
+    let run = simulate(setup, setting("SEED").unwrap_or(1), async |world| {
+        *world.rebuilds.lock() = false;
+        world.settle().await?;
+        script(world).await
+    });
+    if let Err(violation) = run.result {
+        panic!("{}{violation}", run.log);
+    }
+}
+
+fn run_seed(seed: u64) -> Run {
+    let mut random = Rng::with_seed(seed);
+    simulate(Setup::random(&mut random), seed, async |world| {
+        faults::run(world, &mut random).await
+    })
+}
+
+#[test]
+fn seeded_faults_break_no_guarantee() {
+    let (first, count) = (setting("SEED").unwrap_or(1), setting("SEEDS").unwrap_or(4));
+    let _bug = setting("BUG").map(Bug::plant);
+    let (mut time, mut totals, mut failures) = (Duration::ZERO, [0; 3], Vec::new());
+    for seed in first..first + count {
+        let run = run_seed(seed);
+        time += run.time;
+        totals = [
+            totals[0] + run.failovers,
+            totals[1] + run.switchovers,
+            totals[2] + run.calls,
+        ];
+        if let Err(violation) = run.result {
+            println!("{}seed {seed} failed: {violation}\n", run.log);
+            failures.push(format!("seed {seed}: {violation}"));
+        } else if setting::<String>("LOG").is_some() {
+            println!("{}", run.log);
+        }
+    }
+    let [failovers, switchovers, calls] = totals;
+    println!(
+        "{count} seeds from {first}: {time:.0?}, {failovers} failovers, {switchovers} switchovers, {calls} calls"
+    );
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}

@@ -1,0 +1,414 @@
+//! The faults, what the contract promises during each, and the runs that a seed makes of them.
+
+use std::{sync::Arc, time::Duration};
+
+use fastrand::Rng;
+use futures_util::future::join_all;
+use meridian_home::{CallError, Method, cluster::WriteOp};
+use meridian_keyspace::LeaseId;
+use meridian_runtime::simulation::Process;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    Checked,
+    clients::{KEYS, key},
+    etcd::{Etcd, Interference, is_write},
+    invariants::History,
+    ms,
+    network::{Heal, region_of},
+    node::{HUB_PORT, Node},
+    world::{ARBITER, Mode, REGIONS, SA, Setup, World},
+};
+use crate::Stage;
+
+/// A fault of a site. A fault of a hub hits the elected one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    CrashHub,
+    RestartHub,
+    FreezeHub,
+    /// The hub freezes while a client's write is in its queues. An operator moves the home to this site as soon as
+    /// that is possible, and the hub resumes as soon as that has happened.
+    FreezeWithWrite(usize),
+    /// Nothing reaches the port on which the hub accepts nodes.
+    BlockPort,
+    CutHubFromEtcd,
+    /// All hubs and the cluster.
+    CrashSite,
+    /// From all other regions and the arbiter.
+    Isolate,
+    /// From one region, or from the arbiter.
+    Partition(usize),
+    /// Only the packets to that region are lost.
+    PartitionOneWay(usize),
+    /// Between all regions: this many percent are lost, and the rest is delayed by up to this many milliseconds.
+    LoseAndDelay(u8, u64),
+    Etcd(EtcdFault),
+    Arbiter(EtcdFault),
+    RollBackDisk(Rollback),
+    SwitchOver(usize),
+    FailOver {
+        force: bool,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EtcdFault {
+    Down,
+    Stalled,
+    /// Each call takes up to this many milliseconds longer.
+    Slow(u64),
+    /// Some writes time out, and are executed at once, much later or never.
+    Unreliable,
+}
+
+/// The home's cluster restarts without its last changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Rollback {
+    pub(super) restarts_hubs: bool,
+    /// What creates the lost revision again before a hub has reconnected.
+    pub(super) reuse: Option<Reuse>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reuse {
+    LeaseExpiry,
+    Delete,
+}
+
+impl Setup {
+    pub(super) fn random(random: &mut Rng) -> Self {
+        Self {
+            sites: random.usize(2..=3),
+            hubs: random.u8(1..=2),
+            mode: [Mode::Asynchronous, Mode::Wait, Mode::Wait, Mode::Continue][random.usize(..4)],
+            has_arbiter: random.u8(..4) > 0,
+            home_lease: ms([2_000, 2_000, 5_000][random.usize(..3)]),
+            round_trip: ms([4, 20, 80, 160][random.usize(..4)]),
+            pace: Some(ms(400)),
+        }
+    }
+}
+
+impl Fault {
+    /// The caller sets the target of a switchover.
+    fn random(random: &mut Rng) -> Self {
+        let region = random.usize(..=ARBITER);
+        let slow = EtcdFault::Slow(random.u64(20..1_500));
+        let etcd = [
+            EtcdFault::Down,
+            EtcdFault::Stalled,
+            slow,
+            EtcdFault::Unreliable,
+        ][random.usize(..4)];
+        match random.u8(..25) {
+            0 | 1 => Self::CrashHub,
+            2 => Self::RestartHub,
+            3 | 4 => Self::FreezeHub,
+            5 => Self::FreezeWithWrite(0),
+            6 => Self::BlockPort,
+            7 => Self::CutHubFromEtcd,
+            8 => Self::CrashSite,
+            9 | 10 => Self::Isolate,
+            11 => Self::Partition(region),
+            12 => Self::PartitionOneWay(region),
+            13 => Self::LoseAndDelay(random.u8(..30), random.u64(..400)),
+            14..17 => Self::Etcd(etcd),
+            17 | 18 => Self::Arbiter(etcd),
+            19 => Self::RollBackDisk(Rollback {
+                restarts_hubs: random.bool(),
+                reuse: [None, Some(Reuse::LeaseExpiry), Some(Reuse::Delete)][random.usize(..3)],
+            }),
+            20..24 => Self::SwitchOver(0),
+            _ => Self::FailOver {
+                force: random.bool(),
+            },
+        }
+    }
+
+    /// Whether the other regions must recover without an operator while this fault of `site` lasts, if it is the only
+    /// one.
+    fn is_tolerated(self, setup: Setup, is_home: bool) -> bool {
+        let tolerates_site =
+            (setup.mode != Mode::Wait || setup.sites > 2) && (setup.has_arbiter || !is_home);
+        match self {
+            Self::CrashHub | Self::RestartHub | Self::FreezeHub | Self::CutHubFromEtcd => {
+                setup.hubs > 1 || tolerates_site
+            }
+            Self::BlockPort => setup.hubs > 1 || !is_home,
+            Self::CrashSite | Self::Isolate | Self::Etcd(EtcdFault::Down | EtcdFault::Stalled) => {
+                tolerates_site
+            }
+            Self::Arbiter(_) | Self::Partition(ARBITER) | Self::PartitionOneWay(ARBITER) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns when the fault is in effect. A command has then ended.
+    pub(super) async fn inject(self, world: &World, site: usize) -> Heal {
+        let (hub, etcd, network) = (world.hub(site), &world.etcd[site], &world.network);
+        let (ip, etcd_address, name) = (hub.ip, etcd.address, hub.name.name.clone());
+        tracing::info!("{self:?} at {name}");
+        let log_outcome = |outcome: Checked| {
+            tracing::info!("{self:?} at {name}: {outcome:?}");
+            Heal::default()
+        };
+        let heal = match self {
+            Self::CrashHub => hub.crash(),
+            Self::RestartHub => hub.stop().await,
+            Self::FreezeHub => hub.freeze(),
+            Self::FreezeWithWrite(to) => {
+                return log_outcome(freeze_with_write(world, hub, to).await);
+            }
+            Self::BlockPort => network.cut(move |_, to| (to.ip(), to.port()) == (ip, HUB_PORT)),
+            Self::CutHubFromEtcd => {
+                network.cut(move |from, to| (from.ip(), to) == (ip, etcd_address))
+            }
+            Self::CrashSite => world
+                .hubs_of(site)
+                .map(Node::crash)
+                .chain([etcd.crash()])
+                .collect(),
+            Self::Isolate => {
+                network.cut(move |from, to| (region_of(from) == site) != (region_of(to) == site))
+            }
+            Self::Partition(other) | Self::PartitionOneWay(other) => {
+                network.cut(move |from, to| {
+                    let regions = (region_of(from), region_of(to));
+                    other != site
+                        && (regions == (site, other)
+                            || regions == (other, site) && self == Self::Partition(other))
+                })
+            }
+            Self::LoseAndDelay(percent, delay) => {
+                network.add_noise(f64::from(percent) / 100.0, ms(delay))
+            }
+            Self::Etcd(fault) => fault.inject(etcd),
+            Self::Arbiter(fault) => fault.inject(&world.arbiter),
+            Self::RollBackDisk(rollback) => return log_outcome(rollback.inject(world, site).await),
+            Self::SwitchOver(to) => return log_outcome(world.switch_over(site, to).await),
+            Self::FailOver { force } => return log_outcome(world.fail_over(site, force).await),
+        };
+        Heal::from_iter([
+            Heal::by(move || tracing::info!("{self:?} at {name} ends")),
+            heal,
+        ])
+    }
+}
+
+impl EtcdFault {
+    fn inject(self, etcd: &Arc<Etcd>) -> Heal {
+        match self {
+            Self::Down => etcd.crash(),
+            Self::Stalled => etcd.stall(),
+            Self::Slow(delay) => {
+                etcd.intercept(move |_| Some(Interference::Delay(ms(fastrand::u64(..=delay)))))
+            }
+            Self::Unreliable => etcd.intercept(|call| match fastrand::u8(..8) {
+                _ if !is_write(call) => None,
+                0 => Some(Interference::Respond(Err(CallError::connection_lost()))),
+                1 => Some(Interference::ExecuteLater(Duration::ZERO)),
+                2 => Some(Interference::ExecuteLater(ms(fastrand::u64(..7_000)))),
+                _ => None,
+            }),
+        }
+    }
+}
+
+async fn freeze_with_write(world: &World, hub: &Arc<Node>, to: usize) -> Checked {
+    let frozen = Arc::new(Mutex::new(None));
+    let (slot, target) = (frozen.clone(), hub.clone());
+    let trap = world.etcd[hub.region]
+        .before_sending
+        .add(Arc::new(move |call| {
+            if call.method == Method::KvPut && Process::current()?.ip == target.ip {
+                slot.lock().get_or_insert_with(|| target.freeze());
+            }
+            None
+        }));
+    let is_frozen = timeout(ms(2_000), world.until("", || frozen.lock().is_some()))
+        .await
+        .is_ok();
+    drop(trap);
+    let (_frozen, end) = (frozen.lock().take(), Instant::now() + ms(6_000));
+    while is_frozen && Instant::now() < end {
+        let handed_over = || {
+            History::of(world, hub.region)
+                .records()
+                .next_back()
+                .is_some_and(|record| record.next_home() != hub.name.region)
+        };
+        tokio::select! {
+            _ = world.switch_over(hub.region, to) => sleep(ms(20)).await,
+            _ = world.until("", handed_over) => return Ok(()),
+        }
+    }
+    Err("the home has not moved".to_owned())
+}
+
+impl Rollback {
+    async fn inject(self, world: &World, site: usize) -> Checked {
+        let (etcd, client) = (&world.etcd[site], world.client(world.gateway(SA)));
+        // The contract assumes that only one copy is lost.
+        if std::mem::replace(&mut world.excuses.lock().disk_rolled_back, true) {
+            return Err("a disk has been rolled back before".to_owned());
+        }
+        if self.reuse == Some(Reuse::LeaseExpiry) {
+            let _ = timeout(ms(1_000), client.put_with_lease("expiring", 2)).await;
+        }
+        let (kept, disk) = (History::of(world, site).last(), etcd.disk.lock().clone());
+        let index = disk.index();
+        let _ = timeout(ms(1_000), client.put(&key(0))).await;
+        if world.home() != Some(site) {
+            return Err("the site is not the home".to_owned());
+        }
+        let hubs = Heal::from_iter(
+            world
+                .hubs_of(site)
+                .filter(|_| self.restarts_hubs)
+                .map(Node::crash),
+        );
+        let (down, lost) = (
+            etcd.crash(),
+            History::of(world, site).last().get() - kept.get(),
+        );
+        disk.roll_back(index);
+        if world.setup.mode != Mode::Wait {
+            world.excuses.lock().lost_by_disk = Some(kept.next());
+        }
+        tracing::info!(
+            "the disk of {} has lost {lost} revisions after {kept}",
+            REGIONS[site]
+        );
+        sleep(ms(600)).await;
+        let address = etcd.address;
+        let unreachable = world.network.cut(move |_, to| to == address);
+        drop(down);
+        match (self.reuse, etcd.direct()) {
+            (Some(Reuse::LeaseExpiry), _) => sleep(ms(2_010)).await,
+            (Some(Reuse::Delete), Some(direct)) => {
+                world.excuses.lock().wrote_directly = true;
+                // Twice as many as there are keys, by putting each again.
+                for number in (0..KEYS * 2).take(lost as usize) {
+                    let (key, value, lease) =
+                        (key(number % KEYS).into(), "direct".into(), LeaseId::NONE);
+                    let op = if number < KEYS {
+                        WriteOp::Delete { key }
+                    } else {
+                        WriteOp::Put { key, value, lease }
+                    };
+                    let _ = timeout(ms(10), direct.transact(&[], &[op])).await;
+                }
+            }
+            _ => {}
+        }
+        drop((unreachable, hubs));
+        Ok(())
+    }
+}
+
+/// Injects one fault into a healthy installation, and checks that the others recover while it lasts.
+pub(super) async fn tolerate(world: &World, fault: Fault, site: usize) -> Checked {
+    let (hub, started) = (world.hub(site).ip, Instant::now());
+    let _heal = fault.inject(world, site).await;
+    let is_site_lost = matches!(fault, Fault::Isolate);
+    // Long enough for a lease to run out.
+    sleep(world.setup.home_lease.saturating_sub(started.elapsed())).await;
+    let unaffected = |node: &Node| match node.region == site {
+        true => !is_site_lost && !node.is_hub && node.ip != hub,
+        false => true,
+    };
+    world
+        .resumes(unaffected)
+        .await
+        .map_err(|error| format!("during {fault:?} at {}, {error}", REGIONS[site]))
+}
+
+/// Waits for the installation to recover. If the contract does not promise that, an operator helps.
+pub(super) async fn recover(world: &World) -> Checked {
+    let needs_operator = || {
+        let has_lost_data = |site| {
+            world.hub(site).driver().is_some_and(|driver| {
+                let problems = driver.report().problems.concat();
+                problems.contains("so it does not serve")
+                    || problems.contains("older than its last move")
+            })
+        };
+        (0..world.setup.sites).any(has_lost_data)
+    };
+    let has_successor = || {
+        let mut statuses = (0..world.setup.sites).filter_map(|site| world.status(site));
+        statuses.any(|status| status.failover.in_sync.is_some() || status.stage == Stage::Promoting)
+    };
+    let help = async {
+        // Until then, the sites may not have read the arbiter's record.
+        sleep(world.setup.home_lease * 2).await;
+        while !world.excuses.lock().disk_rolled_back || has_successor() || !needs_operator() {
+            sleep(ms(1_000)).await;
+        }
+        // The operator picks the most advanced standby, so nothing may be lost.
+        let excuses = world.excuses.lock().clone();
+        let standbys = (0..world.setup.sites).filter(|site| Some(*site) != world.home());
+        let best = standbys.max_by_key(|site| {
+            let history = History::of(world, *site);
+            (
+                history.records().next_back().map(|record| record.epoch),
+                history.last(),
+            )
+        });
+        let _ = Fault::FailOver { force: true }
+            .inject(world, best.unwrap())
+            .await;
+        *world.excuses.lock() = excuses;
+    };
+    tokio::select! {
+        result = world.settle() => result,
+        () = help => world.settle().await,
+    }
+}
+
+/// One tolerated fault, and then several that overlap.
+pub(super) async fn run(world: &World, random: &mut Rng) -> Checked {
+    let setup = world.setup;
+    let choose_site = |random: &mut Rng| (random.u8(..3) == 0).then(|| random.usize(..setup.sites));
+    world.settle().await?;
+    let site = choose_site(random).unwrap_or(0);
+    let mut faults = std::iter::repeat_with(|| Fault::random(random));
+    let fault = faults
+        .find(|fault| fault.is_tolerated(setup, site == 0))
+        .unwrap();
+    tolerate(world, fault, site).await?;
+    recover(world).await?;
+
+    let (mut storm, mut start) = (Vec::new(), 0);
+    for _ in 0..random.usize(3..10) {
+        // Some faults start together, or in the middle of a move.
+        start += [random.u64(..50), random.u64(..500), random.u64(..6_000)][random.usize(..3)];
+        let (fault, length) = (
+            Fault::random(random),
+            [random.u64(..2_000), random.u64(..10_000)][random.usize(..2)],
+        );
+        let site = match fault {
+            Fault::RollBackDisk(_) => None,
+            _ => choose_site(random),
+        };
+        let distance = random.usize(1..setup.sites);
+        storm.push(async move {
+            sleep(ms(start)).await;
+            let home = world.home().unwrap_or(0);
+            let standby = (home + distance) % setup.sites;
+            let (fault, site) = match fault {
+                Fault::SwitchOver(_) => (Fault::SwitchOver(standby), home),
+                Fault::FreezeWithWrite(_) => (Fault::FreezeWithWrite(standby), home),
+                Fault::FailOver { .. } => (fault, standby),
+                _ => (fault, site.unwrap_or(home)),
+            };
+            // A command can take a minute to give up, and continues without its caller.
+            let _heal = timeout(ms(12_000), fault.inject(world, site)).await;
+            sleep(ms(length)).await;
+        });
+    }
+    join_all(storm).await;
+    recover(world).await
+}

@@ -1,0 +1,713 @@
+//! Switchovers, failovers and restarts that a seed is unlikely to produce, or whose result needs a closer look.
+
+use std::sync::Arc;
+
+use meridian_home::{EtcdError, Method, ReadIndex, authority::Authority, cluster::WriteOp};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_mirror::status::State;
+use meridian_revlog::topology::{KEY, Phase};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    Checked, SMALL,
+    etcd::Interference,
+    faults::{Fault, Rollback, recover},
+    invariants::History,
+    ms,
+    network::Heal,
+    scenario, simulate,
+    world::{AP, EU, Mode, SA, Setup, US, World, assert_refused, switchover},
+};
+use crate::{AcceptedLoss, Blob, LostTailError, MoveRequest, Stage};
+
+/// Writes to a cluster without its hub.
+async fn write_directly(world: &World, site: usize, op: WriteOp) {
+    world.excuses.lock().wrote_directly = true;
+    world.etcd[site]
+        .direct()
+        .unwrap()
+        .transact(&[], &[op])
+        .await
+        .unwrap();
+}
+
+fn put(key: &'static str, value: &'static str, lease: LeaseId) -> WriteOp {
+    let (key, value) = (key.into(), value.into());
+    WriteOp::Put { key, value, lease }
+}
+
+async fn catches_up(world: &World, site: usize, home: usize) -> Checked {
+    world
+        .until_site(site, "catches up", |status| {
+            status.position == History::of(world, home).last().get()
+        })
+        .await
+}
+
+/// Runs `work`, and fails if a hub of `site` serves meanwhile.
+async fn never_serves(world: &World, site: usize, work: impl Future<Output = Checked>) -> Checked {
+    let serves = || {
+        world
+            .hub(site)
+            .site()
+            .is_some_and(|site| site.authority().epoch().is_some())
+    };
+    tokio::select! {
+        result = work => result,
+        Ok(()) = world.until("", serves) => Err("the former home serves".to_owned()),
+    }
+}
+
+/// Switches over to `EU`, whose hub crashes when the hand-over is about to be written.
+async fn hand_over_to_a_crashed_site(world: &World) -> Result<Heal, String> {
+    let _slow = world.etcd[US].intercept(|call| {
+        let is_hand_over = call.message.windows(6).any(|word| word == b"handed");
+        is_hand_over.then_some(Interference::Delay(ms(100)))
+    });
+    let is_ready = |status: crate::SiteStatus| {
+        status.stage == Stage::Writing
+            && status
+                .record
+                .is_some_and(|record| record.phase != Phase::Open)
+    };
+    tokio::select! {
+        outcome = world.switch_over(US, EU) => return Err(format!("the switchover has ended: {outcome:?}")),
+        result = world.until_site(US, "hands over", is_ready) => result?,
+    }
+    Ok(world.hub(EU).crash())
+}
+
+#[test]
+fn switchovers_keep_replicas_leases_and_the_cluster_id() {
+    scenario(Setup { sites: 3, ..SMALL }, async |world| {
+        let client = world.client(world.gateway(SA));
+        let lease = client.put_with_lease("leased", 900).await.unwrap();
+        let replicas = || {
+            Vec::from_iter(
+                world
+                    .nodes
+                    .iter()
+                    .map(|node| node.engine().unwrap().replica().unwrap()),
+            )
+        };
+        let header = async || {
+            client
+                .engine()
+                .home()
+                .read_index(ReadIndex::Anonymous)
+                .await
+                .unwrap()
+        };
+        let (before, mut last) = (replicas(), header().await);
+        for (epoch, (from, to)) in (2..).zip([(US, EU), (EU, AP), (AP, US)]) {
+            world.switch_over(from, to).await?;
+            world.settle().await?;
+            assert_eq!(client.put("after").await.unwrap().epoch.get(), epoch);
+            let state = client
+                .engine()
+                .cluster()
+                .lease_time_to_live(lease, true)
+                .await
+                .unwrap()
+                .unwrap();
+            assert_eq!((state.granted_ttl, state.keys.len()), (900, 1));
+            let previous = std::mem::replace(&mut last, header().await);
+            assert!(last.cluster_id == previous.cluster_id && last.raft_term > previous.raft_term);
+        }
+        assert!(
+            before
+                .iter()
+                .zip(replicas())
+                .all(|(old, new)| Arc::ptr_eq(old, &new))
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn crash_at_any_step_of_a_switchover_loses_nothing_and_needs_no_operator() {
+    scenario(
+        Setup {
+            mode: Mode::Wait,
+            has_arbiter: true,
+            ..SMALL
+        },
+        async |world| {
+            let client = world.client(world.gateway(SA));
+            // The fence, the hand-over, and the first record of the next epoch: each before and after it is stored.
+            for (step, is_target) in (0..6).flat_map(|step| [(step, false), (step, true)]) {
+                let from = world.home().unwrap();
+                let (to, (sent, mut records)) = (1 - from, tokio::sync::mpsc::unbounded_channel());
+                let _hooks = Heal::from_iter(world.etcd.iter().map(|etcd| {
+                    let sent = sent.clone();
+                    etcd.before_sending.add(Arc::new(move |call| {
+                        let is_record = call.message.windows(10).any(|word| word == b"succession");
+                        let process = meridian_runtime::simulation::Process::current()?;
+
+                        is_record.then(|| sent.send(process.ip)).and(None)
+                    }))
+                }));
+                let reached = async {
+                    // The target's mirror writes the hand-over too.
+                    for writer in [from, from, to, to].into_iter().take([1, 2, 4][step / 2]) {
+                        while records.recv().await != Some(world.hub(writer).ip) {}
+                    }
+                    if step % 2 == 1 {
+                        sleep(ms(1)).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    () = reached => {}
+                    outcome = async { tokio::join!(world.switch_over(from, to), client.put("during")).0 } => {
+                        return Err(format!("the switchover has ended before step {step}: {outcome:?}"));
+                    }
+                }
+                drop(
+                    Fault::CrashHub
+                        .inject(world, if is_target { to } else { from })
+                        .await,
+                );
+                let crashed = tokio::time::Instant::now();
+                world.settle().await?;
+                // An election and a lease, but not the 10 s after which a link to the crashed hub times out.
+                assert!(
+                    crashed.elapsed() < ms(8_000),
+                    "step {step}: {:?}",
+                    crashed.elapsed()
+                );
+            }
+            Ok(())
+        },
+    );
+}
+
+#[test]
+fn switchover_is_rolled_back_if_the_target_does_not_catch_up() {
+    scenario(SMALL, async |world| {
+        let (client, stalled) = (world.client(world.gateway(SA)), world.etcd[EU].stall());
+        let write = async {
+            world
+                .until_site(US, "pauses", |status| status.stage == Stage::Draining)
+                .await
+                .unwrap();
+            client.put("waiting").await
+        };
+        let (outcome, written) = tokio::join!(
+            world.command(US, switchover(EU, Some(ms(700))), false),
+            write
+        );
+        assert_refused(outcome, "eu reached only");
+        assert_eq!(written.unwrap().epoch.get(), 1);
+        drop(stalled);
+        world.settle().await?;
+        world.switch_over(US, EU).await
+    });
+}
+
+#[test]
+fn refused_moves_and_dry_runs_change_nothing() {
+    scenario(SMALL, async |world| {
+        let before = History::of(world, US).last();
+        assert_refused(world.switch_over(US, US).await, "already the home");
+        assert_refused(world.switch_over(US, AP).await, "not a configured site");
+        assert_refused(world.switch_over(EU, US).await, "eu is not the home");
+        assert_refused(world.fail_over(EU, false).await, "has a quorum");
+        world.command(US, switchover(EU, None), true).await?;
+        let failover = |accept_loss| MoveRequest::Failover {
+            accept_loss,
+            force: true,
+        };
+        world
+            .command(EU, failover(Some(AcceptedLoss::Any)), true)
+            .await?;
+        for accepted in [None, Some(AcceptedLoss::Age(ms(0)))] {
+            assert_refused(
+                world.command(EU, failover(accepted), false).await,
+                "may be lost",
+            );
+        }
+        let _down = world.hub(EU).crash();
+        sleep(ms(3_100)).await;
+        assert_refused(world.switch_over(US, EU).await, "eu has not reported");
+        assert_eq!(History::of(world, US).last(), before);
+        Ok(())
+    });
+}
+
+#[test]
+fn deleted_record_is_rewritten_whether_or_not_the_hub_is_running() {
+    scenario(SMALL, async |world| {
+        for restarts in [false, true] {
+            let before = world.status(US).unwrap().record.unwrap();
+            let down = restarts.then(|| world.hub(US).crash());
+            write_directly(world, US, WriteOp::Delete { key: KEY.into() }).await;
+            drop(down);
+            world
+                .until_site(US, "rewrites its record", |status| {
+                    status
+                        .record
+                        .is_some_and(|record| record.signature != before.signature)
+                })
+                .await?;
+            world.settle().await?;
+            let after = History::of(world, US).records().next_back().unwrap();
+            assert_eq!((after.epoch, after.base), (before.epoch, before.base));
+        }
+        world.switch_over(US, EU).await
+    });
+}
+
+#[test]
+fn former_home_keeps_its_leases_until_its_successor_has_restarted() {
+    scenario(SMALL, async |world| {
+        world
+            .client(world.gateway(SA))
+            .put_with_lease("leased", 3)
+            .await
+            .unwrap();
+        let down = hand_over_to_a_crashed_site(world).await?;
+        sleep(ms(8_000)).await;
+        assert!(
+            world.etcd[US]
+                .direct()
+                .unwrap()
+                .get(b"leased")
+                .await
+                .unwrap()
+                .1
+                .is_some()
+        );
+        drop(down);
+        world
+            .until_site(EU, "leads", |status| {
+                (status.stage, status.epoch) == (Stage::Leading, 2)
+            })
+            .await
+    });
+}
+
+#[test]
+fn leases_survive_a_promotion_that_keeps_failing() {
+    scenario(SMALL, async |world| {
+        let client = world.client(world.gateway(SA));
+        let mut leases = Vec::new();
+        for key in ["a", "b"] {
+            leases.push(client.put_with_lease(key, 4).await.unwrap());
+        }
+        // Moving the keys back to their leases is the last step of a promotion.
+        let has_revoked = parking_lot::Mutex::new(false);
+        let busy = world.etcd[EU].intercept(move |call| {
+            let has_revoked = &mut *has_revoked.lock();
+            *has_revoked |= call.method == Method::LeaseRevoke;
+            (*has_revoked && call.method == Method::KvTxn)
+                .then(|| Interference::Respond(Err(EtcdError::TOO_MANY_REQUESTS.into())))
+        });
+        let recovers = async {
+            sleep(ms(9_000)).await;
+            assert_eq!(world.status(EU).unwrap().stage, Stage::Promoting);
+            drop(busy);
+        };
+        tokio::join!(world.switch_over(US, EU), recovers).0?;
+        for lease in leases {
+            let state = client
+                .engine()
+                .cluster()
+                .lease_time_to_live(lease, true)
+                .await
+                .unwrap()
+                .unwrap();
+            assert_eq!((state.granted_ttl, state.keys.len()), (4, 1));
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn site_list_follows_the_configuration_of_the_home() {
+    scenario(SMALL, async |world| {
+        let lists_ap = |status: crate::SiteStatus| {
+            status
+                .record
+                .is_some_and(|record| record.sites.contains_key("ap"))
+        };
+        *world.configure.lock() = Some(Box::new(|config| {
+            drop(
+                config
+                    .sites
+                    .insert("ap".into(), vec!["10.2.0.1:7700".into()]),
+            )
+        }));
+        drop(world.hub(US).crash());
+        world.until_site(EU, "lists the new site", lists_ap).await?;
+        world.resumes(|_| true).await?;
+        assert_refused(world.switch_over(US, AP).await, "ap has not reported");
+        world.switch_over(US, EU).await?;
+        assert!(!lists_ap(world.status(EU).unwrap()));
+        Ok(())
+    });
+}
+
+#[test]
+fn hub_that_starts_while_its_etcd_is_down_forwards_to_the_home() {
+    scenario(SMALL, async |world| {
+        let _down = world.etcd[EU].crash();
+        drop(world.hub(EU).crash());
+        world.resumes(|_| true).await
+    });
+}
+
+#[test]
+fn asynchronous_home_restarts_without_its_standby_even_if_single_writes_would_wait_for_it() {
+    scenario(
+        Setup {
+            has_arbiter: true,
+            ..SMALL
+        },
+        async |world| {
+            *world.configure.lock() = Some(Box::new(|config| {
+                config.failover.continue_without_standby = false
+            }));
+            let _down = world.hub(EU).crash();
+            drop(world.hub(US).crash());
+            world.resumes(|node| node.region != EU).await
+        },
+    );
+}
+
+#[test]
+fn hub_without_a_list_of_sites_never_serves_a_cluster_with_a_record() {
+    scenario(SMALL, async |world| {
+        *world.configure.lock() = Some(Box::new(|config| {
+            (config.sites, config.state_dir) = Default::default()
+        }));
+        drop(world.hub(US).crash());
+        let explains = |status: crate::SiteStatus| {
+            status
+                .problem
+                .is_some_and(|problem| problem.contains("Add [move]"))
+        };
+        never_serves(
+            world,
+            US,
+            world.until_site(US, "explains the problem", explains),
+        )
+        .await?;
+        assert_eq!(world.hub(US).site().unwrap().authority(), Authority::Closed);
+        *world.configure.lock() = None;
+        drop(world.hub(US).crash());
+        Ok(())
+    });
+}
+
+/// Each lost key of `site`, with its old and new value and whether the home has overwritten it.
+async fn lost_keys(world: &World, site: usize) -> Vec<String> {
+    world
+        .until_site(site, "has diverged", |status| status.divergence.is_some())
+        .await
+        .unwrap();
+    let (mut tail, mut lines) = (
+        world.hub(site).driver().unwrap().lost_tail().await.unwrap(),
+        Vec::new(),
+    );
+    let text =
+        |blob: Option<Blob>| blob.map_or("-".to_owned(), |blob| String::from_utf8(blob.0).unwrap());
+    while let Some(page) = tail.next().await.unwrap() {
+        let keys = page.into_iter().flat_map(|revision| revision.keys);
+        lines.extend(keys.map(|lost| {
+            format!(
+                "{} {} {} {:?}",
+                text(Some(lost.key)),
+                text(lost.old),
+                text(lost.new),
+                lost.overwritten
+            )
+        }));
+    }
+    lines
+}
+
+#[test]
+fn former_home_lists_its_lost_writes_and_never_serves_again() {
+    scenario(SMALL, async |world| {
+        let lease = world
+            .client(world.gateway(SA))
+            .put_with_lease("idle", 900)
+            .await
+            .unwrap();
+        for key in ["idle", "busy", "deleted"] {
+            write_directly(world, US, put(key, "old", lease)).await;
+        }
+        catches_up(world, EU, US).await?;
+        let (isolated, base) = (
+            Fault::Isolate.inject(world, US).await,
+            History::of(world, US).last().next(),
+        );
+        for op in [
+            put("idle", "lost", lease),
+            put("busy", "lost", lease),
+            WriteOp::Delete {
+                key: "deleted".into(),
+            },
+        ] {
+            write_directly(world, US, op).await;
+        }
+        world.fail_over(EU, false).await?;
+        write_directly(world, EU, put("busy", "new", lease)).await;
+        drop(isolated);
+        // The promotion has rewritten all leased keys, which does not count.
+        let expected = [
+            "idle old lost Some(false)",
+            "busy old lost Some(true)",
+            "deleted old - Some(false)",
+        ];
+        assert_eq!(lost_keys(world, US).await, expected);
+        assert!(matches!(
+            world.hub(EU).driver().unwrap().lost_tail().await,
+            Err(LostTailError::NotDiverged)
+        ));
+        assert_refused(world.fail_over(US, true).await, "diverged");
+
+        // The list survives a compaction, and the other site's answer replaces a lost state file.
+        let (dir, last) = (world.hub(US).state_dir(), History::of(world, US).last());
+        let is_saved = || {
+            std::fs::read_to_string(dir.join(format!("lost-tail-{base}.jsonl")))
+                .is_ok_and(|text| text.lines().count() == 3)
+        };
+        world.until("the list is saved", is_saved).await?;
+        world.etcd[US]
+            .direct()
+            .unwrap()
+            .compact(last, true)
+            .await
+            .unwrap();
+        let down = world.hub(US).crash();
+        std::fs::remove_file(dir.join(crate::state::FILE)).unwrap();
+        drop(down);
+        never_serves(world, US, async {
+            assert_eq!(lost_keys(world, US).await, expected);
+            Ok(())
+        })
+        .await?;
+        assert_eq!(History::of(world, US).last(), last);
+        *world.rebuilds.lock() = true;
+        Ok(())
+    });
+}
+
+#[test]
+fn former_home_steps_down_while_the_etcd_of_its_successor_is_down() {
+    scenario(SMALL, async |world| {
+        let former = Fault::CrashSite.inject(world, US).await;
+        let _gateways = [US, SA].map(|region| world.gateway(region).crash());
+        world.fail_over(EU, false).await?;
+        let _etcd = world.etcd[EU].crash();
+        drop((world.hub(EU).crash(), former));
+        never_serves(
+            world,
+            US,
+            world.until_site(US, "follows", |status| status.stage == Stage::Following),
+        )
+        .await
+    });
+}
+
+#[test]
+fn standby_with_a_foreign_write_cannot_become_the_home() {
+    scenario(SMALL, async |world| {
+        let down = world.hub(EU).crash();
+        write_directly(world, EU, put("foreign", "write", LeaseId::NONE)).await;
+        for key in ["a", "b"] {
+            world.client(world.gateway(SA)).put(key).await.unwrap();
+        }
+        drop(down);
+        world
+            .until_site(EU, "stops its mirror", |status| {
+                status
+                    .mirror
+                    .is_some_and(|mirror| mirror.state == State::Diverged)
+            })
+            .await?;
+        assert!(world.switch_over(US, EU).await.is_err());
+        sleep(ms(200)).await;
+        // After a restart without a home, the cluster cannot be compared again.
+        let _home = Fault::CrashSite.inject(world, US).await;
+        for _ in ["before a restart", "after"] {
+            world
+                .until_site(EU, "follows", |status| status.stage == Stage::Following)
+                .await?;
+            assert_refused(world.fail_over(EU, false).await, "not a copy of the home");
+            drop(world.hub(EU).crash());
+        }
+        *world.rebuilds.lock() = true;
+        Ok(())
+    });
+}
+
+#[test]
+fn standby_behind_the_compaction_can_take_over() {
+    scenario(SMALL, async |world| {
+        catches_up(world, EU, US).await?;
+        let (down, had) = (world.hub(EU).crash(), History::of(world, EU).last());
+        let mut last = Revision::ZERO;
+        for key in ["a", "b", "c"] {
+            last = world
+                .client(world.gateway(SA))
+                .put(key)
+                .await
+                .unwrap()
+                .revision;
+        }
+        world.etcd[US]
+            .direct()
+            .unwrap()
+            .compact(last, true)
+            .await
+            .unwrap();
+        // The hub's log would still have the revisions.
+        drop((world.hub(US).crash(), down));
+        world
+            .until_site(EU, "is too far behind", |status| {
+                status
+                    .mirror
+                    .is_some_and(|mirror| mirror.state == State::NeedsBootstrap)
+            })
+            .await?;
+        let _home = Fault::CrashSite.inject(world, US).await;
+        drop(world.hub(EU).crash());
+        world
+            .until_site(EU, "follows", |status| status.stage == Stage::Following)
+            .await?;
+        world.fail_over(EU, false).await?;
+        assert_eq!(
+            world.status(EU).unwrap().record.unwrap().base,
+            had.next().get()
+        );
+        *world.rebuilds.lock() = true;
+        Ok(())
+    });
+}
+
+#[test]
+fn mirror_does_not_continue_after_an_unreleased_revision_that_the_home_has_lost() {
+    scenario(
+        Setup {
+            mode: Mode::Continue,
+            ..SMALL
+        },
+        async |world| {
+            let (client, disk) = (
+                world.client(world.gateway(US)),
+                world.etcd[US].disk.lock().clone(),
+            );
+            let (index, unconfirmed) = (
+                disk.index(),
+                Fault::PartitionOneWay(US).inject(world, EU).await,
+            );
+            assert!(timeout(ms(100), client.put("lost")).await.is_err());
+            let isolated = Fault::Isolate.inject(world, EU).await;
+            let down = (world.hub(US).crash(), world.etcd[US].crash());
+            disk.roll_back(index);
+            drop(down);
+            // More revisions than a position has checksums.
+            for _ in 0..10 {
+                world.resumes(|node| node.region == US).await?;
+            }
+            drop((isolated, unconfirmed));
+            world
+                .until_site(EU, "stops its mirror", |status| {
+                    status
+                        .mirror
+                        .is_some_and(|mirror| mirror.state == State::Diverged)
+                })
+                .await?;
+            *world.rebuilds.lock() = true;
+            Ok(())
+        },
+    );
+}
+
+#[test]
+fn home_that_waits_does_not_serve_without_a_write_that_any_standby_has_confirmed() {
+    let run = simulate(
+        Setup {
+            mode: Mode::Wait,
+            has_arbiter: true,
+            ..SMALL
+        },
+        1,
+        async |world| {
+            // The arbiter fails before it has recorded a standby as in sync.
+            let standby = world.hub(EU).crash();
+            world
+                .until_site(US, "has a lease", |status| {
+                    status.failover.lease_seconds > Some(0.0)
+                })
+                .await?;
+            let arbiter = world.arbiter.crash();
+            drop(standby);
+            world.resumes(|_| true).await?;
+            drop(
+                Fault::RollBackDisk(Rollback {
+                    restarts_hubs: false,
+                    reuse: None,
+                })
+                .inject(world, US)
+                .await,
+            );
+            world
+                .until("us refuses to serve", || {
+                    world.hub(US).driver().is_some_and(|driver| {
+                        driver
+                            .report()
+                            .problems
+                            .concat()
+                            .contains("so it does not serve")
+                    })
+                })
+                .await?;
+            drop(arbiter);
+            recover(world).await
+        },
+    );
+    assert_eq!(run.result, Ok(()), "{}", run.log);
+}
+
+#[test]
+fn failover_can_skip_an_epoch_only_with_any_loss_accepted() {
+    scenario(SMALL, async |world| {
+        // The former home stores nothing of the new epoch.
+        let full = world.etcd[US].intercept(|call| {
+            let has_epoch = call.message.windows(9).any(|word| word == br#""epoch":2"#);
+            has_epoch.then(|| Interference::Respond(Err(EtcdError::NO_SPACE.into())))
+        });
+        world.switch_over(US, EU).await?;
+        write_directly(world, EU, put("key", "lost", LeaseId::NONE)).await;
+        let down = Fault::CrashSite.inject(world, EU).await;
+        sleep(ms(1_000)).await;
+        drop(full);
+        let accept_loss = Some(AcceptedLoss::Revisions(u64::MAX));
+        assert_refused(
+            world
+                .command(
+                    US,
+                    MoveRequest::Failover {
+                        accept_loss,
+                        force: false,
+                    },
+                    false,
+                )
+                .await,
+            "epoch 2",
+        );
+        world.fail_over(US, false).await?;
+        drop(down);
+        assert!(
+            lost_keys(world, EU)
+                .await
+                .contains(&"key - lost Some(false)".to_owned())
+        );
+        *world.rebuilds.lock() = true;
+        Ok(())
+    });
+}

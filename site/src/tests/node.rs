@@ -1,0 +1,332 @@
+//! A machine that runs a hub or a gateway, connected as the binary connects them.
+
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
+};
+
+use meridian_delegate::{
+    Components, Congestion, Host, HubConfig, LinkConfig, NodeConfig, NodeName, ReplicaSource,
+    link::WINDOW_BYTES,
+};
+use meridian_engine::{DerivedState, Engine, EngineConfig};
+use meridian_keyspace::{Fingerprint, SharedKeyspace};
+use meridian_revlog::Epoch;
+use meridian_runtime::{TaskGroup, simulation::Process};
+use parking_lot::Mutex;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
+use tokio::time::sleep;
+
+use super::{
+    ms,
+    network::{Heal, Rules, address},
+};
+use crate::{Clusters, Site, SiteConfig, SiteHandle, Threads};
+
+pub(super) const HUB_PORT: u16 = 7700;
+const UPLINK_PORT: u16 = 7701;
+const LOG_WINDOW_BYTES: usize = 8 << 20;
+
+/// Issues certificates, and keeps the files of all machines.
+pub(super) struct Installer {
+    dir: tempfile::TempDir,
+    issuer: CertifiedIssuer<'static, KeyPair>,
+}
+
+impl Installer {
+    pub(super) fn new() -> Self {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        Self {
+            // Virtual time stands still during each sync of a state file, which takes much longer on a disk.
+            dir: tempfile::tempdir_in("/dev/shm")
+                .or_else(|_| tempfile::tempdir())
+                .unwrap(),
+            issuer: CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap(),
+        }
+    }
+
+    /// Returns the node's state directory and its certificates.
+    pub(super) fn install(&self, name: &NodeName, is_hub: bool) -> (PathBuf, LinkConfig) {
+        let names = ["node.meridian.internal", "hub.meridian.internal"].map(str::to_owned);
+        let mut params = CertificateParams::new(&names[..1 + usize::from(is_hub)]).unwrap();
+        params.subject_alt_names.push(SanType::URI(
+            format!("meridian://{name}").try_into().unwrap(),
+        ));
+        let (key, dir) = (
+            KeyPair::generate().unwrap(),
+            self.dir.path().join(&name.name),
+        );
+        let certificate = params.signed_by(&key, &self.issuer).unwrap();
+        fs::create_dir(&dir).unwrap();
+        let write = |file: &str, text: String| {
+            fs::write(dir.join(file), text)
+                .map(|()| dir.join(file))
+                .unwrap()
+        };
+        let link = LinkConfig {
+            ca: write("ca", self.issuer.pem()),
+            crl: None,
+            cert: write("cert", certificate.pem()),
+            key: write("key", key.serialize_pem()),
+            window_bytes: WINDOW_BYTES,
+            congestion: Congestion::default(),
+            failure_grace: ms(0),
+        };
+        (dir.join("state"), link)
+    }
+}
+
+/// What a machine needs from the rest of the installation, each time that it starts.
+pub(super) trait Environment: Send + Sync {
+    /// The addresses of the hubs in regions other than `except`.
+    fn hubs(&self, except: Option<usize>) -> Vec<String>;
+    fn site(&self, node: &Node, tasks: &TaskGroup) -> (SiteConfig, Clusters);
+    fn observer(&self, node: &Node, engine: Arc<OnceLock<Arc<Engine>>>) -> Arc<dyn DerivedState>;
+    fn started(self: Arc<Self>, node: &Node, engine: Arc<Engine>, tasks: &TaskGroup);
+}
+
+pub(super) struct Node {
+    pub(super) name: NodeName,
+    pub(super) region: usize,
+    pub(super) ip: IpAddr,
+    pub(super) is_hub: bool,
+    pub(super) link: LinkConfig,
+    state_dir: PathBuf,
+    environment: std::sync::Weak<dyn Environment>,
+    running: Mutex<Option<Arc<Running>>>,
+    outages: Rules<()>,
+    freezes: Rules<()>,
+}
+
+/// One run of a node's process.
+struct Running {
+    process: Arc<Process>,
+    tasks: TaskGroup,
+    site: OnceLock<Arc<Site>>,
+    engine: Arc<OnceLock<Arc<Engine>>>,
+}
+
+impl Node {
+    /// Installs a node without starting it. The first two machines of a region are hubs.
+    pub(super) fn new(
+        (region, region_name): (usize, &str),
+        machine: u8,
+        installer: &Installer,
+        environment: std::sync::Weak<dyn Environment>,
+    ) -> Arc<Self> {
+        let is_hub = machine <= 2;
+        let name = NodeName {
+            region: region_name.to_owned(),
+            name: match is_hub {
+                true => format!("{region_name}-hub{machine}"),
+                false => format!("{region_name}-gateway"),
+            },
+        };
+        let (state_dir, link) = installer.install(&name, is_hub);
+        Arc::new(Self {
+            name,
+            region,
+            ip: address(region, machine),
+            is_hub,
+            link,
+            state_dir,
+            environment,
+            running: Mutex::default(),
+            outages: Rules::default(),
+            freezes: Rules::default(),
+        })
+    }
+
+    pub(super) fn state_dir(&self) -> &Path {
+        &self.state_dir
+    }
+
+    pub(super) fn site(&self) -> Option<Arc<Site>> {
+        self.running.lock().as_ref()?.site.get().cloned()
+    }
+
+    pub(super) fn driver(&self) -> Option<SiteHandle> {
+        self.site()?.driver()
+    }
+
+    pub(super) fn engine(&self) -> Option<Arc<Engine>> {
+        self.running.lock().as_ref()?.engine.get().cloned()
+    }
+
+    pub(super) fn is_frozen(&self) -> bool {
+        self.freezes.find(|()| Some(())).is_some()
+    }
+
+    /// The task that has panicked or ended, which would stop a real process.
+    pub(super) fn failure(&self) -> Option<meridian_runtime::Failure> {
+        self.running.lock().as_ref()?.tasks.failure()
+    }
+
+    /// Runs `work` as the node's process, if that is running.
+    pub(super) fn enter<T>(&self, work: impl FnOnce(&TaskGroup) -> T) -> Option<T> {
+        let running = self.running.lock().clone()?;
+        Some(running.process.enter(|| work(&running.tasks)))
+    }
+
+    pub(super) fn crash(self: &Arc<Self>) -> Heal {
+        self.update_during(self.outages.add(Arc::new(())))
+    }
+
+    pub(super) fn freeze(self: &Arc<Self>) -> Heal {
+        self.update_during(self.freezes.add(Arc::new(())))
+    }
+
+    /// Shuts the process down in order.
+    pub(super) async fn stop(self: &Arc<Self>) -> Heal {
+        let running = self.running.lock().clone();
+        if let Some(running) = running {
+            let ((done, stopped), this) = (tokio::sync::oneshot::channel::<()>(), running.clone());
+            let stop = async move {
+                if let Some(site) = this.site.get() {
+                    site.drain(ms(5_000)).await;
+                }
+                this.tasks.clone().stop(ms(3_000)).await;
+                drop(done);
+            };
+            running
+                .process
+                .enter(|| TaskGroup::root("stop").spawn("stop", stop));
+            let _ = tokio::time::timeout(ms(10_000), stopped).await;
+        }
+        self.crash()
+    }
+
+    fn update_during(self: &Arc<Self>, rule: Heal) -> Heal {
+        let node = self.clone();
+        node.update();
+        Heal::from_iter([rule, Heal::by(move || node.update())])
+    }
+
+    /// Starts, kills or freezes the process, as the faults require.
+    pub(super) fn update(self: &Arc<Self>) {
+        let mut current = self.running.lock();
+        if self.outages.find(|()| Some(())).is_some() {
+            return current
+                .take()
+                .iter()
+                .for_each(|running| running.process.kill());
+        }
+        let running = current.get_or_insert_with(|| {
+            let running = Arc::new(Running {
+                process: Process::new(self.name.name.clone(), self.ip),
+                tasks: TaskGroup::root("node"),
+                site: OnceLock::new(),
+                engine: Arc::default(),
+            });
+            let start = self.clone().start(running.clone());
+            running
+                .process
+                .enter(|| running.tasks.spawn("start", start));
+            running
+        });
+        running.process.set_frozen(self.is_frozen());
+    }
+
+    async fn start(self: Arc<Self>, running: Arc<Running>) {
+        // The tasks of the previous process release their files meanwhile.
+        sleep(ms(10)).await;
+        let (Some(environment), tasks) = (self.environment.upgrade(), &running.tasks) else {
+            return;
+        };
+        let mut uplink = NodeConfig {
+            me: self.name.clone(),
+            hubs: environment.hubs(self.is_hub.then_some(self.region)),
+            listen: Some(SocketAddr::new(self.ip, UPLINK_PORT)),
+            advertise: None,
+            link: self.link.clone(),
+            window_bytes: LOG_WINDOW_BYTES,
+        };
+        let (home, log, host, reset_log): (_, _, _, Box<dyn Fn() + Send>) = if self.is_hub {
+            let hub = HubConfig {
+                me: self.name.clone(),
+                listen: SocketAddr::new(self.ip, HUB_PORT),
+                link: self.link.clone(),
+                window_bytes: LOG_WINDOW_BYTES,
+            };
+            let (config, clusters) = environment.site(&self, tasks);
+            if config.is_alone() {
+                uplink = NodeConfig::uplink_of(&hub);
+            }
+            let site = Site::start(config, (hub, uplink), clusters, Threads::shared(tasks))
+                .await
+                .unwrap();
+            let site = running.site.get_or_init(|| site).clone();
+            (
+                site.home(),
+                site.log(),
+                site.host().clone(),
+                Box::new(move || {
+                    site.hub().reset_log();
+                    site.node().home_replaced();
+                }),
+            )
+        } else {
+            let node = meridian_delegate::Node::start(uplink, tasks).unwrap();
+            (
+                node.home(),
+                node.log(),
+                node.host().clone(),
+                Box::new(move || node.home_replaced()),
+            )
+        };
+        let config = EngineConfig {
+            trust: host.trust().clone(),
+            // Saves time. Reads send their own probes.
+            probe_interval: ms(500),
+            ..EngineConfig::new(&self.name.name, &self.name.region)
+        };
+        let observer = environment.observer(&self, running.engine.clone());
+        let engine = Engine::start_with_derived(config, home, log, vec![observer], tasks);
+        let engine = running.engine.get_or_init(|| engine).clone();
+        tasks.spawn_until_stopped("topology", attach(engine.clone(), host, reset_log));
+        environment.started(&self, engine, tasks);
+    }
+}
+
+/// Serves other nodes from the engine's replica, and passes topology records in both directions.
+async fn attach(engine: Arc<Engine>, host: Arc<Host>, reset_log: Box<dyn Fn() + Send>) {
+    host.attach(Components {
+        replica: Arc::new(Replica(engine.clone())),
+        status: Box::new(String::new),
+        gateway_urls: None,
+        mirror: None,
+    });
+    let (mut from_links, mut from_log, mut replaced) =
+        (host.topologies(), engine.topology(), engine.home_replaced());
+    from_links.mark_changed();
+    loop {
+        tokio::select! {
+            _ = from_links.changed() => drop(from_links.borrow_and_update().clone().inspect(|record| engine.observe_topology(record))),
+            _ = from_log.changed() => drop(from_log.borrow_and_update().clone().inspect(|record| host.observe_topology(record))),
+            _ = replaced.changed() => reset_log(),
+        }
+    }
+}
+
+struct Replica(Arc<Engine>);
+
+impl ReplicaSource for Replica {
+    fn replica(&self) -> Option<Arc<SharedKeyspace>> {
+        self.0.replica()
+    }
+
+    fn epoch(&self) -> Option<Epoch> {
+        Some(self.0.replica_epoch())
+    }
+
+    fn last_write(&self) -> Option<Fingerprint> {
+        self.0.last_write()
+    }
+
+    fn discard(&self) {
+        self.0.discard_replica();
+    }
+}

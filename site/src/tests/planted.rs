@@ -1,0 +1,228 @@
+//! Bugs that a test can switch on in the real code, and for each the faults with which the invariants find it.
+
+use std::{cell::Cell, str::FromStr, sync::Arc};
+
+use futures_util::{FutureExt, StreamExt, stream};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    Checked, SMALL,
+    faults::{Fault, Reuse, Rollback, tolerate},
+    ms,
+    network::Heal,
+    simulate,
+    world::{AP, ARBITER, EU, Mode, SA, Setup, US, World},
+};
+
+thread_local! {
+    static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
+}
+
+macro_rules! bugs {
+    ($($(#[$doc:meta])* $bug:ident in $test:ident,)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Bug {
+            $($(#[$doc])* $bug,)*
+        }
+
+        impl FromStr for Bug {
+            type Err = ();
+
+            fn from_str(name: &str) -> Result<Self, ()> {
+                [$(Self::$bug),*].into_iter().find(|bug| format!("{bug:?}") == name).ok_or(())
+            }
+        }
+
+        $(
+            #[test]
+            fn $test() {
+                Bug::$bug.check();
+            }
+        )*
+    };
+}
+
+bugs! {
+    PositionIsOnlyANumber in home_that_reuses_a_lost_revision_does_not_serve,
+    /// The hub does not compare its log with an etcd that has restarted.
+    TrustsNewConnection in running_hub_notices_that_its_etcd_has_lost_revisions,
+    RenewsAfterDataLoss in standby_takes_over_from_a_home_that_is_behind_it,
+    KeepsUnreachableHub in sibling_replaces_a_hub_whose_port_is_blocked,
+    WriteHasNoDeadline in thawed_hub_sends_no_write_after_a_switchover,
+    SwitchoverIgnoresLateWrites in switchover_waits_for_the_last_write_of_a_replaced_hub,
+    WritesDuringPause in switchover_pauses_writes,
+    /// The gate waits for neither the standbys nor the lease.
+    RespondsAtOnce in synchronous_write_is_acknowledged_only_once_a_standby_has_it,
+    ReleasesLogAtOnce in replica_gets_a_revision_only_once_a_standby_has_it,
+    AnyStandbyTakesOver in only_the_standby_in_sync_takes_over,
+    IgnoresPromises in standby_waits_for_its_promise_to_expire,
+    ElectedWithoutWaiting in hub_waits_for_its_predecessor_to_expire,
+}
+
+const SYNCHRONOUS: Setup = Setup {
+    mode: Mode::Wait,
+    has_arbiter: true,
+    ..SMALL
+};
+
+impl Bug {
+    pub(crate) fn is_planted(self) -> bool {
+        PLANTED.get() == Some(self)
+    }
+
+    /// Plants the bug in all simulated processes of this thread.
+    pub(super) fn plant(self) -> Heal {
+        PLANTED.set(Some(self));
+        Heal::by(|| PLANTED.set(None))
+    }
+
+    /// Checks that the faults do no harm without the bug, and the expected harm with it.
+    fn check(self) {
+        let (setup, expected) = self.setup();
+        let run = || {
+            simulate(setup, super::setting("SEED").unwrap_or(1), async |world| {
+                world.settle().await?;
+                self.provoke(world).await
+            })
+        };
+        let correct = run();
+        assert_eq!(correct.result, Ok(()), "{}", correct.log);
+        let _bug = self.plant();
+        let faulty = run();
+        assert!(
+            faulty
+                .result
+                .as_ref()
+                .is_err_and(|violation| violation.contains(expected)),
+            "{}{:?}",
+            faulty.log,
+            faulty.result
+        );
+    }
+
+    /// The installation, and a part of the violation.
+    fn setup(self) -> (Setup, &'static str) {
+        let (two_hubs, pace) = (
+            Setup {
+                hubs: 2,
+                round_trip: ms(4),
+                ..SMALL
+            },
+            Some(ms(400)),
+        );
+        match self {
+            Self::PositionIsOnlyANumber | Self::TrustsNewConnection => (
+                Setup {
+                    home_lease: ms(5_000),
+                    ..SYNCHRONOUS
+                },
+                "lost without a move",
+            ),
+            Self::RenewsAfterDataLoss => (SYNCHRONOUS, "no Write succeeds"),
+            Self::KeepsUnreachableHub => (two_hubs, "during BlockPort"),
+            Self::WriteHasNoDeadline | Self::SwitchoverIgnoresLateWrites => {
+                (two_hubs, "diverged after a switchover")
+            }
+            Self::WritesDuringPause => (SMALL, "diverged after a switchover"),
+            Self::RespondsAtOnce => (SYNCHRONOUS, "lost in a move: Write"),
+            Self::ReleasesLogAtOnce => (SYNCHRONOUS, "lost in a move: Replicated"),
+            Self::AnyStandbyTakesOver => (
+                Setup {
+                    sites: 3,
+                    pace,
+                    ..SYNCHRONOUS
+                },
+                "lost in a move",
+            ),
+            Self::IgnoresPromises => (SYNCHRONOUS, "two hubs serve"),
+            Self::ElectedWithoutWaiting => (two_hubs, "two hubs serve"),
+        }
+    }
+
+    async fn provoke(self, world: &Arc<World>) -> Checked {
+        let roll_back = async |restarts_hubs, reuse| {
+            drop(
+                Fault::RollBackDisk(Rollback {
+                    restarts_hubs,
+                    reuse,
+                })
+                .inject(world, US)
+                .await,
+            );
+            Ok(())
+        };
+        let client = world.client(world.gateway(US));
+        match self {
+            Self::PositionIsOnlyANumber => roll_back(true, Some(Reuse::LeaseExpiry)).await,
+            Self::TrustsNewConnection => {
+                client.put("key0").await.unwrap();
+                roll_back(false, Some(Reuse::Delete)).await
+            }
+            Self::RenewsAfterDataLoss => roll_back(false, None).await,
+            Self::KeepsUnreachableHub => tolerate(world, Fault::BlockPort, US).await,
+            Self::WriteHasNoDeadline | Self::SwitchoverIgnoresLateWrites => {
+                let write = async {
+                    sleep(ms(1)).await;
+                    client.put("late").await
+                };
+                drop(tokio::join!(
+                    Fault::FreezeWithWrite(EU).inject(world, US),
+                    write
+                ));
+                world
+                    .until("eu is the home", || world.home() == Some(EU))
+                    .await
+            }
+            Self::WritesDuringPause => {
+                let writes = async {
+                    let times = stream::repeat(()).then(|()| sleep(ms(1)));
+                    times
+                        .for_each_concurrent(None, |()| client.put("busy").map(drop))
+                        .await
+                };
+                tokio::select! {
+                    outcome = world.switch_over(US, EU) => outcome,
+                    () = writes => unreachable!(),
+                }
+            }
+            Self::RespondsAtOnce | Self::ReleasesLogAtOnce => {
+                let _isolated = Fault::Isolate.inject(world, US).await;
+                let _ = timeout(ms(500), client.put("unconfirmed")).await;
+                world
+                    .until("eu takes over", || world.home() == Some(EU))
+                    .await
+            }
+            Self::AnyStandbyTakesOver => {
+                let in_sync = world.status(US).and_then(|status| status.failover.in_sync);
+                let (in_sync, other) = if in_sync.as_deref() == Some("eu") {
+                    (EU, AP)
+                } else {
+                    (AP, EU)
+                };
+                let _behind = Fault::Partition(US).inject(world, other).await;
+                world
+                    .client(world.gateway(SA))
+                    .put("only in sync")
+                    .await
+                    .unwrap();
+                let _down = [
+                    Fault::CrashSite.inject(world, US).await,
+                    Fault::Isolate.inject(world, in_sync).await,
+                ];
+                sleep(world.setup.home_lease * 2).await;
+                Ok(())
+            }
+            Self::IgnoresPromises => {
+                // Only promises renew the lease now.
+                let _no_arbiter = Fault::Partition(ARBITER).inject(world, US).await;
+                sleep(world.setup.home_lease * 3 / 4).await;
+                let _isolated = Fault::Isolate.inject(world, US).await;
+                world
+                    .until("eu takes over", || world.home() == Some(EU))
+                    .await
+            }
+            // The sibling replaces a hub that still confirms its election.
+            Self::ElectedWithoutWaiting => tolerate(world, Fault::BlockPort, US).await,
+        }
+    }
+}
