@@ -20,7 +20,7 @@ use crate::{
     arbiter::ArbiterClient,
     authority::TenureHandle,
     health::SiteHealth,
-    history::{Findings, Stored},
+    trail::{Tail, Trail},
     lockout::Lockout,
     machine::{Event, Role, Stage, WriteOutcome},
     parts::Parts,
@@ -108,10 +108,62 @@ pub(crate) struct MirrorState {
 #[derive(Default)]
 pub(crate) struct Observed {
     /// `None` unless the site is a standby.
-    pub(crate) takeover: Option<crate::takeover::Inspection>,
+    pub(crate) takeover: Option<Inspection>,
     pub(crate) direct_writes: usize,
     /// For each recent delete that bypassed the hub, whether a client made it. Otherwise a lease has expired.
     pub(crate) deletes: std::collections::BTreeMap<Revision, bool>,
+}
+
+/// The result of the last comparison with the standbys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Findings {
+    /// The standbys that have revisions which this cluster has lost.
+    pub(crate) ahead: Vec<String>,
+    /// One of them may have confirmed those revisions to clients, so the home does not serve.
+    pub(crate) blocking: Option<String>,
+}
+
+impl Findings {
+    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
+        self.ahead.iter().map(|region| match self.blocking.as_ref() == Some(region) {
+            true => format!(
+                "this site's etcd has lost revisions that {region} has stored, so it does not serve. Let {region} take over, \
+                 with `meridian move failover` unless it does so by itself. To keep this site's data instead, empty {region}'s \
+                 etcd and restart its hubs"
+            ),
+            false => format!(
+                "this site's etcd has lost revisions that only {region} has, and has continued without them. Save a snapshot \
+                 of {region}'s etcd before you rebuild it"
+            ),
+        })
+    }
+}
+
+/// The checksums of what a standby has received and stored.
+#[derive(Default)]
+pub(crate) struct Stored {
+    /// The commits that the mirror has received. It may not have stored them yet.
+    pub(crate) trail: Trail,
+    /// What was last read from the cluster itself.
+    pub(crate) read: (Epoch, Tail),
+}
+
+impl Stored {
+    /// Without a mirror, a change means that the cluster may have been rebuilt.
+    pub(crate) fn set_read(&mut self, read: (Epoch, Tail), lacks_mirror: bool) {
+        if lacks_mirror && self.read != read {
+            self.trail = Trail::default();
+        }
+        self.trail.add_tail(&read.1);
+        self.read = read;
+    }
+}
+
+/// The result of the checks for a takeover that need I/O.
+#[derive(Clone)]
+pub(crate) struct Inspection {
+    pub(crate) revision: Result<Revision, String>,
+    pub(crate) needs_operator: Option<String>,
 }
 
 pub(crate) struct Context {

@@ -21,11 +21,11 @@ use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot, Position};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    context::Context,
+    context::{Context, Findings, Stored},
     machine::Role,
     record,
     standbys::Comparison,
-    trail::{TAIL_COMMITS, Tail, Trail, checksum},
+    trail::{TAIL_COMMITS, Tail, checksum},
 };
 
 /// How often a comparison that has not passed is repeated.
@@ -36,31 +36,6 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often a standby reads its position while no mirror provides it.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The result of the last comparison.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Findings {
-    /// The standbys that have revisions which this cluster has lost.
-    ahead: Vec<String>,
-    /// One of them may have confirmed those revisions to clients, so the home does not serve.
-    pub(crate) blocking: Option<String>,
-}
-
-impl Findings {
-    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        self.ahead.iter().map(|region| match self.blocking.as_ref() == Some(region) {
-            true => format!(
-                "this site's etcd has lost revisions that {region} has stored, so it does not serve. Let {region} take over, \
-                 with `meridian move failover` unless it does so by itself. To keep this site's data instead, empty {region}'s \
-                 etcd and restart its hubs"
-            ),
-            false => format!(
-                "this site's etcd has lost revisions that only {region} has, and has continued without them. Save a snapshot \
-                 of {region}'s etcd before you rebuild it"
-            ),
-        })
-    }
-}
 
 /// Compares the cluster with the standbys in every epoch that this hub serves. Never returns.
 pub(crate) async fn run(cx: Arc<Context>) {
@@ -229,26 +204,6 @@ fn has_compared_enough(cx: &Context, since: Instant, consistent: &[String], ahea
     let is_early = consistent.len() + ahead < config.others().count()
         && since.elapsed() < config.timeouts.standby_timeout;
     cx.parts.standbys.include_required(consistent, false) && !(accepts_any && is_early)
-}
-
-/// The checksums of what a standby has received and stored.
-#[derive(Default)]
-pub(crate) struct Stored {
-    /// The commits that the mirror has received. It may not have stored them yet.
-    trail: Trail,
-    /// What was last read from the cluster itself.
-    read: (Epoch, Tail),
-}
-
-impl Stored {
-    /// Without a mirror, a change means that the cluster may have been rebuilt.
-    fn set_read(&mut self, read: (Epoch, Tail), lacks_mirror: bool) {
-        if lacks_mirror && self.read != read {
-            self.trail = Trail::default();
-        }
-        self.trail.add_tail(&read.1);
-        self.read = read;
-    }
 }
 
 /// The home's log, for the mirror. It notes the checksum of each commit that the standby has not stored yet.

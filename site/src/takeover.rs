@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::{
-    context::Context,
+    context::{Context, Inspection},
     machine::Stage,
     monitor,
     progress::{RETRY_LATER, Refusal, refuse},
@@ -41,13 +41,6 @@ pub struct Takeover {
     pub needs_operator: Option<String>,
     /// Why it receives no new writes. It can still take over with those that it has.
     pub stopped: Option<String>,
-}
-
-/// The result of the checks that need I/O.
-#[derive(Clone)]
-pub(crate) struct Inspection {
-    revision: Result<Revision, String>,
-    needs_operator: Option<String>,
 }
 
 impl Takeover {

@@ -5,8 +5,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::NodeStatus;
-
 pub const SAMPLE_SECONDS: u64 = 2;
 const PERIOD_SECONDS: u64 = 3600;
 const POINTS_MAX: u64 = 120;
@@ -37,11 +35,11 @@ type Row = (u64, [Option<f64>; COLUMNS.len()]);
 /// A node's gauges and counters at one moment.
 #[derive(Clone, Copy, Default)]
 pub struct Sample {
-    lag_ms: Option<f64>,
-    staleness_ms: Option<f64>,
-    writes: Option<u64>,
-    reads: Option<u64>,
-    wan_bytes: Option<u64>,
+    pub(crate) lag_ms: Option<f64>,
+    pub(crate) staleness_ms: Option<f64>,
+    pub(crate) writes: Option<u64>,
+    pub(crate) reads: Option<u64>,
+    pub(crate) wan_bytes: Option<u64>,
 }
 
 /// The rows of one node, the oldest first.
@@ -75,20 +73,6 @@ pub enum Unit {
     Milliseconds,
     PerSecond,
     BytesPerSecond,
-}
-
-impl Sample {
-    /// `wan_bytes` is the traffic of all links, of which the status shows only those that lead to the home.
-    pub fn of(status: &NodeStatus, wan_bytes: Option<u64>) -> Self {
-        let requests = status.requests();
-        Self {
-            lag_ms: status.standby_lag_seconds().map(|seconds| seconds * 1e3),
-            staleness_ms: status.engine.staleness_ms.map(|ms| ms as f64),
-            writes: requests.map(|counts| counts.writes),
-            reads: requests.map(|counts| counts.reads_local + counts.reads_home),
-            wan_bytes,
-        }
-    }
 }
 
 impl History {

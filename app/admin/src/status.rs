@@ -13,7 +13,7 @@ use meridian_revlog::topology::RejectedRecords;
 use meridian_site::{ElectionRole, MoveStatus, SiteStatus, Takeover, drill::Record};
 use serde::{Deserialize, Serialize};
 
-use crate::{Finding, Level, history::History};
+use crate::{Finding, Level, history::{History, Sample}};
 
 /// How many past moves are kept.
 pub const MOVES_MAX: usize = 32;
@@ -106,6 +106,18 @@ pub struct Journal {
 }
 
 impl NodeStatus {
+    /// `wan_bytes` is the traffic of all links, of which the status shows only those that lead to the home.
+    pub fn sample(&self, wan_bytes: Option<u64>) -> Sample {
+        let requests = self.requests();
+        Sample {
+            lag_ms: self.standby_lag_seconds().map(|seconds| seconds * 1e3),
+            staleness_ms: self.engine.staleness_ms.map(|ms| ms as f64),
+            writes: requests.map(|counts| counts.writes),
+            reads: requests.map(|counts| counts.reads_local + counts.reads_home),
+            wan_bytes,
+        }
+    }
+
     /// Returns what needs an operator's attention, whether or not the node is ready.
     pub fn find_problems(&self) -> Vec<String> {
         let host = self

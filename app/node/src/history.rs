@@ -32,7 +32,7 @@ pub(crate) async fn record(
         let status = node.status();
         let current = (
             Instant::now(),
-            Sample::of(&status, node.upstream.wan_bytes()),
+            status.sample(node.upstream.wan_bytes()),
         );
         let (time, old) = std::mem::replace(&mut previous, current);
         node.past.lock().1.push(
