@@ -187,6 +187,15 @@ impl Hub {
         Sibling::connect(&self.local, address).await
     }
 
+    /// Whether a hub of `region` completes a handshake at `address`, whatever its role.
+    pub async fn is_running(&self, region: &str, address: &str) -> bool {
+        let link = self.local.endpoint.connect_hub(address).await;
+        link.is_ok_and(|link| {
+            link.close("this was a test of the connection");
+            link.peer().region == region
+        })
+    }
+
     /// Counts the nodes that reach this hub: those that it serves, and those without a hub that it turns away.
     pub fn reach(&self) -> Reach {
         self.server.registry.lock().reach(&self.local.me.region)

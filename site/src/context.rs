@@ -20,13 +20,13 @@ use crate::{
     arbiter::ArbiterClient,
     authority::TenureHandle,
     health::SiteHealth,
-    trail::{Tail, Trail},
     lockout::Lockout,
     machine::{Event, Role, Stage, WriteOutcome},
     parts::Parts,
     progress::{Move, MoveStatus},
     record::{self, LocalState},
     state::{DiskSlot, StateFile},
+    trail::{Tail, Trail},
     verification::LastVerification,
 };
 

@@ -60,7 +60,7 @@ impl Drain {
 
     async fn drain_writes(&self, deadline: Instant) -> Result<(Revision, usize), String> {
         let cluster = &self.cx.copy.cluster;
-        let renewing = timeout_at(deadline.into(), leases::renew_all(cluster));
+        let renewing = timeout_at(deadline, leases::renew_all(cluster));
         let (is_drained, renewed) = tokio::join!(self.pause.drained(deadline), renewing);
         if !is_drained {
             return Err(format!(
@@ -76,7 +76,7 @@ impl Drain {
         // Lock out etcd's direct clients before reading the revision, so that it includes all their writes.
         let locked = self.cx.lockout.lock(deadline).await;
         locked.map_err(|reason| format!("direct clients could not be locked out: {reason}"))?;
-        match timeout_at(deadline.into(), record::revision(cluster)).await {
+        match timeout_at(deadline, record::revision(cluster)).await {
             Ok(Ok(at)) => Ok((at, renewed.len())),
             Ok(Err(error)) => Err(format!("the cluster's revision could not be read: {error}")),
             Err(_) => Err("the cluster's revision could not be read within the pause".to_owned()),
@@ -99,7 +99,7 @@ impl Drain {
                 }
             }
         };
-        let _: Result<(), _> = timeout_at(deadline.into(), forwarding).await;
+        let _: Result<(), _> = timeout_at(deadline, forwarding).await;
         match last {
             Some(at) => format!("{to} reached only revision {at} of {drained_at} within the pause"),
             None => format!("{to} did not report its position within the pause"),

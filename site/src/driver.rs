@@ -454,7 +454,7 @@ impl Driver {
 
 async fn sleep_until_deadline(deadline: Option<Instant>) {
     match deadline {
-        Some(deadline) => sleep_until(deadline.into()).await,
+        Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

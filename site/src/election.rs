@@ -95,7 +95,7 @@ impl Election {
 
     /// Waits until the next read is due, reads the lease, and claims it if it is vacant. Cancel-safe.
     pub(crate) async fn step(&mut self, candidacy: Candidacy) -> Result<(), CallError> {
-        sleep_until(self.next_read.into()).await;
+        sleep_until(self.next_read).await;
         let hedge = self.timeouts.election_hedge;
         self.next_read = Instant::now() + hedge;
         let reading = with_timeout(self.read_from_any()).await?;

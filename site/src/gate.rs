@@ -715,7 +715,8 @@ impl Home for Gate {
         let mirrored_bytes =
             call.message.len() + nested_ops * NESTED_OP_BYTES + MIRROR_MARGIN_BYTES;
         let call = &call;
-        let local = |permit, turn| async move { if is_write
+        let local = |permit, turn| async move {
+            if is_write
                 && self.standbys.exist()
                 && mirrored_bytes > self.standby_request_bytes.load(Ordering::Relaxed)
             {
@@ -723,7 +724,7 @@ impl Home for Gate {
             }
             self.execute((permit, turn), call, request, checks).await
         };
-        
+
         self.route(request, local, || self.uplink.home.unary(call.clone()))
             .await
     }

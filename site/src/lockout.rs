@@ -126,7 +126,7 @@ impl Lockout {
         let Some(number) = self.request_if(LockState::Locked, |_| true) else {
             return Ok(());
         };
-        let applied = timeout_at(deadline.into(), self.wait_for_result(number)).await;
+        let applied = timeout_at(deadline, self.wait_for_result(number)).await;
         let applied = applied.map_err(|_| "etcd did not respond within the pause".to_owned())?;
         if applied.target != LockState::Locked {
             return Err("this site leads again".to_owned());

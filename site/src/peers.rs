@@ -37,7 +37,7 @@ impl Request {
         revision: i64,
     ) -> (LeaseChange, Position) {
         let at = Position {
-            epoch: epoch,
+            epoch,
             revision: Revision::new(revision),
         };
         (

@@ -3,7 +3,10 @@
 use meridian_home::HomeStatus;
 use meridian_keyspace::Revision;
 use meridian_mirror::status::{MirrorStatus, Mode, State, StatusTracker};
-use meridian_revlog::topology::{EpochEntry, Phase, Topology};
+use meridian_revlog::{
+    Epoch,
+    topology::{EpochEntry, Phase, Topology},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{

@@ -13,7 +13,10 @@ use meridian_revlog::topology::RejectedRecords;
 use meridian_site::{ElectionRole, MoveStatus, SiteStatus, Takeover, drill::Record};
 use serde::{Deserialize, Serialize};
 
-use crate::{Finding, Level, history::{History, Sample}};
+use crate::{
+    Finding, Level,
+    history::{History, Sample},
+};
 
 /// How many past moves are kept.
 pub const MOVES_MAX: usize = 32;

@@ -30,10 +30,7 @@ pub(crate) async fn record(
         ((Instant::now(), Sample::default()), None, 0);
     loop {
         let status = node.status();
-        let current = (
-            Instant::now(),
-            status.sample(node.upstream.wan_bytes()),
-        );
+        let current = (Instant::now(), status.sample(node.upstream.wan_bytes()));
         let (time, old) = std::mem::replace(&mut previous, current);
         node.past.lock().1.push(
             unix_secs(),

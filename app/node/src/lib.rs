@@ -43,8 +43,8 @@ use meridian_admin::{
 use meridian_conf::{ClientTls, Cluster, Conf, Roles, Scheme};
 use meridian_delegate::{HubConfig, NodeConfig};
 use meridian_engine::{Engine, EngineConfig, Frontend};
-use meridian_home::load::Destination;
 use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
+use meridian_home::load::Destination;
 use meridian_keyspace::Revision;
 use meridian_runtime::{
     StopReport, TaskGroup,
@@ -239,7 +239,10 @@ impl Node {
             credentials: opened.clone().rev().find_map(|opened| opened.login.clone()),
             scope: key_scope(conf)?,
             trust: upstream.trust(),
-            destination: upstream.links.as_ref().map_or(Destination::Etcd, |_| Destination::Hub),
+            destination: upstream
+                .links
+                .as_ref()
+                .map_or(Destination::Etcd, |_| Destination::Hub),
             ..engine_config(conf)
         };
         let derived = opened.filter_map(|opened| opened.derived.clone()).collect();

@@ -111,7 +111,7 @@ impl Home for EmbeddedHome {
         let response = services::unary(&self.node, call.method, call.message);
         let message = match call.deadline {
             Some(deadline) => {
-                let response = tokio::time::timeout_at(deadline.into(), response).await;
+                let response = tokio::time::timeout_at(deadline, response).await;
                 response.map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))??
             }
             None => response.await?,

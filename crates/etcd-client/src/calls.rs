@@ -201,7 +201,7 @@ async fn send(target: &Target, call: &Call, deadlines: &Deadlines) -> Result<Rep
     let response = grpc::unary(&target.connection.client, call.clone());
     let outcome = match deadlines.respond_by {
         None => response.await,
-        Some(deadline) => match timeout_at(deadline.into(), response).await {
+        Some(deadline) => match timeout_at(deadline, response).await {
             Ok(outcome) => outcome,
             Err(_) => {
                 if is_ordinary && started.elapsed() >= SLOW_CALL_TIMEOUT {

@@ -215,7 +215,7 @@ async fn read_index_at(
         ..Call::new(Method::KvRange, message)
     };
     let Ok(result) = timeout_at(
-        deadline.min(slow_at).into(),
+        deadline.min(slow_at),
         grpc::unary(&target.connection.client, call),
     )
     .await

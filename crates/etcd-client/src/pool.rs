@@ -108,10 +108,7 @@ impl Pool {
             if let Some(target) = self.try_choose(route, avoid) {
                 return Some(target);
             }
-            timeout_at(deadline.into(), connected.changed())
-                .await
-                .ok()?
-                .ok()?;
+            timeout_at(deadline, connected.changed()).await.ok()?.ok()?;
         }
     }
 

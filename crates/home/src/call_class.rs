@@ -48,7 +48,9 @@ impl Inspection {
         let (mut changes_election, mut nested_ops) = (false, 0);
         match call.method {
             Method::KvTxn => {
-                if scan_txn(message, DEPTH_MAX, &mut changes_election, &mut nested_ops)? {
+                let only_reads =
+                    scan_txn(message, DEPTH_MAX, &mut changes_election, &mut nested_ops)?;
+                if only_reads {
                     class = CallClass::Reads;
                 }
             }

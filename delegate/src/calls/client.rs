@@ -362,9 +362,7 @@ impl Client {
             };
             let result = match deadline {
                 None => exchange.await,
-                Some(deadline) => timeout_at(deadline.into(), exchange)
-                    .await
-                    .map_err(timed_out)?,
+                Some(deadline) => timeout_at(deadline, exchange).await.map_err(timed_out)?,
             };
             match result {
                 // The hub did not send the call to etcd, so the next hub may get it. A hub that stops has sent
@@ -412,7 +410,7 @@ async fn wait_before_sending<T>(
 ) -> Result<T, CallError> {
     let limit = Instant::now() + limit;
     let deadline = deadline.filter(|deadline| *deadline <= limit);
-    let result = timeout_at(deadline.unwrap_or(limit).into(), ready).await;
+    let result = timeout_at(deadline.unwrap_or(limit), ready).await;
     result.map_err(|_| match deadline {
         Some(_) => CallError::deadline_exceeded(Outcome::NotSent),
         None => CallError::no_connection(),

@@ -161,10 +161,7 @@ impl Engine {
             .replica
             .epochs
             .wait_until(|| self.epoch() >= position.epoch);
-        if timeout_at(cap_deadline(deadline).into(), known)
-            .await
-            .is_err()
-        {
+        if timeout_at(cap_deadline(deadline), known).await.is_err() {
             let at = self.epoch();
             return Err(AdmitError::EpochUnknown { at, position });
         }
@@ -256,7 +253,7 @@ impl<'a> PendingRead<'a> {
 
     async fn join(&self, probes: &Probes) -> Result<ProbeResult, AdmitError> {
         let _span = Span::child("read index", SpanKind::Internal);
-        let result = timeout_at(self.deadline.into(), probes.join()).await;
+        let result = timeout_at(self.deadline, probes.join()).await;
         result.map_err(|_| no_response(EtcdError::TIMEOUT).into())
     }
 

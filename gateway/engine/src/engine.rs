@@ -296,7 +296,7 @@ impl Engine {
         // Many streams wait here, so they poll instead of being woken by every probe.
         while self.has_leader() {
             let expiry = self.health.leader_seen() + self.config.no_leader_after;
-            tokio::time::sleep_until(expiry.into()).await;
+            tokio::time::sleep_until(expiry).await;
         }
     }
 

@@ -115,7 +115,7 @@ impl Probes {
             tokio::select! {
                 // Yielding lets reads that arrived at the same time join.
                 () = self.requested.notified() => tokio::task::yield_now().await,
-                () = tokio::time::sleep_until(idle_due.into()) => return,
+                () = tokio::time::sleep_until(idle_due) => return,
             }
         }
         match pacer.delay(Instant::now()) {

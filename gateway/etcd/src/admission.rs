@@ -119,7 +119,7 @@ async fn wait(
         let caught_up = match call.credential() {
             None => anonymous(Level::Linearizable, Some(until)).await.ok(),
             Some(credential) => {
-                let result = timeout_at(until.into(), as_user(credential, Level::Linearizable));
+                let result = timeout_at(until, as_user(credential, Level::Linearizable));
                 result.await.ok().and_then(Result::ok)
             }
         };

@@ -262,7 +262,7 @@ impl<'a> Call<'a> {
         let Some(deadline) = self.options.deadline else {
             return Ok(work.await);
         };
-        let result = tokio::time::timeout_at(deadline.into(), work).await;
+        let result = tokio::time::timeout_at(deadline, work).await;
         result.map_err(|_| Failure::deadline())
     }
 

@@ -436,7 +436,7 @@ fn only_a_hub_of_a_listed_site_can_confirm_a_write_and_no_node_can_forge_a_recor
                 world
                     .until("the liar connects", || *node.has_hub().borrow())
                     .await?;
-                let record = world.status(US).unwrap().record.unwrap();
+                let record = History::of(world, US).records().next_back().unwrap();
                 if !is_hub {
                     node.host().observe_topology(&record.successor(
                         "eu",

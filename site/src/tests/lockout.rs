@@ -152,7 +152,7 @@ fn switchover_needs_authentication_at_both_sites() {
         has_auth(EU, false);
         world
             .until("eu reports it", || {
-                world.hub(EU).driver().unwrap().health().auth == Some(false)
+                world.hub(EU).driver().unwrap().status().health.auth == Some(false)
             })
             .await?;
         assert_refused(

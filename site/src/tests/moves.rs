@@ -239,15 +239,14 @@ fn refused_moves_and_dry_runs_change_nothing() {
 fn deleted_record_is_rewritten_whether_or_not_the_hub_is_running() {
     scenario(SMALL, async |world| {
         for restarts in [false, true] {
-            let before = world.status(US).unwrap().record.unwrap();
+            let before = History::of(world, US).records().next_back().unwrap();
             let down = restarts.then(|| world.hub(US).crash());
             write_directly(world, US, WriteOp::Delete { key: KEY.into() }).await;
             drop(down);
             world
-                .until_site(US, "rewrites its record", |status| {
-                    status
-                        .record
-                        .is_some_and(|record| record.signature != before.signature)
+                .until("us rewrites its record", || {
+                    let last = History::of(world, US).records().next_back();
+                    last.is_some_and(|record| record.signature != before.signature)
                 })
                 .await?;
             world.settle().await?;
@@ -329,7 +328,7 @@ fn site_list_follows_the_configuration_of_the_home() {
         let lists_ap = |status: crate::SiteStatus| {
             status
                 .record
-                .is_some_and(|record| record.sites.contains_key("ap"))
+                .is_some_and(|record| record.sites.contains(&"ap".to_owned()))
         };
         *world.configure.lock() = Some(Box::new(|config| {
             drop(
@@ -659,7 +658,7 @@ fn home_that_waits_does_not_serve_without_a_write_that_any_standby_has_confirmed
                 .until("us refuses to serve", || {
                     world.hub(US).driver().is_some_and(|driver| {
                         driver
-                            .report()
+                            .status()
                             .problems
                             .concat()
                             .contains("so it does not serve")

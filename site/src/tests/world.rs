@@ -190,12 +190,12 @@ impl World {
         let Some(home) = self.home() else {
             return false;
         };
-        let report = self.hub(home).driver().map(|driver| driver.report());
+        let report = self.hub(home).driver().map(|driver| driver.status());
         report.is_some_and(|report| {
-            report.status.stage == Stage::Leading
+            report.stage == Stage::Leading
                 && report.problems.is_empty()
                 && (0..self.setup.sites)
-                    .all(|site| site == home || self.follows(site, report.status.epoch))
+                    .all(|site| site == home || self.follows(site, report.epoch))
         }) && self.nodes.iter().all(|node| {
             node.engine()
                 .is_some_and(|engine| engine.replica().is_some())
@@ -325,7 +325,7 @@ impl World {
                 let standby = self
                     .hub(site)
                     .driver()
-                    .and_then(|driver| driver.report().standby);
+                    .and_then(|driver| driver.status().mirror);
                 let asks = standby.is_some_and(|standby| {
                     matches!(standby.state, State::Diverged | State::NeedsBootstrap)
                 });
@@ -356,12 +356,11 @@ impl World {
     pub(super) fn describe(&self) -> String {
         let hubs = self.nodes.iter().filter_map(|node| {
             let (site, name) = (node.site()?, &node.name.name);
-            let report = site.driver().map(|driver| driver.report()).map(|report| {
-                let mirror = report.standby.map(|mirror| (mirror.state, mirror.reason));
-                let status = report.status;
+            let report = site.driver().map(|driver| driver.status()).map(|status| {
+                let mirror = status.mirror.map(|mirror| (mirror.state, mirror.reason));
                 format!(
                     "{:?} epoch {} at {} {mirror:?} {:?} {:?}",
-                    status.stage, status.epoch, status.position, status.failover, report.problems
+                    status.stage, status.epoch, status.position, status.failover, status.problems
                 )
             });
             Some(format!(

@@ -170,7 +170,7 @@ impl WatchStream {
             match progress_due {
                 // A catch-up step found no matching events.
                 _ if !self.queue.is_drained() => {}
-                Some(due) => _ = tokio::time::timeout_at(due.into(), wake).await,
+                Some(due) => _ = tokio::time::timeout_at(due, wake).await,
                 None => wake.await,
             }
         }

@@ -3,6 +3,7 @@
 
 use fastrand::Rng;
 use meridian_home::Durability;
+use meridian_revlog::Epoch;
 
 use super::*;
 use crate::{
@@ -49,7 +50,7 @@ enum Message {
     /// From the home, with its record and its log up to this revision.
     Heartbeat(usize, Instant, Heartbeat, Topology, Revision),
     /// From a standby, with the heartbeat's epoch and its position.
-    Answer(usize, Instant, u64, Option<Duration>, Revision),
+    Answer(usize, Instant, Epoch, Option<Duration>, Revision),
 }
 
 impl Site {
