@@ -9,6 +9,7 @@ use meridian_delegate::{LinkRole, LinkStatus};
 use meridian_engine::{EngineStatus, FrontendStatus, RequestCounts};
 use meridian_home::{HomeStatus, audit::DIRECT_WRITE_WINDOW};
 use meridian_mirror::status::{MirrorStatus, State};
+use meridian_revlog::Epoch;
 use meridian_revlog::topology::RejectedRecords;
 use meridian_site::{ElectionRole, MoveStatus, SiteStatus, Takeover, drill::Record};
 use serde::{Deserialize, Serialize};

@@ -11,6 +11,7 @@ use meridian_admin::{
     Journal, MOVES_MAX, NodeStatus,
     history::{SAMPLE_SECONDS, Sample},
 };
+use meridian_revlog::Epoch;
 use meridian_runtime::{replace_file, unix_secs, unix_time};
 use meridian_site::{MoveStatus, drill::Record};
 
@@ -27,7 +28,7 @@ pub(crate) async fn record(
         .and_then(|file| serde_json::from_slice(&fs::read(file).ok()?).ok());
     let mut journal: Journal = stored.unwrap_or_default();
     let (mut previous, mut last_epoch, mut counted_epoch) =
-        ((Instant::now(), Sample::default()), None, 0);
+        ((Instant::now(), Sample::default()), None, Epoch::ZERO);
     loop {
         let status = node.status();
         let current = (Instant::now(), status.sample(node.upstream.wan_bytes()));
@@ -44,7 +45,7 @@ pub(crate) async fn record(
         // Otherwise the epoch may have begun much earlier.
         let epoch = status.engine.epoch;
         let new_epoch = last_epoch
-            .is_some_and(|last| 0 < last && last < epoch)
+            .is_some_and(|last| Epoch::ZERO < last && last < epoch)
             .then_some(epoch);
         last_epoch = status.engine.home_has_leader.then_some(epoch);
         let is_changed = journal_file.is_some() && update_journal(&mut journal, new_epoch, status);
@@ -73,7 +74,7 @@ pub(crate) async fn record(
 }
 
 /// Counts the failovers to this node's region after the epoch `counted`, which is zero until a record is known.
-fn count_failovers(node: &Components, counted: &mut u64) {
+fn count_failovers(node: &Components, counted: &mut Epoch) {
     let Some(record) = node.upstream.topology() else {
         return;
     };
@@ -81,7 +82,7 @@ fn count_failovers(node: &Components, counted: &mut u64) {
     let new = record
         .succession
         .iter()
-        .filter(|entry| 0 < since && since < entry.epoch);
+        .filter(|entry| Epoch::ZERO < since && since < entry.epoch);
     metrics::count_failovers(
         new.filter(|entry| entry.lossy && entry.home == node.name.region)
             .count(),

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use meridian_home::{EtcdError, Method, ReadIndex, authority::Authority, cluster::WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::status::State;
-use meridian_revlog::topology::{KEY, Phase};
+use meridian_revlog::{
+    Epoch,
+    topology::{KEY, Phase},
+};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -280,7 +283,7 @@ fn former_home_keeps_its_leases_until_its_successor_has_restarted() {
         drop(down);
         world
             .until_site(EU, "leads", |status| {
-                (status.stage, status.epoch) == (Stage::Leading, 2)
+                (status.stage, status.epoch) == (Stage::Leading, Epoch::new(2))
             })
             .await
     });

@@ -11,6 +11,7 @@ use meridian_embedded::simulation::MemoryDisk;
 use meridian_engine::{DerivedState, Engine};
 use meridian_home::{Durability, cluster::Cluster};
 use meridian_mirror::{Standby, status::State};
+use meridian_revlog::Epoch;
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -176,7 +177,7 @@ impl World {
     }
 
     /// Whether `site` reports that it follows the home's epoch, and has nothing to complain about.
-    fn follows(&self, site: usize, epoch: u64) -> bool {
+    fn follows(&self, site: usize, epoch: Epoch) -> bool {
         self.status(site).is_some_and(|status| {
             status.stage == Stage::Following
                 && status.record.is_some_and(|record| record.epoch == epoch)

@@ -4,6 +4,7 @@
 
 use meridian_home::Durability;
 use meridian_mirror::status::{MirrorStatus, State};
+use meridian_revlog::Epoch;
 use meridian_revlog::topology::Phase;
 use meridian_site::{FailoverStatus, MoveKind, SiteStatus, Stage, Takeover};
 

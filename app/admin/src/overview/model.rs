@@ -1,6 +1,7 @@
 //! The contents of `/overview.json`. Nodes are named `region/name`. Text may quote commands in backticks.
 #![allow(missing_docs, reason = "documented only where the name is not enough")]
 
+use meridian_revlog::Epoch;
 use serde::{Deserialize, Serialize};
 
 use crate::{Finding, Level, history::Charts};

@@ -4,6 +4,7 @@ use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName, PeerStatus
 use meridian_home::{Durability, EndpointStatus};
 use meridian_keyspace::Revision;
 use meridian_mirror::status::{MirrorStatus, State};
+use meridian_revlog::Epoch;
 use meridian_revlog::topology::{Phase, Topology};
 use meridian_site::{
     ElectionRole, FailoverStatus, MoveKind, MoveStatus, RecordStatus, SiteStatus, Stage, Takeover,
@@ -56,7 +57,7 @@ impl Hubs {
                 status.engine.epoch,
                 status.engine.home_has_leader,
                 status.host.time_ms,
-            ) = (1, true, NOW_MS);
+            ) = (Epoch::FIRST, true, NOW_MS);
             (status.site, status.link) = (Some(site), Some(link));
             Some(status)
         }))
