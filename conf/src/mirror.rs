@@ -51,8 +51,6 @@ tables! {
         listen: SocketAddr = or("127.0.0.1:7380", address()),
         /// Address announced to the region's other nodes. Defaults to `listen`.
         advertise: Option<HostPort> = optional(host_port()),
-        /// Extra TTL of leases on a standby, so that they survive an outage of the mirror.
-        lease_hold: Duration = or("1h", lease_hold()),
         /// Locks out clients that connect directly to etcd while this cluster is not the home. The hub grants and
         /// revokes the permissions of their etcd role, `meridian-direct`.
         lockout: bool = or(false, boolean()),
@@ -69,8 +67,8 @@ tables! {
         /// The lag after which a standby is no longer in sync.
         standby_timeout: Duration = or("2s", duration("1s", "1m")),
         /// How long the home may serve without renewing its lease. To renew it, the home must reach the arbiter or all other sites.
-        /// An automatic failover starts after this time plus 10 %. Only used with an arbiter.
-        home_lease: Duration = or("5s", duration("2s", "1m")),
+        /// An automatic failover starts after this time plus 10 %, and 4 s later if a hub of the home is still running. Only used with an arbiter.
+        home_lease: Duration = or("2s", duration("2s", "1m")),
         /// Enables automatic failover: a small etcd cluster with members in three locations. Use the same
         /// cluster at every site.
         arbiter: Option<Cluster> = optional_table(Cluster::read),

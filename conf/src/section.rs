@@ -39,7 +39,8 @@ macro_rules! tables {
 pub(crate) use tables;
 
 /// The keys that earlier releases had, and what applies instead.
-pub(crate) const REMOVED: [(&str, &str); 6] = [
+pub(crate) const REMOVED: [(&str, &str); 7] = [
+    ("move.lease_hold", "Leases never expire on a site's standby"),
     ("home.call_timeout", CALL_TIMEOUT),
     ("mirror.standby.call_timeout", CALL_TIMEOUT),
     ("move.arbiter.call_timeout", CALL_TIMEOUT),

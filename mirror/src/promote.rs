@@ -7,13 +7,12 @@
 mod journal;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
-    convert::Infallible,
+    collections::{BTreeSet, HashSet},
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_home::{
     CallError,
     cluster::{
@@ -65,15 +64,9 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct PromoteOptions {
     /// The hold, for a standby whose marker lease is missing.
     pub hold: Option<Duration>,
-    /// The TTLs of leases that were granted without a hold. These leases are not changed.
-    pub without_hold: BTreeMap<LeaseId, i64>,
+
     /// Limits the promotion to the leases of one logical mirror.
     pub logical: Option<LogicalScope>,
-    /// Whether delayed transactions of the mirror can no longer be applied. True at a site, where
-    /// writing the new topology record has invalidated their guards.
-    pub is_fenced: bool,
-    /// A promotion key that was written before this revision is not resumed.
-    pub resume_from: Revision,
 }
 
 /// The part of a cluster that a logical mirror writes to.
@@ -176,26 +169,6 @@ pub async fn run(
     renew_during(standby, only, promotion.run()).await
 }
 
-/// Like [`run`], but without renewals. The caller retries it inside [`while_renewing`].
-pub async fn attempt(standby: &Cluster, options: &PromoteOptions) -> Result<PromotionReport> {
-    Promotion::new(standby, options, &|_| {}).run().await
-}
-
-/// Renews all leases of a parity standby until `work` completes.
-pub async fn while_renewing<T>(standby: &Cluster, work: impl Future<Output = T>) -> T {
-    let Ok(result) = renew_during(standby, None, work.map(Ok::<T, Infallible>)).await;
-    result
-}
-
-/// Deletes the state of a completed promotion, so that the cluster can be a standby again.
-pub async fn clear_completed(cluster: &Cluster) -> Result<()> {
-    let (state, written) = with_retries(|| read_promotion(cluster, PROMOTION)).await?;
-    if state.is_some_and(|state| state.stage == Stage::Done) {
-        delete_if_unchanged(cluster, PROMOTION, written).await?;
-    }
-    Ok(())
-}
-
 /// Decodes a journal entry, for `fuzz/`.
 #[doc(hidden)]
 pub fn fuzz_journal_entry(value: &[u8]) {
@@ -266,8 +239,8 @@ impl<'a> Promotion<'a> {
             return Err(PromoteError::AlreadyPromoted);
         }
         self.revoke_markers().await?;
-        let is_standalone = self.options.logical.is_none() && !self.options.is_fenced;
-        if is_standalone {
+        let is_parity = self.options.logical.is_none();
+        if is_parity {
             self.fence_mirror().await?;
         }
         if state.stage == Stage::Detaching {
@@ -278,7 +251,7 @@ impl<'a> Promotion<'a> {
         self.attach_all(Hold::of_seconds(state.hold_s), &mut promoted)
             .await?;
         self.report(Step::Finishing, 0, 1);
-        if is_standalone {
+        if is_parity {
             // The record names the former home, so hubs at this cluster would reject all requests.
             while let (_, Some(record)) = with_retries(|| self.standby.get(topology::KEY)).await? {
                 delete_if_unchanged(self.standby, topology::KEY, record.mod_revision()).await?;
@@ -340,10 +313,7 @@ impl<'a> Promotion<'a> {
         }
         let (state, written) = self.read_state().await?;
         if let Some(state) = state {
-            if written >= self.options.resume_from {
-                return Ok((state, written));
-            }
-            reserved::report_ignored(&self.key, "this site did not start that promotion");
+            return Ok((state, written));
         }
         let hold = match self.options.logical {
             None => with_retries(|| current_hold(self.standby)).await?,
@@ -469,7 +439,7 @@ impl<'a> Promotion<'a> {
                 continue;
             };
             match overridden.or(original_ttl(lease.granted_ttl, hold)) {
-                Some(ttl) if self.is_eligible(id, &lease) => {
+                Some(ttl) if self.is_eligible(&lease) => {
                     overrides.extend(overridden.map(|_| override_id(id)));
                     let standby_ttl = overridden.map(|_| lease.granted_ttl);
                     for entry in builder.push(id, ttl, standby_ttl, lease.keys) {
@@ -508,14 +478,12 @@ impl<'a> Promotion<'a> {
     }
 
     /// Returns whether this promotion must restore the lease's TTL.
-    fn is_eligible(&self, id: LeaseId, lease: &LeaseState) -> bool {
+    fn is_eligible(&self, lease: &LeaseState) -> bool {
         let is_in_scope = self.options.logical.as_ref().is_none_or(|scope| {
             let is_within = |key: &Vec<u8>| scope.ranges.iter().any(|range| range.contains(key));
             !lease.keys.is_empty() && lease.keys.iter().all(is_within)
         });
-        is_in_scope
-            && journal::fits(&lease.keys)
-            && self.options.without_hold.get(&id) != Some(&lease.granted_ttl)
+        is_in_scope && journal::fits(&lease.keys)
     }
 
     /// Returns the number that follows the journal's last entry.
@@ -529,7 +497,7 @@ impl<'a> Promotion<'a> {
     async fn detach_again(&self, lease: &DetachedLease) -> Result<()> {
         let current = with_retries(|| self.standby.lease_time_to_live(lease.id, true)).await?;
         let current = current.unwrap_or_default();
-        if !current.keys.is_empty() && !self.is_eligible(lease.id, &current) {
+        if !current.keys.is_empty() && !self.is_eligible(&current) {
             // Another logical mirror, for example, may need the lease's hold.
             return Err(PromoteError::Busy(lease.id));
         }

@@ -5,14 +5,14 @@ mod machine;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{FutureExt, future::select_ok};
+use futures_util::{FutureExt, StreamExt, future::select_ok, stream::FuturesUnordered};
 use meridian_revlog::Epoch;
 
 pub(crate) use self::machine::{Claim, Heartbeat};
 use self::machine::{Machine, Record, Request, Response};
 use crate::{
     authority::{Policy, TenureHandle},
-    config::{FailoverConfig, SiteConfig, Timeouts},
+    config::{FailoverConfig, SiteConfig, Timeouts, with_drift},
     gate::load::ClusterLoad,
     peers::encode,
 };
@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 
 /// The prefix of the arbiter's key. The cluster id follows, so that installations can share an arbiter.
@@ -53,6 +53,8 @@ pub struct FailoverStatus {
     pub home_renews: bool,
     /// The configured length of the home's lease.
     pub home_lease_seconds: f64,
+    /// The longest time until a standby takes over, which applies while a hub of the home's site is running.
+    pub takeover_seconds: f64,
     /// Time left on this site's lease. `None` on a standby, and without an arbiter.
     pub lease_seconds: Option<f64>,
     /// Whether this site is the home and acknowledges synchronous writes without a standby.
@@ -114,6 +116,10 @@ impl ArbiterClient {
         self.timeouts.home_lease
     }
 
+    fn request_timeout(&self) -> Duration {
+        self.timeouts.arbiter_timeout.max(self.lease() / 4)
+    }
+
     /// Changes the machine, and publishes its policy under the same lock.
     fn update<T>(&self, change: impl FnOnce(&mut Machine, Instant) -> T) -> T {
         let machine = &mut self.state.lock().machine;
@@ -165,7 +171,7 @@ impl ArbiterClient {
             };
             let was_read = matches!(request, Request::Read);
             let key = format!("{KEY_PREFIX}{cluster_id:x}");
-            let result = timeout(self.lease() / 4, self.send(&key, &request, member)).await;
+            let result = timeout(self.request_timeout(), self.send(&key, &request, member)).await;
             let result = result.unwrap_or_else(|_| Err("the request timed out".to_owned()));
             member = result.as_ref().ok().map(|(member, _)| *member);
             self.log_changes(result.as_ref().map(|(_, response)| response));
@@ -243,7 +249,7 @@ impl ArbiterClient {
             let (sent, mut pause) = (Instant::now(), self.timeouts.arbiter_interval);
             let heartbeat = self.state.lock().machine.heartbeat(sent);
             if let Some(heartbeat) = heartbeat {
-                let answer = timeout(self.lease() / 4, send(heartbeat))
+                let answer = timeout(self.request_timeout(), send(heartbeat))
                     .await
                     .ok()
                     .flatten();
@@ -255,6 +261,29 @@ impl ArbiterClient {
                 }
             }
             let _ = timeout(pause, wake.changed()).await;
+        }
+    }
+
+    /// While the home sends no heartbeats, finds out whether any hub of its site `is_running`. Never returns.
+    pub(crate) async fn watch_home<F: Future<Output = bool>>(
+        &self,
+        is_running: impl Fn(String) -> F,
+    ) {
+        let (mut attempts, mut ticks) = (
+            FuturesUnordered::new(),
+            interval(self.timeouts.arbiter_interval),
+        );
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {
+                    let home = self.state.lock().machine.quiet_home(Instant::now()).map(str::to_owned);
+                    attempts.extend(home.map(|home| timeout(self.timeouts.silent_after, is_running(home))));
+                }
+                Some(result) = attempts.next() => if result == Ok(true) {
+                    self.update(Machine::handle_home_running);
+                }
+            }
         }
     }
 
@@ -422,6 +451,8 @@ impl ArbiterClient {
             lease_seconds: (automatic && machine.home_epoch().is_some())
                 .then_some(rest.as_secs_f64()),
             home_lease_seconds: self.lease().as_secs_f64(),
+            takeover_seconds: (with_drift(self.lease()) + self.timeouts.election_wait)
+                .as_secs_f64(),
             waits_for_standby: !self.config.continue_without_standby,
             without_standby: needs_no_standby(&machine.policy()),
         }

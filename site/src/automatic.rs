@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use meridian_keyspace::Revision;
 use tokio::time::{Instant, sleep};
 
@@ -43,9 +43,18 @@ pub(crate) async fn run(cx: Arc<Context>) {
         probes,
         join_all(heartbeats),
         cx.arbiter.run_requests(|| cx.tenure.is_exclusive()),
+        cx.arbiter.watch_home(|home| has_running_hub(cx, home)),
         fail_over_when_due(cx),
         step_down_when_superseded(cx),
     );
+}
+
+async fn has_running_hub(cx: &Context, region: String) -> bool {
+    let addresses = cx.parts.config.sites.get(&region).into_iter().flatten();
+    let attempts = addresses.map(|address| cx.parts.hub.is_running(&region, address));
+    FuturesUnordered::from_iter(attempts)
+        .any(std::future::ready)
+        .await
 }
 
 async fn fail_over_when_due(cx: &Context) {

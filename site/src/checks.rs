@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use meridian_home::{
-    CallError, Outcome,
     audit::{DIRECT_WRITE_WINDOW, DirectWrite},
     cluster::{Cluster, RangeRead},
 };
@@ -21,7 +20,6 @@ use crate::{
     machine::{Role, Stage},
     monitor, peers,
     progress::{Move, RETRY_LATER, Refusal, refuse},
-    promotion_cost,
     record::{
         with_timeout, {self},
     },
@@ -35,9 +33,6 @@ const HOME_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// as down and does not probe it again.
 const HOME_DOWN_AFTER: Duration = Duration::from_secs(10);
 
-/// How long counting the leased keys may take.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// Revisions that a mirror reliably replays per second: a third of the rate measured without pipelining.
 const CATCH_UP_PER_SECOND: u64 = 500;
 
@@ -46,7 +41,7 @@ const DIRECT_WRITES_INTERVAL: Duration = Duration::from_secs(1);
 const KEYS_SHOWN: usize = 5;
 const CONCURRENCY: usize = 32;
 
-/// Checks a switchover from this site, and sets `report.cost`.
+/// Checks a switchover from this site.
 pub(crate) async fn switchover(
     cx: &Context,
     report: &mut Move,
@@ -96,12 +91,11 @@ pub(crate) async fn switchover(
         }
         report.add_check(target.describe_verification(to));
         target.check_target(to, &home)?;
-        report.cost.per_lease = target.per_lease;
     } else {
         report.add_check(format!("warning: {to} has not reported its etcd's health"));
     }
     check_lag(cx, report, to, max_pause).await?;
-    check_promotion_time(cx, report, to, max_pause).await?;
+
     report.add_check(format!("writes will pause for at most {max_pause:?}"));
     Ok(())
 }
@@ -143,35 +137,6 @@ async fn check_lag(
             "Wait for it, or raise --max-pause",
         );
     }
-    Ok(())
-}
-
-async fn check_promotion_time(
-    cx: &Context,
-    report: &mut Move,
-    to: &str,
-    max_pause: Duration,
-) -> Result<(), Refusal> {
-    let cluster = &cx.copy.cluster;
-    let (_, ids) = with_timeout(cluster.leases()).await?;
-    let leases = ids.len();
-    let keys = timeout(COUNT_TIMEOUT, promotion_cost::count_keys(cluster, ids)).await;
-    let keys = keys.map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))??;
-    report.cost.keys = keys;
-    let needed = report.cost.total(leases);
-    let speed = match report.cost.per_lease {
-        Some(each) => format!("measured: {each:.1?} per lease"),
-        None => "speed not measured".to_owned(),
-    };
-    let estimate = format!(
-        "{to} needs up to {} ms of the pause to restore {leases} leases with {keys} keys ({speed})",
-        needed.as_millis()
-    );
-    if needed >= max_pause {
-        let seconds = needed.as_secs().saturating_add(3);
-        return refuse(estimate, format!("Retry with --max-pause {seconds}s"));
-    }
-    report.add_check(estimate);
     Ok(())
 }
 

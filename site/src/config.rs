@@ -20,8 +20,7 @@ pub struct SiteConfig {
     pub sites: BTreeMap<String, Vec<String>>,
     /// A directory that only this process uses. A lone site has no state.
     pub state_dir: Option<PathBuf>,
-    /// Extra TTL of leases while the cluster is a standby.
-    pub lease_hold: Duration,
+
     /// Whether to lock direct clients out while the site is not the home.
     pub lockout: bool,
     /// Automatic failover and synchronous mode.
@@ -41,7 +40,7 @@ impl SiteConfig {
             first_home: region.to_owned(),
             sites: BTreeMap::new(),
             state_dir: None,
-            lease_hold: Duration::ZERO,
+
             lockout: false,
             failover: FailoverConfig::default(),
             timeouts: Timeouts::default(),
@@ -116,6 +115,14 @@ pub struct Timeouts {
 
     /// The length of the home's lease. A standby waits this long plus the clock drift.
     pub home_lease: Duration,
+    /// How much longer a standby waits while a hub of the home's site is running. That site may only be electing
+    /// a leader in etcd, a hub, or both.
+    pub election_wait: Duration,
+    /// The home's site counts as running for this long after a heartbeat or a handshake. Shorter than `home_lease`,
+    /// so that it does not delay the replacement of a silent region.
+    pub silent_after: Duration,
+    /// How long a request to the arbiter or a heartbeat may take, or a quarter of `home_lease` if that is longer.
+    pub arbiter_timeout: Duration,
     /// The time between two requests to the arbiter, heartbeats or probes. At most an eighth of `home_lease`.
     pub arbiter_interval: Duration,
     /// The delay after one of those has failed, and between two checks whether a failover is due.
@@ -157,7 +164,10 @@ impl Default for Timeouts {
             stranded_after: ms(2_500),
             depose_interval: ms(60_000),
             unlisted_delay: ms(30_000),
-            home_lease: ms(5_000),
+            home_lease: ms(2_000),
+            election_wait: ms(4_000),
+            silent_after: ms(1_500),
+            arbiter_timeout: ms(1_000),
             arbiter_interval: ms(250),
             arbiter_retry: ms(50),
             arbiter_refresh: ms(10_000),
@@ -178,6 +188,7 @@ impl Timeouts {
         let defaults = Self::default();
         Self {
             failure_grace,
+            election_wait: defaults.election_wait + failure_grace,
             isolated_after: defaults.isolated_after + failure_grace,
             stranded_after: defaults.stranded_after + failure_grace,
             ..defaults

@@ -6,7 +6,6 @@ use meridian_home::{CallError, cluster::RequestLimits};
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     LeaseWriter, Standby,
-    promote::PromotionReport,
     status::{MirrorStatus, State, StatusTracker},
 };
 use meridian_revlog::{Epoch, Position, topology::Topology};
@@ -58,7 +57,8 @@ pub(crate) enum Input {
     /// The result of [`Context::read_local`].
     Read(Result<LocalState, CallError>),
     WriteFinished(WriteOutcome, Option<CallError>),
-    Promoted(PromotionReport),
+    /// The cluster is no longer marked as a standby.
+    Promoted,
     PersistFailed(String),
     /// An event of the drain task with this sequence number.
     Drain(u64, DrainEvent),
@@ -73,11 +73,8 @@ impl From<Event> for Input {
 }
 
 pub(crate) enum DrainEvent {
-    /// No write is in flight at revision `at`, and `leases` leases were renewed.
-    Drained {
-        at: Revision,
-        leases: usize,
-    },
+    /// No write is in flight at this revision.
+    Drained(Revision),
     /// The target has reached this revision.
     Mirrored(Revision),
     Failed(String),

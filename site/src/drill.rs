@@ -15,6 +15,7 @@ use meridian_home::{
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     bootstrap::Tool,
+    leases::MARKER,
     promote::{
         PromoteOptions, {self},
     },
@@ -27,11 +28,8 @@ pub use scratch::DrillError;
 use scratch::{Scratch, disk_error};
 use tokio::{fs::File, io::AsyncWriteExt, time::Instant};
 
-use crate::{
-    record::{
-        with_timeout, {self as topology},
-    },
-    state::StateFile,
+use crate::record::{
+    with_timeout, {self as topology},
 };
 
 /// The options of a drill.
@@ -43,8 +41,8 @@ pub struct DrillConfig {
     pub etcd: PathBuf,
     /// etcd's restore tool, if it is not in `PATH`.
     pub tool: Option<PathBuf>,
-    /// How to promote the copy.
-    pub promote: PromoteOptions,
+    /// How to promote the copy. `None` for a site, whose takeover does not change the leases.
+    pub promote: Option<PromoteOptions>,
 }
 
 /// The progress of a drill.
@@ -55,23 +53,13 @@ pub enum Progress<'a> {
     Finished(&'a Step),
 }
 
-/// Checks that the site in `region` is a standby, and returns the options that it would promote with.
-pub async fn site_options(
-    cluster: &Cluster,
-    trust: &Trust,
-    region: &str,
-    state_dir: &Path,
-) -> Result<PromoteOptions, DrillError> {
+/// Checks that the site in `region` is a standby.
+pub async fn check_site(cluster: &Cluster, trust: &Trust, region: &str) -> Result<(), DrillError> {
     let local = topology::read(cluster, trust, region).await?;
     if local.record.ok_or(DrillError::NoRecord)?.0.home == region {
         return Err(DrillError::IsHome(region.to_owned()));
     }
-    let mut options = PromoteOptions::default();
-    // The drill may run on another machine, where the directory must not be created.
-    if state_dir.is_dir() {
-        options.without_hold = StateFile::open(Some(state_dir))?.leases_without_hold();
-    }
-    Ok(options)
+    Ok(())
 }
 
 /// Runs a drill of `standby`.
@@ -104,7 +92,13 @@ pub async fn run(
     finished("compare its hash with the standby's");
 
     // Only the following two steps are part of a real failover.
-    let promoted = promote::run(&copy, &config.promote, &|_| {}).await?;
+    let leases = match &config.promote {
+        Some(options) => promote::run(&copy, options, &|_| {}).await?.leases,
+        None => {
+            with_timeout(copy.lease_revoke(MARKER)).await?;
+            with_timeout(copy.leases()).await?.1.len() as u64
+        }
+    };
     let mut takeover_ms = finished("promote the copy");
     write(&copy).await?;
     takeover_ms += finished("write and read a key");
@@ -116,7 +110,7 @@ pub async fn run(
         revision: revision.get(),
         bytes,
         compared,
-        leases: promoted.leases,
+        leases,
         takeover_ms,
         steps,
     })

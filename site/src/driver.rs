@@ -164,13 +164,7 @@ impl Driver {
                 self.apply(Event::ReadFailed);
             }
             Input::WriteFinished(outcome, error) => self.handle_write_outcome(outcome, error),
-            Input::Promoted(promoted) => {
-                let (leases, keys) = (promoted.leases, promoted.keys);
-                match self.active_move() {
-                    _ if leases == 0 => {}
-                    Some(active) => active.report_promoted(leases, keys),
-                    None => tracing::info!(leases, keys, "original lease TTLs restored"),
-                }
+            Input::Promoted => {
                 self.save_promoted_epoch();
                 self.apply(Event::Promoted);
             }
@@ -238,9 +232,9 @@ impl Driver {
         let waiting = self.drain.as_ref().map_or(0, |(_, pause)| pause.waiting());
         let is_switchover = self.machine.stage() == Stage::Draining;
         match event {
-            DrainEvent::Drained { at, leases } => {
+            DrainEvent::Drained(at) => {
                 if let Some(active) = self.active_move().filter(|_| is_switchover) {
-                    active.report_drained(at, leases, waiting);
+                    active.report_drained(at, waiting);
                 }
                 self.apply(Event::Drained(at));
             }
@@ -299,21 +293,9 @@ impl Driver {
             }
             Command::Promote => {
                 self.cx.lockout.allow_unlock();
-                self.jobs.send_replace(Job::Promote(self.promotion_start()));
+                self.jobs.send_replace(Job::Promote);
             }
         }
-    }
-
-    /// Returns the earliest revision at which an interrupted promotion may have started. Returns `i64::MAX`
-    /// if there is none to resume, because this epoch's promotion has finished.
-    fn promotion_start(&self) -> Revision {
-        let promoted = self.cx.state.get().promoted_epoch;
-        let record = self.machine.record().filter(|own| own.epoch != promoted);
-        Revision::new(record.map_or(i64::MAX, |record| match &record.signature {
-            // The first epoch's base is always 1, so use the revision that created the record.
-            Some(signature) if record.epoch == Epoch::FIRST => signature.key.create_revision,
-            Some(_) | None => record.base,
-        }))
     }
 
     fn save_promoted_epoch(&self) {
@@ -413,7 +395,7 @@ impl Driver {
         };
         let task = match (self.machine.stage(), &self.last_move) {
             (Stage::Draining, Some(last)) => {
-                let run = drain.run_switchover(last.pause_ends, last.status.to.clone(), last.cost);
+                let run = drain.run_switchover(last.pause_ends, last.status.to.clone());
                 self.cx.spawn("drain", run)
             }
             _ => self.cx.spawn("drain", drain.run_demotion()),

@@ -10,6 +10,7 @@
 //! | admit | Reads the authority. The call goes to the own cluster, is forwarded to the hub that serves, or waits |
 //! | tokens | Rejects an auth token on which this cluster would block |
 //! | load | Waits for the call's turn at etcd, or refuses a call that is too expensive. Then it is admitted again |
+//! | leases | Extends the TTL in a grant, and restores the original TTLs in the response |
 //! | audit | Notes the revision that the call creates, so that writes which bypass the hub stand out |
 //! | etcd | Sends the call, unless the authority has ended by then |
 //! | release | Holds the response until the standbys have its revision, and reads the authority again |
@@ -19,6 +20,7 @@
 //! hub has stopped serving. An interrupted write fails with an unknown outcome.
 
 mod keepalive;
+mod leases;
 pub(crate) mod load;
 pub(crate) mod permit;
 mod tokens;
@@ -56,6 +58,7 @@ use tokio::{
 use tonic::Code;
 
 use self::{
+    leases::Leases,
     load::ClusterLoad,
     permit::{Checks, Failure, Permit},
     tokens::TokenChecker,
@@ -118,6 +121,8 @@ pub(crate) struct Gate {
     audit: Arc<WriteAudit>,
     tokens: TokenChecker,
     pub(crate) load: ClusterLoad,
+    /// `None` at a lone site, whose etcd expires its leases.
+    pub(crate) leases: Option<Leases>,
     send_grace: Duration,
     /// The lowest `--max-request-bytes` of any standby.
     pub(crate) standby_request_bytes: AtomicUsize,
@@ -192,6 +197,7 @@ impl Gate {
             authority,
             tokens: TokenChecker::new(etcd.clone()),
             load: ClusterLoad::new(&config.timeouts, host, &tasks),
+            leases: (!config.is_alone()).then(Leases::default),
             etcd,
             uplink,
             standbys,
@@ -460,27 +466,29 @@ impl Gate {
             sent.durability = Durability::Home;
         }
         if request.class.is_write() {
-            let validity = self.authority.state().authority.validity();
-            sent.send_by = match validity
-                .lease
-                .min(validity.election.extended_by(self.send_grace))
-            {
+            sent.send_by = match self.send_deadline() {
                 Deadline::Expired => return Err(CallError::no_connection()),
                 Deadline::At(end) => Some(end),
                 Deadline::Never => None,
             };
             planted!(WriteHasNoDeadline, sent.send_by = None);
         }
+        if let Some(leases) = &self.leases {
+            leases.rewrite_request(&mut sent)?;
+        }
         let audited = request
             .class
             .is_write()
             .then(|| self.audit.begin(method))
             .flatten();
-        let result = match turn {
+        let mut result = match turn {
             Some(turn) => turn.send(call, self.etcd.unary(sent)).await,
             None => self.etcd.unary(sent).await,
         };
         audited.into_iter().for_each(|write| write.finish(&result));
+        if let (Some(leases), Ok(reply)) = (&self.leases, &mut result) {
+            leases.rewrite_response(call, &mut reply.message);
+        }
 
         let responded = Instant::now();
         let (revealed, lease) = match &result {
@@ -617,19 +625,25 @@ impl Gate {
         is_first: bool,
     ) -> Result<Bytes, CallError> {
         let responded = Instant::now();
+        let mut renewal = None;
+        if let (Method::LeaseKeepAlive, Some(leases)) = (method, &self.leases) {
+            let renewal = renewal.insert(decode_response(&message)?);
+            leases.rewrite_renewal(renewal).await;
+            if self.standbys.is_synchronous() {
+                renewal.header.revision = renewal.header.revision.min(self.standbys.released());
+            }
+            message = encode_response(renewal);
+        }
         let revealed = match method {
             _ if !self.standbys.is_synchronous() => Some(Revision::ZERO),
             // All messages of a download have the revision of the first, which was already released.
             Method::KvRangeStream | Method::MaintenanceSnapshot if !is_first => {
                 Some(Revision::ZERO)
             }
-            // A failover renews all leases, so only a response that reports an expired lease has to wait.
-            Method::LeaseKeepAlive => {
-                let mut renewal = decode_response(&message)?;
-                renewal.header.revision = renewal.header.revision.min(self.standbys.released());
-                message = encode_response(&renewal);
-                (renewal.ttl > 0).then_some(Revision::ZERO)
-            }
+            // A move restarts all TTLs, so only a response that reports an expired lease has to wait.
+            Method::LeaseKeepAlive => renewal
+                .filter(|renewal| renewal.ttl > 0)
+                .map(|_| Revision::ZERO),
             _ => revealed_revision(method, &message),
         };
         let condition = Condition::Released(self.revision_or_read_index(revealed).await?);

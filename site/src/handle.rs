@@ -117,7 +117,7 @@ impl SiteHandle {
             state,
             inputs,
         });
-        let (jobs, job) = watch::channel(worker::Job::Idle);
+        let ((jobs, job), parts) = (watch::channel(worker::Job::Idle), cx.parts.clone());
         let (driver, shared) = (driver::Driver::new(cx.clone(), jobs), cx.clone());
         for (name, tasks, task) in [
             (
@@ -149,9 +149,15 @@ impl SiteHandle {
                 history::track_position(cx.clone()).boxed(),
             ),
             (
-                "promotion-cost",
+                "leases",
                 &cx.copy_tasks,
-                monitor::measure_promotion(cx.clone()).boxed(),
+                async move {
+                    parts
+                        .gate
+                        .expire_leases(&parts.clusters.replication.cluster)
+                        .await
+                }
+                .boxed(),
             ),
             (
                 "worker",

@@ -26,8 +26,7 @@ pub struct SiteHealth {
     pub(crate) auth: Option<bool>,
     /// The lowest limits of any member, if known.
     pub(crate) limits: Option<RequestLimits>,
-    /// The measured time to restore one lease.
-    pub(crate) per_lease: Option<Duration>,
+
     /// Why the site cannot write its state file.
     pub(crate) disk_problem: Option<String>,
     /// Why other nodes would reject a topology record that this hub signs.

@@ -46,7 +46,6 @@ mod monitor;
 mod parts;
 mod peers;
 mod progress;
-mod promotion_cost;
 mod record;
 mod repair;
 mod shared_state;

@@ -21,9 +21,6 @@ use crate::{
 /// Concurrent lookups at the home.
 const CONCURRENCY: usize = 16;
 
-/// How many times a promotion writes each leased key.
-const PROMOTION_PUTS: i64 = 2;
-
 /// Appends the lost revisions that are not saved yet to the file. `end` caches the end of the file.
 pub(crate) async fn save(
     cx: &Context,
@@ -153,10 +150,7 @@ fn no_lost_tail_error(cx: &Context, local: &LocalState) -> LostTailError {
 /// Returns whether a client has written `key` at the home since `base`.
 async fn is_overwritten(home: &Cluster, key: &[u8], base: Revision) -> Result<bool, CallError> {
     let (_, now) = with_timeout(home.get(key)).await?;
-    // A promotion writes only leased keys.
-    if let Some(now) = &now
-        && (now.mod_revision() < base || now.fields().lease.is_none())
-    {
+    if let Some(now) = now {
         return Ok(now.mod_revision() >= base);
     }
     let before = RangeRead {
@@ -164,52 +158,5 @@ async fn is_overwritten(home: &Cluster, key: &[u8], base: Revision) -> Result<bo
         ..RangeRead::of(KeyRange::from_wire(key, &[]))
     };
     let then = with_timeout(home.range(before)).await?;
-    Ok(match (then.records.first(), &now) {
-        (None, None) => false,
-        (Some(then), Some(now)) => !is_only_promoted(then, now),
-        (Some(_), None) | (None, Some(_)) => true,
-    })
-}
-
-/// Returns whether only promotions have written the key. They detach it from its lease and attach it again,
-/// with the same value.
-fn is_only_promoted(then: &Record, now: &Record) -> bool {
-    let (then, now) = (then.fields(), now.fields());
-    let same = |of: &Fields<'_>| (of.create_revision, of.lease) == (now.create_revision, now.lease);
-    same(&then) && then.value == now.value && (now.version - then.version) % PROMOTION_PUTS == 0
-}
-
-#[cfg(test)]
-mod tests {
-    use meridian_keyspace::LeaseId;
-
-    use super::*;
-
-    fn record(value: &[u8], (create, version): (i64, i64), lease: i64) -> Record {
-        Record::new(Fields {
-            key: b"leased",
-            value,
-            create_revision: Revision::new(create),
-            mod_revision: Revision::new(create + version),
-            version,
-            lease: LeaseId::new(lease),
-        })
-    }
-
-    #[test]
-    fn a_leased_key_that_was_only_promoted_is_not_overwritten() {
-        let then = record(b"v", (5, 3), 7);
-        for (now, expected) in [
-            (record(b"v", (5, 3), 7), true),
-            (record(b"v", (5, 5), 7), true),
-            // After a second move.
-            (record(b"v", (5, 7), 7), true),
-            (record(b"w", (5, 5), 7), false),
-            (record(b"v", (5, 6), 7), false),
-            (record(b"v", (9, 5), 7), false),
-            (record(b"v", (5, 5), 8), false),
-        ] {
-            assert_eq!(is_only_promoted(&then, &now), expected, "{now:?}");
-        }
-    }
+    Ok(!then.records.is_empty())
 }

@@ -84,7 +84,7 @@ pub(crate) enum Event {
     /// The pause has timed out, or the drain failed.
     SwitchoverAborted,
     MirrorStopped,
-    /// The leases have their original TTLs again.
+    /// See [`Command::Promote`].
     Promoted,
     Switchover {
         to: String,
@@ -114,7 +114,7 @@ pub(crate) enum Command {
     Drain,
     StartMirror,
     StopMirror,
-    /// Restore the leases' original TTLs.
+    /// Remove the standby's marker lease, and lift the lockout of direct clients.
     Promote,
 }
 
@@ -135,7 +135,7 @@ pub enum Stage {
     Draining,
     /// Stopping the mirror in order to take over.
     TakingOver,
-    /// Restoring leases and saving the epoch before leading.
+    /// Saving the epoch before leading.
     Promoting,
     /// Demoted, and waiting for writes that are still in flight.
     SteppingDown,

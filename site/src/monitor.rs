@@ -8,8 +8,7 @@ use std::{
 
 use futures_util::future::join_all;
 use meridian_home::cluster::{Cluster, RequestLimits};
-use meridian_keyspace::Revision;
-use meridian_mirror::leases::Hold;
+
 use meridian_revlog::topology::KeyVersion;
 use tokio::time::{sleep, timeout};
 
@@ -17,7 +16,7 @@ use crate::{
     context::{Context, Input},
     health::{MemberHealth, SiteHealth},
     machine::Event,
-    peers, promotion_cost, record,
+    peers, record,
 };
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,7 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const AUTH_INTERVAL: Duration = Duration::from_secs(10);
 const AUTH_RETRY_DELAY: Duration = Duration::from_millis(500);
 const LIMITS_INTERVAL: Duration = Duration::from_secs(10);
-const MEASURE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Free space that the state file needs, with a wide margin.
 const STATE_BYTES: u64 = 1 << 20;
@@ -253,20 +251,4 @@ async fn poll_limits(cx: &Context) {
 async fn auth_enabled(cluster: &Cluster) -> Option<bool> {
     let enabled = timeout(PROBE_TIMEOUT, cluster.home().auth_enabled()).await;
     enabled.ok()?.ok()
-}
-
-pub(crate) async fn measure_promotion(cx: Arc<Context>) {
-    let cluster = &cx.copy.cluster;
-    loop {
-        sleep(POLL_INTERVAL).await;
-        if cx.position() > Revision::ZERO
-            && let Ok((_, leases)) = cluster.leases().await
-            && leases.len() > promotion_cost::SAMPLE as usize
-        {
-            let measured =
-                promotion_cost::measure(cluster, Hold::of(cx.parts.config.lease_hold)).await;
-            cx.health.lock().per_lease = measured.ok();
-            sleep(MEASURE_INTERVAL).await;
-        }
-    }
 }

@@ -13,10 +13,7 @@ use meridian_runtime::unix_secs;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time::Instant};
 
-use crate::{
-    machine::{Machine, Role, Stage},
-    promotion_cost::PromotionCost,
-};
+use crate::machine::{Machine, Role, Stage};
 
 /// How long a command waits for the new home to take over. The move itself continues afterwards.
 pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -149,7 +146,6 @@ pub(crate) struct Move {
     pub(crate) status: MoveStatus,
     /// The deadline of the write pause. A switchover that has not handed over by then is rolled back.
     pub(crate) pause_ends: Instant,
-    pub(crate) cost: PromotionCost,
     /// When the command stops waiting.
     pub(crate) deadline: Instant,
     /// The last error, to report if the move fails.
@@ -176,7 +172,6 @@ impl Move {
         let this = Self {
             status,
             pause_ends: now,
-            cost: PromotionCost::default(),
             deadline: now,
             failure: None,
             claimed_epoch: None,
@@ -254,17 +249,9 @@ impl Move {
         self.step(MoveStep::Claim, text);
     }
 
-    pub(crate) fn report_drained(&mut self, at: Revision, leases: usize, waiting: usize) {
-        let text = format!(
-            "drained at revision {at}: {waiting} requests waiting, {leases} leases renewed"
-        );
+    pub(crate) fn report_drained(&mut self, at: Revision, waiting: usize) {
+        let text = format!("drained at revision {at}: {waiting} requests waiting");
         self.step(MoveStep::Drain, text);
-    }
-
-    pub(crate) fn report_promoted(&mut self, leases: u64, keys: u64) {
-        let text =
-            format!("restored {leases} leases; each of their {keys} keys was rewritten twice");
-        self.step(MoveStep::Promote, text);
     }
 
     /// Reports a transition of the machine, given its previous stage and record.
@@ -333,7 +320,7 @@ impl Move {
                 self.step(MoveStep::TakeOver, "starting a new epoch")
             }
             (_, Stage::Promoting) if written.is_some() => {
-                self.step(MoveStep::Promote, "restoring the original lease TTLs")
+                self.step(MoveStep::Promote, "saving the new epoch")
             }
             (_, Stage::Leading) => self.succeed(machine.record()),
             (_, Stage::Following) if before != Stage::Following => {

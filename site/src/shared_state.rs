@@ -78,7 +78,7 @@ impl StateDir {
         }
         file.update(move |own| {
             own.promoted_epoch = own.promoted_epoch.max(site.promoted_epoch.min(own.epoch));
-            (own.leases_without_hold, own.mismatch) = (site.leases_without_hold, site.mismatch);
+            own.mismatch = site.mismatch;
         })
         .await?;
         let (Some(text), Some(dir)) = (copy.verification, &self.path) else {
@@ -130,11 +130,7 @@ mod tests {
             .unwrap();
         let file = elected.open().await.unwrap();
         let change = |state: &mut Contents| {
-            (
-                state.promoted_epoch,
-                state.leases_without_hold,
-                state.mismatch,
-            ) = (Epoch::FIRST, [(5, 9_000)].into(), Some("differs".into()))
+            (state.promoted_epoch, state.mismatch) = (Epoch::FIRST, Some("differs".into()))
         };
         file.update(change).await.unwrap();
         waiting

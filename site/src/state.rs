@@ -17,13 +17,13 @@ use meridian_revlog::{
 };
 use meridian_runtime::replace_file;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 pub(crate) const FILE: &str = "site.json";
 const BACKUP: &str = "site.json.bak";
 const VERSION: u32 = 2;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Contents {
     v: u32,
@@ -34,10 +34,9 @@ pub(crate) struct Contents {
     /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
     #[serde(alias = "no_copy")]
     pub(crate) mismatch: Option<String>,
-    /// The TTLs, by lease id, of long leases that this cluster granted while it was the home. These TTLs
-    /// exceed `lease_hold` but do not include it, so a promotion must not subtract it.
-    #[serde(alias = "unheld")]
-    pub(crate) leases_without_hold: BTreeMap<i64, i64>,
+    /// Only in the files of 0.2.
+    #[serde(default, skip_serializing)]
+    unheld: IgnoredAny,
     /// The last epoch in which this site finished a promotion.
     #[serde(alias = "promoted")]
     pub(crate) promoted_epoch: Epoch,
@@ -155,12 +154,6 @@ impl StateFile {
 
     pub(crate) fn mismatch(&self) -> Option<String> {
         self.contents.lock().mismatch.clone()
-    }
-
-    pub(crate) fn leases_without_hold(&self) -> BTreeMap<LeaseId, i64> {
-        let contents = self.contents.lock();
-        let ttls = contents.leases_without_hold.iter();
-        ttls.map(|(id, ttl)| (LeaseId::new(*id), *ttl)).collect()
     }
 
     /// Saves `record`, unless the file has a newer one.
@@ -283,16 +276,8 @@ mod tests {
         assert_eq!(state.get().epoch, Epoch::ZERO);
         state.save_record(record(Epoch::new(4))).await.unwrap();
         state.save_record(record(Epoch::new(3))).await.unwrap();
-        let leases_without_hold = BTreeMap::from([(LeaseId::new(-7), 3600)]);
-        state
-            .update(|state| state.leases_without_hold = [(-7, 3600)].into())
-            .await
-            .unwrap();
         let again = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
-        assert_eq!(
-            (again.get().epoch, again.leases_without_hold()),
-            (Epoch::new(4), leases_without_hold)
-        );
+        assert_eq!(again.get().epoch, Epoch::new(4));
         assert_eq!(again.get().record, Some(record(Epoch::new(4))));
         // An interrupted write is ignored.
         fs::write(dir.path().join("deep/er/site.json.new"), b"{").unwrap();

@@ -209,6 +209,13 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
         return problems;
     }
     problems.extend(site.health.write_problem(&site.region));
+    problems.extend(
+        cx.parts
+            .gate
+            .leases
+            .iter()
+            .filter_map(|leases| leases.problem()),
+    );
     for (region, limits) in &*cx.standby_limits.lock() {
         problems.extend(site.health.limits_warning(region, *limits));
     }

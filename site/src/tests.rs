@@ -13,6 +13,7 @@ mod clients;
 mod etcd;
 mod faults;
 mod invariants;
+mod leases;
 mod lockout;
 mod log;
 mod moves;

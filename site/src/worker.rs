@@ -4,17 +4,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::FutureExt;
-use meridian_home::cluster::Cluster;
-use meridian_keyspace::Revision;
+use futures_util::future::OptionFuture;
+use meridian_home::{CallError, cluster::Cluster};
+use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::{
     Mirror, MirrorConfig, MirrorMode,
-    leases::{
-        Hold, {self},
-    },
-    promote::{
-        PromoteError, PromoteOptions, PromotionReport, {self},
-    },
+    leases::{self, Hold, MARKER, extension},
 };
 use meridian_revlog::{Epoch, topology::Topology};
 use meridian_runtime::Backoff;
@@ -29,7 +24,7 @@ use crate::{
     history::ChecksumLog,
     lost::history::Cursor,
     machine::Event,
-    record::{backoff, etcd_problem},
+    record::{backoff, etcd_problem, with_timeout},
     state::StateFile,
 };
 
@@ -53,8 +48,8 @@ pub(crate) enum Job {
         /// Whether the home has handed over to this site.
         is_successor: bool,
     },
-    /// Promote the cluster. The revision is passed as [`PromoteOptions::resume_from`].
-    Promote(Revision),
+    /// See [`Command::Promote`](crate::machine::Command::Promote).
+    Promote,
 }
 
 struct Worker {
@@ -104,7 +99,7 @@ impl Worker {
                     && !checked_against
                         .is_some_and(|since| has_failed_over(since, newest.as_deref()))
             }
-            Job::StopMirror { .. } | Job::Promote(..) => false,
+            Job::StopMirror { .. } | Job::Promote => false,
         };
         if may_run {
             return;
@@ -132,13 +127,15 @@ impl Worker {
                 }
             }
             Job::StopMirror { .. } => self.cx.send(Event::MirrorStopped).await,
-            Job::Promote(resume_from) => {
-                // A full database, for example, can block the promotion for longer than a lease's TTL.
-                let promotion = self.promote_leases(resume_from);
-                let promoted = promote::while_renewing(&self.cx.copy.cluster, promotion).await;
+            Job::Promote => {
+                let mut backoff = backoff();
+                while let Err(error) = with_timeout(remove_marker(&self.cx.copy.cluster)).await {
+                    self.set_problem(Some(etcd_problem(error)));
+                    backoff.pause().await;
+                }
                 self.cx.lockout.unlock().await;
                 *self.cx.mirror.lock() = MirrorState::default();
-                self.cx.send(Input::Promoted(promoted)).await;
+                self.cx.send(Input::Promoted).await;
             }
         }
     }
@@ -176,48 +173,22 @@ impl Worker {
             return Ok(());
         }
         if self.mirror.is_none() {
-            let renew_interval = self.save_leases_without_hold().await?;
+            let has_marker = with_timeout(update_marker(&self.cx.copy.cluster))
+                .await
+                .map_err(etcd_problem)?;
             self.cx.lockout.wait_until_applied().await;
-            self.start_mirror(renew_interval);
+            self.start_mirror(has_marker);
         }
         self.set_problem(None);
         self.checked_against = Some(newest.clone());
         Ok(())
     }
 
-    /// Renews a former home's leases, which were granted without the hold. Records those whose TTL is longer
-    /// than the hold, so that a later promotion does not subtract the hold from them.
-    ///
-    /// Returns how often to renew the leases until the mirror takes over, or `None` if that is not needed.
-    async fn save_leases_without_hold(&self) -> Result<Option<Duration>, String> {
-        let cluster = &self.cx.copy.cluster;
-        let hold = leases::current_hold(cluster).await.map_err(etcd_problem)?;
-        if hold.is_some() {
-            return Ok(None);
-        }
-        let renewed = timeout(RENEW_TIMEOUT, leases::renew_all(cluster)).await;
-        let renewed = renewed
-            .map_err(|_| "renewing the leases in this site's etcd timed out")?
-            .map_err(etcd_problem)?;
-        let hold = Hold::of(self.cx.parts.config.lease_hold);
-        let shortest = renewed.iter().map(|(_, ttl)| ttl.unsigned_abs()).min();
-        let long = renewed.into_iter().filter(|(_, ttl)| *ttl > hold.seconds());
-        let leases_without_hold = long.map(|(id, ttl)| (id.get(), ttl)).collect();
-        let saved = self
-            .cx
-            .state
-            .update(|state| state.leases_without_hold = leases_without_hold)
-            .await;
-        saved.map_err(|error| error.to_string())?;
-        let interval = shortest.map(|ttl| Duration::from_secs(ttl) / 3);
-        Ok(interval.map(|interval| interval.clamp(RENEW_INTERVAL_MIN, RENEW_INTERVAL_MAX)))
-    }
-
-    fn start_mirror(&mut self, renew_interval: Option<Duration>) {
+    fn start_mirror(&mut self, has_marker: bool) {
         let config = MirrorConfig {
             name: self.cx.parts.config.name.clone(),
             mode: MirrorMode::Parity,
-            lease_hold: self.cx.parts.config.lease_hold,
+            lease_hold: Hold::EXTENDED.duration(),
         };
         let cx = self.cx.clone();
         let mut source = cx.parts.source();
@@ -233,62 +204,31 @@ impl Worker {
             tokio::join!(
                 report_position(position, &cx),
                 save_mismatch(&cx.state, || cx.mismatch()),
-                renew_until_mirrored(&cx.copy.cluster, renew_interval),
+                OptionFuture::from((!has_marker).then(|| renew_until_mirrored(&cx.copy.cluster))),
             );
         });
         self.mirror = Some((mirror, helpers));
     }
-
-    /// Retries until the promotion is complete. Each attempt resumes the previous one.
-    async fn promote_leases(&self, resume_from: Revision) -> PromotionReport {
-        let mut all = PromotionReport::default();
-        let mut backoff = backoff();
-        let cluster = &self.cx.copy.cluster;
-        let options = PromoteOptions {
-            without_hold: self.cx.state.leases_without_hold(),
-            is_fenced: true,
-            resume_from,
-            ..PromoteOptions::default()
-        };
-        loop {
-            let promoted = match promote::attempt(cluster, &options).boxed().await {
-                Ok(promoted) => {
-                    all.leases += promoted.leases;
-                    all.keys += promoted.keys;
-                    promote::clear_completed(cluster).await
-                }
-                // No lease has an extended TTL.
-                Err(PromoteError::NoMarker | PromoteError::AlreadyPromoted) => {
-                    promote::clear_completed(cluster).await
-                }
-                Err(error) => Err(error),
-            };
-            match promoted {
-                Ok(()) => return all,
-                Err(error) => {
-                    self.set_problem(Some(promotion_problem(&error)));
-                    backoff.pause().await;
-                }
-            }
-        }
-    }
 }
 
-/// Describes a failed promotion. Replaces the error's own message, whose advice to rerun `mirror promote`
-/// does not apply at a site.
-fn promotion_problem(error: &PromoteError) -> String {
-    let reason = match error {
-        PromoteError::Call(error) => error.to_string(),
-        PromoteError::Limits(error) => format!(
-            "{error}. Start etcd with at least --max-txn-ops=128 and --max-request-bytes=10485760"
-        ),
-        PromoteError::Contested(lease) | PromoteError::Busy(lease) => {
-            format!("a client that bypasses the hub is using lease {lease}. Stop that client")
-        }
-        PromoteError::Removed => "a client deleted meridian/v1/mirror/promotion".to_owned(),
-        PromoteError::NoMarker | PromoteError::AlreadyPromoted => error.to_string(),
-    };
-    format!("promotion failed and will be retried: {reason}")
+async fn remove_marker(cluster: &Cluster) -> Result<(), CallError> {
+    if leases::current_hold(cluster).await?.is_some() {
+        cluster.lease_revoke(MARKER).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether the cluster has a marker lease. Replaces that of a standalone mirror, whose hold is shorter.
+/// The mirror then records the original TTL of each older lease in an override.
+async fn update_marker(cluster: &Cluster) -> Result<bool, CallError> {
+    let hold = leases::current_hold(cluster).await?;
+    if hold.is_some_and(|hold| hold != Hold::EXTENDED) {
+        cluster.lease_revoke(MARKER).await?;
+        cluster
+            .lease_grant(MARKER, leases::marker_ttl(Hold::EXTENDED))
+            .await?;
+    }
+    Ok(hold.is_some())
 }
 
 /// Returns whether a failover happened after the epoch of `since`. If so, the mirror may have queued revisions
@@ -299,18 +239,38 @@ fn has_failed_over(since: Option<&Topology>, newest: Option<&Topology>) -> bool 
     epochs.any(|entry| entry.epoch > since && entry.lossy)
 }
 
-/// Renews a former home's leases until the mirror takes over, which it can do only after the new home has
-/// responded. An expired lease would delete its keys only here, and the cluster would diverge.
-async fn renew_until_mirrored(cluster: &Cluster, interval: Option<Duration>) {
-    let Some(interval) = interval else { return };
-    let mut left = OVERLAPPING_RENEWALS;
+/// Renews the leases that clients have granted directly at a former home, until the mirror takes over. It can do so
+/// only after the new home has responded. An expired lease would delete its keys only here, and the cluster would
+/// diverge.
+async fn renew_until_mirrored(cluster: &Cluster) {
+    let (mut left, mut known) = (OVERLAPPING_RENEWALS, None::<Vec<(LeaseId, i64)>>);
     while left > 0 {
-        sleep(interval).await;
-        left -= u32::from(matches!(leases::current_hold(cluster).await, Ok(Some(_))));
-        let renewed = timeout(RENEW_TIMEOUT, leases::renew_all(cluster)).await;
-        if !matches!(renewed, Ok(Ok(_))) {
-            tracing::warn!("lease renewal failed in this site's etcd; retrying");
+        let renewal = async {
+            match &known {
+                Some(known) => {
+                    leases::renew_leases(cluster, known.iter().map(|(id, _)| *id).collect()).await
+                }
+                None => leases::renew_all(cluster).await,
+            }
+        };
+        match timeout(RENEW_TIMEOUT, renewal).await {
+            Ok(Ok(mut renewed)) => {
+                renewed.retain(|(_, ttl)| extension::original(*ttl).is_none());
+                known = Some(renewed);
+            }
+            _ => tracing::warn!("lease renewal failed in this site's etcd; retrying"),
         }
+        let shortest = match &known {
+            Some(known) if known.is_empty() => return,
+            known => known
+                .iter()
+                .flatten()
+                .map(|(_, ttl)| ttl.unsigned_abs())
+                .min(),
+        };
+        let interval = Duration::from_secs(shortest.unwrap_or(0)) / 3;
+        sleep(interval.clamp(RENEW_INTERVAL_MIN, RENEW_INTERVAL_MAX)).await;
+        left -= u32::from(matches!(leases::current_hold(cluster).await, Ok(Some(_))));
     }
 }
 

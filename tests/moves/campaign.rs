@@ -124,7 +124,7 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
         all.push(writer.end().await?);
     }
     check_history(&sites, home, from, followers, &all).await?;
-    assert_leases(&sites.site(home).cluster.connect(0)?, &leases).await
+    assert_leases(&sites.nodes[0].connect()?, &leases).await
 }
 
 /// Creates a leased key through each gateway.

@@ -94,7 +94,8 @@ async fn assert_healthy(sites: &Sites, home: &str, epoch: u64) -> Result<()> {
     }
     sites.wait_settled(home).await?;
     let id = home_etcd.range(request::get("old/leased")).await?.kvs[0].lease;
-    let lease = home_etcd.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false });
+    let gateway = sites.nodes[0].connect()?;
+    let lease = gateway.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false });
     assert_eq!(lease.await?.granted_ttl, 3600);
     Ok(())
 }
@@ -286,7 +287,7 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
     sites.nodes.iter_mut().for_each(|node| node.process.kill());
     for region in REGIONS {
         sites.site_mut(region).process.kill();
-        let state = json!({"v": 2, "epoch": u64::MAX, "record": absurd, "leases_without_hold": {}, "promoted_epoch": 0});
+        let state = json!({"v": 2, "epoch": u64::MAX, "record": absurd,  "promoted_epoch": 0});
         fs::write(state_file(&sites, region), state.to_string())?;
     }
     fs::write(state_file(&sites, "ap"), "{")?;

@@ -70,10 +70,7 @@ async fn run_without_faults(
     test: impl AsyncFn(&Sites) -> Result<()>,
 ) -> Result<()> {
     let plan = SitesPlan {
-        move_lines: format!(
-            "max_pause = \"15s\"\nlease_hold = \"10m\"\n{}",
-            plan.move_lines
-        ),
+        move_lines: format!("max_pause = \"15s\"\n{}", plan.move_lines),
         link: meridian_tests::link::TOLERANT,
         ..plan
     };

@@ -202,17 +202,6 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
     nospace(us, AlarmAction::Deactivate).await?;
     sites.wait_settled("us").await?;
 
-    for n in 0..50 {
-        let mut put = request::put(format!("leased/{n}"), "x");
-        put.lease = gateway.lease_grant(request::lease(600)).await?.id;
-        gateway.put(put).await?;
-    }
-    let short = format!("{DRY_RUN} --max-pause 10ms");
-    eventually(STAGE_TIMEOUT, "the target has measured its etcd", || {
-        fails(us, &short, "51 leases with 51 keys (measured")
-    })
-    .await?;
-
     // A client that waits for a lock without a lease does not block the move, and gets the lock later.
     let lock = |lease| {
         gateway.lock(LockRequest {

@@ -19,8 +19,8 @@ use super::{COMPONENT_STOP_TIMEOUT, config::trust, site::drill_record, standby};
 /// Enough to buffer all output lines of a drill.
 const LINES_MAX: usize = 16;
 
-/// Connects to the standby, and returns the options that it would be promoted with.
-pub async fn prepare(conf: &Conf, tasks: &TaskGroup) -> Result<(Standby, PromoteOptions)> {
+/// Connects to the standby, and returns the options that it would be promoted with. A site has none.
+pub async fn prepare(conf: &Conf, tasks: &TaskGroup) -> Result<(Standby, Option<PromoteOptions>)> {
     if let Some(mirror) = conf.roles.mirror() {
         let promote = PromoteOptions {
             logical: standby::logical_scope(mirror)?,
@@ -29,21 +29,14 @@ pub async fn prepare(conf: &Conf, tasks: &TaskGroup) -> Result<(Standby, Promote
         return Ok((
             standby::connect_cluster(&mirror.standby, tasks)
                 .context("cannot use [mirror.standby]")?,
-            promote,
+            Some(promote),
         ));
     }
-    let (Some(local), Some(site)) = (standby::site_cluster(conf, tasks)?, conf.roles.moving())
-    else {
+    let Some(local) = standby::site_cluster(conf, tasks)? else {
         bail!("--config has no [mirror] or [move] section. Use the standby node's file");
     };
-    let promote = drill::site_options(
-        &local.cluster,
-        &trust(conf)?,
-        &conf.node.region,
-        &site.state_dir,
-    )
-    .await?;
-    Ok((local, promote))
+    drill::check_site(&local.cluster, &trust(conf)?, &conf.node.region).await?;
+    Ok((local, None))
 }
 
 /// Returns the path where a drill's result is stored, or the reason why it cannot be stored.

@@ -75,7 +75,7 @@ pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
         first_home: moving.first.clone(),
         sites: hubs_by_region(moving),
         state_dir: Some(moving.state_dir.clone()),
-        lease_hold: moving.lease_hold,
+
         lockout: moving.lockout,
         failover: FailoverConfig {
             has_arbiter: moving.arbiter.is_some(),

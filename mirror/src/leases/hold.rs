@@ -7,6 +7,7 @@ use meridian_keyspace::{LeaseId, Revision};
 use meridian_revlog::topology;
 use serde::{Deserialize, Serialize};
 
+use super::extension::{self, EXTENSION_S};
 use crate::reserved;
 
 /// The id of a parity standby's marker lease.
@@ -19,7 +20,7 @@ pub const LOGICAL_MARKER: LeaseId = LeaseId::LOGICAL_MARKER;
 const MARKER_BASE_S: i64 = 1_000_000_000;
 
 /// etcd's `MaxLeaseTTL`.
-pub(crate) const TTL_MAX_S: i64 = 9_000_000_000;
+pub const TTL_MAX_S: i64 = 9_000_000_000;
 
 const HOLD_MAX_S: i64 = 366 * 86_400;
 
@@ -32,6 +33,8 @@ pub(super) const OVERRIDE_MAX_S: i64 = 6_000_000_000;
 pub struct Hold(i64);
 
 impl Hold {
+    /// The hold at sites. See [`extension`].
+    pub const EXTENDED: Self = Self(EXTENSION_S);
     /// Rounds up to whole seconds.
     pub fn of(hold: Duration) -> Self {
         let seconds = hold
@@ -40,9 +43,12 @@ impl Hold {
         Self::of_seconds(i64::try_from(seconds).unwrap_or(i64::MAX))
     }
 
-    /// Clamps `seconds` to between one second and one year.
+    /// Clamps `seconds` to between one second and one year, unless it is [`Hold::EXTENDED`].
     pub fn of_seconds(seconds: i64) -> Self {
-        Self(seconds.clamp(1, HOLD_MAX_S))
+        match seconds {
+            EXTENSION_S => Self::EXTENDED,
+            _ => Self(seconds.clamp(1, HOLD_MAX_S)),
+        }
     }
 
     /// Returns the hold in seconds.
@@ -56,9 +62,13 @@ impl Hold {
     }
 }
 
-/// Returns the TTL on the standby for a lease that has the TTL `original` at the home.
-pub fn standby_ttl(original: i64, hold: Hold) -> i64 {
-    original.clamp(0, TTL_MAX_S - HOLD_MAX_S) + hold.0
+/// Returns the TTL on the standby for a lease that has the TTL `granted` at the home, which may be a site.
+pub fn standby_ttl(granted: i64, hold: Hold) -> i64 {
+    let original = extension::original(granted).unwrap_or(granted);
+    match hold {
+        Hold::EXTENDED => extension::extend(original),
+        _ => original.clamp(0, TTL_MAX_S - HOLD_MAX_S) + hold.0,
+    }
 }
 
 /// The inverse of [`standby_ttl`]. Returns `None` for a lease that was granted without the hold.
@@ -112,13 +122,13 @@ pub(super) async fn read_marker(
 ///
 /// A lease can have the wrong TTL on the standby, if the home was unreachable or a client reused
 /// the id. Replacing a lease that has keys would create a revision. The correct TTL is therefore
-/// stored as the TTL of a second lease without keys, which a promotion reads and revokes.
-pub(crate) fn override_id(id: LeaseId) -> LeaseId {
+/// stored as the TTL of a second lease without keys, which a promotion or the hub reads.
+pub fn override_id(id: LeaseId) -> LeaseId {
     LeaseId::new(id.get() ^ i64::from_be_bytes(*b"original"))
 }
 
 /// Returns the TTL stored in an override lease, or `None` for an ordinary lease.
-pub(crate) fn override_ttl(granted: i64) -> Option<i64> {
+pub fn override_ttl(granted: i64) -> Option<i64> {
     (granted > OVERRIDE_BASE_S).then(|| granted - OVERRIDE_BASE_S)
 }
 
@@ -198,6 +208,26 @@ mod tests {
         let hold = Hold::of(Duration::MAX);
         assert!(standby_ttl(TTL_MAX_S, hold) <= TTL_MAX_S);
         assert!(marker_ttl(hold) <= TTL_MAX_S);
+    }
+
+    #[test]
+    fn only_extended_ttls_look_extended_and_none_looks_like_an_override() {
+        assert_eq!(hold_of_marker(marker_ttl(Hold::EXTENDED)), Hold::EXTENDED);
+        for (ttl, shown) in [
+            (60, 60),
+            (500_000_000, 500_000_000),
+            (999_999_999, 999_999_999),
+            (TTL_MAX_S, EXTENSION_S),
+        ] {
+            let granted = extension::extend(ttl);
+            assert_eq!(extension::original(granted).unwrap_or(granted), shown);
+            assert_eq!(standby_ttl(granted, Hold::EXTENDED), granted);
+            assert_eq!(override_ttl(granted), None);
+        }
+        assert_eq!(
+            standby_ttl(extension::extend(60), Hold::of_seconds(100)),
+            160
+        );
     }
 
     #[test]

@@ -30,6 +30,7 @@ use tokio::{
 use tonic::Code;
 
 use super::{
+    extension,
     hold::{
         Hold, LOGICAL_MARKER, MARKER, OVERRIDE_BASE_S, OVERRIDE_MAX_S, hold_of_marker, is_promoted,
         marker_ttl, original_ttl, override_id, override_ttl, read_marker, standby_ttl,
@@ -408,7 +409,9 @@ impl LeaseKeeper {
     }
 
     async fn home_ttl(&self, id: LeaseId) -> Result<Option<i64>, CallError> {
-        self.home_health.record(granted_ttl(&self.home, id).await)
+        let ttl = self.home_health.record(granted_ttl(&self.home, id).await)?;
+        // A standalone mirror can read a site's etcd directly.
+        Ok(ttl.map(|ttl| extension::original(ttl).unwrap_or(ttl)))
     }
 
     async fn revoke_if_empty(&self, id: LeaseId) -> Result<bool, CallError> {
@@ -469,7 +472,7 @@ impl LeaseKeeper {
                     tracing::warn!(
                         %lease,
                         "standby lease has no hold and expires soon if the mirror stops. This is \
-                    normal on a former home. Otherwise, create the standby with `meridian mirror \
+                    normal on a former home whose etcd had direct clients. Otherwise, create the standby with `meridian mirror \
                     bootstrap`"
                     );
                 });

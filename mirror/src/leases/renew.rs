@@ -27,7 +27,7 @@ pub async fn renew_all(cluster: &Cluster) -> Result<Vec<(LeaseId, i64)>, CallErr
 }
 
 /// Renews leases. Returns the id and TTL of those that exist.
-pub(crate) async fn renew_leases(
+pub async fn renew_leases(
     cluster: &Cluster,
     ids: Vec<LeaseId>,
 ) -> Result<Vec<(LeaseId, i64)>, CallError> {

@@ -8,7 +8,10 @@ use std::{
 use meridian_keyspace::{LeaseId, Revision};
 use tokio::time::Instant;
 
-use super::hold::{Hold, MARKER, original_ttl};
+use super::{
+    extension,
+    hold::{Hold, MARKER, original_ttl},
+};
 
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -175,6 +178,9 @@ impl LeaseTable {
 pub(super) fn renew_interval(ttl: i64, hold: Hold) -> Duration {
     let seconds = |s: i64| Duration::from_secs(s.max(0).unsigned_abs());
     let quarter = seconds(ttl) / 4;
+    if extension::original(ttl).is_some() {
+        return quarter;
+    }
     let interval = original_ttl(ttl, hold).map_or(quarter, |original| seconds(original) / 2);
     interval.min(quarter).max(INTERVAL_MIN)
 }

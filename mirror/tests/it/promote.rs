@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use meridian_home::cluster::{Cluster, ExpectedKey, Step, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
 use meridian_mirror::{
-    leases::{Hold, LOGICAL_MARKER, LeaseKeeper, MARKER, marker_ttl},
+    leases::{Hold, LOGICAL_MARKER, LeaseKeeper, MARKER, extension, marker_ttl},
     promote::{self, LogicalScope, Progress, PromoteError, PromoteOptions, PromotionReport},
     reserved,
 };
@@ -377,36 +377,22 @@ async fn running_mirror_stops_renewing_after_promotion() {
 }
 
 #[tokio::test]
-async fn listed_leases_are_skipped_and_a_cleared_cluster_can_be_promoted_again() {
+async fn former_home_of_a_site_gets_its_original_ttls() {
     let standby = TestCluster::etcd(newest()).await;
-    fill_standby(&standby).await;
-    // Granted by clients while the cluster was the home, for longer than the hold.
-    standby.grant(9, 2 * HOLD).await;
-    standby.put_leased("own", "o", 9).await;
+    for (id, ttl) in [(8, extension::extend(600)), (9, 900)] {
+        standby.grant(id, ttl).await;
+        standby.put_leased(&id.to_string(), "v", id).await;
+    }
     let options = PromoteOptions {
-        without_hold: [(LeaseId::new(9), 2 * HOLD)].into(),
-        ..PromoteOptions::default()
+        hold: Some(Hold::EXTENDED.duration()),
+        logical: None,
     };
-    let promoted = promote::run(&standby, &options, &|_| {}).await;
-    assert_eq!(promoted.unwrap().leases_skipped, 1);
-    assert_eq!(standby.granted(9).await, Some(2 * HOLD));
-    let again = run(&standby).await;
-    assert!(
-        matches!(again, Err(PromoteError::AlreadyPromoted)),
-        "{again:?}"
+    let promoted = promote::run(&standby, &options, &|_| {}).await.unwrap();
+    assert_eq!((promoted.leases, promoted.leases_skipped), (1, 1));
+    assert_eq!(
+        (standby.granted(8).await, standby.granted(9).await),
+        (Some(600), Some(900))
     );
-    promote::clear_completed(&standby).await.unwrap();
-    let (_, record) = standby.get(reserved::PROMOTION).await.unwrap();
-    assert_eq!(record, None);
-    let again = run(&standby).await;
-    assert!(matches!(again, Err(PromoteError::NoMarker)), "{again:?}");
-    standby
-        .grant(MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
-        .await;
-    let again = run(&standby).await.unwrap();
-    // The other leases lost their hold in the first promotion.
-    assert_eq!((again.leases, again.leases_skipped), (1, 4));
-    assert_eq!(standby.granted(9).await, Some(HOLD));
 }
 
 #[tokio::test]
@@ -456,22 +442,14 @@ async fn promoting_one_logical_mirror_leaves_the_others_running() {
 }
 
 #[tokio::test]
-async fn only_a_standalone_parity_promotion_deletes_the_topology_record() {
+async fn only_a_parity_promotion_deletes_the_topology_record() {
     let home = Topology::first("us", Revision::new(2), 1, BTreeMap::new());
     let record = String::from_utf8(home.to_bytes()).unwrap();
     let key = KEY;
-    let site = PromoteOptions {
-        is_fenced: true,
-        ..PromoteOptions::default()
-    };
-    for (options, is_removed) in [(PromoteOptions::default(), true), (site, false)] {
-        let standby = TestCluster::embedded();
-        fill_standby(&standby).await;
-        standby.put(key, &record).await;
-        let promoted = promote::run(&standby, &options, &|_| {}).await;
-        assert_eq!(promoted.unwrap().topology_removed, is_removed);
-        assert_eq!(standby.has(key).await, !is_removed);
-    }
+    let standby = TestCluster::embedded();
+    fill_standby(&standby).await;
+    standby.put(key, &record).await;
+    assert!(run(&standby).await.unwrap().topology_removed && !standby.has(key).await);
     let standby = TestCluster::embedded();
     fill_standby(&standby).await;
     standby.put(key, &record).await;

@@ -134,6 +134,8 @@ pub(super) struct Machine {
     renewals_expire: Instant,
     /// When this site's last promise to the home expires.
     promises_expire: Instant,
+    /// When a hub of the home's site was last known to be running.
+    home_seen: Option<Instant>,
     /// The takeover in progress, and the topology record that its epoch is derived from.
     claim: Option<(Claim, Topology)>,
     /// Whether this site's etcd has authentication enabled, if known.
@@ -164,6 +166,7 @@ impl Machine {
             renewals_expire: now,
             // The previous hub may just have given a promise.
             promises_expire: now + with_drift(timeouts.home_lease),
+            home_seen: None,
             claim: None,
             auth: None,
         }
@@ -334,8 +337,8 @@ impl Machine {
     pub(super) fn heartbeat(&self, now: Instant) -> Option<Heartbeat> {
         let leadership = self.leadership.as_ref()?;
         let without_lease = now - self.lease_end().unwrap_or(leadership.started);
-        let stalled =
-            !leadership.is_healthy(now, &self.timeouts) || without_lease > self.lease() / 2;
+        let stalled = !leadership.is_healthy(now, &self.timeouts)
+            || without_lease > self.timeouts.election_wait / 2;
         Some(Heartbeat {
             epoch: leadership.epoch,
             stalled,
@@ -346,12 +349,40 @@ impl Machine {
     pub(super) fn promise(&mut self, now: Instant, heartbeat: Heartbeat) -> Option<Duration> {
         let lease = self.config.has_arbiter.then(|| self.lease())?;
         let is_outdated = heartbeat.epoch < self.highest_epoch();
+        if !is_outdated {
+            self.handle_home_running(now);
+        }
         let can_replace = heartbeat.stalled && self.is_connected && self.is_in_sync();
         if is_outdated || can_replace || !self.is_standby || self.is_claiming() {
             return None;
         }
         self.promises_expire = now + with_drift(lease);
         Some(lease)
+    }
+
+    /// Notes that a hub of the home's site has responded, whatever its role.
+    pub(super) fn handle_home_running(&mut self, now: Instant) {
+        self.home_seen = Some(now);
+    }
+
+    /// Returns the home, if this site may have to replace it and has not heard from it for two intervals.
+    pub(super) fn quiet_home(&self, now: Instant) -> Option<&str> {
+        let is_quiet = self
+            .home_seen
+            .is_none_or(|seen| now - seen > self.timeouts.arbiter_interval * 2);
+        let record = self
+            .record()
+            .filter(|_| self.is_standby && self.is_in_sync() && is_quiet)?;
+        Some(&record.home)
+    }
+
+    /// Whether the home's site is running, and has not yet used up its time for elections. Safety does not depend
+    /// on this.
+    fn may_home_recover(&self, now: Instant) -> bool {
+        planted!(ReplacesElectingHome, return false);
+        self.home_seen
+            .is_some_and(|seen| now - seen < self.timeouts.silent_after)
+            && now < self.renewals_expire.max(self.promises_expire) + self.timeouts.election_wait
     }
 
     /// Handles the answer to a heartbeat of `epoch` that was sent at `sent`.
@@ -404,7 +435,7 @@ impl Machine {
     pub(super) fn should_take_over(&self, now: Instant) -> bool {
         self.is_standby
             && self.is_connected
-            && (self.is_in_sync() || self.own_claim().is_some())
+            && (self.own_claim().is_some() || self.is_in_sync() && !self.may_home_recover(now))
             && self.have_leases_expired(now)
     }
 

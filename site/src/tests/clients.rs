@@ -112,7 +112,11 @@ impl Client {
     pub(super) async fn put_with_lease(&self, key: &str, ttl: i64) -> Result<LeaseId, CallError> {
         let lease = LeaseId::new(fastrand::i64(1..1 << 40));
         self.engine().cluster().lease_grant(lease, ttl).await?;
-        self.put_as(key, lease, |_| {}).await.map(|_| lease)
+        self.attach(key, lease).await.map(|_| lease)
+    }
+
+    pub(super) async fn attach(&self, key: &str, lease: LeaseId) -> Result<Position, CallError> {
+        self.put_as(key, lease, |_| {}).await
     }
 
     /// Puts a value that no other write has.

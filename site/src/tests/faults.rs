@@ -254,8 +254,11 @@ impl Rollback {
         if std::mem::replace(&mut world.excuses.lock().disk_rolled_back, true) {
             return Err("a disk has been rolled back before".to_owned());
         }
-        if self.reuse == Some(Reuse::LeaseExpiry) {
-            let _ = timeout(ms(1_000), client.put_with_lease("expiring", 2)).await;
+        // etcd expires only the leases that were granted past the hub.
+        if let (Some(Reuse::LeaseExpiry), Some(direct)) = (self.reuse, etcd.direct()) {
+            let lease = LeaseId::new(1 << 41);
+            let _ = timeout(ms(100), direct.lease_grant(lease, 2)).await;
+            let _ = timeout(ms(1_000), client.attach("expiring", lease)).await;
         }
         let (kept, disk) = (History::of(world, site).last(), etcd.disk.lock().clone());
         let index = disk.index();

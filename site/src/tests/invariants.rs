@@ -127,9 +127,12 @@ fn check_hand_overs(world: &World, site: usize) -> Checked {
         let is_hand_over = topology_in(before).is_some_and(|record| {
             record.home == REGIONS[site] && matches!(record.phase, Phase::HandedOver { .. })
         });
-        // etcd cannot reject a write that the network has delayed, and cannot keep a lease while its hubs are down.
+        // etcd cannot reject a write that the network has delayed, and expires the direct lease of a `Rollback`.
         let is_unavoidable = world.etcd[site].delayed.lock().contains(&after.revision)
-            || after.events.iter().all(|event| event.record.is_tombstone())
+            || after
+                .events
+                .iter()
+                .all(|event| event.record.key() == b"expiring")
             || excuses.wrote_directly;
         if is_hand_over && topology_in(after).is_none() && !is_unavoidable {
             return Err(format!(

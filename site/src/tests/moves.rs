@@ -261,11 +261,13 @@ fn deleted_record_is_rewritten_whether_or_not_the_hub_is_running() {
 }
 
 #[test]
-fn former_home_keeps_its_leases_until_its_successor_has_restarted() {
+fn former_home_keeps_a_direct_lease_until_its_successor_has_restarted() {
     scenario(SMALL, async |world| {
+        let (lease, direct) = (LeaseId::new(7), world.etcd[US].direct().unwrap());
+        direct.lease_grant(lease, 3).await.unwrap();
         world
             .client(world.gateway(SA))
-            .put_with_lease("leased", 3)
+            .attach("leased", lease)
             .await
             .unwrap();
         let down = hand_over_to_a_crashed_site(world).await?;
@@ -286,42 +288,6 @@ fn former_home_keeps_its_leases_until_its_successor_has_restarted() {
                 (status.stage, status.epoch) == (Stage::Leading, Epoch::new(2))
             })
             .await
-    });
-}
-
-#[test]
-fn leases_survive_a_promotion_that_keeps_failing() {
-    scenario(SMALL, async |world| {
-        let client = world.client(world.gateway(SA));
-        let mut leases = Vec::new();
-        for key in ["a", "b"] {
-            leases.push(client.put_with_lease(key, 4).await.unwrap());
-        }
-        // Moving the keys back to their leases is the last step of a promotion.
-        let has_revoked = parking_lot::Mutex::new(false);
-        let busy = world.etcd[EU].intercept(move |call| {
-            let has_revoked = &mut *has_revoked.lock();
-            *has_revoked |= call.method == Method::LeaseRevoke;
-            (*has_revoked && call.method == Method::KvTxn)
-                .then(|| Interference::Respond(Err(EtcdError::TOO_MANY_REQUESTS.into())))
-        });
-        let recovers = async {
-            sleep(ms(9_000)).await;
-            assert_eq!(world.status(EU).unwrap().stage, Stage::Promoting);
-            drop(busy);
-        };
-        tokio::join!(world.switch_over(US, EU), recovers).0?;
-        for lease in leases {
-            let state = client
-                .engine()
-                .cluster()
-                .lease_time_to_live(lease, true)
-                .await
-                .unwrap()
-                .unwrap();
-            assert_eq!((state.granted_ttl, state.keys.len()), (4, 1));
-        }
-        Ok(())
     });
 }
 
@@ -457,7 +423,6 @@ fn former_home_lists_its_lost_writes_and_never_serves_again() {
         world.fail_over(EU, false).await?;
         write_directly(world, EU, put("busy", "new", lease)).await;
         drop(isolated);
-        // The promotion has rewritten all leased keys, which does not count.
         let expected = [
             "idle old lost Some(false)",
             "busy old lost Some(true)",

@@ -57,6 +57,7 @@ bugs! {
     AnyStandbyTakesOver in only_the_standby_in_sync_takes_over,
     IgnoresPromises in standby_waits_for_its_promise_to_expire,
     ElectedWithoutWaiting in hub_waits_for_its_predecessor_to_expire,
+    ReplacesElectingHome in standby_waits_while_the_home_elects_a_leader_or_a_hub,
 }
 
 const SYNCHRONOUS: Setup = Setup {
@@ -135,6 +136,13 @@ impl Bug {
                 "lost in a move",
             ),
             Self::IgnoresPromises => (SYNCHRONOUS, "two hubs serve"),
+            Self::ReplacesElectingHome => (
+                Setup {
+                    hubs: 2,
+                    ..SYNCHRONOUS
+                },
+                "needless failover",
+            ),
             Self::ElectedWithoutWaiting => (two_hubs, "two hubs serve"),
         }
     }
@@ -220,6 +228,21 @@ impl Bug {
                 world
                     .until("eu takes over", || world.home() == Some(EU))
                     .await
+            }
+            Self::ReplacesElectingHome => {
+                for (etcd_ms, crashes_hub) in [(4_000, false), (0, true), (2_000, true)] {
+                    let hub = crashes_hub.then(|| world.hub(US).crash());
+                    let etcd = world.etcd[US].stall();
+                    sleep(ms(etcd_ms)).await;
+                    drop(etcd);
+                    sleep(ms(8_000)).await;
+                    if world.home() != Some(US) {
+                        return Err(format!("needless failover after {etcd_ms} ms"));
+                    }
+                    drop(hub);
+                    world.settle().await?;
+                }
+                Ok(())
             }
             // The sibling replaces a hub that still confirms its election.
             Self::ElectedWithoutWaiting => tolerate(world, Fault::BlockPort, US).await,

@@ -416,7 +416,7 @@ impl Environment for World {
                 (0..setup.sites).map(|site| (REGIONS[site].to_owned(), addresses(site))),
             ),
             state_dir: Some(node.state_dir().to_owned()),
-            lease_hold: Duration::from_secs(3600),
+
             lockout: false,
             failover: FailoverConfig {
                 has_arbiter: setup.has_arbiter,

@@ -113,7 +113,7 @@ impl Deployment {
             first: "us".to_owned(),
             home: String::new(),
             link: "",
-            move_lines: "lease_hold = \"10m\"".to_owned(),
+            move_lines: String::new(),
         };
         let mut this = Self {
             sites: Site::launch(prepared_sites, &plan, &authority, dir.path())?,

@@ -182,7 +182,8 @@ fn synchronous(waits_for_standby: bool) -> FailoverStatus {
     FailoverStatus {
         durability: Durability::Standby,
         waits_for_standby,
-        home_lease_seconds: 5.0,
+        home_lease_seconds: 2.0,
+        takeover_seconds: 8.0,
         ..FailoverStatus::default()
     }
 }

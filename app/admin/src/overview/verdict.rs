@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{Check, Finding, Level};
 
-/// The time for an election in etcd or among hubs. An automatic failover may take this long beyond two leases.
+/// The time for an election in etcd or among hubs. An automatic failover may take this long beyond a lease and the
+/// standby's wait.
 const ELECTION_SECONDS: f64 = 5.0;
 
 /// A verdict, and what an operator should do about it.
@@ -246,7 +247,9 @@ fn while_down(installation: &Installation<'_>) -> Decision {
         .map(|node| node.status.engine.home_silent_ms)
         .max()
         .map_or(f64::MAX, |ms| ms as f64 / 1e3);
-    let limit = 2.0 * installation.failover.home_lease_seconds + ELECTION_SECONDS;
+    let limit = installation.failover.takeover_seconds
+        + installation.failover.home_lease_seconds
+        + ELECTION_SECONDS;
     let running = responding().find(|(hub, site)| {
         let responds = site.etcd.endpoints.iter().any(|member| member.healthy)
             || !hub.status.rejected_logins.is_empty();

@@ -106,10 +106,11 @@ impl TargetCluster {
             endpoints_key: "mirror.standby.endpoints",
         });
         mirror.or_else(|| {
+            roles.moving()?;
             Some(Self {
                 name: region.clone(),
                 token: format!("meridian-{region}"),
-                hold: roles.moving()?.lease_hold,
+                hold: meridian_mirror::leases::Hold::EXTENDED.duration(),
                 client_urls: urls(roles.home()?),
                 endpoints_key: "home.endpoints",
             })

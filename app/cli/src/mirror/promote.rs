@@ -7,8 +7,9 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_admin::client;
 use meridian_conf::Conf;
-use meridian_mirror::promote::{
-    Progress, PromoteOptions, PromotionReport, Step, {self},
+use meridian_mirror::{
+    leases::Hold,
+    promote::{self, Progress, PromoteOptions, PromotionReport, Step},
 };
 use meridian_runtime::TaskGroup;
 
@@ -19,9 +20,13 @@ use crate::command::{Exit, report, with_config};
 #[command(after_help = "\
 Stop the mirror permanently first; a running mirror would extend the leases again. Keys keep their \
 values. Each key with a lease is written twice, so the standby's revision increases. Run the \
-command again to resume after an interruption.")]
+command again to resume after an interruption.
+
+With the configuration of a site's hub, it prepares that site's etcd for use without Meridian: etcd \
+then expires the leases by itself again. Stop the hubs of all sites first. To move the home between \
+sites, use `meridian move` instead.")]
 pub(crate) struct Options {
-    /// The configuration of the node that ran the mirror
+    /// The configuration of the node that ran the mirror, or of a site's hub
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// The mirror's lease_hold; needed only if the standby has lost its marker lease
@@ -36,17 +41,37 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
 }
 
 async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
-    let Some(mirror) = conf.roles.mirror() else {
-        let file = options.config.display();
-        bail!("{file} has no [mirror] section. Use the file of the node that ran the mirror");
-    };
-    let promotion = PromoteOptions {
-        hold: options.hold,
-        logical: meridian_node::logical_scope(mirror)?,
-        ..PromoteOptions::default()
+    let (standby, promotion, path) = match (
+        conf.roles.mirror(),
+        meridian_node::site_cluster(conf, tasks)?,
+    ) {
+        (Some(mirror), _) => {
+            let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
+                .context("cannot use [mirror.standby]")?;
+            (
+                standby,
+                PromoteOptions {
+                    hold: options.hold,
+                    logical: meridian_node::logical_scope(mirror)?,
+                },
+                PATH,
+            )
+        }
+        (None, Some(site)) => (
+            site,
+            PromoteOptions {
+                hold: Some(Hold::EXTENDED.duration()),
+                logical: None,
+            },
+            "/status.json",
+        ),
+        (None, None) => {
+            let file = options.config.display();
+            bail!("{file} has no [mirror] section. Use the file of the node that ran the mirror");
+        }
     };
     let admin = client::AdminClient::default().or_configured(&conf.admin)?;
-    match client::get(&admin, PATH).await {
+    match client::get(&admin, path).await {
         Ok(_) => bail!("the mirror is still running at {admin}. Stop it and run this again"),
         Err(error) if client::is_inconclusive(&error) => bail!(
             "the node at {admin} does not respond and may still run the mirror. Stop it \
@@ -54,8 +79,6 @@ async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> 
         ),
         Err(_) => {}
     }
-    let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
-        .context("cannot use [mirror.standby]")?;
     let style = ProgressStyle::with_template("{msg} {bar:30} {pos}/{len}")?;
     let bar = ProgressBar::new(0).with_style(style);
     let promoted = promote::run(&standby.cluster, &promotion, &|progress| {

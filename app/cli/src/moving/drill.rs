@@ -48,7 +48,9 @@ pub(crate) struct Options {
 
 pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let (standby, mut promote) = prepare(conf, tasks).await?;
-    promote.hold = options.hold;
+    if let Some(promote) = &mut promote {
+        promote.hold = options.hold;
+    }
     let temporary = || std::env::temp_dir().join(format!("meridian-drill-{}", std::process::id()));
     let config = DrillConfig {
         scratch: options.scratch.clone().unwrap_or_else(temporary),

@@ -1,0 +1,163 @@
+//! Leases end on time and keys stay unchanged, whatever happens to the home.
+
+use std::time::Duration;
+
+use meridian_keyspace::LeaseId;
+use meridian_mirror::leases::{extension, override_id};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    Checked, SMALL,
+    clients::Client,
+    faults::Fault,
+    invariants::History,
+    ms, scenario,
+    world::{EU, Mode, SA, Setup, US, World},
+};
+
+const TTL: Duration = Duration::from_secs(10);
+
+const AUTOMATIC: Setup = Setup {
+    hubs: 2,
+    mode: Mode::Continue,
+    has_arbiter: true,
+    round_trip: ms(40),
+    ..SMALL
+};
+
+/// Renews `lease` as etcd's clients do, and fails if it has expired.
+async fn keep_alive(client: &Client, lease: LeaseId) -> Checked {
+    loop {
+        let cluster = client.engine().cluster();
+        match timeout(ms(1_000), cluster.lease_keep_alive(&[lease])).await {
+            Ok(Ok(renewed)) if renewed[0].ttl == 10 => sleep(TTL / 3).await,
+            Ok(Ok(renewed)) => return Err(format!("a renewal returned {renewed:?}")),
+            _ => sleep(ms(500)).await,
+        }
+    }
+}
+
+/// Waits until the home has deleted `key`, which must happen between `earliest` and `latest`.
+async fn expires(world: &World, key: &str, earliest: Instant, latest: Instant) -> Checked {
+    let exists = async || {
+        let cluster = world.etcd[world.home()?].direct()?;
+        Some(cluster.get(key.as_bytes()).await.ok()?.1.is_some())
+    };
+    while exists().await != Some(false) && Instant::now() < latest {
+        sleep(ms(20)).await;
+    }
+    match Instant::now() {
+        now if now < earliest => Err(format!("{key} has expired {:?} early", earliest - now)),
+        now if now >= latest => Err(format!("{key} has not expired")),
+        _ => Ok(()),
+    }
+}
+
+#[test]
+fn lease_has_its_own_ttl_for_clients_and_ends_on_time() {
+    scenario(AUTOMATIC, async |world| {
+        let (client, granted) = (world.client(world.gateway(US)), Instant::now());
+        let lease = client.put_with_lease("left", 10).await.unwrap();
+        sleep(ms(4_500)).await;
+        let cluster = client.engine().cluster();
+        let seen = cluster
+            .lease_time_to_live(lease, false)
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!((seen.granted_ttl, seen.remaining_ttl), (10, 5));
+        expires(world, "left", granted + TTL, granted + TTL + ms(500)).await?;
+
+        // A renewal that bypasses the hub counts too.
+        let lease = client.put_with_lease("renewed", 10).await.unwrap();
+        sleep(ms(6_000)).await;
+        let (direct, renewed) = (world.etcd[US].direct().unwrap(), Instant::now());
+        direct.lease_keep_alive(&[lease]).await.unwrap();
+        expires(world, "renewed", renewed + TTL, renewed + TTL + ms(1_500)).await
+    });
+}
+
+#[test]
+fn no_move_or_election_changes_a_key_or_ends_a_lease_early() {
+    for fault in [
+        Fault::SwitchOver(EU),
+        Fault::CrashSite,
+        Fault::Isolate,
+        Fault::CrashHub,
+        Fault::FreezeHub,
+    ] {
+        scenario(AUTOMATIC, async |world| {
+            let client = world.client(world.gateway(SA));
+            let kept = client.put_with_lease("kept", 10).await.unwrap();
+            client.put_with_lease("left", 10).await.unwrap();
+            let (granted, before) = (Instant::now() - ms(500), History::of(world, US).last());
+            let checks = async {
+                sleep(ms(5_000)).await;
+                let heal = fault.inject(world, US).await;
+                expires(
+                    world,
+                    "left",
+                    granted + TTL,
+                    Instant::now() + TTL + ms(5_000),
+                )
+                .await?;
+                sleep(TTL).await;
+                drop(heal);
+                // The former home has expired nothing by itself, so it needs no rebuild.
+                world.settle().await
+            };
+            tokio::select! {
+                result = keep_alive(&client, kept) => result?,
+                result = checks => result?,
+            }
+            let (_, key) = client.engine().cluster().get(b"kept").await.unwrap();
+            assert!(key.unwrap().mod_revision() <= before, "{fault:?}");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn new_home_applies_an_override_and_then_removes_it() {
+    scenario(SMALL, async |world| {
+        let client = world.client(world.gateway(SA));
+        // The standby still has an earlier lease with the same id.
+        let (lease, standby) = (LeaseId::new(7), world.etcd[EU].direct().unwrap());
+        standby
+            .lease_grant(lease, extension::extend(900))
+            .await
+            .unwrap();
+        client
+            .engine()
+            .cluster()
+            .lease_grant(lease, 20)
+            .await
+            .unwrap();
+        client.attach("reused", lease).await.unwrap();
+        let has_override = async || {
+            let found = standby.lease_time_to_live(override_id(lease), false).await;
+            found.unwrap().is_some()
+        };
+        sleep(ms(8_000)).await;
+        assert!(has_override().await);
+        world.switch_over(US, EU).await?;
+        let moved = Instant::now();
+        expires(world, "reused", moved + ms(19_000), moved + ms(22_000)).await?;
+        sleep(ms(5_000)).await;
+        assert!(!has_override().await);
+        Ok(())
+    });
+}
+
+#[test]
+fn silent_region_is_replaced_within_three_seconds() {
+    scenario(AUTOMATIC, async |world| {
+        let (_down, killed) = (Fault::CrashSite.inject(world, US).await, Instant::now());
+        let client = world.client(world.gateway(EU));
+        while timeout(ms(200), client.put("after")).await.is_err() || world.home() != Some(EU) {
+            sleep(ms(10)).await;
+        }
+        assert!(killed.elapsed() < ms(3_000), "{:?}", killed.elapsed());
+        Ok(())
+    });
+}
