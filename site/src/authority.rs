@@ -318,7 +318,9 @@ mod tests {
     }
 
     /// The facts that a home needs. The results of the arbiter and of the comparison are for `epoch`.
-    fn steps(epoch: Epoch) -> [Box<dyn Fn(&mut Tenure)>; 4] {
+    type Step = Box<dyn Fn(&mut Tenure)>;
+
+    fn steps(epoch: Epoch) -> [Step; 4] {
         let record = Topology::first("us", Revision::new(1), 7, Default::default());
         let policy = Policy {
             lease: Deadline::Never,

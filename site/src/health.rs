@@ -2,8 +2,6 @@
 //!
 //! A move is refused only for problems that would cause harm right after it. The rest are warnings.
 
-use std::time::Duration;
-
 use meridian_home::cluster::RequestLimits;
 use meridian_mirror::status::VerifySummary;
 use meridian_runtime::unix_secs;

@@ -11,7 +11,7 @@ use meridian_home::{
     CallError,
     cluster::{Cluster, RangeRead},
 };
-use meridian_keyspace::{KeyRange, Record, Revision, record::Fields};
+use meridian_keyspace::{KeyRange, Revision};
 
 use crate::{
     context::{Context, Divergence},

@@ -4,13 +4,11 @@
 //! that lost its epoch could serve an older one.
 
 use std::{
-    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use meridian_keyspace::LeaseId;
 use meridian_revlog::{
     Epoch,
     topology::{EPOCH_MAX, Phase, Topology, Trust},
@@ -242,7 +240,7 @@ mod tests {
     fn record(epoch: Epoch) -> Topology {
         Topology {
             epoch,
-            ..Topology::first("us", Revision::new(1), 7, BTreeMap::new())
+            ..Topology::first("us", Revision::new(1), 7, Default::default())
         }
     }
 

@@ -320,10 +320,11 @@ impl Leases {
                 self.table.lock().overrides.insert(override_id(id), ttl);
             }
         }
-        for id in overridden.into_iter().filter(|id| !listed.contains(id)) {
-            if with_timeout(cluster.lease_time_to_live(id, false))
-                .await?
-                .is_none()
+        for id in overridden {
+            if !listed.contains(&id)
+                && with_timeout(cluster.lease_time_to_live(id, false))
+                    .await?
+                    .is_none()
             {
                 with_timeout(cluster.lease_revoke(override_id(id))).await?;
                 self.table.lock().overrides.remove(&id);

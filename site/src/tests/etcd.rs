@@ -69,7 +69,7 @@ pub(super) struct Etcd {
     stalls: Rules<()>,
     interceptors: Rules<Interceptor>,
     /// Called when a hub has checked the deadline of a write, and has not sent it yet.
-    pub(super) before_sending: Rules<dyn Fn(&Call) -> Option<()> + Send + Sync>,
+    pub(super) before_sending: Rules<Hook>,
     /// The revisions of writes that a fault has delayed after they had left their hub.
     pub(super) delayed: Mutex<BTreeSet<Revision>>,
 }
@@ -182,6 +182,8 @@ impl Etcd {
         client
     }
 }
+
+type Hook = dyn Fn(&Call) -> Option<()> + Send + Sync;
 
 pub(super) fn is_write(call: &Call) -> bool {
     Inspection::of(call).is_ok_and(|inspection| inspection.class == CallClass::Writes)

@@ -148,12 +148,12 @@ fn check_hand_overs(world: &World, site: usize) -> Checked {
 pub(super) fn check_end(world: &World) -> Checked {
     let home = world.home().ok_or("no site is the home")?;
     let history = History::of(world, home);
-    for site in 0..world.setup.sites {
+    for (site, region) in REGIONS.iter().enumerate().take(world.setup.sites) {
         check_hand_overs(world, site)?;
         if let Some(change) = History::of(world, site).first_missing_in(&history) {
             return Err(format!(
-                "{} differs from the home at revision {}",
-                REGIONS[site], change.revision
+                "{region} differs from the home at revision {}",
+                change.revision
             ));
         }
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meridian_home::{EtcdError, Method, ReadIndex, authority::Authority, cluster::WriteOp};
+use meridian_home::{EtcdError, ReadIndex, authority::Authority, cluster::WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::status::State;
 use meridian_revlog::{

@@ -230,7 +230,6 @@ async fn promote_copy(clusters: &Clusters) {
             ranges: vec![KeyRange::from_wire(b"b/", b"b0")],
         }),
         hold: Some(HOLD),
-        ..PromoteOptions::default()
     };
     let promoted = promote::run(&clusters.standby, &options, &|_| {}).await;
     promoted.unwrap();
