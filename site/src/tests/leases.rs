@@ -153,7 +153,7 @@ fn new_home_applies_an_override_and_then_removes_it() {
 fn silent_region_is_replaced_within_three_seconds() {
     scenario(AUTOMATIC, async |world| {
         let (_down, killed) = (Fault::CrashSite.inject(world, US).await, Instant::now());
-        let client = world.client(world.gateway(EU));
+        let client = world.client(world.hub(EU));
         while timeout(ms(200), client.put("after")).await.is_err() || world.home() != Some(EU) {
             sleep(ms(10)).await;
         }
