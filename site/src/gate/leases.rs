@@ -228,6 +228,7 @@ impl Leases {
                     lease.granted_ttl = ttl;
                 }
             }),
+            Method::LeaseLeases if self.table.lock().overrides.is_empty() => {}
             Method::LeaseLeases => rewrite(response, |list: &mut LeaseLeasesResponse| {
                 let overrides = &self.table.lock().overrides;
                 let is_override = |id| overrides.contains_key(&override_id(LeaseId::new(id)));
