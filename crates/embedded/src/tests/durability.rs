@@ -230,7 +230,7 @@ async fn a_killed_process_loses_nothing_that_it_acknowledged() {
             "--exact",
             "--ignored",
             "--nocapture",
-            "embedded::tests::durability::child_that_writes",
+            "tests::durability::child_that_writes",
         ])
         .env(CHILD_DIR, dir.path())
         .stdout(Stdio::piped())

@@ -111,14 +111,15 @@ async fn forged_tokens_hold_a_bounded_number_of_calls_at_the_home() {
     };
     let forged = futures_util::future::join_all((0..600).map(|_| put_with(FUTURE_TOKEN)));
     let valid = async {
-        let mut held = gateway.upstream.forged_puts.subscribe();
+        let mut held = gateway.upstream.forged_calls.subscribe();
         held.wait_for(|held| *held >= 512).await.unwrap();
         gateway
             .engine
             .auth()
             .note_login("root", b"valid.2", tokio::time::Instant::now());
         put_with("valid.2").await.unwrap();
-        assert_eq!(*held.borrow(), 512);
+        // The gateway's own check of the token adds two calls.
+        assert!(*held.borrow() <= 514, "{:?}", *held.borrow());
     };
     tokio::select! {
         responses = forged => panic!("{:?}", responses[0]),

@@ -72,7 +72,7 @@ impl TestGateway {
             log_stalled: Arc::default(),
             replacement: parking_lot::Mutex::new(None),
             hung: watch::Sender::new(None),
-            forged_puts: watch::Sender::new(0),
+            forged_calls: watch::Sender::new(0),
             auth: AtomicBool::new(false),
             lagging_member: parking_lot::Mutex::new(None),
             txn_error: parking_lot::Mutex::new(None),
@@ -167,8 +167,8 @@ pub(super) struct FaultyHome {
     pub(super) replacement: parking_lot::Mutex<Option<Record>>,
     /// While `Some`, new streams hang and are counted here.
     hung: watch::Sender<Option<usize>>,
-    /// How many puts with [`FUTURE_TOKEN`] have arrived.
-    pub(super) forged_puts: watch::Sender<usize>,
+    /// How many puts and transactions with [`FUTURE_TOKEN`] have arrived.
+    pub(super) forged_calls: watch::Sender<usize>,
     auth: AtomicBool,
     lagging_member: parking_lot::Mutex<Option<Arc<dyn Home>>>,
     txn_error: parking_lot::Mutex<Option<EtcdError>>,
@@ -266,14 +266,14 @@ impl Home for FaultyHome {
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
         self.check()?;
-        if call.method == Method::KvPut
+        if matches!(call.method, Method::KvPut | Method::KvTxn)
             && call
                 .metadata
                 .get("token")
                 .is_some_and(|token| token == FUTURE_TOKEN)
         {
-            self.forged_puts
-                .send_modify(|forged_puts| *forged_puts += 1);
+            self.forged_calls
+                .send_modify(|forged_calls| *forged_calls += 1);
             std::future::pending::<()>().await;
         }
         let txn_error = *self.txn_error.lock();
