@@ -14,6 +14,7 @@ pub mod deployment;
 pub mod expect;
 pub mod gateway;
 pub mod hostile;
+pub mod leased;
 pub mod linearize;
 pub mod link;
 pub mod mirror;
