@@ -43,7 +43,7 @@ tables! {
         // The minimum is etcd's default. The maximum is half of the largest snapshot chunk on a link.
         max_request_bytes: u64 = or(10 * MIB, number(3 * MIB / 2..=32 * MIB)),
         /// Interval between progress notifications on idle watches that request them.
-        progress_notify_interval: Duration = or("10m", duration("100ms", "1day")),
+        progress_notify_interval: Duration = or("5s", duration("100ms", "1day")),
         /// TLS for etcd clients.
         tls: Option<ServerTls> = optional_table(server_tls),
         /// Allows a non-loopback address without TLS.

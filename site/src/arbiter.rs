@@ -5,7 +5,7 @@ mod machine;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, future::select_ok, stream::FuturesUnordered};
+use futures_util::{StreamExt, future::select_ok, stream::FuturesUnordered};
 use meridian_revlog::Epoch;
 
 pub(crate) use self::machine::{Claim, Heartbeat};
@@ -32,6 +32,9 @@ use tokio::{
 
 /// The prefix of the arbiter's key. The cluster id follows, so that installations can share an arbiter.
 const KEY_PREFIX: &str = "meridian/v1/arbiter/";
+
+/// How long one member of a cluster may take before the others get the same request. It may be frozen.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// The maximum of `move.home_lease`.
 const LEASE_MS_MAX: u32 = 60_000;
@@ -158,6 +161,20 @@ impl ArbiterClient {
         self.state.lock().machine.auth = auth;
     }
 
+    /// Notes the standbys that cannot take over. They are recorded as in sync only if no other one can be.
+    pub(crate) fn set_unable(&self, regions: std::collections::BTreeSet<String>) {
+        self.state.lock().machine.unable = regions;
+    }
+
+    /// Whether this site's claim of `epoch` keeps every revision that a client has seen.
+    pub(crate) fn is_synchronous_claim(&self, epoch: Epoch) -> bool {
+        let state = self.state.lock();
+        state
+            .machine
+            .record()
+            .is_some_and(|record| record.epoch == epoch && record.synchronous)
+    }
+
     /// Reads and writes the arbiter's record. Never returns.
     pub(crate) async fn run_requests(&self, is_elected: impl Fn() -> bool) {
         let (mut wake, mut member) = (self.wake.subscribe(), None);
@@ -191,23 +208,23 @@ impl ArbiterClient {
         }
     }
 
-    /// Sends a request to the member that responded last. After a failure, the next read goes to all members.
+    /// Sends a request to the member that responded last, or to all. A write is conditional, so at most one copy applies.
     async fn send(
         &self,
         key: &str,
         request: &Request,
         member: Option<usize>,
     ) -> Result<(usize, Response), String> {
-        let indexes = member.map_or(0..self.members.len(), |index| index..index + 1);
-        let calls = indexes.map(|index| {
-            async move {
-                call(&self.members[index], key, request)
-                    .await
-                    .map(|response| (index, response))
+        let call = |index: usize| async move {
+            match call(&self.members[index], key, request).await? {
+                // The conflict may be with the first copy, whose response is still to come.
+                Response::Failed if member.is_some_and(|first| first != index) => {
+                    Err("the record has changed".to_owned())
+                }
+                response => Ok(response),
             }
-            .boxed()
-        });
-        Ok(select_ok(calls).await?.0)
+        };
+        first_response(self.members.len(), member, call).await
     }
 
     fn log_changes(&self, result: Result<&Response, &String>) {
@@ -345,27 +362,16 @@ impl ArbiterClient {
                 shedding = None;
                 continue;
             }
-            // After a failure, trying one member at a time could take longer than the lease.
-            let indexes = member
-                .take()
-                .map_or(0..members.len(), |index| index..index + 1);
-            let calls = indexes.map(|index| {
-                async move {
-                    members[index]
-                        .commit_step(&[probe])
-                        .await
-                        .map(|result| (index, result))
-                }
-                .boxed()
-            });
+            let call = |index: usize| async move { members[index].commit_step(&[probe]).await };
+            let probing = first_response(members.len(), member.take(), call);
             let result = tokio::select! {
-                result = timeout(self.timeouts.probe_timeout, select_ok(calls)) => result,
+                result = timeout(self.timeouts.probe_timeout, probing) => result,
                 never = shedding.get_or_insert_with(|| Box::pin(load.shed_until_dropped(is_busy))) => match never {},
             };
             if result.is_ok() {
                 shedding = None;
             }
-            if let Ok(Ok(((index, result), _))) = result {
+            if let Ok(Ok((index, result))) = result {
                 member = Some(index);
                 self.update(|machine, now| {
                     machine.handle_probe(now, result.header.revision, &position)
@@ -484,6 +490,25 @@ impl ArbiterClient {
             .chain(home.map(str::to_owned))
             .collect()
     }
+}
+
+/// Calls the member `first`, and all others if it has not succeeded within [`HEDGE_DELAY`]. Without `first`, calls all
+/// at once. Returns the first success and its member.
+async fn first_response<T, E, F: Future<Output = Result<T, E>>>(
+    members: usize,
+    first: Option<usize>,
+    call: impl Fn(usize) -> F,
+) -> Result<(usize, T), E> {
+    let call = &call;
+    let calls = (0..members).map(|index| {
+        Box::pin(async move {
+            if first.is_some_and(|first| first != index) {
+                sleep(HEDGE_DELAY).await;
+            }
+            Ok::<_, E>((index, call(index).await?))
+        })
+    });
+    Ok(select_ok(calls).await?.0)
 }
 
 fn needs_no_standby(policy: &Policy) -> bool {

@@ -54,6 +54,16 @@ impl SiteConfig {
         self.sites.is_empty()
     }
 
+    /// See [`Home::failover_timeout`](meridian_home::Home::failover_timeout).
+    pub(crate) fn failover_timeout(&self) -> Duration {
+        /// For the takeover and for the nodes to reconnect, on busy machines.
+        const MARGIN: Duration = Duration::from_secs(8);
+        match self.failover.has_arbiter {
+            true => with_drift(self.timeouts.home_lease) + self.timeouts.election_wait + MARGIN,
+            false => Duration::ZERO,
+        }
+    }
+
     /// The regions of the other sites.
     pub(crate) fn others(&self) -> impl Iterator<Item = &String> + Clone {
         self.sites.keys().filter(|site| **site != self.region)

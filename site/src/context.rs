@@ -106,6 +106,8 @@ pub(crate) struct MirrorState {
 pub(crate) struct Observed {
     /// `None` unless the site is a standby.
     pub(crate) takeover: Option<Inspection>,
+    /// Whether the checks of an automatic failover keep failing.
+    pub(crate) cannot_take_over: bool,
     pub(crate) direct_writes: usize,
     /// For each recent delete that bypassed the hub, whether a client made it. Otherwise a lease has expired.
     pub(crate) deletes: std::collections::BTreeMap<Revision, bool>,

@@ -252,9 +252,9 @@ impl Driver {
             MoveKind::Switchover => (Stage::Leading, Event::Switchover { to, id }),
             MoveKind::Failover => (
                 Stage::Following,
-                checked
-                    .claimed_epoch
-                    .map_or(Event::Failover, Event::Claimed),
+                checked.claimed_epoch.map_or(Event::Failover, |epoch| {
+                    Event::Claimed(epoch, self.cx.arbiter.is_synchronous_claim(epoch))
+                }),
             ),
         };
         if self.active_move().is_some() || self.machine.stage() != required {

@@ -124,6 +124,7 @@ pub(crate) struct Gate {
     /// `None` at a lone site, whose etcd expires its leases.
     pub(crate) leases: Option<Leases>,
     send_grace: Duration,
+    failover_timeout: Duration,
     /// The lowest `--max-request-bytes` of any standby.
     pub(crate) standby_request_bytes: AtomicUsize,
     writes_in_flight: watch::Sender<usize>,
@@ -203,6 +204,7 @@ impl Gate {
             standbys,
             audit,
             send_grace: config.timeouts.send_grace,
+            failover_timeout: config.failover_timeout(),
             standby_request_bytes: AtomicUsize::new(ASSUMED_REQUEST_BYTES),
             writes_in_flight: watch::Sender::new(0),
             has_cancelled_lock: AtomicBool::new(false),
@@ -684,6 +686,10 @@ impl Gate {
 impl Home for Gate {
     fn generation(&self) -> u64 {
         self.target().generation()
+    }
+
+    fn failover_timeout(&self) -> Duration {
+        self.failover_timeout
     }
 
     fn describe(&self) -> HomeStatus {

@@ -236,7 +236,7 @@ impl Log for ChecksumLog {
 
 /// Returns what this site's cluster has stored.
 pub(crate) fn position(cx: &Context) -> StandbyPosition {
-    let mirrored = cx.mirror_position();
+    let (mirrored, cannot_take_over) = (cx.mirror_position(), cx.observed.lock().cannot_take_over);
     let stored = &mut *cx.stored.lock();
 
     let is_mirrored = mirrored.revision > Revision::ZERO && has_tail(stored, mirrored.revision);
@@ -257,6 +257,7 @@ pub(crate) fn position(cx: &Context) -> StandbyPosition {
         // A standby that cannot commit must not count as in sync. A home that only grants leases would see no lag,
         // because grants create no revision, and in synchronous mode they would wait for this standby forever.
         is_usable: is_mirrored && !cx.health.lock().cannot_commit(),
+        cannot_take_over,
     }
 }
 

@@ -91,8 +91,8 @@ pub(crate) enum Event {
         id: String,
     },
     Failover,
-    /// A failover to which the arbiter has granted this epoch.
-    Claimed(Epoch),
+    /// A failover to which the arbiter has granted this epoch, and whether it keeps all that clients have seen.
+    Claimed(Epoch, bool),
     /// The arbiter has recorded another home with this epoch, whose topology record has not arrived.
     Superseded(Epoch),
 }
@@ -178,8 +178,8 @@ enum Takeover {
     ByRecord,
     /// An operator has accepted the loss.
     Failover,
-    /// The arbiter has granted this epoch.
-    Claimed(Epoch),
+    /// See [`Event::Claimed`].
+    Claimed(Epoch, bool),
 }
 
 #[derive(Clone, Debug)]
@@ -346,8 +346,8 @@ impl Machine {
                 self.enter(State::Reading, [Command::Read])
             }
             (State::Following, Event::Failover) => self.start_takeover(Takeover::Failover),
-            (State::Following, Event::Claimed(epoch)) => {
-                self.start_takeover(Takeover::Claimed(epoch))
+            (State::Following, Event::Claimed(epoch, synchronous)) => {
+                self.start_takeover(Takeover::Claimed(epoch, synchronous))
             }
             (State::Leading, Event::Superseded(epoch)) if epoch > self.epoch => {
                 self.epoch = epoch;
@@ -708,10 +708,12 @@ impl Machine {
         let base = self.revision.next();
         let next = match cause {
             // Another site has since claimed a later epoch, or the claimed epoch is already in use.
-            Takeover::Claimed(epoch) if epoch < above || epoch == record.epoch => {
+            Takeover::Claimed(epoch, _) if epoch < above || epoch == record.epoch => {
                 return self.follow();
             }
-            Takeover::Claimed(epoch) => record.successor_at(epoch, region, base, true),
+            Takeover::Claimed(epoch, synchronous) => record
+                .successor_at(epoch, region, base, true)
+                .with_synchronous(synchronous),
             Takeover::ByRecord | Takeover::Failover => {
                 record.successor_above(above, region, base, !is_lossless)
             }

@@ -99,6 +99,7 @@ struct Report {
     epoch: Epoch,
     tail: Tail,
     is_usable: bool,
+    cannot_take_over: bool,
     received: Instant,
     comparison: Comparison,
     /// The last position that was found in this cluster's history.
@@ -233,6 +234,7 @@ impl Standbys {
                 checksums: position.checksums,
             },
             is_usable: position.is_usable,
+            cannot_take_over: position.cannot_take_over,
             received: Instant::now(),
             comparison: Comparison::Pending,
             verified: None,
@@ -315,6 +317,16 @@ impl Standbys {
             .get(region)
             .filter(|report| self.is_fresh(report))
             .map(Report::revision)
+    }
+
+    /// The standbys that would refuse an automatic failover.
+    pub(crate) fn unable_to_take_over(&self) -> BTreeSet<String> {
+        let state = self.state.lock();
+        let unable = state
+            .reports
+            .iter()
+            .filter(|(_, report)| report.cannot_take_over);
+        unable.map(|(region, _)| region.clone()).collect()
     }
 
     fn is_fresh(&self, report: &Report) -> bool {

@@ -9,7 +9,7 @@ use meridian_keyspace::Revision;
 use meridian_mirror::status::{MirrorStatus, Mode, State};
 use meridian_revlog::topology::Topology;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     context::{Context, Inspection},
@@ -20,6 +20,9 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the checks must fail before the home prefers another standby. Longer than a leader election in etcd.
+const UNABLE_DELAY: Duration = Duration::from_secs(3);
 
 /// A mirror that waits counts as stopped after this time. By then a node has detected an outage of the home.
 const WAITING_MAX: Duration = Duration::from_secs(5);
@@ -97,8 +100,10 @@ pub(crate) fn status(cx: &Context, mirror: &MirrorStatus) -> Option<Takeover> {
     Some(takeover)
 }
 
-/// Repeats the checks that need I/O while the site is a standby. Never returns.
+/// Repeats the checks that need I/O while the site is a standby. At the home, passes the standbys' results to the
+/// arbiter client. Never returns.
 pub(crate) async fn monitor(cx: Arc<Context>) {
+    let mut last_able = Instant::now();
     loop {
         let mut inspection = None;
         if cx.driver_state.lock().stage == Stage::Following && !cx.parts.config.is_alone() {
@@ -117,7 +122,13 @@ pub(crate) async fn monitor(cx: Arc<Context>) {
         let has_passed = inspection
             .as_ref()
             .is_some_and(|found| found.revision.is_ok() && found.needs_operator.is_none());
+        if inspection.is_none() || (has_passed && check_state(&cx, false).is_ok()) {
+            last_able = Instant::now();
+        }
         cx.observed.lock().takeover = inspection;
+        cx.observed.lock().cannot_take_over = last_able.elapsed() > UNABLE_DELAY;
+        cx.arbiter
+            .set_unable(cx.parts.standbys.unable_to_take_over());
         sleep(if has_passed {
             CHECK_INTERVAL
         } else {

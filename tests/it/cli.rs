@@ -121,7 +121,7 @@ fn config_check_output_round_trips() -> Result<()> {
         "name = \"gateway-1\"",
         "listen = \"127.0.0.1:12379\"",
         // Defaults are printed too.
-        "progress_notify_interval = \"10m\"",
+        "progress_notify_interval = \"5s\"",
         "ready_staleness = \"10s\"",
         "drain_timeout = \"10s\"",
     ] {

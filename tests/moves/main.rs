@@ -13,6 +13,7 @@ mod failover;
 mod failures;
 mod hostile;
 mod hubs;
+mod kubernetes;
 mod leases;
 mod load;
 mod monitoring;

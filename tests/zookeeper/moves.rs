@@ -89,10 +89,20 @@ async fn sessions_survive_moves_unless_they_saw_lost_writes() -> Result<()> {
     Ok(())
 }
 
-/// The grace period is longer than twice the holder's timeout, for which events are normally replayed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_holder_keeps_its_node_and_misses_no_event_in_an_automatic_failover() -> Result<()> {
-    let mut sites = Deployment::start(2, "durability = \"standby\"", None).await?;
+    // The grace period is longer than twice the holder's timeout, for which events are normally replayed.
+    hold_lock_during_failover("home", "20s").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn synchronous_failover_has_no_grace_period() -> Result<()> {
+    // It would outlast the test.
+    hold_lock_during_failover("standby", "10m").await
+}
+
+async fn hold_lock_during_failover(durability: &str, max_session_timeout: &str) -> Result<()> {
+    let mut sites = Deployment::start(1, &format!("durability = {durability:?}"), None).await?;
     let Roles { home, in_sync, .. } = sites.settle().await?;
     let [address] = ports::free()?;
     let gateway = sites.server(in_sync, Component::Gateway);
@@ -101,7 +111,10 @@ async fn lock_holder_keeps_its_node_and_misses_no_event_in_an_automatic_failover
             "MERIDIAN__GATEWAY__ZOOKEEPER__LISTEN",
             &*address.to_string(),
         ),
-        ("MERIDIAN__GATEWAY__ZOOKEEPER__MAX_SESSION_TIMEOUT", "20s"),
+        (
+            "MERIDIAN__GATEWAY__ZOOKEEPER__MAX_SESSION_TIMEOUT",
+            max_session_timeout,
+        ),
     ]);
     gateway.restart().await?;
     let mut writer = connect(address).await?;
@@ -109,6 +122,7 @@ async fn lock_holder_keeps_its_node_and_misses_no_event_in_an_automatic_failover
     run(&mut holder, &[create("/lock", EPHEMERAL)]).await?;
     let session = holder.session.clone();
     drop(holder);
+    sites.settle().await?;
     for part in sites.hubs().chain([Component::Etcd]) {
         sites.server(home, part).kill();
     }
@@ -130,7 +144,11 @@ async fn lock_holder_keeps_its_node_and_misses_no_event_in_an_automatic_failover
         persistent: vec!["/brief".to_owned()],
         recursive: Vec::new(),
     };
-    let replies = run(&mut holder, &[restore, watch("/lock")]).await?;
+    let replies = run(
+        &mut holder,
+        &[restore, watch("/lock"), create("/next", EPHEMERAL)],
+    )
+    .await?;
     assert_eq!(replies[1].parse::<Stat>()?.ephemeral_owner, session.session);
     assert!(holder.session.last_zxid > session.last_zxid);
     let expected =

@@ -1,6 +1,7 @@
 //! Long test campaigns. CI runs the same tests, but only briefly. The tests read their settings from the environment.
 
 use std::{
+    path::PathBuf,
     process::Command,
     time::{Duration, Instant},
 };
@@ -9,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{
     process::{self, OnTimeout},
-    test,
+    setup, test,
     workspace::Workspace,
 };
 
@@ -69,6 +70,18 @@ pub(crate) enum Campaign {
     },
     /// Trigger each alert rule with a real fault, and run the dashboard's queries. Needs prometheus and promtool in PATH.
     Alerts,
+    /// Kill the home under a Kubernetes control plane, and print the time line. Installs Kubernetes with micromamba.
+    Kubernetes {
+        /// Number of Events to create first. Each is a key with a lease.
+        #[arg(long, default_value_t = 50_000)]
+        events: u32,
+        /// How often to kill the home.
+        #[arg(long, default_value_t = 5)]
+        kills: u32,
+        /// The `meridian` to test, such as a release build. Defaults to the debug build.
+        #[arg(long)]
+        binary: Option<PathBuf>,
+    },
     /// Freeze the home while Consul service instances fail and recover.
     ConsulCut {
         /// How long the home stays frozen.
@@ -95,6 +108,7 @@ const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_
 const MIRROR_LIMITS: &str = "--workspace --test it parity::limits::largest_revisions";
 const MOVES: &str = "--workspace --test moves killing_any_process";
 const ALERTS: &str = "--workspace --test moves monitoring::alerts";
+const KUBERNETES: &str = "--workspace --test moves kubernetes::";
 const RECIPES: &str = "--workspace --test zookeeper recipes_never";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul a_frozen_home_resumes";
@@ -164,6 +178,25 @@ impl Campaign {
                 format!("SCENARIOS={} JOBS={jobs}", names.join(",")),
             ),
             Self::Alerts => process::run(command(workspace, ALERTS, "")?.arg("--ignored")),
+            Self::Kubernetes {
+                events,
+                kills,
+                binary,
+            } => {
+                let prefix = workspace.tools().join("kubernetes");
+                if !prefix.join("bin/kube-apiserver").is_file() {
+                    setup::conda_install(&prefix, "kubernetes-server=1.34")?;
+                }
+                let mut command = command(
+                    workspace,
+                    KUBERNETES,
+                    &format!("EVENTS={events} KILLS={kills}"),
+                )?;
+                if let Some(binary) = binary {
+                    command.env(test::BINARY_VARIABLE, std::path::absolute(binary)?);
+                }
+                process::run(command.arg("--ignored"))
+            }
             Self::ConsulCut { minutes } => once(CONSUL_CUT, format!("MINUTES={minutes}")),
         }
     }

@@ -68,7 +68,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TIME", default_value = "80ms", value_parser = round_trip)]
     rtt: Duration,
     /// Interval between progress notifications on idle watches that request them
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = progress_interval)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = progress_interval)]
     progress_notify_interval: Duration,
     /// Register a small demo catalog in each region, for Consul clients
     #[arg(long)]

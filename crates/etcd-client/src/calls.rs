@@ -2,6 +2,10 @@
 //!
 //! A call that was certainly not sent is retried until its deadline. A unary call without side effects is
 //! also retried a few times after `UNAVAILABLE`. An open stream is never reopened here.
+//!
+//! Calls and streams fail with an unknown outcome when their member freezes. Two kinds keep waiting: maintenance,
+//! which blocks its member, and lock requests, whose cancellation would delete the key of a later attempt when the
+//! member resumes.
 
 use std::{
     pin::Pin,
@@ -12,10 +16,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_core::{Stream, stream::BoxStream};
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderName};
 use meridian_etcd_api::{Latency, Method};
-use meridian_home::{Call, CallError, Outcome, Replies, Reply, StreamCall};
+use meridian_home::{Call, CallClass, CallError, Outcome, Replies, Reply, StreamCall};
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -29,7 +33,8 @@ use crate::transport::{
     dial::Driver,
     grpc,
     timeouts::{
-        EJECTION_TIMEOUT, LONG_CALL_TIMEOUT, READ_ATTEMPTS_MAX, RETRY_BACKOFF, SLOW_CALL_TIMEOUT,
+        EJECTION_TIMEOUT, FROZEN_AFTER, FROZEN_WRITE_AFTER, LONG_CALL_TIMEOUT, READ_ATTEMPTS_MAX,
+        RETRY_BACKOFF, SLOW_CALL_TIMEOUT,
     },
 };
 
@@ -173,18 +178,46 @@ async fn send_with_retries(
             .choose(route, failed_endpoint.as_ref(), deadlines.connect_by)
             .await;
         let target = target.ok_or_else(|| deadlines.unreachable())?;
-        let error = match send(&target, &call, &deadlines).await {
-            Ok(reply) => return Ok(reply),
-            Err(error) => error,
-        };
+        let error =
+            match unless_frozen(pool, &target, &call, send(&target, &call, &deadlines)).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
         attempts_sent += u32::from(error.outcome != Outcome::NotSent);
-        if !may_retry(method, &error, attempts_sent) || !deadlines.has_time_left() {
+        if !may_retry(&call, &error, attempts_sent) || !deadlines.has_time_left() {
             return Err(error);
         }
         metrics::call_retried(method);
         failed_endpoint = Some(target.endpoint);
         backoff.pause().await;
     }
+}
+
+/// Waits for the `response` to `call`, unless its member freezes.
+pub(super) async fn unless_frozen<T>(
+    pool: &Pool,
+    target: &Target,
+    call: &Call,
+    response: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
+    let frozen = async {
+        pool.check_until_frozen(&target.endpoint, FROZEN_AFTER)
+            .await;
+        if !is_harmless(call) {
+            pool.check_until_frozen(&target.endpoint, FROZEN_WRITE_AFTER)
+                .await;
+        }
+    };
+    tokio::select! {
+        biased;
+        response = response => response,
+        () = frozen, if call.method.latency() == Latency::Normal => Err(CallError::connection_lost()),
+    }
+}
+
+/// Whether a call changes nothing. That includes logins and transactions that only read.
+fn is_harmless(call: &Call) -> bool {
+    !call.method.is_write() || CallClass::of(call) == CallClass::Reads
 }
 
 async fn send(target: &Target, call: &Call, deadlines: &Deadlines) -> Result<Reply, CallError> {
@@ -225,15 +258,13 @@ pub(super) fn eject_if_unhealthy(endpoint: &Endpoint, (error, cause): grpc::Fail
     error
 }
 
-fn may_retry(method: Method, error: &CallError, attempts_sent: u32) -> bool {
-    match error.outcome {
-        Outcome::NotSent => true,
-        Outcome::Rejected | Outcome::Unknown => {
-            method.is_repeatable()
-                && error.code == Code::Unavailable
-                && attempts_sent < READ_ATTEMPTS_MAX
-        }
-    }
+fn may_retry(call: &Call, error: &CallError, attempts_sent: u32) -> bool {
+    let is_repeatable = match error.outcome {
+        Outcome::NotSent => return true,
+        Outcome::Rejected => call.method.is_repeatable(),
+        Outcome::Unknown => is_harmless(call),
+    };
+    is_repeatable && error.code == Code::Unavailable && attempts_sent < READ_ATTEMPTS_MAX
 }
 
 /// Who consumes a stream's responses, and so determines how fast they are read.
@@ -296,13 +327,22 @@ async fn try_open(
             .choose(Route::Sticky, failed_endpoint.as_ref(), connect_by)
             .await;
         let target = target.ok_or_else(CallError::no_connection)?;
+        let limit = match method {
+            Method::MaintenanceSnapshot | Method::KvRangeStream => FROZEN_WRITE_AFTER,
+            _ => FROZEN_AFTER,
+        };
+        let mut frozen = Box::pin(target.endpoint.wait_until_frozen(limit));
         let (client, driver): (_, Driver) = match consumer {
             Consumer::Client => {
                 let mut dialer = target.endpoint.dialer.clone();
                 if method == Method::Watch {
                     dialer.stream_window = CLIENT_WATCH_WINDOW_BYTES;
                 }
-                let Ok((connection, driver)) = dialer.dial().await else {
+                let dialed = tokio::select! {
+                    dialed = dialer.dial() => dialed.ok(),
+                    () = &mut frozen => None,
+                };
+                let Some((connection, driver)) = dialed else {
                     metrics::dial_failed();
                     if Instant::now() >= connect_by {
                         return Err(CallError::no_connection());
@@ -325,15 +365,34 @@ async fn try_open(
         ));
         // The driver is needed only to send the call. After it is dropped, hyper keeps the connection open
         // until the call ends.
+        let opening = async {
+            tokio::select! {
+                opened = &mut opening => opened,
+                _ = driver => opening.await,
+            }
+        };
         let opened = tokio::select! {
-            opened = &mut opening => opened,
-            _ = driver => opening.await,
+            opened = opening => opened,
+            () = &mut frozen => return Err(CallError::connection_lost()),
         };
         let error = match opened {
             Ok((metadata, replies)) => {
                 let endpoint = target.endpoint;
-                let messages = replies
+                let mut replies = replies
                     .map_err(move |status| eject_if_unhealthy(&endpoint, grpc::call_error(status)));
+                let mut frozen = Some(frozen);
+                let messages = stream::poll_fn(move |context| {
+                    let Some(freezing) = &mut frozen else {
+                        return Poll::Ready(None);
+                    };
+                    match replies.poll_next_unpin(context) {
+                        Poll::Pending => freezing.poll_unpin(context).map(|()| {
+                            frozen = None;
+                            Some(Err(CallError::connection_lost()))
+                        }),
+                        ready => ready,
+                    }
+                });
                 return Ok(Replies {
                     metadata,
                     messages: messages.boxed(),

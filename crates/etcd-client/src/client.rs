@@ -176,14 +176,18 @@ pub(super) async fn read_index(pool: &Pool) -> Result<ResponseHeader, CallError>
 }
 
 async fn try_read_index(pool: &Pool, deadline: Instant) -> Result<ResponseHeader, CallError> {
-    let message = Bytes::from(read_index_request().encode_to_vec());
+    let call = Call {
+        metadata: require_leader_metadata(),
+        ..Call::encode(Method::KvRange, &read_index_request())
+    };
     let mut failed: Option<(Arc<Endpoint>, CallError)> = None;
     loop {
         let avoid = failed.as_ref().map(|(endpoint, _)| endpoint);
         let Some(target) = pool.choose(Route::RoundRobin, avoid, deadline).await else {
             return Err(failed.map_or_else(CallError::no_connection, |(_, error)| error));
         };
-        match read_index_at(&target, message.clone(), deadline).await {
+        let response = read_index_at(&target, call.clone(), deadline);
+        match calls::unless_frozen(pool, &target, &call, response).await {
             Ok(header) => return Ok(header),
             Err(error) if error.is_auth_required() || Instant::now() >= deadline => {
                 return Err(error);
@@ -206,14 +210,11 @@ pub(super) fn read_index_request() -> pb::RangeRequest {
 
 async fn read_index_at(
     target: &Target,
-    message: Bytes,
+    call: Call,
     deadline: Instant,
 ) -> Result<ResponseHeader, CallError> {
     let slow_at = Instant::now() + READ_INDEX_ATTEMPT_TIMEOUT;
-    let call = Call {
-        metadata: require_leader_metadata(),
-        ..Call::new(Method::KvRange, message)
-    };
+
     let Ok(result) = timeout_at(
         deadline.min(slow_at),
         grpc::unary(&target.connection.client, call),

@@ -7,7 +7,7 @@ use meridian_etcd_api::{Method, etcdserverpb::StatusResponse};
 use meridian_home::{Call, Outcome};
 use meridian_runtime::Backoff;
 use prost::Message;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     metrics::{
@@ -21,8 +21,8 @@ use crate::transport::{
         Client, {self},
     },
     timeouts::{
-        DIAL_BACKOFF, EJECTION_TIMEOUT, HEALTH_CHECK_FAILURES_MAX, HEALTH_CHECK_INTERVAL,
-        HEALTH_CHECK_TIMEOUT,
+        DIAL_BACKOFF, EJECTION_TIMEOUT, FROZEN_WRITE_AFTER, HEALTH_CHECK_FAILURES_MAX,
+        HEALTH_CHECK_INTERVAL, HEALTH_CHECK_TIMEOUT, STREAM_CHECK_INTERVAL, URGENT_CHECK_INTERVAL,
     },
 };
 
@@ -66,7 +66,13 @@ impl Connector {
         self.pool.notify_connected();
         let mut missed = 0;
         while missed < HEALTH_CHECK_FAILURES_MAX {
-            sleep(HEALTH_CHECK_INTERVAL).await;
+            let interval = match self.index == 0 && self.pool.prefers_for_streams(&self.endpoint) {
+                true => STREAM_CHECK_INTERVAL,
+                false => HEALTH_CHECK_INTERVAL,
+            };
+            let requested = self.pool.check_requests.notified();
+            sleep(URGENT_CHECK_INTERVAL).await;
+            let _ = timeout(interval - URGENT_CHECK_INTERVAL, requested).await;
             match self.check_health(&client).await {
                 Ok(()) => missed = 0,
                 Err(error) => {
@@ -81,7 +87,19 @@ impl Connector {
     /// Requests the member's status. An error that etcd itself returns passes the check.
     async fn check_health(&self, client: &Client) -> Result<(), String> {
         let call = Call::new(Method::MaintenanceStatus, Bytes::new());
-        match timeout(HEALTH_CHECK_TIMEOUT, grpc::unary(client, call)).await {
+        let (pool, endpoint, sent) = (&self.pool, &self.endpoint, Instant::now());
+        endpoint.begin_silence(sent);
+        let mut response = std::pin::pin!(timeout(HEALTH_CHECK_TIMEOUT, grpc::unary(client, call)));
+        let response = tokio::select! {
+            response = &mut response => response,
+            () = pool.check_until_frozen(endpoint, FROZEN_WRITE_AFTER) => response.await,
+        };
+        match &response {
+            Ok(Ok(_) | Err((_, None))) => pool.record_answer(endpoint, sent),
+            Ok(Err((_, Some(_)))) => endpoint.end_silence(),
+            Err(_) => {}
+        }
+        match response {
             Err(_) => Err(format!(
                 "no status response within {} s",
                 HEALTH_CHECK_TIMEOUT.as_secs()

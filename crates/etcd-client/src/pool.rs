@@ -1,6 +1,7 @@
 //! Tracks the health of endpoints and chooses one for each call.
 //!
-//! An ejected endpoint receives calls only if no healthy one is connected.
+//! An ejected or frozen endpoint receives calls only if no healthy one is connected. An endpoint is frozen while it
+//! leaves a health check unanswered and another answers later ones, so a slow cluster or a slow client freezes none.
 
 use std::{
     sync::{
@@ -13,14 +14,17 @@ use std::{
 use meridian_home::EndpointStatus;
 use parking_lot::Mutex;
 use tokio::{
-    sync::watch,
-    time::{Instant, timeout_at},
+    sync::{Notify, watch},
+    time::{Instant, sleep, timeout_at},
 };
 
 use super::version::{
     Version, {self},
 };
-use crate::transport::dial::{Connection, Dialer};
+use crate::transport::{
+    dial::{Connection, Dialer},
+    timeouts::{FROZEN_AFTER, URGENT_CHECK_INTERVAL},
+};
 
 pub(super) struct Pool {
     endpoints: Vec<Arc<Endpoint>>,
@@ -30,6 +34,8 @@ pub(super) struct Pool {
     connected: watch::Sender<u64>,
     generation: AtomicU64,
     opened: AtomicU64,
+    /// Makes all connections check their member's health.
+    pub(super) check_requests: Notify,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +63,7 @@ impl Pool {
             sticky_index: AtomicUsize::new(0),
             connected: watch::Sender::new(0),
             opened: AtomicU64::new(0),
+            check_requests: Notify::new(),
             generation: AtomicU64::new(now.as_nanos() as u64),
         }
     }
@@ -90,6 +97,49 @@ impl Pool {
     /// Wakes the calls that wait for a connection.
     pub(super) fn notify_connected(&self) {
         self.connected.send_modify(|count| *count += 1);
+    }
+
+    /// Whether new streams go to `endpoint`, although there are others.
+    pub(super) fn prefers_for_streams(&self, endpoint: &Arc<Endpoint>) -> bool {
+        let sticky = self
+            .endpoints
+            .get(self.sticky_index.load(Ordering::Relaxed));
+        self.endpoints.len() > 1 && is_same(endpoint, sticky)
+    }
+
+    /// Notes that `endpoint` has answered a health check that was sent at `sent`.
+    pub(super) fn record_answer(&self, endpoint: &Endpoint, sent: Instant) {
+        endpoint.end_silence();
+        for other in &self.endpoints {
+            let mut state = other.state.lock();
+            if let Some(silence) = state.silent_since.map(|since| sent - since)
+                && silence >= FROZEN_AFTER
+            {
+                state.last_error = Some("it does not respond, while other members do".to_owned());
+                other
+                    .frozen_for
+                    .send_modify(|known| *known = silence.max(*known));
+            }
+        }
+    }
+
+    /// Like [`Endpoint::wait_until_frozen`], for a call that should have a response soon. Requests health checks.
+    pub(super) async fn check_until_frozen(&self, endpoint: &Endpoint, limit: Duration) {
+        if self.endpoints.len() == 1 {
+            return std::future::pending().await;
+        }
+        // Most calls end here, before they have subscribed to anything.
+        sleep(URGENT_CHECK_INTERVAL).await;
+        loop {
+            self.check_requests.notify_waiters();
+            let next = Instant::now() + URGENT_CHECK_INTERVAL;
+            if timeout_at(next, endpoint.wait_until_frozen(limit))
+                .await
+                .is_ok()
+            {
+                return;
+            }
+        }
     }
 
     /// Chooses an endpoint, preferably not `avoid`. Waits for a connection until `deadline`. Cancel-safe.
@@ -142,7 +192,9 @@ impl Pool {
             .map(|i| first.wrapping_add(i) % count)
             .find_map(|index| {
                 let endpoint = &self.endpoints[index];
-                let avoided = is_same(endpoint, avoid) || !endpoint.ejected_for().is_zero();
+                let avoided = is_same(endpoint, avoid)
+                    || endpoint.is_frozen()
+                    || !endpoint.ejected_for().is_zero();
                 if avoided {
                     None
                 } else {
@@ -160,6 +212,7 @@ impl Pool {
             .filter_map(|(index, e)| Some((index, e.connection()?)));
         connected.min_by_key(|(index, _)| {
             (
+                self.endpoints[*index].is_frozen(),
                 is_same(&self.endpoints[*index], avoid),
                 self.endpoints[*index].ejected_for(),
             )
@@ -179,11 +232,15 @@ pub(super) struct Endpoint {
     /// Milliseconds after `created`.
     ejected_until: AtomicU64,
     is_leader: AtomicBool,
+    /// For how long it has been silent while another endpoint answered. Zero unless it is frozen.
+    frozen_for: watch::Sender<Duration>,
     state: Mutex<MemberState>,
 }
 
 #[derive(Default)]
 struct MemberState {
+    /// When the oldest unanswered health check was sent.
+    silent_since: Option<Instant>,
     version: Option<(String, Option<Version>)>,
     warning: Option<String>,
     last_error: Option<String>,
@@ -200,6 +257,7 @@ impl Endpoint {
             created: Instant::now(),
             ejected_until: AtomicU64::new(0),
             is_leader: AtomicBool::new(false),
+            frozen_for: watch::Sender::default(),
             state: Mutex::new(MemberState::default()),
         }
     }
@@ -240,6 +298,33 @@ impl Endpoint {
         self.ejected_until
             .fetch_max(millis(until), Ordering::Relaxed);
         self.set_error(reason);
+    }
+
+    /// Notes that a health check is sent.
+    pub(super) fn begin_silence(&self, sent: Instant) {
+        self.state.lock().silent_since.get_or_insert(sent);
+    }
+
+    /// Notes that a health check has ended before its timeout.
+    pub(super) fn end_silence(&self) {
+        let mut state = self.state.lock();
+        state.silent_since = None;
+        self.frozen_for
+            .send_if_modified(|time| !std::mem::take(time).is_zero());
+    }
+
+    fn is_frozen(&self) -> bool {
+        !self.frozen_for.borrow().is_zero()
+    }
+
+    /// Waits until the member has been silent for `limit` while another one answered.
+    pub(super) fn wait_until_frozen(&self, limit: Duration) -> impl Future<Output = ()> + use<> {
+        let mut frozen_for = self.frozen_for.subscribe();
+        async move {
+            if frozen_for.wait_for(|time| *time >= limit).await.is_err() {
+                std::future::pending().await
+            }
+        }
     }
 
     /// The remaining ejection time.
@@ -299,7 +384,7 @@ impl Endpoint {
 
     pub(super) fn status(&self) -> EndpointStatus {
         let connected = self.connections.iter().any(|c| c.lock().is_some());
-        let usable = connected && self.ejected_for().is_zero();
+        let usable = connected && self.ejected_for().is_zero() && !self.is_frozen();
         let state = self.state.lock();
         EndpointStatus {
             url: self.url().to_string(),

@@ -27,6 +27,13 @@ pub trait Home: Send + Sync + 'static {
         0
     }
 
+    /// Returns for how long after the home's last response an automatic failover can still replace it. Zero if
+    /// there is no automatic failover, or if this node could not reach a new home. A `Home` that wraps another
+    /// must forward this method.
+    fn failover_timeout(&self) -> std::time::Duration {
+        std::time::Duration::ZERO
+    }
+
     /// Returns how many connections to the cluster have been opened. A connection is counted before it carries a
     /// call, so a cluster that has restarted cannot respond before this number has changed.
     fn connections(&self) -> u64 {

@@ -88,6 +88,10 @@ impl Home for UngatedHome {
         self.0.generation()
     }
 
+    fn failover_timeout(&self) -> std::time::Duration {
+        self.0.failover_timeout()
+    }
+
     fn describe(&self) -> HomeStatus {
         self.0.describe()
     }

@@ -24,5 +24,5 @@ pub use call::Durability;
 pub use call::{Call, CallError, Outcome, Replies, Reply, ResponseHeader, StreamCall};
 pub use call_class::{CallClass, Inspection};
 pub use follower::{Anomaly, Follower, Watchdog};
-pub use meridian_etcd_api::{EtcdError, Method, Service};
+pub use meridian_etcd_api::{EtcdError, Method, Service, Shape};
 pub use virtual_cluster::{EPOCH, VirtualCluster, audit, epoch_of, fuzz_header};

@@ -149,6 +149,10 @@ impl Home for ScopedHome {
         self.home.generation()
     }
 
+    fn failover_timeout(&self) -> std::time::Duration {
+        self.home.failover_timeout()
+    }
+
     fn describe(&self) -> HomeStatus {
         self.home.describe()
     }

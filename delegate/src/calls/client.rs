@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -53,6 +53,9 @@ const AUTH_STATUS_TIMEOUT: Duration = Duration::from_secs(12);
 
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// A node that has reached no hub of any site for this long is cut off, so a failover would not help it.
+const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Attempts for a request without side effects.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -74,6 +77,11 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
     fn delegate(&self) -> Option<Link> {
         None
     }
+
+    /// Whether no hub responds, not even that of a standby.
+    fn is_cut_off(&self) -> bool {
+        false
+    }
 }
 
 /// A node's current links. They may already be closed.
@@ -83,6 +91,8 @@ pub(crate) struct CurrentLinks {
     /// The state of the hub in this process, if there is one.
     pub(crate) own_hub: Option<watch::Receiver<HubState>>,
     pub(crate) delegate: Mutex<Option<Link>>,
+    /// When the node last had a session with a hub, or was declined by one that is not the home's.
+    pub(crate) last_hub_contact: Mutex<Option<Instant>>,
 }
 
 impl CurrentLinks {
@@ -131,6 +141,11 @@ impl LinkProvider for CurrentLinks {
     fn delegate(&self) -> Option<Link> {
         self.delegate.lock().clone()
     }
+
+    fn is_cut_off(&self) -> bool {
+        let last = *self.last_hub_contact.lock();
+        last.is_none_or(|at| at.elapsed() > CUT_OFF_TIMEOUT)
+    }
 }
 
 /// The home, reached through a hub.
@@ -141,6 +156,8 @@ pub(crate) struct LinkHome {
     status: Mutex<HomeStatus>,
     /// The [`Home::generation`] that the hub last reported.
     generation: AtomicU64,
+    /// The same for [`Home::failover_timeout`].
+    failover_timeout_ms: AtomicU32,
     tasks: TaskGroup,
 }
 
@@ -166,6 +183,7 @@ impl LinkHome {
             region_index: ReadIndexBatcher::for_region(Box::new(probe), &tasks),
             status: Mutex::new(initial_status.into()),
             generation: AtomicU64::new(0),
+            failover_timeout_ms: AtomicU32::new(0),
             tasks,
         });
         task::spawn_permanent(&home.tasks, "home status", home.clone().refresh_status());
@@ -178,6 +196,8 @@ impl LinkHome {
             match self.client.query(StreamKind::Describe, LINK_TIMEOUT).await {
                 Ok(ResponseBody::Description(status)) => {
                     self.generation.store(status.generation, Ordering::Relaxed);
+                    self.failover_timeout_ms
+                        .store(status.failover_timeout_ms, Ordering::Relaxed);
                     *self.status.lock() = status.into();
                 }
                 other => {
@@ -223,6 +243,13 @@ impl Home for LinkHome {
 
     fn generation(&self) -> u64 {
         self.generation.load(Ordering::Relaxed)
+    }
+
+    fn failover_timeout(&self) -> Duration {
+        match self.client.0.is_cut_off() {
+            true => Duration::ZERO,
+            false => Duration::from_millis(self.failover_timeout_ms.load(Ordering::Relaxed).into()),
+        }
     }
 
     async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {

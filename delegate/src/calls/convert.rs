@@ -184,7 +184,8 @@ impl From<HomeHeader> for ResponseHeader {
 }
 
 impl HomeDescription {
-    pub(super) fn new(status: HomeStatus, generation: u64) -> Self {
+    pub(super) fn of(home: &dyn meridian_home::Home) -> Self {
+        let status = home.describe();
         let endpoints = status.endpoints.into_iter().map(|endpoint| HomeEndpoint {
             url: endpoint.url,
             version: endpoint.version,
@@ -197,7 +198,8 @@ impl HomeDescription {
             replicated: status.replicated,
             version: status.version,
             endpoints: endpoints.collect(),
-            generation,
+            generation: home.generation(),
+            failover_timeout_ms: home.failover_timeout().as_millis() as u32,
         }
     }
 }

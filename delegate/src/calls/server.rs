@@ -94,8 +94,7 @@ pub(crate) async fn serve_call(
             respond(send, recv, result).await
         }
         StreamKind::Describe => {
-            let description = HomeDescription::new(home.describe(), home.generation());
-            let body = ResponseBody::Description(description);
+            let body = ResponseBody::Description(HomeDescription::of(home));
             respond(send, recv, async { Ok((body, None)) }).await
         }
         _ => Ok(()),

@@ -148,6 +148,9 @@ pub struct StandbyPosition {
     /// Whether the mirror has compared the cluster with the home, and the cluster can store more.
     #[prost(bool, tag = "3")]
     pub is_usable: bool,
+    /// Whether the site would refuse an automatic failover.
+    #[prost(bool, tag = "4")]
+    pub cannot_take_over: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -605,6 +608,9 @@ pub struct HomeDescription {
     /// The hub's `Home::generation`.
     #[prost(uint64, tag = "5")]
     pub generation: u64,
+    /// The hub's `Home::failover_timeout`.
+    #[prost(uint32, tag = "6")]
+    pub failover_timeout_ms: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -181,6 +181,13 @@ impl Driver {
         if revision != before.1 {
             self.step_source(source::Event::Advanced { revision });
         }
+        if self
+            .sessions
+            .values()
+            .any(|session| session.phase != SessionPhase::Dialling)
+        {
+            *self.node.links.last_hub_contact.lock() = Some(Instant::now());
+        }
         self.leave_silent_former_hub();
         self.step_hubs(hubs::Event::Tick);
         self.step_source(source::Event::Tick);
@@ -311,7 +318,10 @@ impl Driver {
             }
             HubEvent::Down(error) => {
                 let event = match error {
-                    SessionError::NotHome => hubs::Event::NotHome(index),
+                    SessionError::NotHome => {
+                        *self.node.links.last_hub_contact.lock() = Some(Instant::now());
+                        hubs::Event::NotHome(index)
+                    }
                     _ if error.is_persistent() => {
                         tracing::warn!(address, %error, "hub connection rejected");
                         hubs::Event::Rejected(index)

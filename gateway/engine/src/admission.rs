@@ -77,7 +77,7 @@ struct PendingRead<'a> {
     engine: &'a Engine,
     reader: Reader,
     floor: Revision,
-    deadline: Instant,
+    deadline: Option<Instant>,
 }
 
 impl Engine {
@@ -208,14 +208,14 @@ impl<'a> PendingRead<'a> {
             engine,
             reader,
             floor,
-            deadline: cap_deadline(deadline),
+            deadline,
         }
     }
 
     async fn at_least(&self, required: Revision, wait: Duration) -> Result<Admission, AdmitError> {
         let _span =
             Span::child("wait for replica", SpanKind::Internal).with("meridian.revision", required);
-        let until = self.deadline.min(Instant::now() + wait);
+        let until = cap_deadline(self.deadline).min(Instant::now() + wait);
         if !self.engine.replica.wait_for(required, until).await {
             let at = self.engine.revision();
             return Err(AdmitError::NotReached { at, required });
@@ -253,8 +253,21 @@ impl<'a> PendingRead<'a> {
 
     async fn join(&self, probes: &Probes) -> Result<ProbeResult, AdmitError> {
         let _span = Span::child("read index", SpanKind::Internal);
-        let result = timeout_at(self.deadline, probes.join()).await;
-        result.map_err(|_| no_response(EtcdError::TIMEOUT).into())
+        let (engine, started) = (self.engine, Instant::now());
+        loop {
+            let result = timeout_at(cap_deadline(self.deadline), probes.join()).await;
+            let is_settled = result
+                .as_ref()
+                .is_ok_and(|probe| !probe.as_ref().is_err_and(|error| error.is_transient()));
+            if is_settled
+                || !engine
+                    .health
+                    .pause_for_failover(&**engine.home(), started, self.deadline)
+                    .await
+            {
+                return result.map_err(|_| no_response(EtcdError::TIMEOUT).into());
+            }
+        }
     }
 
     async fn catch_up(&self, probe: Probe) -> Admission {

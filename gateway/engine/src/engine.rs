@@ -32,7 +32,6 @@ use tokio::{sync::watch, time::Instant};
 use crate::{
     auth::{AuthConfig, Authorizer},
     epoch::{EpochBase, LostPosition},
-    error::{REQUEST_TIMEOUT, with_timeout},
     forward::Forwarder,
     health::HomeHealth,
     keepalive::KeepAlives,
@@ -49,6 +48,9 @@ const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 /// The home counts as reachable until its last response is older than the probe interval plus this.
 const PROBE_GRACE: Duration = Duration::from_secs(1);
 
+/// How often a stream that requires a leader checks whether a failover is still possible.
+const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Settings of an engine.
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
@@ -60,7 +62,7 @@ pub struct EngineConfig {
     pub history: HistoryLimits,
     /// How often an idle gateway fetches the home's revision to measure its staleness.
     pub probe_interval: Duration,
-    /// How long probes must fail before the home counts as having no leader.
+    /// How long probes must fail before the home counts as having no leader, unless a failover can replace it.
     pub no_leader_after: Duration,
     /// The interval of progress notifications on idle watches.
     pub progress_interval: Duration,
@@ -90,7 +92,7 @@ impl EngineConfig {
             },
             probe_interval: Duration::from_millis(100),
             no_leader_after: Duration::from_secs(3),
-            progress_interval: Duration::from_secs(600),
+            progress_interval: Duration::from_secs(5),
             credentials: None,
             auth: AuthConfig::default(),
             trust: Trust::without_ca(),
@@ -108,7 +110,7 @@ pub struct Engine {
     member_id: u64,
     home: Arc<dyn Home>,
     cluster: Cluster,
-    pub(crate) health: HomeHealth,
+    pub(crate) health: Arc<HomeHealth>,
     pub(crate) probes: ProbesByReader,
     pub(crate) mode: Arc<ModeState>,
     pub(crate) replica: Arc<Replica>,
@@ -147,7 +149,9 @@ impl Engine {
         let (mode, replica) = (Arc::<ModeState>::default(), Arc::<Replica>::default());
         let auth = Authorizer::new(config.auth, mode.clone(), home.clone(), tasks.clone());
         let quotas = Quotas::new(&config.quotas, replica.clone(), auth.clone());
+        let health = Arc::new(HomeHealth::new());
         let home: Arc<dyn Home> = Arc::new(Forwarder {
+            health: health.clone(),
             home,
             load: Some((
                 Load::new(config.destination, tasks.clone()),
@@ -161,11 +165,12 @@ impl Engine {
         Self {
             member_id: member_id_of(&config.node),
             cluster: Cluster::new(home.clone(), config.credentials.clone()),
-            health: HomeHealth::new(),
+            keepalives: KeepAlives::shared(&home, &health, &tasks),
+            health,
             probes: ProbesByReader::default(),
             watches: Arc::new(Watches::new(replica.clone(), home.clone(), tasks.clone())),
             auth,
-            keepalives: KeepAlives::new(&home, &tasks),
+
             writes: WriteRevisions::default(),
             quotas,
             config,
@@ -234,6 +239,7 @@ impl Engine {
             replica,
             mode: self.mode.clone(),
             auth: self.auth.clone(),
+            health: self.health.clone(),
         })
     }
 
@@ -247,7 +253,11 @@ impl Engine {
         if self.mode() == Mode::Local {
             return self.keepalives.renew(lease, limits::current_origin()).await;
         }
-        let renewals = with_timeout(REQUEST_TIMEOUT, self.cluster.lease_keep_alive(&[lease])).await;
+        let leases = [lease];
+        let renewals = self
+            .keepalives
+            .repeat(|| self.cluster.lease_keep_alive(&leases))
+            .await;
         renewals?.pop().ok_or_else(CallError::connection_lost)
     }
 
@@ -287,16 +297,35 @@ impl Engine {
     }
 
     /// Whether the home's leader has responded within [`EngineConfig::no_leader_after`].
-    pub fn has_leader(&self) -> bool {
+    pub fn home_responds(&self) -> bool {
         self.health.leader_seen().elapsed() < self.config.no_leader_after
+    }
+
+    /// See [`Home::failover_timeout`].
+    pub fn failover_timeout(&self) -> Duration {
+        self.home.failover_timeout()
+    }
+
+    /// Whether clients should see a leader: the home responds, or an automatic failover can still replace it.
+    pub fn has_leader(&self) -> bool {
+        let silence = self.health.leader_seen().elapsed();
+        silence < self.config.no_leader_after || silence < self.failover_timeout()
     }
 
     /// Waits until [`Engine::has_leader`] is false.
     pub async fn leader_lost(&self) {
         // Many streams wait here, so they poll instead of being woken by every probe.
         while self.has_leader() {
-            let expiry = self.health.leader_seen() + self.config.no_leader_after;
-            tokio::time::sleep_until(expiry).await;
+            let (expiry, now) = (
+                self.health.leader_seen() + self.config.no_leader_after,
+                Instant::now(),
+            );
+            tokio::time::sleep_until(if expiry > now {
+                expiry
+            } else {
+                now + FAILOVER_POLL_INTERVAL
+            })
+            .await;
         }
     }
 

@@ -1,11 +1,14 @@
 //! The way to the home for the calls of clients: each passes the quotas, and waits for its turn.
+//!
+//! During an automatic failover, a call that can safely be repeated waits for the new home instead of failing.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use futures_util::{StreamExt, stream};
 use meridian_home::{
-    Call, CallError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex, Replies, Reply,
-    ResponseHeader, StreamCall, WatchError,
+    Call, CallClass, CallError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex,
+    Replies, Reply, ResponseHeader, Shape, StreamCall, WatchError,
     cluster::{AuthPolicy, PolicyRequest, TokenCheck},
     load::{Destination, Load},
     operations,
@@ -16,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::{
     auth::{Authorizer, Credential},
+    health::HomeHealth,
     mode::{Mode, ModeState},
     quota::Quotas,
     replica::Replica,
@@ -29,6 +33,7 @@ pub(crate) struct Forwarder {
     pub(crate) replica: Arc<Replica>,
     pub(crate) mode: Arc<ModeState>,
     pub(crate) auth: Arc<Authorizer>,
+    pub(crate) health: Arc<HomeHealth>,
 }
 
 /// Returns the token that etcd will use for a call.
@@ -45,6 +50,20 @@ pub(crate) fn token_of(call: &Call) -> Option<&[u8]> {
 }
 
 impl Forwarder {
+    /// Whether to repeat a call that has failed with `error`. Other nodes decide that for their own calls.
+    async fn pause_for_failover(
+        &self,
+        error: &CallError,
+        started: Instant,
+        deadline: Option<Instant>,
+    ) -> bool {
+        self.load.is_some()
+            && error.is_transient()
+            && self
+                .health
+                .pause_for_failover(&*self.home, started, deadline)
+                .await
+    }
     async fn send(&self, call: &Call) -> Result<Reply, CallError> {
         let Some((load, destination)) = &self.load else {
             return self.home.unary(call.clone()).await;
@@ -85,7 +104,21 @@ impl Forwarder {
 impl Home for Forwarder {
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
         let (reservation, sent) = (self.quotas.admit_call(&call).await?, Instant::now());
-        let result = self.send(&call).await;
+        let is_harmless = || {
+            call.method == Method::AuthAuthenticate
+                || matches!(
+                    CallClass::of(&call),
+                    CallClass::Reads | CallClass::LeaseReads
+                )
+        };
+        let result = loop {
+            match self.send(&call).await {
+                Err(error)
+                    if (error.outcome == Outcome::NotSent || is_harmless())
+                        && self.pause_for_failover(&error, sent, call.deadline).await => {}
+                result => break result,
+            }
+        };
         match (&result, reservation) {
             (Ok(reply), Some(reservation)) => {
                 reservation.settle(reply.revision().unwrap_or_default())
@@ -113,8 +146,27 @@ impl Home for Forwarder {
         self.home.generation()
     }
 
-    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
-        self.home.stream(call).await
+    fn failover_timeout(&self) -> Duration {
+        self.home.failover_timeout()
+    }
+
+    async fn stream(&self, mut call: StreamCall) -> Result<Replies, CallError> {
+        if call.method.shape() != Shape::ServerStream {
+            return self.home.stream(call).await;
+        }
+        // These have one request and no side effects.
+        let (request, started) = (call.requests.next().await, Instant::now());
+        loop {
+            let opening = self.home.stream(StreamCall {
+                method: call.method,
+                metadata: call.metadata.clone(),
+                requests: stream::iter(request.clone()).boxed(),
+            });
+            match opening.await {
+                Err(error) if self.pause_for_failover(&error, started, None).await => {}
+                result => return result,
+            }
+        }
     }
 
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {

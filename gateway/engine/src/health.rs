@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
-use meridian_home::CallError;
+use meridian_home::{CallError, Home};
 use meridian_keyspace::Revision;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -18,6 +18,12 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 const REGRESSION_PROBES: u32 = 8;
 const REGRESSION_DELAY: Duration = Duration::from_secs(2);
 
+/// The pause between two attempts of a call that waits for a failover.
+const FAILOVER_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// A probe that succeeds this soon after the start of a call may have left the home before it failed.
+const PROBE_IN_FLIGHT_MAX: Duration = Duration::from_millis(500);
+
 pub(crate) struct HomeHealth {
     /// Zero until the first probe succeeds.
     pub(crate) cluster_id: AtomicU64,
@@ -31,6 +37,7 @@ pub(crate) struct HomeHealth {
 struct Availability {
     leader_seen: Option<Instant>,
     last_error: Option<CallError>,
+    last_failure: Option<Instant>,
     outage: Outage,
 }
 
@@ -52,6 +59,7 @@ impl HomeHealth {
         // An authentication error shows that the home has a leader: etcd gets the read index from its
         // leader before it checks credentials.
         if let Some(error) = error.filter(|error| !error.is_auth_required()) {
+            state.last_failure = Some(Instant::now());
             if state.outage.should_warn() {
                 tracing::warn!(%error, "the home is unavailable");
             }
@@ -66,6 +74,26 @@ impl HomeHealth {
     /// Returns when a leader last responded, or else when the engine started.
     pub(crate) fn leader_seen(&self) -> Instant {
         self.availability.lock().leader_seen.unwrap_or(self.started)
+    }
+
+    /// Decides whether to repeat a call that began at `started` and has failed, and pauses if so. A call is repeated
+    /// if the home was unavailable during it, until its `deadline` or until no automatic failover can follow.
+    pub(crate) async fn pause_for_failover(
+        &self,
+        home: &dyn Home,
+        started: Instant,
+        deadline: Option<Instant>,
+    ) -> bool {
+        let (seen, next) = (self.leader_seen(), Instant::now() + FAILOVER_RETRY_DELAY);
+        let was_unavailable = seen <= started + PROBE_IN_FLIGHT_MAX
+            || self.availability.lock().last_failure >= Some(started);
+        let repeats = was_unavailable
+            && next < seen.min(started) + home.failover_timeout()
+            && deadline.is_none_or(|deadline| next < deadline);
+        if repeats {
+            tokio::time::sleep_until(next).await;
+        }
+        repeats
     }
 
     pub(crate) fn last_error(&self) -> Option<CallError> {

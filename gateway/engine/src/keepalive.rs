@@ -1,7 +1,7 @@
 //! Multiplexes lease renewals over a few streams to the home.
 //!
-//! Each renewal is sent at most once, and only while its client waits, so a lease never lives longer than
-//! its client intends. Every response comes from the home.
+//! A renewal is sent only while its client waits, so a lease never lives longer than its client intends. It is sent
+//! again if its stream fails, and during an automatic failover. Every response comes from the home.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -21,8 +21,11 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
+use tonic::metadata::MetadataMap;
+
 use crate::{
     error::{REQUEST_TIMEOUT, no_response, with_timeout},
+    health::HomeHealth,
     metrics::HANDLES,
 };
 
@@ -37,28 +40,40 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 type Responder = oneshot::Sender<Result<Renewal, CallError>>;
 type Request = (LeaseId, Responder);
 
-/// The shared keepalive streams. They carry no credentials.
+/// Keepalive streams to the home.
 pub struct KeepAlives {
-    streams: [mpsc::Sender<Request>; STREAMS],
-    /// The streams are first in, first out, so renewals wait here.
-    turns: Arc<FairQueue>,
+    streams: Vec<mpsc::Sender<Request>>,
+    /// Shared streams are first in, first out, so renewals wait here.
+    turns: Option<Arc<FairQueue>>,
+    home: Arc<dyn Home>,
+    health: Arc<HomeHealth>,
+    tasks: TaskGroup,
 }
 
 impl KeepAlives {
-    pub(crate) fn new(home: &Arc<dyn Home>, tasks: &TaskGroup) -> Self {
-        let streams = std::array::from_fn(|n| {
-            let (sender, mut queue) = mpsc::channel::<Request>(IN_FLIGHT_MAX);
-            let home = Arc::clone(home);
-            tasks.spawn_until_stopped(&format!("keepalive-{n}"), async move {
-                while let Some(first) = queue.recv().await {
-                    run_stream(&*home, first, &mut queue).await;
-                }
-            });
-            sender
-        });
+    /// Starts the streams that all clients share. They carry no credentials.
+    pub(crate) fn shared(
+        home: &Arc<dyn Home>,
+        health: &Arc<HomeHealth>,
+        tasks: &TaskGroup,
+    ) -> Self {
         Self {
-            streams,
-            turns: FairQueue::new("renewals", IN_FLIGHT_MAX as u64),
+            streams: Vec::from_iter((0..STREAMS).map(|_| start(home, MetadataMap::new(), tasks))),
+            turns: Some(FairQueue::new("renewals", IN_FLIGHT_MAX as u64)),
+            home: home.clone(),
+            health: health.clone(),
+            tasks: tasks.clone(),
+        }
+    }
+
+    /// Starts a stream with one client's credentials. It ends when the result is dropped.
+    pub fn with_metadata(&self, metadata: MetadataMap) -> Self {
+        Self {
+            streams: vec![start(&self.home, metadata, &self.tasks)],
+            turns: None,
+            home: self.home.clone(),
+            health: self.health.clone(),
+            tasks: self.tasks.clone(),
         }
     }
 
@@ -66,24 +81,73 @@ impl KeepAlives {
     /// may still have been renewed.
     pub async fn renew(&self, lease: LeaseId, origin: Origin) -> Result<Renewal, CallError> {
         HANDLES.keepalives.increment(1);
-        let turn = self.turns.acquire(origin, 1, 1).await;
         let _turn =
-            turn.map_err(|_| CallError::etcd(EtcdError::TOO_MANY_REQUESTS, Outcome::NotSent))?;
-        let (responder, response) = oneshot::channel();
-        let queue = &self.streams[lease.get().rem_euclid(STREAMS as i64) as usize];
-        let renewal = async {
+            match &self.turns {
+                Some(turns) => Some(turns.acquire(origin, 1, 1).await.map_err(|_| {
+                    CallError::etcd(EtcdError::TOO_MANY_REQUESTS, Outcome::NotSent)
+                })?),
+                None => None,
+            };
+        let queue = &self.streams[lease.get().rem_euclid(self.streams.len() as i64) as usize];
+        let renewal = || async move {
+            let (responder, response) = oneshot::channel();
             // A failed send drops the responder.
             let _ = queue.send((lease, responder)).await;
             response
                 .await
                 .map_err(|_| no_response(EtcdError::STOPPED))?
         };
-        with_timeout(REQUEST_TIMEOUT, renewal).await
+        self.repeat(renewal).await
+    }
+
+    /// Runs `renew`. Repeats it once if it loses its member or hub, and then while a failover can follow.
+    pub(crate) async fn repeat<T, F: Future<Output = Result<T, CallError>>>(
+        &self,
+        renew: impl Fn() -> F,
+    ) -> Result<T, CallError> {
+        let (started, mut is_first) = (Instant::now(), true);
+        loop {
+            let error = match with_timeout(REQUEST_TIMEOUT, renew()).await {
+                Err(error) if error.is_transient() => error,
+                result => return result,
+            };
+            let was_lost = std::mem::take(&mut is_first)
+                && error.outcome == Outcome::Unknown
+                && started.elapsed() < REQUEST_TIMEOUT;
+            if !was_lost
+                && !self
+                    .health
+                    .pause_for_failover(&*self.home, started, None)
+                    .await
+            {
+                return Err(error);
+            }
+        }
     }
 }
 
+/// Starts a task that sends the queued renewals, and opens a stream whenever it needs one.
+fn start(home: &Arc<dyn Home>, metadata: MetadataMap, tasks: &TaskGroup) -> mpsc::Sender<Request> {
+    let (sender, mut queue) = mpsc::channel::<Request>(IN_FLIGHT_MAX);
+    let (home, stop) = (Arc::clone(home), tasks.token());
+    let run = async move {
+        while let Some(first) = queue.recv().await {
+            run_stream(&*home, metadata.clone(), first, &mut queue).await;
+        }
+    };
+    tasks.spawn("keepalive", async move {
+        stop.run_until_cancelled(run).await;
+    });
+    sender
+}
+
 /// Sends renewals on a new stream until it fails, stalls or is idle.
-async fn run_stream(home: &dyn Home, first: Request, queue: &mut mpsc::Receiver<Request>) {
+async fn run_stream(
+    home: &dyn Home,
+    metadata: MetadataMap,
+    first: Request,
+    queue: &mut mpsc::Receiver<Request>,
+) {
     let (sender, receiver) = mpsc::channel(IN_FLIGHT_MAX);
     // etcd responds in the order of the requests.
     let mut pending = VecDeque::new();
@@ -99,7 +163,7 @@ async fn run_stream(home: &dyn Home, first: Request, queue: &mut mpsc::Receiver<
     }
     let opening = home.stream(StreamCall {
         method: Method::LeaseKeepAlive,
-        metadata: Default::default(),
+        metadata,
         requests: ReceiverStream::new(receiver).boxed(),
     });
     let error = match with_timeout(REQUEST_TIMEOUT, opening).await {
@@ -107,7 +171,10 @@ async fn run_stream(home: &dyn Home, first: Request, queue: &mut mpsc::Receiver<
         Ok(mut replies) => loop {
             let deadline = pending.front().map(|(deadline, _)| *deadline);
             tokio::select! {
-                Some(request) = queue.recv(), if pending.len() < IN_FLIGHT_MAX => send(&mut pending, request),
+                request = queue.recv(), if pending.len() < IN_FLIGHT_MAX => match request {
+                    Some(request) => send(&mut pending, request),
+                    None => return,
+                },
                 reply = replies.messages.next() => match reply {
                     Some(Ok(message)) => {
                         if let Some((_, responder)) = pending.pop_front() {

@@ -107,6 +107,8 @@ impl Engine {
     /// `staleness_max` old. A gateway that forwards all reads is ready if the home responds.
     pub fn not_ready(&self, staleness_max: Duration) -> Option<String> {
         let is_usable = self.replica.is_usable();
+        // A load balancer must not remove all gateways during a failover.
+        let staleness_max = staleness_max.max(self.failover_timeout());
         match (self.mode(), self.auth().policy_age(), is_usable) {
             (Mode::Starting, ..) | (Mode::Authorizing, Some(_), false) => {
                 let detail = match (self.health.last_error(), *self.replica.bootstrap.lock()) {

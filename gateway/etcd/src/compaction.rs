@@ -72,7 +72,7 @@ fn is_compacted(error: &CallError) -> bool {
 /// Returns true, at most once per interval, if the caller must run the check with its client's credentials.
 fn claim_periodic_check(frontend: &Frontend) -> bool {
     let checks = &frontend.compaction;
-    if !checks.needs_credentials.load(Ordering::Relaxed) || !frontend.engine.has_leader() {
+    if !checks.needs_credentials.load(Ordering::Relaxed) || !frontend.engine.home_responds() {
         return false;
     }
     let mut last = checks.last_by_client.lock();

@@ -6,7 +6,7 @@ use std::{future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use meridian_engine::{Engine, Epoch, Mode, Position};
+use meridian_engine::{Engine, Epoch, KeepAlives, Mode, Position};
 use meridian_etcd_api::{
     Latency, Method,
     etcdserverpb::{self, LeaseKeepAliveRequest, LeaseKeepAliveResponse},
@@ -127,9 +127,8 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult 
         requests: requests.scan((), |(), request| ready(request.ok())).boxed(),
     });
     let replies = call.with_deadline(opening).await??;
-    // A move ends all streams but those of keepalives. Without a hub it ends none.
+    // A move ends all these streams. Without a hub it ends none.
     let epoch = match method {
-        Method::LeaseKeepAlive => None,
         Method::Watch | Method::ElectionObserve => home::epoch_of(&replies.metadata),
         _ => Some(epoch_of(call.engine(), &replies.metadata).await),
     };
@@ -158,18 +157,24 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult 
     })
 }
 
-/// Handles `LeaseKeepAlive` over the engine's shared streams. Responses keep the order of the requests.
+/// Handles `LeaseKeepAlive` over the engine's streams. Responses keep the order of the requests.
 pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamResult {
     let requests: Requests = match call.frontend().api.expose_reserved_keys {
         true => requests,
         false => Box::pin(requests.map(|request| check_renewal(request?))),
     };
     // The shared streams carry no credentials.
+    let (mut own, mut charge) = (None, None);
     if call.engine().mode() != Mode::Local {
-        return stream(call, requests).await;
+        charge = Some(call.connection.account.charge(Resource::HomeStreams, 1)?);
+        let metadata = metadata::to_home(call.headers);
+        own = Some(Arc::new(call.engine().keepalives().with_metadata(metadata)));
     }
     let connection = Arc::clone(call.connection);
-    let renewals = requests.map(move |request| renew(Arc::clone(&connection), request));
+    let renewals = requests.map(move |request| {
+        let _held_until_the_stream_ends = &charge;
+        renew(Arc::clone(&connection), own.clone(), request)
+    });
     let frames = until_interrupted(call, renewals.buffered(RENEWALS_MAX).boxed());
     Ok(Reply::local(call.engine(), frames))
 }
@@ -185,7 +190,11 @@ fn check_renewal(message: Bytes) -> Result<Bytes, Failure> {
     }
 }
 
-async fn renew(client: Arc<Connection>, request: Result<Bytes, Failure>) -> Result<Bytes, Failure> {
+async fn renew(
+    client: Arc<Connection>,
+    own: Option<Arc<KeepAlives>>,
+    request: Result<Bytes, Failure>,
+) -> Result<Bytes, Failure> {
     let _charge = client
         .account
         .charge(Resource::RequestBytes, RENEWAL_BYTES)?;
@@ -194,9 +203,9 @@ async fn renew(client: Arc<Connection>, request: Result<Bytes, Failure>) -> Resu
 
     // The response has no epoch. With one that is too early, the floor rises less, but never to a lost revision.
     let epoch = client.engine().state_epoch();
-    let renewal = client
-        .engine()
-        .keepalives()
+    let renewal = own
+        .as_deref()
+        .unwrap_or(client.engine().keepalives())
         .renew(LeaseId::new(id), client.account.origin())
         .await?;
     let response = LeaseKeepAliveResponse {

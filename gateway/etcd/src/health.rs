@@ -100,7 +100,7 @@ impl Check {
                 // With authentication enabled, only probes with the node's login get a revision.
                 let policy = engine.auth().policy_age();
                 let reader = policy.map_or(Reader::Anonymous, |_| Reader::Authorized);
-                let deadline = Some(Instant::now() + CHECK_TIMEOUT);
+                let deadline = Some(Instant::now() + CHECK_TIMEOUT.max(engine.failover_timeout()));
                 let read = engine.admit_for(reader, Level::Linearizable, Revision::ZERO, deadline);
                 read.await.map(drop).map_err(|error| error.to_string())
             }

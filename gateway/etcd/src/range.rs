@@ -266,7 +266,7 @@ async fn forward_streaming(
         // Only the last chunk has a revision, so a lagging member would be detected too late. Make the
         // read linearizable instead, unless the home has no leader.
         let mut request = request.clone();
-        request.serializable &= !call.engine().has_leader();
+        request.serializable &= !call.engine().home_responds();
         return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;
     }
     let reply = forward_range(&call.with_method(Method::KvRange), request, hidden).await?;

@@ -235,8 +235,8 @@ impl Journal {
         });
     }
 
-    /// Returns the epoch of the last failover, or `None` once a gateway has recorded the end of that
-    /// failover's grace period.
+    /// Returns the epoch of the last failover that may have lost acknowledged writes, or `None` once a gateway has
+    /// recorded the end of that failover's grace period.
     ///
     /// In that period a client of the former home may still rely on an ephemeral node that was
     /// lost. So no client may create an ephemeral node, or resume a session that owns one.
@@ -247,7 +247,11 @@ impl Journal {
             .read(|keys| keys.get(topology::KEY).cloned())?;
         // Not verified: whoever can forge the record can also write the tree's keys.
         let epochs = Topology::parse(record.fields().value).ok()?.succession;
-        let epoch = epochs.iter().rfind(|entry| entry.lossy)?.epoch.get() as i64;
+        let epoch = epochs
+            .iter()
+            .rfind(|entry| entry.lossy && !entry.synchronous)?
+            .epoch
+            .get() as i64;
         (self.store.load(FAILOVER) != Some(epoch)).then_some(epoch)
     }
 

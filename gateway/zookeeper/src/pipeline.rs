@@ -216,7 +216,7 @@ impl<'a> Pipeline<'a> {
         };
         let is_too_stale = || {
             self.mode == Mode::RequiresReadWrite
-                && writer.is_staler_than(conn.timeout.max(STALENESS_LIMIT_MIN))
+                && writer.is_cut_off_for(conn.timeout.max(STALENESS_LIMIT_MIN))
         };
         let journal = state.journal.read();
         let Journal {

@@ -22,7 +22,7 @@ use crate::{
     state::EXPIRY_DELAY,
     store::{EXPIRING, GATEWAYS, SESSIONS, Store, TOMBSTONES, Writes, id_key, parse_id},
     tree::{Node, Session},
-    writer::{BATCH_BYTES, WriteError, Writer},
+    writer::{BATCH_BYTES, CUT_OFF_TIMEOUT, WriteError, Writer},
 };
 
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -92,7 +92,7 @@ impl<'a> Reaper<'a> {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let available = writer.is_ready() && !writer.is_cut_off();
+            let available = writer.is_ready() && !writer.is_staler_than(CUT_OFF_TIMEOUT);
             let epoch = writer.engine.epoch().get() as i64;
             let has_moved = std::mem::replace(&mut reaper.epoch, epoch) != epoch;
             if !available || has_moved || last_tick.elapsed() > STALL_TIMEOUT {

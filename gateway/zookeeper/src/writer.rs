@@ -54,7 +54,7 @@ const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// The gateway counts as cut off when the home has not confirmed its replica for this long.
-const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(3);
 
 const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -99,9 +99,14 @@ impl Writer {
         self.engine.is_readable_by(Reader::Node)
     }
 
-    /// Returns whether the gateway has lost contact with the home.
+    /// Returns whether the gateway has lost contact with the home, and no automatic failover can restore it.
     pub(crate) fn is_cut_off(&self) -> bool {
-        self.is_staler_than(CUT_OFF_TIMEOUT)
+        self.is_cut_off_for(CUT_OFF_TIMEOUT)
+    }
+
+    /// Like [`Writer::is_cut_off`], with a longer `limit`.
+    pub(crate) fn is_cut_off_for(&self, limit: Duration) -> bool {
+        self.is_staler_than(limit) && self.is_staler_than(self.engine.failover_timeout())
     }
 
     pub(crate) fn is_staler_than(&self, limit: Duration) -> bool {
@@ -305,7 +310,7 @@ impl Writer {
         }
     }
 
-    /// Records the end of each failover's grace period. The period lasts until the sessions of all
+    /// Records the end of a failover's grace period. The period lasts until the sessions of all
     /// clients of the former home have timed out.
     pub(crate) async fn end_grace_periods(&self, max_session_timeout: Duration) {
         let grace = max_session_timeout + EXPIRY_DELAY;

@@ -33,6 +33,9 @@ pub(super) struct Record {
     pub(super) revision: i64,
     /// `home` is taking over, and the previous home's lease may still be valid.
     pub(super) claimed: bool,
+    /// Whether `in_sync`, or the site that is taking over, has every revision that a client has seen.
+    #[serde(default)]
+    pub(super) synchronous: bool,
     /// Whether the home's etcd has authentication enabled.
     pub(super) auth: bool,
     /// Identifies the process that wrote the record.
@@ -140,6 +143,8 @@ pub(super) struct Machine {
     claim: Option<(Claim, Topology)>,
     /// Whether this site's etcd has authentication enabled, if known.
     pub(super) auth: Option<bool>,
+    /// The standbys that have reported that they cannot take over.
+    pub(super) unable: BTreeSet<String>,
 }
 
 impl Machine {
@@ -169,6 +174,7 @@ impl Machine {
             home_seen: None,
             claim: None,
             auth: None,
+            unable: BTreeSet::new(),
         }
     }
 
@@ -321,6 +327,7 @@ impl Machine {
                     .as_ref()
                     .and_then(|record| record.in_sync.as_ref()),
                 timeout / 4,
+                &self.unable,
             );
         }
     }
@@ -473,6 +480,7 @@ impl Machine {
             in_sync: None,
             revision: 0,
             claimed: false,
+            synchronous: false,
             auth: self
                 .auth
                 .unwrap_or(self.record().is_some_and(|record| record.auth)),
@@ -491,6 +499,9 @@ impl Machine {
         let epoch = topology.claimable_epoch(self.highest_epoch(), &self.region);
         is_allowed.then(|| Record {
             claimed: true,
+            synchronous: matches!(claim, Claim::Automatic(_))
+                && self.config.is_synchronous()
+                && self.record().is_some_and(|old| old.synchronous),
             ..self.new_record(epoch)
         })
     }
@@ -510,6 +521,10 @@ impl Machine {
             .or(self.still_in_sync(leadership))
         {
             record.in_sync = Some(region.clone());
+            // After a change of `move.durability`, the standby may still lack asynchronous writes.
+            record.synchronous = self.config.is_synchronous()
+                && (leadership.standbys[region].is_current
+                    || old.is_some_and(|old| old.synchronous));
             record.revision = leadership.standbys[region]
                 .position
                 .get()
@@ -522,6 +537,7 @@ impl Machine {
                 .lease_end()
                 .is_none_or(|end| end - now < self.lease() * 3 / 4)
             || old.is_none_or(|old| (old.writer, &old.in_sync) != (self.writer, &record.in_sync))
+            || old.is_some_and(|old| old.synchronous != record.synchronous)
             || leadership.required != leadership.required_after(&record);
         is_due.then_some(record)
     }
@@ -591,18 +607,27 @@ impl Leadership {
         now - self.last_probe <= timeouts.probe_validity
     }
 
-    /// Chooses a candidate if no standby is in sync, or if `in_sync` lags by at least `lag_max`. The
-    /// candidate is the most advanced standby that keeps up with the home.
-    fn choose_candidate(&mut self, in_sync: Option<&String>, lag_max: Duration) {
-        let in_sync = in_sync.and_then(|region| self.standbys.get(region));
-        if in_sync.is_some_and(|standby| standby.lag < lag_max) {
-            return;
-        }
+    /// Chooses a candidate if no standby is in sync, if `in_sync` lags by at least `lag_max`, or if it is `unable` to
+    /// take over and another standby is not. The candidate is the most advanced standby that keeps up with the home.
+    fn choose_candidate(
+        &mut self,
+        in_sync: Option<&String>,
+        lag_max: Duration,
+        unable: &BTreeSet<String>,
+    ) {
+        let keeps_up = in_sync.filter(|region| {
+            self.standbys
+                .get(*region)
+                .is_some_and(|standby| standby.lag < lag_max)
+        });
         let current = self
             .standbys
             .iter()
             .filter(|(_, standby)| standby.is_current);
-        if let Some((region, _)) = current.max_by_key(|(_, standby)| standby.position) {
+        if let Some((region, _)) =
+            current.max_by_key(|(region, standby)| (!unable.contains(*region), standby.position))
+            && keeps_up.is_none_or(|old| unable.contains(old) && !unable.contains(region))
+        {
             self.required.insert(region.clone());
             self.candidate = Some(Candidate {
                 region: region.clone(),

@@ -383,6 +383,7 @@ impl SiteService for Liar {
             at: Position { epoch, revision }.into(),
             checksums: Vec::new(),
             is_usable: true,
+            cannot_take_over: false,
         })
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use meridian_engine::{Level, Reader};
 use meridian_home::{EtcdError, ReadIndex, authority::Authority, cluster::WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::status::State;
@@ -14,12 +15,12 @@ use tokio::time::{sleep, timeout};
 use super::{
     Checked, SMALL,
     etcd::Interference,
-    faults::{Fault, Rollback, recover},
+    faults::{EtcdFault, Fault, Rollback, recover},
     invariants::History,
     ms,
-    network::Heal,
+    network::{Heal, region_of},
     scenario, simulate,
-    world::{AP, EU, Mode, SA, Setup, US, World, assert_refused, switchover},
+    world::{AP, ARBITER, EU, Mode, REGIONS, SA, Setup, US, World, assert_refused, switchover},
 };
 use crate::{AcceptedLoss, Blob, LostTailError, MoveRequest, Stage};
 
@@ -674,6 +675,128 @@ fn failover_can_skip_an_epoch_only_with_any_loss_accepted() {
                 .await
                 .contains(&"key - lost Some(false)".to_owned())
         );
+        *world.rebuilds.lock() = true;
+        Ok(())
+    });
+}
+
+const AUTOMATIC: Setup = Setup {
+    sites: 3,
+    mode: Mode::Continue,
+    has_arbiter: true,
+
+    ..SMALL
+};
+
+#[test]
+fn clients_of_every_node_wait_for_an_automatic_failover() {
+    for (fault, mode) in [
+        (Fault::CrashSite, Mode::Continue),
+        (Fault::Etcd(EtcdFault::Down), Mode::Asynchronous),
+    ] {
+        scenario(
+            // The failover takes longer than any timeout of a single attempt.
+            Setup {
+                mode,
+                home_lease: ms(10_000),
+                ..AUTOMATIC
+            },
+            async |world| {
+                let client = world.client(world.gateway(SA));
+                let lease = client.put_with_lease("leased", 900).await.unwrap();
+                sleep(ms(4_000)).await;
+                let down = fault.inject(world, US).await;
+                // A write that is sent before the nodes have noticed has an unknown outcome.
+                sleep(ms(1_500)).await;
+                let running = world.nodes.iter().filter(|node| node.engine().is_some());
+                let waits = running.map(|node| async move {
+                let client = world.client(node);
+                let engine = client.engine();
+                let calls = async {
+                    tokio::try_join!(
+                        client.put_as("key", LeaseId::NONE, |_| {}),
+                        engine.cluster().get(b"key"),
+                        engine.keepalives().renew(lease, Default::default()),
+                    )
+                };
+                let read = engine.admit_for(Reader::Anonymous, Level::Linearizable, Revision::ZERO, None);
+                tokio::select! {
+                    (calls, read) = async { tokio::join!(calls, read) } => match (calls, read) {
+                        (Ok((_, _, renewal)), Ok(_)) if renewal.ttl > 0 => Ok(()),
+                        (calls, read) => Err(format!("{}: {:?}, {:?}", client.node, calls.err(), read.err())),
+                    },
+                    () = engine.leader_lost() => Err(format!("{} reports no leader", client.node)),
+                }
+            });
+                futures_util::future::try_join_all(waits).await?;
+                let record = client.engine().topology().borrow().clone().unwrap();
+                let entry = record.succession.last().unwrap();
+                assert_eq!(
+                    (entry.lossy, entry.synchronous),
+                    (true, mode == Mode::Continue)
+                );
+                drop(down);
+                *world.rebuilds.lock() = true;
+                Ok(())
+            },
+        );
+    }
+}
+
+#[test]
+fn node_reports_no_leader_when_no_failover_can_help_it() {
+    // Whether there is an arbiter, the regions that are cut off, and the time within which `SA` reports it.
+    for (has_arbiter, isolated, limit) in [
+        (false, &[US][..], 4_000),
+        (true, &[SA], 6_000),
+        (true, &[US, ARBITER], 16_000),
+    ] {
+        let mode = Mode::Asynchronous;
+        scenario(
+            Setup {
+                has_arbiter,
+                mode,
+                ..AUTOMATIC
+            },
+            async |world| {
+                let (engine, mut cuts) = (world.gateway(SA).engine().unwrap(), Vec::new());
+                for &region in isolated {
+                    let cut = move |from, to| from != to && (from == region || to == region);
+                    cuts.push(
+                        world
+                            .network
+                            .cut(move |from, to| cut(region_of(from), region_of(to))),
+                    );
+                }
+                let lost = timeout(ms(limit), engine.leader_lost()).await;
+                drop(cuts);
+                *world.rebuilds.lock() = true;
+                lost.map_err(|_| format!("a leader is reported with {isolated:?} cut off"))
+            },
+        );
+    }
+}
+
+#[test]
+fn home_replaces_a_standby_in_sync_that_cannot_take_over() {
+    scenario(AUTOMATIC, async |world| {
+        let in_sync = || world.status(US).and_then(|status| status.failover.in_sync);
+        let (unable, able) = match in_sync().as_deref() {
+            Some("eu") => (EU, AP),
+            _ => (AP, EU),
+        };
+        let dir = world.hub(unable).state_dir();
+        std::fs::rename(dir, dir.with_extension("gone")).unwrap();
+        let is_replaced = || in_sync().as_deref() == Some(REGIONS[able]);
+        world
+            .until("the other standby is in sync", is_replaced)
+            .await?;
+        let down = Fault::CrashSite.inject(world, US).await;
+        world
+            .until("it takes over", || world.home() == Some(able))
+            .await?;
+        std::fs::rename(dir.with_extension("gone"), dir).unwrap();
+        drop(down);
         *world.rebuilds.lock() = true;
         Ok(())
     });

@@ -24,6 +24,18 @@ pub(crate) const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) const HEALTH_CHECK_FAILURES_MAX: u32 = 3;
 
+/// The interval for the member that serves the streams. A stream cannot tell an idle member from a frozen one.
+pub(crate) const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// While a call has waited for this long, all members are checked at this interval.
+pub(crate) const URGENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A member is frozen if another has answered a check that was sent this much later than its own unanswered one.
+pub(crate) const FROZEN_AFTER: Duration = Duration::from_millis(500);
+
+/// The same for writes and downloads. They cannot be repeated, so they tolerate a slow disk.
+pub(crate) const FROZEN_WRITE_AFTER: Duration = Duration::from_millis(1500);
+
 /// How long new calls avoid an unhealthy endpoint. Longer than the interval of the health checks, so that
 /// each failed check extends the ejection.
 pub(crate) const EJECTION_TIMEOUT: Duration = Duration::from_secs(6);

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, future::join_all, stream};
 use meridian_etcd_api::etcdserverpb as pb;
-use meridian_home::{Call, Home, Method, Outcome, ReadIndex};
-use meridian_keyspace::Revision;
+use meridian_home::{Call, EtcdError, Home, Method, Outcome, ReadIndex, StreamCall, keepalive};
+use meridian_keyspace::{LeaseId, Revision};
 use meridian_revlog::Log;
 use meridian_testkit::Release;
 use prost::Message;
@@ -48,6 +48,84 @@ async fn calls_recover_after_a_member_freezes() {
         etcd.resume(1).unwrap();
         home.stop().await;
     }
+}
+
+#[tokio::test]
+async fn no_call_or_stream_waits_for_a_frozen_follower() {
+    /// Below the timeouts of a call and of a connection, which would end the calls too.
+    const LIMIT: Duration = Duration::from_secs(9);
+    let etcd = start(Release::newest().unwrap(), 3).await;
+    let test = TestHome::of(&etcd).await;
+    let home = &*test.home;
+    let status: pb::StatusResponse = test.call(Method::MaintenanceStatus, &()).await.unwrap();
+    let members: pb::MemberListResponse = test.call(Method::ClusterMemberList, &()).await.unwrap();
+    // Streams use the first endpoint, so its member must not be the leader.
+    let (first, others): (Vec<_>, Vec<_>) = members
+        .members
+        .iter()
+        .partition(|member| member.client_ur_ls[0] == etcd.endpoints()[0]);
+    if first[0].id == status.leader {
+        let request = pb::MoveLeaderRequest {
+            target_id: others[0].id,
+        };
+        home.unary(Call::encode(Method::MaintenanceMoveLeader, &request))
+            .await
+            .unwrap();
+    }
+    let renewal = stream::iter([keepalive::encode_request(LeaseId::new(1))]);
+    let call = StreamCall {
+        method: Method::LeaseKeepAlive,
+        metadata: Default::default(),
+        requests: renewal.chain(stream::pending()).boxed(),
+    };
+    let mut renewals = home.stream(call).await.unwrap().messages;
+    renewals.next().await.unwrap().unwrap();
+    let mut log = home.follow(Revision::new(100), None).await.unwrap();
+
+    etcd.pause(0).unwrap();
+    // Three calls of a kind reach all three members.
+    let thrice = |call: Call| join_all([(); 3].map(|()| home.unary(call.clone())));
+    let calls = async {
+        tokio::join!(
+            thrice(Call::encode(
+                Method::KvRange,
+                &pb::RangeRequest {
+                    key: "k".into(),
+                    ..Default::default()
+                }
+            )),
+            thrice(Call::encode(Method::KvTxn, &())),
+            thrice(Call::encode(Method::AuthAuthenticate, &())),
+            thrice(Call::encode(Method::KvPut, &put("k", "v"))),
+            join_all([(); 3].map(|()| home.read_index(ReadIndex::Anonymous))),
+            renewals.next(),
+            log.next(),
+        )
+    };
+    let (reads, txns, logins, puts, indexes, renewal, commits) =
+        timeout(LIMIT, calls).await.unwrap();
+    assert!(reads.iter().chain(&txns).all(Result::is_ok) && indexes.iter().all(Result::is_ok));
+    assert!(
+        logins
+            .into_iter()
+            .all(|login| login.unwrap_err().is(EtcdError::AUTH_NOT_ENABLED))
+    );
+    let failures = Vec::from_iter(puts.into_iter().filter_map(|put| Some(put.err()?.outcome)));
+    assert_eq!(
+        failures,
+        [Outcome::Unknown],
+        "a write must not be sent twice"
+    );
+    assert!(renewal.unwrap().is_err() && commits.unwrap().is_err());
+    home.follow(Revision::new(2), None)
+        .await
+        .unwrap()
+        .next()
+        .await
+        .unwrap()
+        .unwrap();
+    etcd.resume(0).unwrap();
+    test.stop().await;
 }
 
 #[tokio::test]

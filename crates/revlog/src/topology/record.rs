@@ -36,6 +36,9 @@ pub struct EpochEntry {
     pub home: String,
     /// Whether revisions of the previous epoch may have been lost.
     pub lossy: bool,
+    /// Whether it is certain that no client has seen those revisions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub synchronous: bool,
 }
 
 /// The progress of a switchover.
@@ -225,6 +228,15 @@ impl Topology {
         next
     }
 
+    /// Sets [`EpochEntry::synchronous`] for this epoch.
+    #[must_use]
+    pub fn with_synchronous(mut self, synchronous: bool) -> Self {
+        if let Some(entry) = self.succession.last_mut() {
+            entry.synchronous = synchronous;
+        }
+        self
+    }
+
     /// Returns the epoch for a move that follows `epoch`. A switchover uses `epoch + 1` until the slot is full.
     /// A failover uses the first number of its region's slot in the next block of 10,000. That number exceeds the
     /// epochs of switchovers that the region has missed. Failovers to different regions get different epochs.
@@ -295,6 +307,7 @@ impl Topology {
             base: self.base,
             home: self.home.clone(),
             lossy,
+            synchronous: false,
         }
     }
 

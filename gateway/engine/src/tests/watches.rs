@@ -424,3 +424,32 @@ async fn watch_whose_history_exceeds_the_limits_is_canceled() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn idle_watchers_of_a_stream_get_progress_together_every_five_seconds() {
+    const WATCHERS: usize = 20;
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let (stream, started) = (engine.open_watch_stream(None), Instant::now());
+    for _ in 0..WATCHERS {
+        let spec = WatchSpec {
+            progress: true,
+            ..prefix(0)
+        };
+        stream.create(spec, Position::default()).await;
+        next_delivery(&stream).await;
+        tokio::time::advance(Duration::from_millis(100)).await;
+    }
+    for seconds in [5, 10] {
+        let received = next_delivery(&stream).await;
+        assert!(
+            received
+                .iter()
+                .all(|delivery| matches!(delivery.kind, Progress(Some(_))))
+        );
+        assert_eq!(
+            (received.len(), started.elapsed().as_secs()),
+            (WATCHERS, seconds)
+        );
+    }
+}

@@ -42,14 +42,15 @@ struct State {
     watchers: BTreeMap<WatchId, Registration>,
     next_id: i64,
     progress_requested: bool,
-    /// No periodic progress notification is due before this time.
+    /// When the idle watchers are notified next. One timer for the stream keeps the work linear in its watchers.
     progress_due: Option<Instant>,
 }
 
 struct Registration {
     spec: Arc<WatchSpec>,
     handle: WatcherHandle,
-    progress_due: Instant,
+    /// Whether it has received events in this interval.
+    has_events: bool,
     _charge: Option<Charge>,
 }
 
@@ -100,14 +101,15 @@ impl WatchStream {
         let floor = self.watches.replica.epochs.surviving_revision(floor);
         let handle = dispatcher.add(&self.queue, id, Arc::clone(&spec), floor);
         drop(dispatcher);
-        let progress_due = Instant::now() + self.progress_interval;
         if spec.progress {
-            state.progress_due.get_or_insert(progress_due);
+            state
+                .progress_due
+                .get_or_insert(Instant::now() + self.progress_interval);
         }
         let registration = Registration {
             spec,
             handle,
-            progress_due,
+            has_events: false,
             _charge,
         };
         state.watchers.insert(id, registration);
@@ -199,24 +201,22 @@ impl WatchStream {
     }
 
     fn periodic_progress(&self, state: &mut State, out: &mut Vec<Delivery>) -> Option<Instant> {
-        let (earliest, now) = (state.progress_due?, Instant::now());
+        let (due, now) = (state.progress_due?, Instant::now());
         for delivery in &*out {
             if let DeliveryKind::Events(id, ..) = &delivery.kind
                 && let Some(watcher) = state.watchers.get_mut(id)
             {
-                watcher.progress_due = now + self.progress_interval;
+                watcher.has_events = true;
             }
         }
-        if earliest <= now {
-            let watchers = state.watchers.iter_mut().filter(|(_, w)| w.spec.progress);
-            let due_times = watchers.map(|(id, watcher)| {
-                if watcher.progress_due <= now {
-                    watcher.progress_due = now + self.progress_interval;
+        if due <= now {
+            state.progress_due = None;
+            for (id, watcher) in state.watchers.iter_mut().filter(|(_, w)| w.spec.progress) {
+                state.progress_due = Some(now + self.progress_interval);
+                if !std::mem::take(&mut watcher.has_events) {
                     out.extend(self.progress(Some(*id), std::iter::once(watcher.handle)));
                 }
-                watcher.progress_due
-            });
-            state.progress_due = due_times.min();
+            }
         }
         state.progress_due
     }

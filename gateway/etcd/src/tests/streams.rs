@@ -415,7 +415,15 @@ async fn draining_does_not_wait_for_an_unresponsive_home() {
     gateway.upstream.hang_streams();
     let mut lease = LeaseClient::new(gateway.channel().await);
     let upstream = gateway.upstream.clone();
-    let renewing = lease.lease_keep_alive(tokio_stream::pending());
+    let renewing = async {
+        let requests = tokio_stream::once(Default::default());
+        lease
+            .lease_keep_alive(requests)
+            .await?
+            .into_inner()
+            .message()
+            .await
+    };
     let stopping = async {
         upstream.wait_for_hung_streams(1).await;
         gateway.stop().await;
