@@ -216,6 +216,7 @@ async fn behave(protocol: Protocol, target: &Target, client: &Client, number: us
 fn etcd_alone(cluster: &Cluster) -> Target {
     Target {
         etcd: cluster.leader(),
+        logs_in: false,
         consul: None,
         dns: None,
         zookeeper: None,
@@ -294,6 +295,7 @@ impl Installation {
             .collect::<Result<_>>()?;
         let target = Target {
             etcd,
+            logs_in: false,
             consul: Some(Consul { address: http }),
             dns: Some(dns),
             zookeeper: Some(zookeeper),

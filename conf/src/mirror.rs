@@ -24,6 +24,9 @@ tables! {
         lease_hold: Duration = or("1h", lease_hold()),
         /// File for the result of the last `meridian move drill`, which this node exports as metrics.
         drill_record: Option<PathBuf> = optional(path()),
+        /// Also copies users, passwords, roles and whether authentication is enabled. The standby's other users are
+        /// deleted. Each change downloads a snapshot of the home.
+        users: bool = or(false, boolean()),
         /// What is copied.
         mode: MirrorMode = flatten(read_mode),
         /// The cluster that the mirror writes to.
@@ -129,6 +132,12 @@ impl Mirror {
     fn check(&self, section: &mut Section<'_>) {
         if self.mode != MirrorMode::Parity && self.standby.peers.is_some() {
             section.report("standby.peers", "has no effect in logical mode; remove it");
+        }
+        if self.mode != MirrorMode::Parity && self.users {
+            section.report(
+                "users",
+                "would replace the users of a cluster that a logical mirror shares; remove it",
+            );
         }
     }
 }

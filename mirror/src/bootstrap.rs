@@ -4,7 +4,7 @@
 //! [`crate::leases`]), and restores it with etcd's own tool. It can be killed at any point and run
 //! again. It never removes a file that it did not create, or a data directory that etcd has used.
 
-mod bolt;
+pub(crate) mod bolt;
 pub(crate) mod check;
 mod download;
 mod error;

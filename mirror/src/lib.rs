@@ -20,6 +20,7 @@ mod run;
 pub mod status;
 #[cfg(test)]
 mod testing;
+pub mod users;
 pub mod verify;
 pub mod versioned;
 

@@ -154,6 +154,14 @@ impl Mirror {
         mirror
     }
 
+    /// Also keeps the standby's users, passwords and roles equal to the home's.
+    pub fn copy_users(&self, home: Cluster, standby: Cluster) {
+        self.spawn(
+            "users",
+            crate::users::mirror(home, standby, self.tracker.clone()),
+        );
+    }
+
     fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let token = self.tasks.token();
         self.tasks.spawn_permanent(name, async move {

@@ -70,6 +70,8 @@ pub struct Options {
     pub timeout: Duration,
     /// Also compares the hashes of these members. This compacts both clusters; see [`hashkv`].
     pub hashkv: Option<HashMembers>,
+    /// Whether users are mirrored. Then passwords are compared too, and any difference fails the verification.
+    pub mirrors_users: bool,
 }
 
 impl Options {
@@ -80,6 +82,7 @@ impl Options {
             listed_max: 100,
             timeout: Duration::from_secs(60),
             hashkv: None,
+            mirrors_users: false,
         }
     }
 }
@@ -93,7 +96,8 @@ pub async fn run(
 ) -> Result<Report, VerifyError> {
     let started = Instant::now();
     let mut report = compare_keys(home, standby, options, progress).await?;
-    report.auth = compare_auth(home, standby).await;
+    report.auth = compare_auth(home, standby, options.mirrors_users).await;
+    report.mirrors_users = options.mirrors_users;
     if let Some(members) = &options.hashkv {
         let hashes = match options.subject {
             Subject::Logical { .. } => Err("a logical mirror has its own revisions".to_owned()),

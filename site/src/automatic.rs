@@ -18,7 +18,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(cx: Arc<Context>) {
     let (cx, config) = (&*cx, cx.parts.config.failover);
-    let position = |region: &str| cx.parts.standbys.position(region).unwrap_or(Revision::ZERO);
+    let position = |region: &str| {
+        let position = cx.parts.standbys.position(region);
+        position
+            .filter(|_| cx.parts.users.is_in_sync(region))
+            .unwrap_or(Revision::ZERO)
+    };
     // A home that has lost revisions lets its lease expire, and keeps its standby recorded as in sync.
     let is_intact = || {
         planted!(RenewsAfterDataLoss, return true);

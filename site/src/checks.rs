@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
     audit::{DIRECT_WRITE_WINDOW, DirectWrite},
-    cluster::{Cluster, RangeRead},
+    cluster::{Cluster, DIRECT_ROLE, RangeRead},
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::topology::{Phase, Topology};
@@ -13,9 +13,7 @@ use tokio::time::timeout;
 
 use crate::{
     context::Context,
-    lockout::{
-        DIRECT_ROLE, {self},
-    },
+    lockout,
     loss::{AcceptedLoss, PossibleLoss},
     machine::{Role, Stage},
     monitor, peers,
@@ -275,7 +273,13 @@ pub(crate) async fn failover(
             report.add_check(line);
         }
     }
-    if let Some(warning) = health.auth_warning(region, *cx.home_auth.lock()) {
+    let users = &cx.parts.users;
+    let is_open = || {
+        health
+            .auth_warning(region, None)
+            .filter(|_| !users.is_current())
+    };
+    if let Some(warning) = users.lacking(region).or_else(is_open) {
         report.add_check(format!("warning: {warning}"));
     }
     if epoch > local.epoch {

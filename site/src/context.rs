@@ -6,7 +6,7 @@ use meridian_home::{CallError, cluster::RequestLimits};
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     LeaseWriter, Standby,
-    status::{MirrorStatus, State, StatusTracker},
+    status::{MirrorStatus, StatusTracker},
 };
 use meridian_revlog::{Epoch, Position, topology::Topology};
 use meridian_runtime::TaskGroup;
@@ -196,8 +196,6 @@ pub(crate) struct Context {
     pub(crate) observed: Mutex<Observed>,
     /// What the other sites have last reported.
     pub(crate) standby_limits: Mutex<BTreeMap<String, RequestLimits>>,
-    /// Whether the home had authentication enabled when it last responded.
-    pub(crate) home_auth: Mutex<Option<bool>>,
 }
 
 impl Context {
@@ -240,6 +238,7 @@ impl Context {
     pub(crate) fn health(&self) -> SiteHealth {
         SiteHealth {
             verified: self.verification.last(),
+            users_problem: self.parts.users.problem(),
             ..self.health.lock().clone()
         }
     }
@@ -261,13 +260,6 @@ impl Context {
         self.tracker()
             .map(|tracker| tracker.standby_position())
             .unwrap_or_default()
-    }
-
-    /// Returns the lag in revisions while the mirror is following the home.
-    pub(crate) fn lag(&self) -> Option<u64> {
-        let status = self.mirror_status()?;
-        let is_known = status.state == State::Following && status.home_revision > 0;
-        is_known.then(|| status.lag_revisions.unsigned_abs())
     }
 
     pub(crate) fn divergence(&self) -> Option<Divergence> {

@@ -24,6 +24,10 @@ impl Drain {
     pub(crate) async fn run_switchover(self, deadline: Instant, to: String) {
         let drain = async {
             let at = self.drain_writes(deadline).await?;
+            let users = &self.cx.parts.users;
+            let stored = users.wait_until_stored(|regions| regions.contains(&to), false);
+            let stored = timeout_at(deadline, stored).await;
+            stored.map_err(|_| format!("{to} did not store the home's users within the pause"))?;
             self.send(DrainEvent::Drained(at)).await;
             Err::<std::convert::Infallible, _>(self.track_standby(deadline, &to, at).await)
         };

@@ -12,6 +12,7 @@
 //! | load | Waits for the call's turn at etcd, or refuses a call that is too expensive. Then it is admitted again |
 //! | leases | Extends the TTL in a grant, and restores the original TTLs in the response |
 //! | audit | Notes the revision that the call creates, so that writes which bypass the hub stand out |
+//! | users | Replaces a former home's token, and notes logins and changes of users |
 //! | etcd | Sends the call, unless the authority has ended by then |
 //! | release | Holds the response until the standbys have its revision, and reads the authority again |
 //! | identity | Puts the first home's cluster id and the epoch into the response |
@@ -24,6 +25,7 @@ mod leases;
 pub(crate) mod load;
 pub(crate) mod permit;
 mod tokens;
+pub(crate) mod users;
 
 use std::{
     sync::{
@@ -68,6 +70,7 @@ use crate::{
     config::SiteConfig,
     metrics::{CALLS_FORWARDED, CALLS_WAITING},
     standbys::{Condition, Standbys},
+    user_state::{UserState, changes_users},
 };
 
 /// Ten seconds at 1,000 writes per second.
@@ -120,6 +123,7 @@ pub(crate) struct Gate {
     standbys: Arc<Standbys>,
     audit: Arc<WriteAudit>,
     tokens: TokenChecker,
+    users: Arc<UserState>,
     pub(crate) load: ClusterLoad,
     /// `None` at a lone site, whose etcd expires its leases.
     pub(crate) leases: Option<Leases>,
@@ -187,7 +191,7 @@ impl Gate {
     pub(crate) fn new(
         config: &SiteConfig,
         authority: Arc<Publisher>,
-        (etcd, uplink): (Arc<dyn Home>, Uplink),
+        (etcd, uplink, users): (Arc<dyn Home>, Uplink, Arc<UserState>),
         host: Arc<Host>,
         standbys: Arc<Standbys>,
         audit: Arc<WriteAudit>,
@@ -196,7 +200,8 @@ impl Gate {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             authority,
-            tokens: TokenChecker::new(etcd.clone()),
+            tokens: TokenChecker::new(etcd.clone(), users.clone()),
+            users,
             load: ClusterLoad::new(&config.timeouts, host, &tasks),
             leases: (!config.is_alone()).then(Leases::default),
             etcd,
@@ -490,6 +495,20 @@ impl Gate {
         audited.into_iter().for_each(|write| write.finish(&result));
         if let (Some(leases), Ok(reply)) = (&self.leases, &mut result) {
             leases.rewrite_response(call, &mut reply.message);
+        }
+
+        // "User not found" can also be the response to a repeated deletion.
+        let is_answered = |error: &CallError| error.code == Code::FailedPrecondition;
+        if changes_users(method)
+            && (needs_standby || self.standbys.is_synchronous())
+            && result.as_ref().err().is_none_or(is_answered)
+        {
+            let enough =
+                |regions: &[String]| self.standbys.include_required(regions, needs_standby);
+            let storing = Box::pin(self.users.wait_until_stored(enough, needs_standby));
+            timeout(RELEASE_TIMEOUT, storing)
+                .await
+                .map_err(|_| not_released(None, Outcome::Unknown))?;
         }
 
         let responded = Instant::now();

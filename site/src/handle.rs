@@ -30,7 +30,7 @@ use crate::{
     record,
     state::{self, StateError},
     status::SiteStatus,
-    takeover, verification, worker,
+    takeover, users, verification, worker,
 };
 
 const INPUTS_MAX: usize = 64;
@@ -93,7 +93,11 @@ impl SiteHandle {
             failover_problem: Mutex::default(),
             tasks: tasks.clone(),
             copy_tasks: tasks.child_beside("copy", &parts.threads.replication),
-            lockout: lockout::Lockout::new(config.lockout.then(|| local.cluster.clone())),
+            lockout: lockout::Lockout::new(
+                config
+                    .lockout
+                    .then(|| local.cluster.with_users_of(&copy.cluster)),
+            ),
             verification: verification::LastVerification::open(config.state_dir.as_deref()),
             read_requests: Notify::new(),
             driver_state: Mutex::new(DriverState {
@@ -109,7 +113,7 @@ impl SiteHandle {
             position_requests: Notify::new(),
             started_epoch: Mutex::default(),
             disk_check: state::DiskSlot::default(),
-            home_auth: Mutex::default(),
+
             parts,
             tenure,
             local,
@@ -141,6 +145,7 @@ impl SiteHandle {
                 &cx.copy_tasks,
                 checks::count_direct_writes(cx.clone()).boxed(),
             ),
+            ("users", &cx.copy_tasks, users::run(cx.clone()).boxed()),
             ("driver", &cx.tasks, driver.run(receiver).boxed()),
             ("history", &cx.copy_tasks, history::run(cx.clone()).boxed()),
             (
@@ -245,6 +250,19 @@ impl SiteHandle {
                     .then(|| peers::encode(&()))
             }
             Request::Health => Some(peers::encode(&cx.health())),
+            Request::Users(update) if users::is_from_home(cx, region, update.epoch) => {
+                Some(peers::encode(&cx.parts.users.receive(update).await))
+            }
+            Request::Logins {
+                epoch,
+                batch,
+                after,
+            } if users::is_from_home(cx, region, epoch) => {
+                let own = cx.parts.users.logins.changes(after);
+                cx.parts.users.logins.merge(batch, true);
+                Some(peers::encode(&own))
+            }
+            Request::Users(_) | Request::Logins { .. } => None,
         }
     }
 

@@ -22,6 +22,8 @@ pub struct SiteHealth {
     pub(crate) verified: Option<VerifySummary>,
     /// Whether authentication is enabled, if known.
     pub(crate) auth: Option<bool>,
+    /// Why the site lacks the home's users, or cannot send its own.
+    pub(crate) users_problem: Option<String>,
     /// The lowest limits of any member, if known.
     pub(crate) limits: Option<RequestLimits>,
 
@@ -110,10 +112,11 @@ impl SiteHealth {
                 "Verify it again. If it still differs, run `meridian move rebuild`",
             );
         }
-        match home.auth.and(self.auth_warning(region, home.auth)) {
+        let is_open = home.auth.and(self.auth_warning(region, home.auth));
+        match self.users_problem.clone().or(is_open) {
             Some(problem) => refuse(
                 problem,
-                "Create the home's users and roles there, run `etcdctl auth enable`, then retry",
+                "Retry when `meridian status` shows no problem with users",
             ),
             None => Ok(()),
         }

@@ -38,6 +38,7 @@ mod health;
 mod history;
 mod lockout;
 mod log;
+mod logins;
 mod loss;
 mod lost;
 mod machine;
@@ -59,6 +60,8 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 mod trail;
+mod user_state;
+mod users;
 mod verification;
 mod worker;
 
@@ -67,13 +70,13 @@ pub use config::{FailoverConfig, SiteConfig, Timeouts};
 pub use context::Divergence;
 pub use handle::{MoveRequest, SiteHandle};
 pub use health::SiteHealth;
-pub use lockout::DIRECT_ROLE;
 pub use loss::AcceptedLoss;
 pub use lost::{
     LostTail,
     history::{Blob, LostKey, LostRevision, LostTailError},
 };
 pub use machine::Stage;
+pub use meridian_home::cluster::DIRECT_ROLE;
 pub use metrics::METRICS;
 pub use parts::{Clusters, Threads};
 pub use progress::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord, TAKEOVER_TIMEOUT};

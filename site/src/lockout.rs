@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use meridian_home::{
     CallError,
-    cluster::{Access, Cluster, Permission},
+    cluster::{Access, Cluster, DIRECT_ROLE, Permission},
 };
 use meridian_revlog::topology::Phase;
 use tokio::{
@@ -21,9 +21,6 @@ use crate::{
     machine::Role,
     record::{backoff, with_timeout},
 };
-
-/// The etcd role of clients that bypass the hub.
-pub const DIRECT_ROLE: &str = "meridian-direct";
 
 /// How long a promotion or a mirror waits for a lock or unlock. After that, the change continues in the
 /// background.

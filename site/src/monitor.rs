@@ -22,7 +22,6 @@ use crate::{
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const AUTH_INTERVAL: Duration = Duration::from_secs(10);
-const AUTH_RETRY_DELAY: Duration = Duration::from_millis(500);
 const LIMITS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Free space that the state file needs, with a wide margin.
@@ -179,20 +178,7 @@ pub(crate) async fn member_health(member: &Cluster) -> Result<MemberHealth, Stri
 async fn poll_auth(cx: &Context) {
     loop {
         check_auth(cx).await;
-        if cx.lag().is_some()
-            && let Some(enabled) = auth_enabled(&cx.parts.source().home).await
-        {
-            *cx.home_auth.lock() = Some(enabled);
-        }
-        // End the wait early when the home first becomes reachable. A failover needs the home's
-        // authentication setting, and by then the home is down.
-        let first_contact = async {
-            sleep(AUTH_RETRY_DELAY).await;
-            while cx.home_auth.lock().is_some() || cx.lag().is_none() {
-                sleep(AUTH_RETRY_DELAY).await;
-            }
-        };
-        let _ = timeout(AUTH_INTERVAL, first_contact).await;
+        sleep(AUTH_INTERVAL).await;
     }
 }
 

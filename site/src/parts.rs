@@ -16,9 +16,10 @@ use meridian_runtime::TaskGroup;
 use crate::{
     authority::Publisher,
     config::SiteConfig,
-    gate::{Gate, Uplink},
+    gate::{Gate, Uplink, users::UserLayer},
     log::ClusterLog,
     standbys::Standbys,
+    user_state::UserState,
 };
 
 /// The threads of a hub. Whatever clients do on theirs, the others keep running.
@@ -81,6 +82,7 @@ pub(crate) struct Parts {
     pub(crate) authority: Arc<Publisher>,
     pub(crate) standbys: Arc<Standbys>,
     pub(crate) audit: Arc<WriteAudit>,
+    pub(crate) users: Arc<UserState>,
     pub(crate) gate: Arc<Gate>,
 }
 
@@ -118,13 +120,23 @@ impl Parts {
         threads
             .replication
             .spawn_until_stopped("release", standbys.clone().run(hub.clone()));
-        let targets = (
+        let (users, mut etcd) = (
+            UserState::new(&clusters.replication.cluster),
             clusters.clients.clone(),
-            Uplink {
-                home: node.home(),
-                is_connected: node.has_hub(),
-            },
         );
+        if standbys.exist() {
+            let (users, authority) = (users.clone(), authority.clone());
+            etcd = Arc::new(UserLayer {
+                etcd,
+                users,
+                authority,
+            });
+        }
+        let uplink = Uplink {
+            home: node.home(),
+            is_connected: node.has_hub(),
+        };
+        let targets = (etcd, uplink, users.clone());
         let gate = Gate::new(
             &config,
             authority.clone(),
@@ -144,6 +156,7 @@ impl Parts {
             authority,
             standbys,
             audit,
+            users,
             gate,
         }))
     }

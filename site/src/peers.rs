@@ -9,7 +9,12 @@ use meridian_keyspace::{LeaseId, Revision};
 use meridian_revlog::{Epoch, Position};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{arbiter::Heartbeat, health::SiteHealth};
+use crate::{
+    arbiter::Heartbeat,
+    health::SiteHealth,
+    logins::{Batch, Cursor},
+    user_state::Update,
+};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -26,6 +31,14 @@ pub(crate) enum Request {
     },
     /// The response is a [`SiteHealth`].
     Health,
+    /// The response is whether the site's cluster has these users.
+    Users(Update),
+    /// The response is a [`Batch`] with the site's own logins after the cursor.
+    Logins {
+        epoch: Epoch,
+        batch: Batch,
+        after: Cursor,
+    },
 }
 
 impl Request {
@@ -74,12 +87,16 @@ pub(crate) async fn health(hub: &Hub, region: &str) -> Option<SiteHealth> {
     send(hub, region, &Request::Health).await
 }
 
-async fn send<T: DeserializeOwned>(hub: &Hub, region: &str, request: &Request) -> Option<T> {
+pub(crate) async fn send<T: DeserializeOwned>(
+    hub: &Hub,
+    region: &str,
+    request: &Request,
+) -> Option<T> {
     serde_json::from_slice(&hub.request_site(region, encode(request)).await?).ok()
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     serde_json::to_vec(message)
-        .expect("the messages contain no maps")
+        .expect("all maps in the messages have string keys")
         .into()
 }

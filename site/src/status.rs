@@ -191,9 +191,8 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
     problems.extend(cx.failover_problem.lock().clone());
     problems.extend(cx.arbiter.problems());
     problems.extend(site.health.quota_warning(&site.region, None));
-    let home_auth = *cx.home_auth.lock();
+    problems.extend(site.health.users_problem.clone());
     if site.stage == Stage::Following {
-        problems.extend(home_auth.and(site.health.auth_warning(&site.region, home_auth)));
         let is_outdated = site
             .record
             .as_ref()

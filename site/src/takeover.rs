@@ -240,11 +240,18 @@ fn check_unattended(cx: &Context, revision: Revision, required: Revision) -> Res
             "Configure [move.arbiter] at all sites or at none",
         );
     }
+    if let Some(reason) = cx.parts.users.lacking(region) {
+        return refuse(
+            reason,
+            "`meridian move failover` continues with the users that it has",
+        );
+    }
+    // The arbiter's record can be older than what the home has sent.
     let (_, needs_auth) = cx.arbiter.successor_requirements();
-    if needs_auth && cx.health.lock().auth != Some(true) {
+    if needs_auth && !cx.parts.users.is_current() && cx.health.lock().auth != Some(true) {
         return refuse(
             format!("the home's etcd has authentication enabled, but {region}'s does not"),
-            "Create the home's users and roles there, then run `etcdctl auth enable`",
+            "Recover the home, or enable authentication there",
         );
     }
     match revision < required {

@@ -4,6 +4,7 @@
 
 mod clients;
 mod fault;
+mod users;
 mod verdict;
 
 use std::{
@@ -24,6 +25,7 @@ use tokio::time::sleep;
 
 use clients::{Clients, Counts, count};
 use fault::{Fault, Kind};
+use users::Administrator;
 
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 
@@ -56,7 +58,8 @@ async fn synchronous_sites_survive_every_fault() -> Result<()> {
     };
     let durability = std::env::var("MERIDIAN_DURABILITY").unwrap_or("standby".to_owned());
     let mut sites =
-        Deployment::start(2, &format!("durability = {durability:?}"), Some(&network)).await?;
+        Deployment::start_with_users(2, &format!("durability = {durability:?}"), Some(&network))
+            .await?;
     println!(
         "seed {}, durability {durability}, logs in {}",
         campaign.seed,
@@ -94,6 +97,7 @@ async fn synchronous_sites_survive_every_fault() -> Result<()> {
         "etcd registers, completed",
         "Consul registers, completed",
         "acknowledged inserts",
+        "changed users",
     ] {
         ensure!(
             run.summary.operations.get(label) > Some(&run.summary.rounds),
@@ -204,6 +208,8 @@ impl Run {
             REGIONS[home], REGIONS[in_sync]
         ));
         let clients = Clients::start(&self.sites, home, round, &mut self.rng).await?;
+        let region = self.rng.usize(..REGIONS.len());
+        let administrator = Administrator::start(&self.sites, self.roles, region, round).await?;
         let _attacker = self.attack()?;
         self.hold(1_500).await;
         let is_lossless = verdict::wait_for_promise(&self.sites, fault.other_regions()[0]).await?;
@@ -248,6 +254,10 @@ impl Run {
         if round % 3 == 0 {
             self.switch_over().await?;
         }
+        match administrator.check(&self.sites, self.roles).await {
+            Ok(users) => count(&mut self.summary.operations, "changed users", users),
+            Err(error) => self.report(&format!("{error:#}")),
+        }
         let violations = clients
             .check(
                 &mut self.sites,
@@ -287,13 +297,9 @@ impl Run {
                 address: self.sites.consul[self.roles.home],
             },
         );
-        let etcd = self
-            .sites
-            .url(home, part)
-            .trim_start_matches("http://")
-            .parse()?;
         Ok(Target {
-            etcd,
+            etcd: self.sites.address(home, part),
+            logs_in: true,
             consul: Some(consul),
             dns: None,
             zookeeper: None,

@@ -31,6 +31,7 @@ async fn start(home: &Cluster, name: &str, quotas: &str) -> Result<(ConsulGatewa
     let node = ConsulGateway::start(&plan, "").await?;
     let target = Target {
         etcd: node.gateway.client,
+        logs_in: false,
         consul: Some(node.consul),
         dns: None,
         zookeeper: Some(zookeeper),

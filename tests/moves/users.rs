@@ -1,12 +1,18 @@
-//! Watches across moves with authentication enabled. Each watcher has one stream, whose token is valid only
-//! at the home that issued it.
+//! Moves with authentication enabled: users, tokens, and watches that each have one stream.
 
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
-use meridian_etcd_api::etcdserverpb::WatchCreateRequest;
+use meridian_etcd_api::{
+    authpb::UserAddOptions,
+    etcdserverpb::{self as pb, WatchCreateRequest},
+};
 use meridian_tests::{
     client::Client,
+    deployment::{
+        Component::{self, Etcd, Gateway},
+        Deployment, NODE_USER, Roles, poll,
+    },
     expect,
     link::Node,
     regions::{Watcher, compare, home_events},
@@ -21,13 +27,152 @@ use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
     process::{Child, ChildStdin, ChildStdout, Command},
 };
-use tonic::Code;
 
 use crate::{
     failover::check_watch_cancellation,
     load::{PREFIX, Writer},
     permit, without_faults_with_auth,
 };
+
+const HUB: Component = Component::Hub(0);
+
+#[tokio::test]
+async fn users_and_tokens_follow_the_home() -> Result<()> {
+    let _permit = permit().await;
+    let mut sites = Deployment::start_with_users(1, "durability = \"standby\"", None).await?;
+    let result = check_users(&mut sites).await;
+    result.with_context(|| sites.keep_logs())
+}
+
+async fn check_users(sites: &mut Deployment) -> Result<()> {
+    let Roles { home, in_sync, .. } = sites.settle().await?;
+    let (third, admin) = (3 - home - in_sync, sites.connect(home, Gateway)?);
+    for user in ["ann", "bob", "eve", "fired", "reset"] {
+        users::add_reader(&admin, user, &["a", "b"]).await?;
+    }
+    let without_password = pb::AuthUserAddRequest {
+        name: "cert".into(),
+        options: Some(UserAddOptions { no_password: true }),
+        ..Default::default()
+    };
+    admin.user_add(without_password).await?;
+
+    // Changes that bypass the hub, at the home and at a standby, while another standby is away.
+    sites.server(third, HUB).kill();
+    users::set_password(&sites.connect(home, Etcd)?, "eve", "direct").await?;
+    users::add(&sites.connect(in_sync, Etcd)?, "intruder", "root").await?;
+    users::add(&admin, "late", "ann").await?;
+    sites.repair()?;
+    wait_for_equal_users(sites, home, ("eve", "direct")).await?;
+
+    // The standbys do not have the nodes' new password yet, so they must not store it.
+    sites.set_node_password(home, "rotated")?;
+    users::set_password(&sites.connect(home, Etcd)?, NODE_USER, "rotated").await?;
+    let is_refused = |status: &serde_json::Value| {
+        status["takeover"]["needs_operator"]
+            .to_string()
+            .contains("users")
+    };
+    sites
+        .wait_until(in_sync, "the standby refuses to take over", is_refused)
+        .await?;
+    sites
+        .wait_until(home, "no standby is in sync", |status| {
+            status["failover"]["in_sync"].is_null()
+        })
+        .await?;
+    for region in [in_sync, third] {
+        sites.set_node_password(region, "rotated")?;
+    }
+    wait_for_equal_users(sites, home, (NODE_USER, "rotated")).await?;
+    sites.settle().await?;
+
+    // These clients never log in again, and continue at a gateway that has not seen their login.
+    let (mut holders, gateway) = (Vec::new(), sites.connect_anonymously(third, Gateway)?);
+    for user in ["ann", "bob", "fired", "reset"] {
+        let token = users::token(&sites.connect_anonymously(home, Gateway)?, user).await?;
+        holders.push(gateway.with("token", &token)?);
+    }
+    users::reset_password(&admin, "reset").await?;
+    users::revoke(&admin, "ann", "b", "").await?;
+    users::delete(&admin, "fired").await?;
+    let mut expected = users::describe(&admin).await?;
+    users::set_password(&admin, "bob", "new").await?;
+    for part in [HUB, Etcd] {
+        sites.server(home, part).kill();
+    }
+    let check = async |sites: &Deployment, expected: &[String]| {
+        sites.write(third, "a", "moved").await?;
+        let found = users::describe(&sites.connect(third, Gateway)?).await?;
+        expect::same("users", &found[..], expected)?;
+        for (password, is_valid) in [("new", true), (PASSWORD, false)] {
+            expect::same(
+                password,
+                users::accepts(&gateway, "bob", password).await?,
+                is_valid,
+            )?;
+        }
+        holders[0].range(request::get("a")).await?;
+        let lease = holders[0].grant(60).await?;
+        let mut renewals = holders[0]
+            .stream::<_, pb::LeaseKeepAliveResponse>("/etcdserverpb.Lease/LeaseKeepAlive");
+        renewals.send(pb::LeaseKeepAliveRequest { id: lease });
+        ensure!(renewals.next().await?.ttl > 0);
+        ensure!(holders[0].range(request::get("b")).await.is_err());
+        for ended in &holders[1..] {
+            let error = ended
+                .lease_grant(request::lease(60))
+                .await
+                .err()
+                .map(|status| status.code());
+            expect::same("an ended token", error, Some(tonic::Code::Unauthenticated))?;
+        }
+        anyhow::Ok(())
+    };
+    check(sites, &expected)
+        .await
+        .context("after the failover")?;
+
+    sites.repair()?;
+    let second = sites.settle().await?.home;
+    users::add(&sites.connect(second, Etcd)?, "last", "ann").await?;
+    expected = users::describe(&sites.connect(second, Etcd)?).await?;
+    let args = ["switchover", "--to", REGIONS[home], "--allow-direct-writes"];
+    poll("a switchover succeeds", || sites.run_move(second, &args)).await?;
+    check(sites, &expected)
+        .await
+        .context("after the switchover")?;
+
+    sites.settle().await?;
+    admin.auth_disable(pb::AuthDisableRequest {}).await?;
+    for part in [HUB, Etcd] {
+        sites.server(home, part).kill();
+    }
+    poll("anyone can write", || gateway.write("a", "open"))
+        .await
+        .map(drop)
+}
+
+/// Waits until all clusters have the home's users, and accept this login.
+async fn wait_for_equal_users(
+    sites: &Deployment,
+    home: usize,
+    (user, password): (&str, &str),
+) -> Result<()> {
+    for (region, name) in REGIONS.iter().enumerate() {
+        poll(&format!("{name} has the home's users"), || async {
+            let (home, standby) = (sites.connect(home, Etcd)?, sites.connect(region, Etcd)?);
+            ensure!(users::accepts(&standby, user, password).await?);
+            expect::same(
+                "users",
+                users::describe(&standby).await?,
+                users::describe(&home).await?,
+            )
+        })
+        .await?;
+    }
+    Ok(())
+}
 
 /// Each target has issued no token yet.
 const MOVES: [(&str, &str); 2] = [("us", "eu"), ("eu", "ap")];
@@ -49,9 +194,7 @@ async fn check_watches(sites: &Sites) -> Result<()> {
         .map(|node| Writer::start(&node.region, &node.endpoint()))
         .collect();
     let (mut old, _) = WatchStream::start(&sites.nodes[2].connect()?, quiet()).await?;
-    for region in REGIONS {
-        users::add_reader(&sites.site(region).cluster.connect(0)?, "ann", &["a"]).await?;
-    }
+    users::add_reader(&sites.nodes[2].connect()?, "ann", &["a"]).await?;
     let gateway = Client::connect(&format!("http://{}", sites.nodes[2].client))?;
     let ann = users::login(&gateway, "ann").await?;
     let (mut limited, _) = WatchStream::start(&ann, watching::of_key("a")).await?;
@@ -96,13 +239,12 @@ async fn check_watches(sites: &Sites) -> Result<()> {
         revoked.cancel_reason.ends_with("permission denied"),
         "{revoked:?}"
     );
-    // A new watch with the old token ends the stream with the error that makes clients log in again.
+    // A stream keeps the token that it was opened with.
     old.create(quiet());
-    let (code, text) = old.wait_for_end(STAGE_TIMEOUT).await?;
-    ensure!(
-        code == Code::Unavailable && text.contains("log in"),
-        "{code:?} {text}"
-    );
+    let created = old.next().await?;
+    ensure!(created.created && !created.canceled, "{created:?}");
+    // A lockout gives one role other permissions at each site.
+    sites.site("us").run_verify().await?.expect_success()?;
     Ok(())
 }
 
@@ -121,7 +263,7 @@ async fn only_authenticated_watches_that_saw_a_lost_revision_are_cancelled() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn go_client_logs_in_again_and_keeps_its_watches() -> Result<()> {
+async fn go_client_keeps_its_watches() -> Result<()> {
     let _permit = permit().await;
     without_faults_with_auth(check_go_client).await
 }
@@ -138,7 +280,7 @@ async fn check_go_client(sites: &Sites) -> Result<()> {
         .await?;
     moved.expect_success().with_context(|| sites.log_tails())?;
     sites.wait_settled("eu").await?;
-    // The stream's token is not valid at eu.
+    // The stream's token is from us.
     go.send(&format!("watch go/2 --rev={from}\n")).await?;
     node.connect()?.put(request::put("go/2", "after")).await?;
     expect::same("seen", go.next_event().await?, "go/2 after".to_owned())?;

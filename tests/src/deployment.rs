@@ -9,6 +9,7 @@ use std::{
     fs::{self, File},
     io,
     net::SocketAddr,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -22,12 +23,13 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::{
-    client::Client,
+    client::{Client, PASSWORD, as_root},
     gateway::binary,
     pki::{Authority, NodeCertificate},
     plain_http, ports,
     process::{Process, clean_command, stdout_of},
     sites::REGIONS,
+    users,
     wait::{TIMEOUT, eventually, within},
 };
 
@@ -35,6 +37,9 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const DISK_BYTES: u64 = 2 << 30;
+
+/// The etcd user of all nodes in a deployment with authentication.
+pub const NODE_USER: &str = "node";
 
 /// A process of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,6 +119,7 @@ pub struct Deployment {
     clusters: Vec<MemberLayout>,
     hubs: usize,
     is_isolated: bool,
+    has_users: bool,
     dir: TempDir,
 }
 
@@ -123,6 +129,24 @@ impl Deployment {
     /// With a network, each site has its own file system. Without one, the arbiter has a single member, which
     /// belongs to region 0.
     pub async fn start(hubs: usize, move_lines: &str, network: Option<&Network>) -> Result<Self> {
+        Self::launch(hubs, move_lines, network, false).await
+    }
+
+    /// Like [`Self::start`], with authentication enabled at the first home. Clients log in as root.
+    pub async fn start_with_users(
+        hubs: usize,
+        move_lines: &str,
+        network: Option<&Network>,
+    ) -> Result<Self> {
+        Self::launch(hubs, move_lines, network, true).await
+    }
+
+    async fn launch(
+        hubs: usize,
+        move_lines: &str,
+        network: Option<&Network>,
+        has_users: bool,
+    ) -> Result<Self> {
         let mut this = Self {
             servers: BTreeMap::new(),
             consul: Vec::new(),
@@ -130,6 +154,7 @@ impl Deployment {
             clusters: Vec::new(),
             hubs,
             is_isolated: network.is_some(),
+            has_users: false,
             dir: TempDir::with_prefix("meridian-sites-")?,
         };
         let arbiter = (0..if this.is_isolated { REGIONS.len() } else { 1 })
@@ -151,6 +176,12 @@ impl Deployment {
             let client = this.connect(*region, *component)?;
             poll("etcd starts", || client.revision()).await?;
         }
+        if has_users {
+            let home = this.connect(0, Component::Etcd)?;
+            users::add(&home, NODE_USER, "root").await?;
+            users::enable_through(&home).await?;
+            this.has_users = true;
+        }
         let arbiter: Vec<_> = (0..arbiter.len())
             .map(|region| this.url(region, Component::Arbiter))
             .collect();
@@ -169,7 +200,11 @@ impl Deployment {
         cluster: &[MemberLayout],
     ) -> Result<()> {
         let mut command = member.command(&Release::newest()?.etcd, cluster);
-        command.args(["--max-request-bytes=1577000", "--pre-vote"]);
+        command.args([
+            "--max-request-bytes=1577000",
+            "--pre-vote",
+            "--bcrypt-cost=4",
+        ]);
         self.add(region, component, command, member.client, None)
     }
 
@@ -182,16 +217,22 @@ impl Deployment {
             sites += &format!("{name} = {:?}\n", hubs[region]);
         }
         for (region, region_name) in REGIONS.iter().enumerate() {
+            let (mut login, mut consul_login) = (String::new(), String::new());
+            if self.has_users {
+                let file = self.set_node_password(region, PASSWORD)?;
+                login = format!("user = {NODE_USER:?}\npassword_file = {file:?}\n");
+                consul_login = format!("{login}allow_open = true\n");
+            }
             for component in self.hubs().chain([Component::Gateway]) {
                 let ([client, admin, link, consul], name) =
                     (free_addresses(region)?, name(component));
                 let (certificate, role) = if let Component::Hub(n) = component {
                     let (etcd, state) = (
-                        self.url(region, Component::Etcd),
+                        format!("http://{}", self.address(region, Component::Etcd)),
                         self.disk(region).join(&name),
                     );
                     let role = format!(
-                        "[home]\nendpoints = [{etcd:?}]\n[hub]\nlisten = {:?}\n\
+                        "[home]\nendpoints = [{etcd:?}]\n{login}[hub]\nlisten = {:?}\n\
                          [move]\nfirst = {:?}\nstate_dir = {state:?}\nlisten = \"{link}\"\n{move_lines}\n\
                          [move.sites]\n{sites}",
                         hubs[region][n], REGIONS[0]
@@ -200,7 +241,7 @@ impl Deployment {
                 } else {
                     self.consul.push(consul);
                     let role = format!(
-                        "hubs = {:?}\nlisten = \"{link}\"\n[gateway.consul]\nhttp = \"{consul}\"\n",
+                        "hubs = {:?}\nlisten = \"{link}\"\n[gateway.consul]\nhttp = \"{consul}\"\n{consul_login}",
                         hubs.concat()
                     );
                     (NodeCertificate::node(region_name, &name), role)
@@ -356,8 +397,29 @@ impl Deployment {
             .expect("the deployment has this process")
     }
 
+    /// Writes the password file of a region's nodes, and returns its path.
+    pub fn set_node_password(&self, region: usize, password: &str) -> Result<PathBuf> {
+        let file = self.dir().join(format!("{}.password", REGIONS[region]));
+        fs::write(&file, password)?;
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
+        Ok(file)
+    }
+
+    pub fn address(&self, region: usize, component: Component) -> SocketAddr {
+        self.servers[&(region, component)].client
+    }
+
     pub fn url(&self, region: usize, component: Component) -> String {
-        format!("http://{}", self.servers[&(region, component)].client)
+        let url = format!("http://{}", self.address(region, component));
+        match self.has_users && component != Component::Arbiter {
+            true => as_root(&url),
+            false => url,
+        }
+    }
+
+    /// Returns a client that does not log in.
+    pub fn connect_anonymously(&self, region: usize, component: Component) -> Result<Client> {
+        Client::connect(&format!("http://{}", self.address(region, component)))
     }
 
     pub fn connect(&self, region: usize, component: Component) -> Result<Client> {

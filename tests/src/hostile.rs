@@ -30,7 +30,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{client::Client, consul::Consul, plain_http, request};
+use crate::{
+    client::{Client, as_root},
+    consul::Consul,
+    plain_http, request,
+};
 
 const SMALL: Bytes = Bytes::from_static(b"hostile/small/");
 const LARGE: &str = "hostile/large";
@@ -41,6 +45,8 @@ const BATCH: usize = 64;
 #[derive(Clone, Debug)]
 pub struct Target {
     pub etcd: SocketAddr,
+    /// Whether gRPC clients log in as root.
+    pub logs_in: bool,
     pub consul: Option<Consul>,
     pub dns: Option<SocketAddr>,
     pub zookeeper: Option<SocketAddr>,
@@ -366,7 +372,8 @@ impl Target {
     }
 
     pub fn connect(&self) -> Result<Client> {
-        Client::connect(&format!("http://{}", self.etcd))
+        let url = format!("http://{}", self.etcd);
+        Client::connect(&if self.logs_in { as_root(&url) } else { url })
     }
 
     pub async fn open_session(&self) -> Result<ZooKeeper> {

@@ -84,13 +84,56 @@ pub async fn revoke<K: Into<Bytes>>(
 
 /// Sets the same password again, which invalidates the user's tokens.
 pub async fn reset_password(admin: &Client, user: &str) -> Result<()> {
+    set_password(admin, user, PASSWORD).await
+}
+
+pub async fn set_password(admin: &Client, user: &str, password: &str) -> Result<()> {
     let request = pb::AuthUserChangePasswordRequest {
         name: user.to_owned(),
-        password: PASSWORD.to_owned(),
+        password: password.to_owned(),
         ..Default::default()
     };
     admin.user_change_password(request).await?;
     Ok(())
+}
+
+pub async fn delete(admin: &Client, user: &str) -> Result<()> {
+    admin
+        .user_delete(pb::AuthUserDeleteRequest { name: user.into() })
+        .await?;
+    Ok(())
+}
+
+/// Whether etcd accepts this password.
+pub async fn accepts(client: &Client, user: &str, password: &str) -> Result<bool> {
+    let (name, password) = (user.to_owned(), password.to_owned());
+    match client
+        .authenticate(pb::AuthenticateRequest { name, password })
+        .await
+    {
+        Err(status) if status.message().contains("authentication failed") => Ok(false),
+        result => Ok(result.map(|_| true)?),
+    }
+}
+
+/// Describes all users and roles.
+pub async fn describe(admin: &Client) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    for name in admin.user_list(pb::AuthUserListRequest {}).await?.users {
+        let user = admin
+            .user_get(pb::AuthUserGetRequest { name: name.clone() })
+            .await?;
+        lines.push(format!("user {name}: {:?}", user.roles));
+    }
+    let roles: Response<pb::AuthRoleListResponse> =
+        admin.unary("/etcdserverpb.Auth/RoleList", ()).await?;
+    for name in roles.into_inner().roles {
+        let role = admin
+            .role_get(pb::AuthRoleGetRequest { role: name.clone() })
+            .await?;
+        lines.push(format!("role {name}: {:?}", role.perm));
+    }
+    Ok(lines)
 }
 
 /// Logs in and returns the token.

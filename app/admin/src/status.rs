@@ -193,6 +193,7 @@ impl NodeStatus {
                     obstacle.map(|obstacle| format!("this standby cannot take over: {obstacle}")),
                 );
             }
+            all.extend(mirror.users_problem.clone());
             // The warning is refreshed twice a minute; the mirror may have caught up since.
             all.extend(
                 mirror

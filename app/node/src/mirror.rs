@@ -20,6 +20,7 @@ use crate::{
 /// A mirror with the connections to both of its clusters.
 pub struct MirrorPlan {
     config: MirrorConfig,
+    copies_users: bool,
     source: Source,
     standby: Standby,
     verification: Verification,
@@ -45,6 +46,7 @@ impl MirrorPlan {
             connect_cluster(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
         Ok(Self {
             config: mirror_config(mirror)?,
+            copies_users: mirror.users,
             verification: Verification::new(
                 mirror,
                 (conf.roles.home(), login),
@@ -65,6 +67,7 @@ impl MirrorPlan {
                 mode: MirrorMode::Parity,
                 lease_hold: Duration::from_secs(3600),
             },
+            copies_users: false,
             verification: Verification::between(&source.home, &standby),
             source,
             standby,
@@ -73,7 +76,11 @@ impl MirrorPlan {
 
     /// Starts the mirror; it runs as long as `tasks`.
     pub(crate) fn start(self, tasks: &TaskGroup) -> RunningMirror {
+        let (home, standby) = (self.source.home.clone(), self.standby.cluster.clone());
         let mirror = Arc::new(Mirror::start(self.config, self.source, self.standby, tasks));
+        if self.copies_users {
+            mirror.copy_users(home, standby);
+        }
         let (verification, tracker, tasks) =
             (self.verification, mirror.tracker().clone(), tasks.clone());
         let verify =

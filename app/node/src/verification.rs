@@ -51,6 +51,7 @@ pub struct VerifyRequest {
 #[derive(Clone)]
 pub struct Verification {
     subject: Subject,
+    mirrors_users: bool,
     home: Cluster,
     standby: Standby,
     /// The home's endpoints, for hashing each member. `None` unless this node connects directly to the home.
@@ -113,6 +114,7 @@ impl Verification {
         };
         Ok(Self {
             subject,
+            mirrors_users: mirror.users,
             home: home.clone(),
             standby: standby.clone(),
             endpoints: endpoints.cloned(),
@@ -120,10 +122,11 @@ impl Verification {
         })
     }
 
-    /// Compares a standby at parity with its home.
+    /// Compares a standby at parity with its home, including their users.
     pub fn between(home: &Cluster, standby: &Standby) -> Self {
         Self {
             subject: Subject::Parity,
+            mirrors_users: true,
             home: home.clone(),
             standby: standby.clone(),
             endpoints: None,
@@ -200,6 +203,7 @@ impl Verification {
         let hashkv = request.hashkv.then(|| self.members(tasks)).transpose()?;
         Ok(Options {
             hashkv,
+            mirrors_users: self.mirrors_users,
             ..Options::of(self.subject.clone())
         })
     }

@@ -127,6 +127,7 @@ impl CachedPolicy {
             version: self.version,
             has_revision: self.revision.is_some(),
             token_ttl_seconds: ttl.seconds.max(1),
+            has_token_expired: ttl.has_expired,
             ..AuthPolicy::default()
         };
         if request.known_version == self.version {
@@ -163,14 +164,22 @@ impl CachedPolicy {
 #[derive(Default)]
 struct TokenTtlProbe {
     seconds: u32,
+    has_expired: bool,
     test: Option<TestToken>,
     next_step: Option<Instant>,
 }
 
 struct TestToken {
     token: Vec<u8>,
+    /// The token that this node has used meanwhile. A restart or a new password ends both.
+    busy_token: Option<Vec<u8>>,
     last_used: Instant,
     survived_seconds: u32,
+}
+
+async fn current_token(cluster: &Cluster) -> Option<Vec<u8>> {
+    let metadata = cluster.login_metadata().await.ok()?;
+    Some(metadata.get("token")?.as_bytes().to_vec())
 }
 
 impl TokenTtlProbe {
@@ -184,13 +193,13 @@ impl TokenTtlProbe {
     /// Returns the next idle time, or `None` when the measurement has ended.
     async fn step(&mut self, cluster: &Cluster) -> Option<Duration> {
         let Some(mut test) = self.test.take() else {
-            let second_login = cluster.with_home(cluster.home().clone());
-            let metadata = second_login.login_metadata().await.ok()?;
-            let token = metadata.get("token")?.as_bytes().to_vec();
+            let token = current_token(&cluster.with_home(cluster.home().clone())).await?;
+            let busy_token = current_token(cluster).await;
             // A JWT has three parts and states its own expiry.
             let is_simple = token.split(|byte| *byte == b'.').count() == 2;
             self.test = is_simple.then(|| TestToken {
                 token,
+                busy_token,
                 last_used: Instant::now(),
                 survived_seconds: 0,
             });
@@ -201,12 +210,14 @@ impl TokenTtlProbe {
         if let Err(error) = (TokenCheck { home, token }).read_index(&[]).await {
             if error.code == Code::Unauthenticated {
                 self.seconds = test.survived_seconds;
+                self.has_expired = test.busy_token == current_token(cluster).await;
             }
             return None;
         }
         // etcd deletes expired tokens only once a second.
         test.survived_seconds = (idle.as_secs() as u32).saturating_sub(1);
         test.last_used = Instant::now();
+        self.has_expired &= test.survived_seconds <= self.seconds;
         self.seconds = self.seconds.max(test.survived_seconds);
         self.test = (idle < IDLE_MAX).then_some(test);
         self.test.is_some().then(|| (idle * 2).min(IDLE_MAX))

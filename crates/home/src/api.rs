@@ -177,6 +177,9 @@ pub struct AuthPolicy {
     /// All roles.
     #[prost(message, repeated, tag = "5")]
     pub roles: Vec<PolicyRole>,
+    /// Whether a token has expired after about twice `token_ttl_seconds`. Otherwise the TTL may be much longer.
+    #[prost(bool, tag = "6")]
+    pub has_token_expired: bool,
 }
 
 /// A user in an [`AuthPolicy`].

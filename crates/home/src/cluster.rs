@@ -11,6 +11,7 @@ mod maintenance;
 
 mod proposer;
 mod read;
+mod users;
 mod write;
 
 use std::sync::Arc;
@@ -33,6 +34,7 @@ pub use login::Login;
 pub use maintenance::*;
 pub use proposer::{PeerPortError, Proposer, ProposerError, RaftPort};
 pub use read::*;
+pub use users::{AuthVersion, DIRECT_ROLE, KnownUsers, UserCache, UserChange, Users};
 pub use write::*;
 
 pub use crate::api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
@@ -45,6 +47,7 @@ pub struct Cluster {
     peer_port: Option<Arc<dyn RaftPort>>,
     durability: Durability,
     send_by: Option<Arc<dyn Fn() -> Deadline + Send + Sync>>,
+    users: Arc<UserCache>,
 }
 
 impl Cluster {
@@ -57,6 +60,7 @@ impl Cluster {
             peer_port: None,
             durability: Durability::Home,
             send_by: None,
+            users: Arc::default(),
         }
     }
 
@@ -95,6 +99,20 @@ impl Cluster {
         }
     }
 
+    /// Returns a client that shares its copy of the users with `other`, a client of the same cluster.
+    #[must_use]
+    pub fn with_users_of(&self, other: &Self) -> Self {
+        Self {
+            users: other.users.clone(),
+            ..self.clone()
+        }
+    }
+
+    /// The copy of the cluster's users, which follows the changes of this client and its clones.
+    pub fn users(&self) -> &Arc<UserCache> {
+        &self.users
+    }
+
     /// The underlying home.
     pub fn home(&self) -> &Arc<dyn Home> {
         &self.home
@@ -130,12 +148,16 @@ impl Cluster {
     where
         R: Message + Default,
     {
-        let message = Bytes::from(request.encode_to_vec());
+        decode(
+            self.call_encoded(method, request.encode_to_vec().into())
+                .await?,
+        )
+    }
+
+    async fn call_encoded(&self, method: Method, message: Bytes) -> Result<Bytes, CallError> {
         match self.send(method, message.clone()).await {
-            Err(error) if self.discard_rejected_token(&error) => {
-                decode(self.send(method, message).await?)
-            }
-            response => decode(response?),
+            Err(error) if self.discard_rejected_token(&error) => self.send(method, message).await,
+            response => response,
         }
     }
 

@@ -36,10 +36,7 @@ pub fn parse(value: &[u8]) -> Option<Durability> {
 /// Whether a standby can confirm the effect of a write with this method.
 pub fn is_mirrored(method: Method) -> bool {
     method != Method::KvCompact
-        && !matches!(
-            method.service(),
-            Service::Auth | Service::Cluster | Service::Maintenance
-        )
+        && !matches!(method.service(), Service::Cluster | Service::Maintenance)
 }
 
 /// Returns the highest revision that a response depends on. `None` if the header's revision may be too low:

@@ -87,7 +87,8 @@ impl StreamKind {
     fn message_bytes_max(self) -> usize {
         match self {
             Self::Snapshot | Self::WatchRange => 4 << 20,
-            Self::Site => UNMETERED_BYTES,
+            // All users of the home. Only hubs can send these.
+            Self::Site => 32 << 20,
             _ => 256 << 10,
         }
     }

@@ -110,7 +110,7 @@ fn check_options(call: &Call<'_>) -> Result<(), Failure> {
         && call.method.is_write()
         && !durability::is_mirrored(call.method)
     {
-        let text = "meridian: metadata meridian-durability=standby applies only to writes of keys and leases. Omit it for this call";
+        let text = "meridian: metadata meridian-durability=standby applies only to writes of keys, leases and users. Omit it for this call";
         return Err(Failure::new(Code::InvalidArgument, text));
     }
     Ok(())

@@ -5,7 +5,7 @@
 //! and then update the meta pages, so they are atomic. Damaged input causes an error, never a panic
 //! or a loop.
 
-use std::{fs::File, io, os::unix::fs::FileExt};
+use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt};
 
 use bytes::BufMut;
 use meridian_keyspace::fnv1a;
@@ -53,13 +53,13 @@ const CYCLE: DatabaseError = DatabaseError::Invalid("its pages form a cycle");
 
 /// A key and its value. The value can be a nested bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
-    pub(super) is_bucket: bool,
-    pub(super) key: Vec<u8>,
-    pub(super) value: Vec<u8>,
+pub(crate) struct Entry {
+    pub(crate) is_bucket: bool,
+    pub(crate) key: Vec<u8>,
+    pub(crate) value: Vec<u8>,
 }
 
-pub(super) enum Bucket {
+pub(crate) enum Bucket {
     Root(u64),
     Inline(Vec<u8>),
 }
@@ -75,7 +75,7 @@ struct Meta {
 }
 
 impl Meta {
-    fn read(file: &File, offset: u64) -> Result<Self> {
+    fn read(file: &impl FileExt, offset: u64) -> Result<Self> {
         let mut bytes = [0; 64];
         file.read_exact_at(&mut bytes, offset + PAGE_HEADER_BYTES as u64)?;
         let field = |at, len| number(&bytes, at, len);
@@ -112,13 +112,13 @@ impl Meta {
 }
 
 /// A database file that no other process writes to.
-pub(super) struct Database<'a> {
-    file: &'a File,
+pub(crate) struct Database<'a, F = File> {
+    file: &'a F,
     meta: Meta,
 }
 
-impl<'a> Database<'a> {
-    pub(super) fn open(file: &'a File) -> Result<Self> {
+impl<'a, F: FileExt> Database<'a, F> {
+    pub(crate) fn open(file: &'a F) -> Result<Self> {
         let first = match Meta::read(file, 0) {
             Err(error @ DatabaseError::Io(_)) => return Err(error),
             meta => meta.ok(),
@@ -131,12 +131,12 @@ impl<'a> Database<'a> {
     }
 
     /// Returns the size of all pages. The file can be longer.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.meta.pages * self.meta.page_bytes
     }
 
     /// Returns a top-level bucket.
-    pub(super) fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>> {
+    pub(crate) fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>> {
         let Some(entry) = self.get(&Bucket::Root(self.meta.root), name)? else {
             return Ok(None);
         };
@@ -149,7 +149,7 @@ impl<'a> Database<'a> {
     }
 
     /// Finds a key by scanning the whole bucket.
-    pub(super) fn get(&self, bucket: &Bucket, key: &[u8]) -> Result<Option<Entry>> {
+    pub(crate) fn get(&self, bucket: &Bucket, key: &[u8]) -> Result<Option<Entry>> {
         let mut found = None;
         self.for_each(bucket, |entry| {
             if entry.key == key {
@@ -161,7 +161,7 @@ impl<'a> Database<'a> {
     }
 
     /// Visits all entries in key order. The bucket's values must be small.
-    pub(super) fn for_each(
+    pub(crate) fn for_each(
         &self,
         bucket: &Bucket,
         mut visit: impl FnMut(Entry) -> Result<()>,
@@ -189,7 +189,7 @@ impl<'a> Database<'a> {
     }
 
     /// Returns the last key without reading any values, which can be large.
-    pub(super) fn last_key(&self, bucket: &Bucket) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn last_key(&self, bucket: &Bucket) -> Result<Option<Vec<u8>>> {
         let mut id = match bucket {
             Bucket::Root(id) => *id,
             Bucket::Inline(page) => {
@@ -234,9 +234,11 @@ impl<'a> Database<'a> {
         self.file.read_exact_at(&mut bytes, start + offset)?;
         Ok(bytes)
     }
+}
 
+impl Database<'_> {
     /// Atomically creates or replaces a top-level bucket.
-    pub(super) fn put_bucket(mut self, name: &[u8], entries: Vec<Entry>) -> Result<()> {
+    pub(crate) fn put_bucket(mut self, name: &[u8], entries: Vec<Entry>) -> Result<()> {
         let (mut buckets, mut sequence) = (Vec::new(), 0);
         self.for_each(&Bucket::Root(self.meta.root), |entry| {
             if entry.key == name {
@@ -336,6 +338,77 @@ impl<'a> Database<'a> {
     }
 }
 
+/// A database that arrives as a stream, without the pages of the bucket `key`. Those are almost all of it.
+#[derive(Default)]
+pub(crate) struct PagesWithoutKeys {
+    page_bytes: usize,
+    /// By offset.
+    pages: BTreeMap<u64, Vec<u8>>,
+    incomplete: Vec<u8>,
+    next_id: u64,
+    /// The pages before this one continue a page that was kept.
+    keep_until: u64,
+}
+
+impl PagesWithoutKeys {
+    /// Adds the next bytes of the file.
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<()> {
+        self.incomplete.extend(bytes);
+        if self.page_bytes == 0 {
+            let Ok(size) = number(&self.incomplete, PAGE_HEADER_BYTES as u64 + 8, 4) else {
+                return Ok(());
+            };
+            self.page_bytes = (512..=1 << 20)
+                .contains(&size)
+                .then_some(size as usize)
+                .ok_or(DAMAGED)?;
+            self.keep_until = 2;
+        }
+        // Each page is judged alone, because the header of a free page can claim pages that are in use again.
+        for page in self.incomplete.chunks_exact(self.page_bytes) {
+            let kind = page_kind(page)?;
+            if number(page, 0, 8)? == self.next_id
+                && matches!(kind, BRANCH_PAGE | LEAF_PAGE)
+                && !starts_with_revision(page, kind).unwrap_or(false)
+            {
+                let overflow = number(page, 12, 4)?.min(READ_BYTES_MAX / self.page_bytes as u64);
+                self.keep_until = self.keep_until.max(self.next_id + 1 + overflow);
+            }
+            if self.next_id < self.keep_until {
+                self.pages
+                    .insert(self.next_id * self.page_bytes as u64, page.to_vec());
+            }
+            self.next_id += 1;
+        }
+        let complete = self.incomplete.len() / self.page_bytes * self.page_bytes;
+        self.incomplete.drain(..complete);
+        Ok(())
+    }
+}
+
+/// Whether the page's first key is a revision: `main` u64, an underscore, `sub` u64, and a mark if it is a deletion.
+fn starts_with_revision(page: &[u8], kind: u16) -> Result<bool> {
+    let at = element_offset(0) + if kind == LEAF_PAGE { 4 } else { 0 };
+    let key = slice(
+        page,
+        element_offset(0) + number(page, at, 4)?,
+        number(page, at + 4, 4)?,
+    )?;
+    Ok(element_count(page)? > 0 && matches!(key.len(), 17 | 18) && key[0] == 0 && key[8] == b'_')
+}
+
+impl FileExt for PagesWithoutKeys {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        let page = self.pages.range(..=offset).next_back();
+        let rest = page.and_then(|(start, page)| page.get((offset - start) as usize..));
+        io::Read::read(&mut rest.unwrap_or_default(), buffer)
+    }
+
+    fn write_at(&self, _: &[u8], _: u64) -> io::Result<usize> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
 fn slice(bytes: &[u8], at: u64, len: u64) -> Result<&[u8]> {
     bytes.get(at as usize..(at + len) as usize).ok_or(DAMAGED)
 }
@@ -419,6 +492,44 @@ mod tests {
         for count in [0, 1, 117, 118, 5_000, 60_000] {
             assert!(is_intact(&Database::temporary(count), count).unwrap());
         }
+    }
+
+    #[test]
+    fn stream_keeps_all_but_the_pages_of_keys() {
+        let file = Database::temporary(5_000);
+        let revisions = (0..2_000u64).map(|main| Entry {
+            is_bucket: false,
+            key: [&main.to_be_bytes()[..], b"_", &[0; 8]].concat(),
+            value: vec![2; 3_000],
+        });
+        let large = Entry {
+            is_bucket: false,
+            key: b"role".to_vec(),
+            value: vec![1; 20_000],
+        };
+        for (name, entries) in [
+            (&b"revisions"[..], revisions.collect()),
+            (b"roles", vec![large.clone()]),
+        ] {
+            Database::open(&file)
+                .unwrap()
+                .put_bucket(name, entries)
+                .unwrap();
+        }
+        let (mut bytes, mut pages) = (Vec::new(), PagesWithoutKeys::default());
+        io::Read::read_to_end(&mut &file, &mut bytes).unwrap();
+        bytes
+            .chunks(1_000)
+            .for_each(|part| pages.push(part).unwrap());
+        assert!(pages.pages.len() * 4096 < bytes.len() / 20);
+        let database = Database::open(&pages).unwrap();
+        let get = |name: &[u8], key: &[u8]| {
+            database
+                .get(&database.bucket(name).unwrap().unwrap(), key)
+                .unwrap()
+        };
+        assert_eq!(get(b"roles", b"role"), Some(large));
+        assert!(get(b"key", &700u64.to_be_bytes()).is_some());
     }
 
     #[test]

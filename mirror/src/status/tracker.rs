@@ -160,6 +160,9 @@ pub struct MirrorStatus {
     pub last_verify: Option<VerifySummary>,
     /// The home's compactions.
     pub compaction: CompactionStatus,
+    /// Why the standby lacks the home's users, if `mirror.users` is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub users_problem: Option<String>,
 }
 
 /// The status shared by a mirror's tasks. Clones refer to the same status.
@@ -303,6 +306,10 @@ impl StatusTracker {
         inner.standby_rate.record(Instant::now(), mirrored.get());
         inner.complete_probes();
         inner.position.send_replace(mirrored);
+    }
+
+    pub(crate) fn set_users_problem(&self, problem: Option<String>) {
+        self.0.lock().status.users_problem = problem;
     }
 
     pub(crate) fn set_leases_held(&self, count: usize) {

@@ -1,15 +1,20 @@
-//! Compares users, roles and permissions. They cannot be mirrored, because etcd does not reveal
-//! passwords.
+//! Compares users, roles and permissions. If they are mirrored, it also compares the hashes of passwords.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
+    time::Duration,
 };
 
-use meridian_home::cluster::{AuthInventory, Cluster};
+use meridian_home::cluster::{AuthInventory, Cluster, DIRECT_ROLE};
 use serde::{Deserialize, Serialize};
 
-use crate::clusters::Side;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    clusters::Side,
+    users::{UserStore, UsersError},
+};
 
 /// The result of comparing users and roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +43,61 @@ pub enum AuthComparison {
 
 const DRIFT_MAX: usize = 200;
 
-pub(super) async fn compare_auth(home: &Cluster, standby: &Cluster) -> AuthComparison {
+/// How long a mirror of users gets to copy a change that was made during the comparison.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+pub(super) async fn compare_auth(
+    home: &Cluster,
+    standby: &Cluster,
+    is_mirrored: bool,
+) -> AuthComparison {
+    let stores = [home, standby].map(|cluster| UserStore::new(cluster.clone()));
+    let mut deadline = None;
+    loop {
+        if !is_mirrored {
+            break;
+        }
+        let (home, standby) = match tokio::join!(stores[0].read(), stores[1].read()) {
+            (Err(UsersError::Unsupported), _) | (_, Err(UsersError::Unsupported)) => break,
+            (home, standby) => (home, standby),
+        };
+        let comparison = match (home, standby) {
+            (Ok((_, home)), Ok((_, standby))) => {
+                let mut lines = Vec::new();
+                if !standby.changes_to(&home).is_empty() {
+                    lines = drift(&home.inventory, &standby.inventory);
+                    let shared = home
+                        .inventory
+                        .users
+                        .keys()
+                        .filter(|name| standby.inventory.users.contains_key(*name));
+                    let other = shared
+                        .filter(|name| home.passwords.get(*name) != standby.passwords.get(*name));
+                    lines.extend(
+                        other
+                            .take(DRIFT_MAX)
+                            .map(|name| format!("user {name} has another password on the standby")),
+                    );
+                }
+                compared(&home.inventory, &standby.inventory, lines)
+            }
+            (Err(error), _) => AuthComparison::Unreadable {
+                side: Side::Home,
+                reason: error.to_string(),
+            },
+            (_, Err(error)) => AuthComparison::Unreadable {
+                side: Side::Standby,
+                reason: error.to_string(),
+            },
+        };
+        let is_equal =
+            matches!(&comparison, AuthComparison::Compared { drift, .. } if drift.is_empty());
+        if is_equal || Instant::now() > *deadline.get_or_insert(Instant::now() + SETTLE_TIMEOUT) {
+            return comparison;
+        }
+        sleep(RETRY_DELAY).await;
+    }
     let (home, standby) = tokio::join!(home.auth_inventory(), standby.auth_inventory());
     let unreadable = |side: Side, error: &dyn Display| AuthComparison::Unreadable {
         side,
@@ -49,11 +108,21 @@ pub(super) async fn compare_auth(home: &Cluster, standby: &Cluster) -> AuthCompa
     match (home, standby) {
         (Err(error), _) => unreadable(Side::Home, &error),
         (_, Err(error)) => unreadable(Side::Standby, &error),
-        (Ok(home), Ok(standby)) => AuthComparison::Compared {
-            home_users: home.users.len() as u64,
-            standby_users: standby.users.len() as u64,
-            drift: drift(&home, &standby),
-        },
+        (Ok(mut home), Ok(mut standby)) => {
+            // A lockout gives this role other permissions at each site.
+            for inventory in [&mut home, &mut standby] {
+                inventory.roles.remove(DIRECT_ROLE);
+            }
+            compared(&home, &standby, drift(&home, &standby))
+        }
+    }
+}
+
+fn compared(home: &AuthInventory, standby: &AuthInventory, drift: Vec<String>) -> AuthComparison {
+    AuthComparison::Compared {
+        home_users: home.users.len() as u64,
+        standby_users: standby.users.len() as u64,
+        drift,
     }
 }
 

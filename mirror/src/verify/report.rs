@@ -36,6 +36,9 @@ pub struct Report {
     pub differences: Vec<Difference>,
     /// Users, roles and permissions.
     pub auth: AuthComparison,
+    /// Whether the users must be equal.
+    #[serde(default)]
+    pub mirrors_users: bool,
     /// The comparison of etcd's own hashes.
     pub hashkv: HashComparison,
     /// How often a compaction forced the verification to start over.
@@ -111,13 +114,24 @@ pub enum Fault {
 }
 
 impl Report {
-    /// Returns whether the keys are equal, and the hashes too if they were requested. Users and
-    /// roles do not count, because they are not mirrored.
+    /// Returns whether the keys are equal, the hashes if they were requested, and the users if they are mirrored.
     pub fn is_proven(&self) -> bool {
-        self.counts.keys == 0 && self.hashkv.is_proven()
+        self.counts.keys == 0 && self.hashkv.is_proven() && self.users_problem().is_none()
     }
 
-    /// Returns whether the keys or the hashes differ.
+    fn users_problem(&self) -> Option<&'static str> {
+        match &self.auth {
+            _ if !self.mirrors_users => None,
+            AuthComparison::Compared { drift, .. } => {
+                (!drift.is_empty()).then_some("DIFFERENT: users, passwords or roles")
+            }
+            AuthComparison::NotCompared | AuthComparison::Unreadable { .. } => {
+                Some("the users could not be compared")
+            }
+        }
+    }
+
+    /// Returns whether the keys or the hashes differ, which needs a rebuild. Users are repaired by their mirror.
     pub fn is_different(&self) -> bool {
         self.counts.keys > 0 || self.hashkv.is_different()
     }
@@ -143,6 +157,10 @@ impl Report {
                 "DIFFERENT: {} keys of {} at revision {}: {}",
                 self.counts.keys, self.home_keys, self.home_revision, self.counts
             )
+        };
+        let keys = match self.users_problem() {
+            Some(users) => format!("{users}; keys {keys}"),
+            None => keys,
         };
         match self.hashkv.result() {
             Some(hashes) => format!("{keys}; {hashes}"),

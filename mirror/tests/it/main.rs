@@ -9,4 +9,5 @@ mod logical;
 mod parity;
 mod promote;
 mod support;
+mod users;
 mod verify;

@@ -338,6 +338,20 @@ async fn users_roles_and_permissions_that_differ_are_reported() {
         "role app has permission readwrite /a to /b only on the home",
     ];
     assert_eq!(drift, &expected);
+
+    // Each cluster has hashed root's password itself.
+    let options = Options {
+        mirrors_users: true,
+        ..options
+    };
+    let report = run(&as_root, &pair.standby, &options, &quiet)
+        .await
+        .unwrap();
+    assert!(!report.is_proven() && !report.is_different(), "{report:#?}");
+    assert!(
+        format!("{:?}", report.auth).contains("user root has another password"),
+        "{report:#?}"
+    );
 }
 
 /// Writes the copies and a checkpoint for the home's revision.

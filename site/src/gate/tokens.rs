@@ -14,8 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-/// The metadata keys for gRPC and JSON clients.
-const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
+use crate::{logins::TOKEN_KEYS, user_state::UserState};
 
 /// A hundred times etcd's usual response time. A false rejection only costs the client a login.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -24,6 +23,7 @@ const INVALID_TOKEN: &str = "meridian-probe";
 
 pub(super) struct TokenChecker {
     etcd: Arc<dyn Home>,
+    users: Arc<UserState>,
     /// A raft index that the home has reached, and the epoch for which that holds. In a later epoch, the home
     /// may be a rebuilt cluster with a lower index.
     applied: Mutex<(Epoch, u64)>,
@@ -37,9 +37,10 @@ enum ProbeResult {
 }
 
 impl TokenChecker {
-    pub(super) fn new(etcd: Arc<dyn Home>) -> Self {
+    pub(super) fn new(etcd: Arc<dyn Home>, users: Arc<UserState>) -> Self {
         Self {
             etcd,
+            users,
             applied: Mutex::default(),
         }
     }
@@ -50,6 +51,8 @@ impl TokenChecker {
         // etcd ignores an old token on a login request.
         call.method != Method::AuthAuthenticate
             && index_of(&call.metadata).is_some_and(|index| !self.is_applied(epoch, index))
+            // A known token is from this home, or is replaced.
+            && self.users.logins.find(&call.metadata).is_none()
     }
 
     /// Checks a token that [may block](TokenChecker::may_block). On error, the call must not be sent.

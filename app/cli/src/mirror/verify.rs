@@ -236,12 +236,18 @@ fn describe(report: &Report) -> String {
         AuthComparison::NotCompared => {}
         AuthComparison::Compared {
             home_users, drift, ..
-        } if drift.is_empty() => lines.push(format!(
-            "users and roles are the same ({home_users} users); passwords cannot be \
-             compared"
-        )),
+        } if drift.is_empty() => {
+            lines.push(format!("users and roles are the same ({home_users} users)"))
+        }
         AuthComparison::Compared { drift, .. } => {
-            lines.push("users and roles differ. They are not mirrored; fix them manually:".into());
+            lines.push(match report.mirrors_users {
+                true => "users and roles differ; `meridian status` shows why they are not copied:"
+                    .into(),
+                false => {
+                    "users and roles differ; a mirror at parity copies them if mirror.users is set:"
+                        .into()
+                }
+            });
             lines.extend(drift.iter().map(indented));
         }
         AuthComparison::Unreadable { side, reason } => lines.push(format!(

@@ -15,14 +15,13 @@ use meridian_etcd_api::{
         {self},
     },
     etcdserverpb::{
-        AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleGetRequest, AuthRoleGetResponse,
-        AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest,
-        AuthRoleListResponse, AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse,
+        AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleListRequest, AuthRoleListResponse,
         AuthUserGetRequest, AuthUserGetResponse, AuthUserListRequest, AuthUserListResponse,
         RangeRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request,
     },
 };
 use prost::Message;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::{Code, metadata::AsciiMetadataValue};
 
@@ -37,7 +36,7 @@ const CONCURRENT_CALLS: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Users and roles of a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthInventory {
     /// Whether authentication is enabled.
     pub enabled: bool,
@@ -48,7 +47,7 @@ pub struct AuthInventory {
 }
 
 /// What a permission allows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Access {
     /// Reads.
     Read,
@@ -59,7 +58,7 @@ pub enum Access {
 }
 
 /// One permission of a role.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Permission {
     /// What it allows.
     pub access: Access,
@@ -134,7 +133,7 @@ impl Cluster {
     }
 }
 
-fn permission(raw: authpb::Permission) -> Permission {
+pub(super) fn permission(raw: authpb::Permission) -> Permission {
     let access = match raw.perm_type() {
         Type::Read => Access::Read,
         Type::Write => Access::Write,
@@ -169,50 +168,6 @@ impl Permission {
             key: vec![0],
             range_end: vec![0],
         }
-    }
-}
-
-impl Cluster {
-    /// Creates a role without permissions, unless it exists.
-    pub async fn role_add(&self, name: &str) -> Result<(), CallError> {
-        let request = AuthRoleAddRequest { name: name.into() };
-        let response = self.call(Method::AuthRoleAdd, &request).await;
-        let _: Option<AuthRoleAddResponse> = ignore_error(response, EtcdError::ROLE_EXISTS)?;
-        Ok(())
-    }
-
-    /// Grants a permission to a role.
-    pub async fn role_grant(&self, name: &str, permission: &Permission) -> Result<(), CallError> {
-        let perm_type = match permission.access {
-            Access::Read => Type::Read,
-            Access::Write => Type::Write,
-            Access::ReadWrite => Type::Readwrite,
-        };
-        let request = AuthRoleGrantPermissionRequest {
-            name: name.into(),
-            perm: Some(authpb::Permission {
-                perm_type: perm_type.into(),
-                key: permission.key.clone().into(),
-                range_end: permission.range_end.clone().into(),
-            }),
-        };
-        let _: AuthRoleGrantPermissionResponse =
-            self.call(Method::AuthRoleGrantPermission, &request).await?;
-        Ok(())
-    }
-
-    /// Revokes a permission, if the role has it. etcd checks permissions when it applies a write, so no write
-    /// that needs this permission succeeds after the call returns.
-    pub async fn role_revoke(&self, name: &str, permission: &Permission) -> Result<(), CallError> {
-        let request = AuthRoleRevokePermissionRequest {
-            role: name.into(),
-            key: permission.key.clone().into(),
-            range_end: permission.range_end.clone().into(),
-        };
-        let response = self.call(Method::AuthRoleRevokePermission, &request).await;
-        let _: Option<AuthRoleRevokePermissionResponse> =
-            ignore_error(response, EtcdError::PERMISSION_NOT_GRANTED)?;
-        Ok(())
     }
 }
 

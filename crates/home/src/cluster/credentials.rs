@@ -138,7 +138,7 @@ impl Credentials {
         ))
     }
 
-    fn password(&self) -> Arc<String> {
+    pub(super) fn password(&self) -> Arc<String> {
         match &*self.source {
             Source::Fixed(password) => password.clone(),
             Source::File(file) => file.current(),
