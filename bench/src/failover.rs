@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_testkit::wait::{TIMEOUT, eventually, within};
 use meridian_tests::{
+    leased::LeasedKeys,
     sites::{REGIONS, Sites, SitesPlan},
     wan::{Conditions, Gate},
 };
@@ -47,6 +48,12 @@ pub(crate) struct Options {
     /// Mirror through the standbys' client ports instead of their peer ports.
     #[arg(long)]
     client_ports: bool,
+    /// How often to kill the home.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
+    kills: u16,
+    /// The leased keys at the time of a kill. There are also a twentieth as many leases of 10 s, which are being renewed.
+    #[arg(long, default_value_t = 100_000)]
+    leased_keys: usize,
 }
 
 struct Benchmark<'a> {
@@ -55,6 +62,7 @@ struct Benchmark<'a> {
     rtt: Duration,
     round: Duration,
     peer_ports: bool,
+    leased_keys: usize,
 }
 
 /// Three sites in synchronous mode, and their arbiter.
@@ -79,13 +87,18 @@ pub(crate) async fn run(
         launcher.meridian == meridian_tests::gateway::binary(),
         "this benchmark needs MERIDIAN_BIN instead of --meridian-bin"
     );
-    let (round_ms, kills) = if quick { (500, 1) } else { (1500, 3) };
+    let (round_ms, kills) = if quick {
+        (500, 1)
+    } else {
+        (1500, options.kills.into())
+    };
     let benchmark = Benchmark {
         launcher,
         report,
         rtt: Duration::from_millis(options.rtt),
         round: Duration::from_millis(round_ms),
         peer_ports: !options.client_ports,
+        leased_keys: options.leased_keys / if quick { 100 } else { 1 },
     };
     report.section("load", benchmark.load()).await;
     report.section("kill", benchmark.kill(kills)).await;
@@ -190,13 +203,15 @@ impl Benchmark<'_> {
         }
         let totals = Vec::from_iter(ours.iter().map(|parts| parts.iter().sum::<f64>()));
         let systems = [("meridian", &totals), (STRETCHED, &theirs)];
-        for (name, values) in [
+        for (name, goal_ms, values) in [
             (
                 "median",
+                3000.0,
                 systems.map(|(system, ms)| (system, median(ms.iter().copied()))),
             ),
             (
                 "worst",
+                5000.0,
                 systems.map(|(system, ms)| (system, ms.iter().copied().fold(0.0, f64::max))),
             ),
         ] {
@@ -204,7 +219,7 @@ impl Benchmark<'_> {
                 format!("kill to the first write, {name}"),
                 "ms",
                 values,
-                Goal::AtMost(10_000.0),
+                Goal::AtMost(goal_ms),
             );
         }
         let parts = [
@@ -228,6 +243,12 @@ impl Benchmark<'_> {
             _wan,
         } = self.deployment("continue").await?;
         let client = Client::connect(address(&sites.nodes[2].endpoint())?).await?;
+        let remote = [sites.nodes[1].connect()?];
+        let leased = LeasedKeys::start(&remote, self.leased_keys, self.leased_keys / 20).await?;
+        sites
+            .wait_for_revision(&REGIONS, sites.write_marker("us").await?)
+            .await?;
+        wait_until_in_sync(&sites).await?;
         Client::connect(address(&sites.site("us").endpoint())?)
             .await?
             .put("bench/last", "x")
@@ -258,6 +279,10 @@ impl Benchmark<'_> {
             client.get("bench/last").await?.count == 1,
             "an acknowledged write was lost"
         );
+        // Longer than the TTL of the sessions.
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        let expired = leased.check(&remote[0]).await?;
+        ensure!(expired == 0, "{expired} sessions have expired");
         let steps = &status["moving"]["steps"];
         self.report
             .detail(format!("failover in {written:.0} ms"), steps);
@@ -285,12 +310,7 @@ impl Benchmark<'_> {
                 "durability = 'standby'\non_standby_loss = '{on_standby_loss}'\narbiter.{urls}"
             ))
             .await?;
-        eventually(TIMEOUT, "a standby is in sync", || async {
-            let status = sites.site("us").status().await?;
-            ensure!(status["failover"]["in_sync"].is_string(), "{status}");
-            anyhow::Ok(())
-        })
-        .await?;
+        wait_until_in_sync(&sites).await?;
         Ok(Deployment {
             sites,
             arbiter,
@@ -308,6 +328,15 @@ impl Benchmark<'_> {
         })
         .await
     }
+}
+
+async fn wait_until_in_sync(sites: &Sites) -> Result<()> {
+    eventually(TIMEOUT, "a standby is in sync", || async {
+        let status = sites.site("us").status().await?;
+        ensure!(status["failover"]["in_sync"].is_string(), "{status}");
+        anyhow::Ok(())
+    })
+    .await
 }
 
 /// Returns every combination of [`LOADS`] and [`ORIGINS`], as (name, operation, clients, index of the origin).

@@ -18,6 +18,7 @@ use meridian_tests::{
     consul::Consul,
     deployment::{Component, Deployment, Network, Roles, poll},
     hostile::{self, Attack, Attacker, Protocol, Target},
+    leased::LeasedKeys,
     linearize,
     sites::REGIONS,
 };
@@ -37,6 +38,9 @@ const HOLD_MS_MAX: u64 = 9_000;
 /// The hostile client has less data and fewer requests than in the benchmark, because fifteen servers share the machine.
 const HOSTILE_KEYS: usize = 2000;
 const HOSTILE_DIVISOR: usize = 4;
+
+/// The leased keys and the sessions of a timed campaign. A short run has a tenth.
+const LEASED: (usize, usize) = (20_000, 300);
 
 #[tokio::test]
 async fn synchronous_sites_survive_every_fault() -> Result<()> {
@@ -65,8 +69,15 @@ async fn synchronous_sites_survive_every_fault() -> Result<()> {
         campaign.seed,
         sites.dir().display()
     );
+    let roles = sites.settle().await?;
+    let gateways = (0..REGIONS.len()).map(|region| sites.connect(region, Component::Gateway));
+    let (gateways, divisor) = (
+        gateways.collect::<Result<Vec<_>>>()?,
+        if campaign.is_timed() { 1 } else { 10 },
+    );
     let mut run = Run {
-        roles: sites.settle().await?,
+        roles,
+        leased: LeasedKeys::start(&gateways, LEASED.0 / divisor, LEASED.1 / divisor).await?,
         sites,
         network,
         attacks: Vec::new(),
@@ -118,6 +129,8 @@ struct Summary {
     operations: Counts,
     faults: Counts,
     switchovers: usize,
+    /// Leases whose client could not renew them in time, for example because its region was cut off.
+    expired_sessions: usize,
     /// Rounds before which the verdict promised to lose no write.
     lossless_promises: usize,
     violations: Vec<String>,
@@ -140,6 +153,7 @@ struct Run {
     sites: Deployment,
     network: Network,
     roles: Roles,
+    leased: LeasedKeys,
     /// Empty in the short run, which shares its machine with other tests.
     attacks: Vec<Attack>,
     rng: fastrand::Rng,
@@ -256,6 +270,11 @@ impl Run {
         }
         match administrator.check(&self.sites, self.roles).await {
             Ok(users) => count(&mut self.summary.operations, "changed users", users),
+            Err(error) => self.report(&format!("{error:#}")),
+        }
+        let gateway = self.sites.connect(self.roles.home, Component::Gateway)?;
+        match poll("the leased keys are intact", || self.leased.check(&gateway)).await {
+            Ok(expired) => self.summary.expired_sessions = expired,
             Err(error) => self.report(&format!("{error:#}")),
         }
         let violations = clients
@@ -429,6 +448,7 @@ impl Run {
         );
         println!("promises to lose no write: {}", summary.lossless_promises);
         println!("switchovers between faults: {}", summary.switchovers);
+        println!("expired sessions: {}", summary.expired_sessions);
         println!("rebuilt sites: {}", self.sites.rebuilds);
         println!("violations: {}", summary.violations.len());
         summary

@@ -100,7 +100,7 @@ impl Api {
         let (mut items, mut next) = (Vec::new(), Some(String::new()));
         while let Some(token) = next {
             let mut page = self
-                .get(&format!("{OBJECTS}/{kind}?limit=2000&continue={token}"))
+                .get(&format!("{OBJECTS}/{kind}?limit=400&continue={token}"))
                 .await?;
             items.append(page["items"].as_array_mut().context("no items")?);
             next = page["metadata"]["continue"].as_str().map(str::to_owned);
@@ -326,7 +326,7 @@ async fn write_constantly(api: Api, region: usize, writes: &Mutex<Vec<Write>>) {
         let (name, started) = (format!("change-{region}-{number}"), Instant::now());
         let body = json!({"metadata": {"name": name}}).to_string();
         let is_acknowledged = api.send(&mut open, Method::POST, &path, body).await.is_ok();
-        writes.lock().unwrap().push(Write {
+        writes.lock().expect("no writer panics").push(Write {
             region,
             name: name.clone(),
             started,
@@ -353,9 +353,14 @@ async fn run(sites: &mut Deployment) -> Result<()> {
     let loaders = (0..LOADERS * 2).map(async |loader| {
         let mut open = None;
         for number in (loader..events).step_by(LOADERS * 2) {
-            apis[loader % 2]
-                .create_event(&mut open, &format!("event-{number}"))
-                .await?;
+            // The load can saturate a small machine, so that a request fails with an unknown outcome.
+            let (name, started) = (format!("event-{number}"), Instant::now());
+            while let Err(error) = apis[loader % 2].create_event(&mut open, &name).await
+                && !error.to_string().contains("AlreadyExists")
+            {
+                ensure!(started.elapsed() < TIMEOUT, error);
+                sleep(WRITE_INTERVAL).await;
+            }
         }
         anyhow::Ok(())
     });
@@ -430,7 +435,7 @@ async fn kill_homes(
         sites.repair()?;
         let former = std::mem::replace(&mut home, sites.settle().await?.home);
         {
-            let writes = writes.lock().unwrap();
+            let writes = writes.lock().expect("no writer panics");
             let first = |region| {
                 // The write that the kill has interrupted may have been acknowledged before it.
                 let mut later = writes

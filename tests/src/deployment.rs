@@ -114,6 +114,8 @@ pub struct Deployment {
     servers: BTreeMap<(usize, Component), Server>,
     /// The Consul HTTP address of each region's gateway.
     pub consul: Vec<SocketAddr>,
+    /// The UDP addresses of each region's hubs.
+    pub hub_addresses: Vec<Vec<String>>,
     /// How often [`Self::settle`] has rebuilt a site.
     pub rebuilds: u64,
     clusters: Vec<MemberLayout>,
@@ -150,6 +152,7 @@ impl Deployment {
         let mut this = Self {
             servers: BTreeMap::new(),
             consul: Vec::new(),
+            hub_addresses: Vec::new(),
             rebuilds: 0,
             clusters: Vec::new(),
             hubs,
@@ -216,6 +219,7 @@ impl Deployment {
             hubs.push(addresses.collect::<Result<Vec<_>>>()?);
             sites += &format!("{name} = {:?}\n", hubs[region]);
         }
+        self.hub_addresses.clone_from(&hubs);
         for (region, region_name) in REGIONS.iter().enumerate() {
             let (mut login, mut consul_login) = (String::new(), String::new());
             if self.has_users {

@@ -40,7 +40,7 @@ pub struct LeasedKeys {
 }
 
 impl LeasedKeys {
-    /// Writes through the first of `clients`. The sessions are shared out between all of them.
+    /// Writes through the first of `clients`. All of them renew every session, so that these outlive the loss of one.
     pub async fn start(clients: &[Client], events: usize, sessions: usize) -> Result<Self> {
         let (writer, state) = (&clients[0], Arc::<Mutex<Sessions>>::default());
         let put = |key: String, lease| PutRequest {
@@ -62,8 +62,8 @@ impl LeasedKeys {
             .await?;
 
         let mut renewals = JoinSet::new();
-        for (n, client) in clients.iter().enumerate() {
-            renewals.spawn(renew(client.clone(), (n, clients.len()), state.clone()));
+        for client in clients {
+            renewals.spawn(renew(client.clone(), state.clone()));
         }
         let open_session = async |n: usize| {
             let sent = Instant::now();
@@ -94,7 +94,10 @@ impl LeasedKeys {
         };
         let (events, sessions) = (changed("events/").await?, changed("sessions/").await?);
         let first = events.kvs.iter().chain(&sessions.kvs).next();
-        ensure!(first.is_none(), "a key has changed without a client: {first:?}");
+        ensure!(
+            first.is_none(),
+            "a key has changed without a client: {first:?}"
+        );
         ensure!(
             events.count == self.events as i64,
             "{} of {} leased keys are left",
@@ -107,25 +110,32 @@ impl LeasedKeys {
     }
 }
 
-/// Renews every `count`th lease, as etcd's clients do.
-async fn renew(client: Client, (index, count): (usize, usize), sessions: Arc<Mutex<Sessions>>) {
+/// Renews the leases as etcd's clients do.
+async fn renew(client: Client, sessions: Arc<Mutex<Sessions>>) {
     let round = async || {
-        let mut ids = Vec::from_iter(lock(&sessions).renewed.keys().copied());
-        // etcd's ids are not spread evenly over their lowest bits.
-        ids.retain(|id| (id / 16).unsigned_abs() as usize % count == index);
-        let (sent, mut stream) = (Instant::now(), client.stream("/etcdserverpb.Lease/LeaseKeepAlive"));
+        let ids = Vec::from_iter(lock(&sessions).renewed.keys().copied());
+        let (sent, mut stream) = (
+            Instant::now(),
+            client.stream("/etcdserverpb.Lease/LeaseKeepAlive"),
+        );
         for &id in &ids {
             stream.send(LeaseKeepAliveRequest { id });
         }
         for _ in &ids {
-            let LeaseKeepAliveResponse { id, ttl, .. } = stream.next_within(SESSION_TTL / 3).await?;
+            let LeaseKeepAliveResponse { id, ttl, .. } =
+                stream.next_within(SESSION_TTL / 3).await?;
             let mut state = lock(&sessions);
             if ttl == SESSION_TTL.as_secs().cast_signed() {
-                state.renewed.insert(id, sent);
+                state
+                    .renewed
+                    .entry(id)
+                    .and_modify(|last| *last = sent.max(*last));
             } else if let Some(idle) = state.renewed.remove(&id).map(|last| last.elapsed()) {
                 state.expired += 1;
                 if ttl != 0 || idle < SESSION_TTL {
-                    state.violation = Some(format!("lease {id:x} has TTL {ttl}, {idle:?} after a renewal"));
+                    state.violation = Some(format!(
+                        "lease {id:x} has TTL {ttl}, {idle:?} after a renewal"
+                    ));
                 }
             }
         }
@@ -133,7 +143,10 @@ async fn renew(client: Client, (index, count): (usize, usize), sessions: Arc<Mut
     };
     loop {
         let sent = round().await;
-        sleep(sent.map_or(RETRY_DELAY, |sent| (SESSION_TTL / 3).saturating_sub(sent.elapsed()))).await;
+        sleep(sent.map_or(RETRY_DELAY, |sent| {
+            (SESSION_TTL / 3).saturating_sub(sent.elapsed())
+        }))
+        .await;
     }
 }
 

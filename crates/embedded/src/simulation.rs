@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::{
     EmbeddedHome,
     disk::{FIRST_REVISION, Mutation, NEVER_COMPACTED},
-    writer::Storage,
+    writer::{Append, Storage},
 };
 
 /// What survives a restart. Clones refer to the same disk.
@@ -55,7 +55,12 @@ impl MemoryDisk {
             name: "simulated".to_owned(),
             client_urls: Vec::new(),
         };
-        super::start(config, state, Storage::Memory(self.clone()), tasks)
+        super::start(
+            config,
+            state,
+            Storage::Memory(Box::new(self.clone())),
+            tasks,
+        )
     }
 
     /// The number of changes so far, including those of leases.
@@ -76,8 +81,10 @@ impl MemoryDisk {
         };
         self.0.lock().1.iter().filter_map(change).collect()
     }
+}
 
-    pub(super) fn append(&self, mutations: &[Mutation]) {
+impl Append for MemoryDisk {
+    fn append(&self, mutations: &[Mutation]) {
         self.0.lock().1.extend_from_slice(mutations);
     }
 }

@@ -26,7 +26,13 @@ pub(super) type Responder<T> = oneshot::Sender<Result<T, EtcdError>>;
 pub(super) enum Storage {
     File(Disk),
     #[cfg(feature = "simulation")]
-    Memory(crate::simulation::MemoryDisk),
+    Memory(Box<dyn Append>),
+}
+
+/// A disk in memory.
+#[cfg(feature = "simulation")]
+pub(super) trait Append: Send {
+    fn append(&self, mutations: &[crate::disk::Mutation]);
 }
 
 impl Storage {

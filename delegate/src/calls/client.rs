@@ -366,7 +366,7 @@ impl Client {
         wait_before_sending(LINK_TIMEOUT, deadline, opening).await?
     }
 
-    /// Sends a request and waits for its response. This is the only place where a node retries calls.
+    /// Sends a request and waits for its response. Repeats it at the next hub where that is safe.
     async fn request(
         &self,
         kind: StreamKind,

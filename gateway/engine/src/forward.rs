@@ -21,7 +21,7 @@ use crate::{
     auth::{Authorizer, Credential},
     health::HomeHealth,
     mode::{Mode, ModeState},
-    quota::Quotas,
+    quota::{Quotas, token_of},
     replica::Replica,
 };
 
@@ -34,19 +34,6 @@ pub(crate) struct Forwarder {
     pub(crate) mode: Arc<ModeState>,
     pub(crate) auth: Arc<Authorizer>,
     pub(crate) health: Arc<HomeHealth>,
-}
-
-/// Returns the token that etcd will use for a call.
-pub(crate) fn token_of(call: &Call) -> Option<&[u8]> {
-    let token = call
-        .metadata
-        .get("token")
-        .or_else(|| call.metadata.get("authorization"));
-    Some(
-        token
-            .filter(|_| call.method != Method::AuthAuthenticate)?
-            .as_bytes(),
-    )
 }
 
 impl Forwarder {

@@ -25,7 +25,6 @@ use tonic::Code;
 
 use crate::{
     auth::{Access, Authorizer, Identity},
-    forward::token_of,
     metrics::{QUOTA_LIMIT, QUOTA_REJECTIONS, QUOTA_USED},
     replica::Replica,
 };
@@ -650,4 +649,14 @@ impl Quota {
             return revision;
         }
     }
+}
+
+/// Returns the token that etcd will use for a call.
+pub(crate) fn token_of(call: &Call) -> Option<&[u8]> {
+    let token = call
+        .metadata
+        .get("token")
+        .or_else(|| call.metadata.get("authorization"));
+    let token = token.filter(|_| call.method != Method::AuthAuthenticate)?;
+    Some(token.as_bytes())
 }

@@ -133,7 +133,8 @@ async fn cache_and_standby_follow_any_sequence_of_changes() {
             )
             .await;
     }
-    assert!(snapshots < 15, "{snapshots} changes were not predicted");
+    // Granting a range again, or setting the password of a user without one, can need a snapshot.
+    assert!(snapshots < 30, "{snapshots} changes were not predicted");
 
     let (mut version, users) = source.read().await.unwrap();
     let mut other = (*users).clone();

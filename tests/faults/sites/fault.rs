@@ -1,6 +1,6 @@
 //! The faults of the campaign.
 
-use std::{fmt, time::Duration};
+use std::{fmt, net::SocketAddr, time::Duration};
 
 use anyhow::Result;
 use meridian_tests::{
@@ -32,6 +32,8 @@ pub(super) enum Kind {
     /// One direction between the region and one other region.
     CutOnePath,
     Isolate,
+    /// Other regions cannot reach the elected hub's UDP port.
+    BlockHubPort,
     Loss,
     FullDisk,
     RollingRestart,
@@ -39,7 +41,7 @@ pub(super) enum Kind {
 
 impl Kind {
     /// A short run injects the first [`Self::SHORT_RUN`] of these at the home.
-    pub(super) const ALL: [Self; 18] = [
+    pub(super) const ALL: [Self; 19] = [
         Self::CutOutgoing,
         Self::Kill(Scope::Region),
         Self::Freeze(Scope::ElectedHub),
@@ -58,6 +60,7 @@ impl Kind {
         Self::CutIncoming,
         Self::CutOnePath,
         Self::Isolate,
+        Self::BlockHubPort,
     ];
     pub(super) const SHORT_RUN: usize = 6;
 
@@ -84,6 +87,7 @@ impl fmt::Display for Kind {
             Self::CutIncoming => "cut incoming traffic",
             Self::CutOnePath => "cut one direction of one path",
             Self::Isolate => "cut both directions",
+            Self::BlockHubPort => "block the elected hub's port",
             Self::Loss => "packet loss",
             Self::FullDisk => "full disk",
             Self::RollingRestart => "rolling restart",
@@ -141,6 +145,11 @@ impl Fault {
             Kind::CutIncoming => lose(&paths[2..], 100),
             Kind::CutOnePath => lose(&[paths[rng.usize(..paths.len())]], 100),
             Kind::Isolate => lose(&paths, 100),
+            Kind::BlockHubPort => {
+                if let [(_, Component::Hub(n))] = self.victims(Scope::ElectedHub, sites).await[..] {
+                    network.block_udp(sites.hub_addresses[region][n].parse::<SocketAddr>()?.port());
+                }
+            }
             Kind::Loss => lose(&paths, rng.u8(5..=40)),
             Kind::FullDisk => {
                 sites.fill_disk(region)?;

@@ -9,7 +9,7 @@ use std::{
     process::Command,
     sync::{
         Arc,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicU8, AtomicU16, Ordering},
         mpsc::sync_channel,
     },
     thread,
@@ -28,6 +28,7 @@ const ISOLATED: &str = "MERIDIAN_ISOLATED";
 const TEST: usize = REGIONS.len();
 
 const MTU: usize = 1_500;
+const UDP: u8 = 17;
 const IN_FLIGHT_PACKETS_MAX: usize = 10_000;
 
 /// Returns a region's address. Loopback addresses need no TLS, and also work without namespaces.
@@ -46,6 +47,8 @@ pub(super) fn in_namespace(region: usize, command: &Command) -> Command {
 /// Controls the router, which runs until the process exits.
 #[derive(Clone, Debug, Default)]
 pub struct Network {
+    /// Zero if no port is blocked.
+    blocked_port: Arc<AtomicU16>,
     loss_percent: Arc<[[AtomicU8; TEST]; TEST]>,
 }
 
@@ -78,8 +81,14 @@ impl Network {
         self.loss_percent[from][to].store(percent, Ordering::Relaxed);
     }
 
+    /// Drops the UDP packets that other regions send to this port.
+    pub fn block_udp(&self, port: u16) {
+        self.blocked_port.store(port, Ordering::Relaxed);
+    }
+
     /// Ends all packet loss.
     pub fn heal(&self) {
+        self.block_udp(0);
         self.loss_percent
             .iter()
             .flatten()
@@ -93,6 +102,7 @@ impl Network {
         let (network, (queue, in_flight)) = (Self::default(), sync_channel(IN_FLIGHT_PACKETS_MAX));
         for from in 0..=TEST {
             let (ports, queue, loss) = (ports.clone(), queue.clone(), network.loss_percent.clone());
+            let blocked = network.blocked_port.clone();
             thread::spawn(move || {
                 let (mut rng, mut packet) =
                     (fastrand::Rng::with_seed(seed ^ from as u64), [0; MTU]);
@@ -103,6 +113,9 @@ impl Network {
                         Some(to) if from == TEST || to == TEST => {
                             drop(ports[to].send(&packet[..length]))
                         }
+                        // The protocol, and the destination port after a header without options.
+                        _ if packet[9] == UDP
+                            && packet[22..24] == blocked.load(Ordering::Relaxed).to_be_bytes() => {}
                         Some(to) if rng.u8(..100) >= loss[from][to].load(Ordering::Relaxed) => {
                             drop(queue.try_send((
                                 Instant::now() + delay,

@@ -25,7 +25,7 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("etcd-client", "etcd-api home keyspace revlog runtime"),
     (
         "site",
-        "delegate etcd-client home keyspace mirror revlog runtime",
+        "delegate etcd-api etcd-client home keyspace mirror revlog runtime",
     ),
     (
         "admin",
@@ -63,9 +63,9 @@ pub(super) fn check(workspace: &Workspace) -> Result<Vec<String>> {
             let test_support = dependency.kind == DependencyKind::Development
                 && matches!(
                     (package.name.as_str(), name),
-                    (_, "meridian-testkit" | "meridian-embedded" | "meridian-etcd-client" | "anyhow")
+                    (_, "meridian-testkit" | "meridian-embedded" | "meridian-etcd-api" | "meridian-etcd-client" | "anyhow")
                         // Its simulation runs whole nodes.
-                        | ("meridian-site", "meridian-engine" | "meridian-etcd-api")
+                        | ("meridian-site", "meridian-engine")
                 );
             if !test_support && !may_depend(package.name.trim_start_matches("meridian-"), name) {
                 problems.push(format!(
