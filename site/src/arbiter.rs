@@ -304,6 +304,12 @@ impl ArbiterClient {
         }
     }
 
+    /// Gives the home's site as much time as for an election, although it may be silent meanwhile.
+    pub(crate) fn expect_restart(&self) {
+        let longest = self.lease() + self.timeouts.election_wait;
+        self.update(|machine, now| machine.handle_home_running(now + longest));
+    }
+
     pub(crate) fn answer_heartbeat(&self, heartbeat: Heartbeat) -> Option<Duration> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         state.last_heartbeat = Some(now);

@@ -249,6 +249,11 @@ impl SiteHandle {
                     .await
                     .then(|| peers::encode(&()))
             }
+            Request::Stopping => {
+                cx.role().record().filter(|record| record.home == region)?;
+                cx.arbiter.expect_restart();
+                Some(peers::encode(&()))
+            }
             Request::Health => Some(peers::encode(&cx.health())),
             Request::Users(update) if users::is_from_home(cx, region, update.epoch) => {
                 Some(peers::encode(&cx.parts.users.receive(update).await))

@@ -29,6 +29,8 @@ pub(crate) enum Request {
         epoch: Epoch,
         revision: i64,
     },
+    /// The home's hub is shutting down, and is probably being restarted. The response is empty.
+    Stopping,
     /// The response is a [`SiteHealth`].
     Health,
     /// The response is whether the site's cluster has these users.

@@ -9,7 +9,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{StreamExt, stream, stream::BoxStream};
+use futures_util::{StreamExt, future::join_all, stream, stream::BoxStream};
 use meridian_delegate::{
     Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, OpenError, SiteService, StandbyPosition,
 };
@@ -26,6 +26,7 @@ use crate::{
     handle::SiteHandle,
     log::SiteLog,
     parts::{Clusters, Parts, Threads},
+    peers::{self, Request},
     shared_state::StateDir,
     siblings::{self, Siblings},
     state::StateError,
@@ -263,12 +264,23 @@ impl Site {
         let deadline = Instant::now() + limit;
         // The election and the standbys' links continue meanwhile, because the writes in flight need both.
         let pause = self.parts.gate.pause_writes();
-        pause.drained(deadline).await;
+        tokio::join!(pause.drained(deadline), self.announce_stop());
         self.election_tasks.clone().stop(RESIGN_TIMEOUT).await;
         self.parts
             .authority
             .update(|facts| facts.is_stopping = true);
         self.parts.hub.drain(deadline - Instant::now()).await;
+    }
+
+    /// Tells the standbys that the coming silence is no reason for a quick failover.
+    async fn announce_stop(&self) {
+        let Parts { config, hub, .. } = &*self.parts;
+        if config.failover.has_arbiter && self.is_home() {
+            let requests = config
+                .others()
+                .map(|region| peers::send::<()>(hub, region, &Request::Stopping));
+            let _ = timeout(config.timeouts.step_down, join_all(requests)).await;
+        }
     }
 }
 

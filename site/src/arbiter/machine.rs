@@ -367,9 +367,9 @@ impl Machine {
         Some(lease)
     }
 
-    /// Notes that a hub of the home's site has responded, whatever its role.
-    pub(super) fn handle_home_running(&mut self, now: Instant) {
-        self.home_seen = Some(now);
+    /// Notes that a hub of the home's site, whatever its role, counts as running at `at`.
+    pub(super) fn handle_home_running(&mut self, at: Instant) {
+        self.home_seen = self.home_seen.max(Some(at));
     }
 
     /// Returns the home, if this site may have to replace it and has not heard from it for two intervals.

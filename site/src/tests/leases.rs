@@ -150,6 +150,24 @@ fn new_home_applies_an_override_and_then_removes_it() {
 }
 
 #[test]
+fn restart_of_the_only_hub_causes_no_failover() {
+    scenario(
+        Setup {
+            hubs: 1,
+            ..AUTOMATIC
+        },
+        async |world| {
+            let stopped = world.hub(US).stop().await;
+            sleep(ms(3_000)).await;
+            drop(stopped);
+            world.settle().await?;
+            assert_eq!(world.home(), Some(US));
+            Ok(())
+        },
+    );
+}
+
+#[test]
 fn silent_region_is_replaced_within_three_seconds() {
     scenario(AUTOMATIC, async |world| {
         let (_down, killed) = (Fault::CrashSite.inject(world, US).await, Instant::now());
