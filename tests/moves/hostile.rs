@@ -39,11 +39,24 @@ const MARKER_LEASES: [i64; 2] = [0x6d65_7269_6469_616e, 0x6d69_7272_6f72_6564];
 
 async fn start() -> Result<Sites> {
     let moving = "max_pause = \"30s\"".to_owned();
-    Sites::start(&SitesPlan {
+    let sites = Sites::start(&SitesPlan {
         move_lines: moving,
         ..SitesPlan::new(1)
     })
-    .await
+    .await?;
+    // The standbys were created for a standalone mirror, so their lease has another hold.
+    for region in ["eu", "ap"] {
+        let standby = etcd(&sites, region)?;
+        let lease = standby.range(request::get("old/leased")).await?.kvs[0].lease;
+        let id = lease ^ i64::from_be_bytes(*b"original");
+        eventually(STAGE_TIMEOUT, "the original TTL is recorded", || async {
+            let request = LeaseTimeToLiveRequest { id, keys: false };
+            ensure!(standby.lease_time_to_live(request).await?.granted_ttl > 0);
+            anyhow::Ok(())
+        })
+        .await?;
+    }
+    Ok(sites)
 }
 
 fn etcd(sites: &Sites, region: &str) -> Result<Client> {

@@ -37,10 +37,10 @@ async fn select_elected(site: &mut Site) -> Result<()> {
             for hub in site.processes() {
                 let status = hub.status().await?;
                 ensure!(
-                    status["ready"] == true && status["election"]["hubs"][1].is_string(),
+                    status["ready"] == true && status["site"]["election"]["hubs"][1].is_string(),
                     "{status}"
                 );
-                elections.push(status["election"].clone());
+                elections.push(status["site"]["election"].clone());
             }
             let (own, other) = (&elections[0], &elections[1]);
             ensure!(

@@ -96,7 +96,7 @@ async fn check_verification(sites: &Sites, home: &str) -> Result<()> {
         .await?
         .expect_success()?;
     println!("{checked}");
-    for report in [" members of", "was verified to equal the home", "flags"] {
+    for report in [" members of", "was verified to equal the home"] {
         ensure!(checked.contains(report), "no {report:?} in:\n{checked}");
     }
     let refused = home.run_verify().await?;

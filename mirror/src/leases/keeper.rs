@@ -68,6 +68,9 @@ const HOME_LOST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The TTL assumed if the home is lost or no longer has the lease.
 const FALLBACK_TTL_S: i64 = 60;
 
+/// At a site, a lease without the hold gets a warning if it outlasts no longer outage than this.
+const SHORT_TTL_S: i64 = 3600;
+
 /// The standby counts as promoted after this many consecutive renewals find no marker lease. A new
 /// leader can briefly report it as missing.
 const MARKER_MISSES_MAX: u32 = 3;
@@ -467,7 +470,7 @@ impl LeaseKeeper {
                 table.remove(lease);
                 continue;
             }
-            if !has_hold {
+            if !has_hold && (hold != Hold::EXTENDED || ttl < SHORT_TTL_S) {
                 self.no_hold_warning.call_once(|| {
                     tracing::warn!(
                         %lease,
@@ -484,7 +487,7 @@ impl LeaseKeeper {
 
     async fn sync_loop(&self) {
         let mut backoff = Retry::with_delays(200, 5000).backoff();
-        let (mut round, mut failures, mut marker_misses) = (0, 0, 0);
+        let (mut round, mut failures, mut marker_misses, mut previous) = (0, 0, 0, Duration::ZERO);
         while !self.was_promoted() {
             // Until a logical mirror has checked its standby, that cluster could be the home itself.
             if self.logical_name.is_some() && self.access() != Access::Checked {
@@ -503,7 +506,11 @@ impl LeaseKeeper {
             }
             (round, failures) = ((round + 1) % SYNCS_PER_STANDBY_LIST, 0);
             backoff.reset();
-            let delay = SYNC_INTERVAL.max(started.elapsed() * SYNC_IDLE_FACTOR);
+            // One slow comparison may only have waited for a connection.
+            let took = started
+                .elapsed()
+                .min(mem::replace(&mut previous, started.elapsed()));
+            let delay = SYNC_INTERVAL.max(took * SYNC_IDLE_FACTOR);
             self.check_ttls().await;
             sleep(delay).await;
         }
