@@ -106,7 +106,9 @@ async fn full_home_appears_in_the_status_and_reads_continue() -> Result<()> {
     eventually(TIMEOUT, "the status names the error", || async {
         let (_, page) = run_cli(&["status", "--admin", &gateway.admin.to_string()], &[])?;
         ensure!(
-            page.contains("ZooKeeper writes fail") && page.contains("1 connections, 1 watches"),
+            ["ZooKeeper writes fail", ", connections 1,", ", watches 1,"]
+                .iter()
+                .all(|text| page.contains(text)),
             "{page}"
         );
         Ok(())
