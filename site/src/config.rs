@@ -105,7 +105,7 @@ pub struct Timeouts {
     /// The time that a hub always gets beyond that second.
     pub failure_grace: Duration,
     /// How long after the end of its `hub_lease` a hub may still send a write, so that a slow etcd delays writes
-    /// instead of stopping them. See [`Timeouts::late_write`].
+    /// instead of stopping them. A switchover waits for such a write.
     pub send_grace: Duration,
     /// How long a hub that steps down waits for writes in flight, and then again for its driver to stop.
     pub step_down: Duration,
