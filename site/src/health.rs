@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::progress::{Refusal, refuse};
 
 const QUOTA_WARNING_PERCENT: u64 = 80;
-/// A new home needs free space immediately, because its promotion writes every leased key twice.
+/// A new home needs free space immediately for the writes of its clients.
 const QUOTA_REFUSAL_PERCENT: u64 = 95;
 const VERIFICATION_DAYS_MAX: u64 = 7;
 const FREE_SPACE: &str = "Compact and defragment it or raise --quota-backend-bytes, run `etcdctl alarm disarm`, then retry";

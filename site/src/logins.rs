@@ -350,6 +350,24 @@ impl Logins {
                 None => table.insert(id, login, used),
             }
         }
+        // The sender does not report which logins it has dropped, and one user must not fill this table.
+        if table.entries.len() > LOGINS_PER_USER_MAX {
+            let mut by_user = HashMap::<&str, Vec<(Instant, Id)>>::new();
+            for (id, entry) in &table.entries {
+                by_user
+                    .entry(&entry.login.user)
+                    .or_default()
+                    .push((entry.used, *id));
+            }
+            let mut excess = Vec::new();
+            for mut own in by_user.into_values() {
+                own.sort_unstable();
+                excess.extend(own.into_iter().rev().skip(LOGINS_PER_USER_MAX));
+            }
+            for (_, id) in excess {
+                table.entries.remove(&id);
+            }
+        }
     }
 }
 

@@ -54,7 +54,7 @@ pub enum MoveStep {
     Stop,
     /// Writing the record of the new epoch.
     TakeOver,
-    /// Restoring the leases' original TTLs.
+    /// Removing the standby's marker lease, and saving the new epoch.
     Promote,
     /// Rolling back.
     Rollback,

@@ -272,7 +272,7 @@ impl Site {
         self.parts.hub.drain(deadline - Instant::now()).await;
     }
 
-    /// Tells the standbys that the coming silence is no reason for a quick failover.
+    /// Announces this hub's shutdown to the standbys, so that they wait longer before a failover.
     async fn announce_stop(&self) {
         let Parts { config, hub, .. } = &*self.parts;
         if config.failover.has_arbiter && self.is_home() {

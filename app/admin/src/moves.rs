@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 const LINES_MAX: usize = 64;
-/// Higher than the limit of `move.max_pause`, because restoring many leases can take minutes.
+/// The limit of `--max-pause`, which is higher than that of `move.max_pause`.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Args, Clone, Debug, Default, PartialEq)]

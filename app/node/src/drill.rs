@@ -118,7 +118,7 @@ pub fn summary(record: &Record) -> String {
         false => "The hashes were not compared, because the standby compacted in the meantime",
     };
     format!(
-        "The standby at revision {} ({}) could take over in {:.2} s, restoring {} leases.\n\
+        "The standby at revision {} ({}) could take over in {:.2} s, with {} leases.\n\
          {hash}. The drill took {:.1} s.",
         record.revision,
         HumanBytes(record.bytes),

@@ -5,7 +5,7 @@
 pub const EXTENSION_S: i64 = 1_500_000_000;
 
 /// The longest TTL that is extended: 15 years.
-const EXTENDED_MAX_S: i64 = 500_000_000;
+pub const EXTENDED_MAX_S: i64 = 500_000_000;
 
 /// Returns the TTL that a site's etcd holds for a lease of `ttl` seconds. A lease that practically never expires is
 /// not extended, and is limited to 47 years, so that it cannot be mistaken for an extended one.

@@ -68,7 +68,7 @@ const HOME_LOST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The TTL assumed if the home is lost or no longer has the lease.
 const FALLBACK_TTL_S: i64 = 60;
 
-/// At a site, a lease without the hold gets a warning if it outlasts no longer outage than this.
+/// At a site, a lease without the hold gets a warning only if its TTL is shorter than this.
 const SHORT_TTL_S: i64 = 3600;
 
 /// The standby counts as promoted after this many consecutive renewals find no marker lease. A new
@@ -209,7 +209,12 @@ impl LeaseKeeper {
         if let Some(ttl) = ttl {
             // The client may have reused the id of an ended lease. The next sweep must not revoke it.
             self.table.lock().confirm(id, false);
-            return self.grant_with_ttl(id, ttl, hold, false).await;
+            let may_be_reused = self.table.lock().contains(id);
+            self.grant_with_ttl(id, ttl, hold, false).await?;
+            if may_be_reused {
+                self.update_override(id).await?;
+            }
+            return Ok(());
         }
         let _not_writing = self.replay_lock.read().await;
         self.revoke_if_empty(id).await.map(drop)

@@ -372,7 +372,7 @@ impl Machine {
         self.home_seen = self.home_seen.max(Some(at));
     }
 
-    /// Returns the home, if this site may have to replace it and has not heard from it for two intervals.
+    /// Returns the home, if this site may have to replace it and it has been silent for two intervals.
     pub(super) fn quiet_home(&self, now: Instant) -> Option<&str> {
         let is_quiet = self
             .home_seen

@@ -33,7 +33,7 @@ pub struct Record {
     pub bytes: u64,
     /// Whether the copy's hash could be compared with the standby's.
     pub compared: bool,
-    /// The number of leases whose original TTL the promotion restored.
+    /// The number of leases whose TTL the promotion has restored. For a site, the number of all leases.
     pub leases: u64,
     /// Time from the start of the promotion to the first acknowledged write.
     pub takeover_ms: u64,

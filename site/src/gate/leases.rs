@@ -18,7 +18,7 @@ use meridian_etcd_api::etcdserverpb::{
 };
 use meridian_home::{
     Call, CallClass, CallError, EtcdError, Method, Outcome,
-    authority::Deadline,
+    authority::{Authority, Deadline, Writes},
     cluster::{Cluster, LeaseState},
     keepalive::Renewal,
 };
@@ -41,7 +41,7 @@ const TICK: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const CONCURRENT_CHECKS: usize = 32;
 
-/// Every lease is looked up this often, so that the table forgets those that were revoked past the hub.
+/// Every lease is looked up this often, to remove from the table those that were revoked without this hub.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// The least time between two searches for leases whose grant the hub has not seen.
@@ -56,7 +56,7 @@ const FROZEN_AFTER: Duration = Duration::from_secs(1);
 /// The time that clients get to renew their leases after the hub could not serve them.
 const RESUME_GRACE: Duration = Duration::from_secs(2);
 
-/// How long a renewal waits for the revocation of its lease, so that the keys are gone when the client hears of it.
+/// How long a renewal waits for the revocation of its lease, so that the keys are deleted before the response.
 const REVOCATION_WAIT: Duration = Duration::from_secs(1);
 
 /// The leases of the home's cluster.
@@ -137,7 +137,7 @@ impl Table {
             return 0;
         }
         entry.promised = entry.promised.max(end);
-        entry.expires_in_etcd = original.is_none();
+        entry.expires_in_etcd = original.is_none() && granted <= extension::EXTENDED_MAX_S;
         ttl
     }
 
@@ -174,7 +174,9 @@ impl Table {
         let Some(entry) = self.entries.get_mut(&id) else {
             return false;
         };
-        (entry.expires_in_etcd, entry.is_revoking) = (original.is_none(), remaining.is_zero());
+        entry.expires_in_etcd =
+            original.is_none() && lease.granted_ttl <= extension::EXTENDED_MAX_S;
+        entry.is_revoking = remaining.is_zero();
         if !remaining.is_zero() {
             self.schedule(id, Instant::now() + remaining);
         }
@@ -206,7 +208,10 @@ impl Leases {
             Method::LeaseGrant => rewrite(response, |granted: &mut LeaseGrantResponse| {
                 let (id, mut table) = (LeaseId::new(granted.id), self.table.lock());
                 table.remove(id);
-                table.overrides.remove(&id);
+                // The next hub must not apply the override of an earlier lease with this id.
+                if table.overrides.remove(&id).is_some() {
+                    table.entry(override_id(id), Instant::now()).is_revoking = true;
+                }
                 granted.ttl = table.promise(id, granted.ttl);
             }),
             Method::LeaseRevoke => {
@@ -397,7 +402,16 @@ impl Gate {
             }
             let (now, validity) = (Instant::now(), self.authority.state().authority.validity());
             let renewal = Checks::of(Method::LeaseKeepAlive);
+            // New keepalive streams wait for the end of a switchover.
+            let is_drained = matches!(
+                self.authority.state().authority,
+                Authority::Serve {
+                    writes: Writes::Drained,
+                    ..
+                }
+            );
             if now - std::mem::replace(&mut last, now) > FROZEN_AFTER
+                || is_drained
                 || renewal
                     .first_failure(validity, &self.authority, now)
                     .is_some()

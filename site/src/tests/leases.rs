@@ -150,6 +150,22 @@ fn new_home_applies_an_override_and_then_removes_it() {
 }
 
 #[test]
+fn reused_id_has_its_new_ttl_after_an_immediate_failover() {
+    scenario(AUTOMATIC, async |world| {
+        let (client, lease) = (world.client(world.gateway(SA)), LeaseId::new(7));
+        let cluster = client.engine().cluster();
+        cluster.lease_grant(lease, 2).await.unwrap();
+        client.attach("first", lease).await.unwrap();
+        expires(world, "first", Instant::now(), Instant::now() + TTL).await?;
+        let granted = Instant::now();
+        cluster.lease_grant(lease, 10).await.unwrap();
+        client.attach("second", lease).await.unwrap();
+        let _down = Fault::CrashSite.inject(world, US).await;
+        expires(world, "second", granted + TTL, granted + TTL * 2).await
+    });
+}
+
+#[test]
 fn restart_of_the_only_hub_causes_no_failover() {
     scenario(
         Setup {

@@ -67,7 +67,9 @@ async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> 
         ),
         (None, None) => {
             let file = options.config.display();
-            bail!("{file} has no [mirror] section. Use the file of the node that ran the mirror");
+            bail!(
+                "{file} has no [mirror] or [move] section. Use the file of the mirror or of a hub"
+            );
         }
     };
     let admin = client::AdminClient::default().or_configured(&conf.admin)?;
