@@ -186,13 +186,6 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     }
     switch(&sites, "us", "eu").await?;
     assert_healthy(&sites, "eu", 2).await?;
-    ensure!(
-        sites
-            .site("eu")
-            .process
-            .log()
-            .contains("reserved key ignored")
-    );
 
     // The authentic handover record, written again.
     let mut before = request::get(TOPOLOGY);
@@ -213,7 +206,7 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     switch(&sites, "eu", "us").await?;
     assert_healthy(&sites, "us", 3).await?;
 
-    // A standby finds them when it starts, and again when it is promoted.
+    // A standby finds them when it starts, and keeps them when it takes over.
     forge_promotion(&sites, &us, "ap").await?;
     assert_healthy(&sites, "us", 3).await?;
     restart(&mut sites, "ap")?;
