@@ -1,4 +1,4 @@
-//! The way to the home for the calls of clients: each passes the quotas, and waits for its turn.
+//! Forwards the calls of clients to the home. Each passes the quotas, and waits for its turn.
 //!
 //! During an automatic failover, a call that can safely be repeated waits for the new home instead of failing.
 
