@@ -129,13 +129,7 @@ async fn all_protocols_and_gateways_share_the_keys_and_bytes_of_a_prefix() -> Re
 
     etcd.delete(request::delete_all(&"/a/etcd".into())).await?;
     wait_for_keys(&first, 20).await?;
-    // A write counts twice between its event and its response, so a burst can stop short of the limit.
-    let mut accepted = put_many(&etcd, "/a/burst", 100).await?;
-    ensure!(accepted > 0);
-    for n in 0..10 {
-        accepted += put_many(&etcd, &format!("/a/single{n}-"), 1).await?;
-    }
-    ensure!(accepted == 10);
+    ensure!(put_many(&etcd, "/a/burst", 100).await? == 10);
     Ok(())
 }
 

@@ -75,7 +75,12 @@ impl<'a> RangeQuery<'a> {
             SortTarget::Version => records.sort_by_cached_key(|r| r.fields().version),
             SortTarget::Create => records.sort_by_cached_key(|r| r.fields().create_revision),
             SortTarget::Mod => records.sort_by_cached_key(Record::mod_revision),
-            SortTarget::Value => records.sort_by(|a, b| a.fields().value.cmp(b.fields().value)),
+            SortTarget::Value => {
+                // This decodes each record once, and not for each comparison.
+                let mut order = Vec::from_iter(records.iter().map(|r| (r.fields().value, r)));
+                order.sort_by_key(|(value, _)| *value);
+                records = order.into_iter().map(|(_, r)| r.clone()).collect();
+            }
         }
         if descend && self.sort_target != SortTarget::Key {
             records.reverse();

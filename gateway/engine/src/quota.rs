@@ -4,7 +4,7 @@
 //! writes that it has admitted and that the replica does not show yet.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, HashMap, VecDeque},
     ops::{Add, Sub},
     sync::{Arc, Weak, atomic::Ordering::SeqCst},
     time::Duration,
@@ -146,6 +146,13 @@ impl Size {
         })
     }
 
+    fn max(self, other: Self) -> Self {
+        Self {
+            keys: self.keys.max(other.keys),
+            bytes: self.bytes.max(other.bytes),
+        }
+    }
+
     fn counted_as(self, content: Content) -> Self {
         Self {
             keys: if content == Content::NodeData {
@@ -203,12 +210,23 @@ struct Quota {
     /// The replica that `stored` describes, how often it had been rolled back, and its revision.
     counted: Option<(Weak<SharedKeyspace>, u64, Revision)>,
     stored: Size,
-    /// The growth by admitted writes that `stored` may not include yet.
+    /// The number of admitted writes to each target, and how much they can still add to `stored`.
+    pending: HashMap<Target, (usize, Size)>,
+    /// The sum of that growth.
     reserved: Size,
-    /// The part of `reserved` that ends at a revision, or else at a time.
-    settling: VecDeque<(Revision, Instant, Size)>,
+    /// The pending writes that end at a revision, or else at a time.
+    settling: VecDeque<(Revision, Instant, Target)>,
+    last_node_write: u64,
     second: Second,
     writes_last_second: u64,
+}
+
+/// What a pending write changes. Writes to one key replace each other, and the log shows when they took effect.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Target {
+    Key(Vec<u8>),
+    /// The name of a sequential znode is not known yet, so each write has a number.
+    Node(u64),
 }
 
 /// The writes of the current second.
@@ -224,7 +242,7 @@ struct Second {
 /// Keeps the growth by an admitted write reserved.
 pub struct Reservation {
     quotas: Arc<Quotas>,
-    growth: Vec<(usize, Size)>,
+    targets: Vec<(usize, Target)>,
     until: Revision,
 }
 
@@ -237,12 +255,11 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        for (index, growth) in self.growth.drain(..) {
-            self.quotas.all.lock()[index].settling.push_back((
-                self.until,
-                Instant::now() + UNKNOWN_OUTCOME_DELAY,
-                growth,
-            ));
+        for (index, target) in self.targets.drain(..) {
+            let deadline = Instant::now() + UNKNOWN_OUTCOME_DELAY;
+            self.quotas.all.lock()[index]
+                .settling
+                .push_back((self.until, deadline, target));
         }
     }
 }
@@ -257,8 +274,10 @@ impl Quotas {
             config: config.clone(),
             counted: None,
             stored: Size::default(),
+            pending: HashMap::new(),
             reserved: Size::default(),
             settling: VecDeque::new(),
+            last_node_write: 0,
             second: Second {
                 began: Instant::now(),
                 admitted: 0,
@@ -328,16 +347,18 @@ impl Quotas {
         }
         let mut reservation = Reservation {
             quotas: Arc::clone(self),
-            growth: Vec::new(),
+            targets: Vec::new(),
             until: Revision::new(i64::MAX),
         };
         for (index, applies, growth) in affected {
             let quota = &mut all[index];
             quota.second.admitted += u64::from(applies);
             quota.second.passed += u64::from(growth.is_some());
-            if let Some(growth) = growth.filter(|growth| applies && *growth != Size::default()) {
-                quota.reserved = quota.reserved + growth;
-                reservation.growth.push((index, growth));
+            for (range, growth) in write.changes.iter().filter(|_| applies) {
+                let targets = quota.reserve(range.span(), *growth);
+                reservation
+                    .targets
+                    .extend(targets.map(|target| (index, target)));
             }
         }
         Ok(reservation)
@@ -543,12 +564,12 @@ impl Quotas {
             None => quota.count(&keyspace),
         };
         quota.counted = Some((Arc::downgrade(&keyspace), rollbacks, revision));
-        let reserved = &mut quota.reserved;
-        quota.settling.retain(|&(until, deadline, growth)| {
-            let has_ended = until <= revision || deadline <= now;
-            *reserved = *reserved - if has_ended { growth } else { Size::default() };
-            !has_ended
-        });
+        for (until, deadline, target) in std::mem::take(&mut quota.settling) {
+            match until <= revision || deadline <= now {
+                true => quota.edit_pending(target, |(writes, _)| *writes -= 1),
+                false => quota.settling.push_back((until, deadline, target)),
+            }
+        }
     }
 }
 
@@ -560,6 +581,31 @@ impl Quota {
             .iter()
             .find(|(range, _)| range.span().overlaps(&span));
         found.map(|(_, content)| *content)
+    }
+
+    /// Adds a pending write, unless it adds nothing to this quota.
+    fn reserve(&mut self, span: KeySpan<'_>, growth: Size) -> Option<Target> {
+        let content = self.content(span)?;
+        let growth = Some(growth.counted_as(content)).filter(|size| *size != Size::default())?;
+        self.last_node_write += 1;
+        let target = match content {
+            Content::Keys => Target::Key(span.start.to_vec()),
+            Content::Nodes | Content::NodeData => Target::Node(self.last_node_write),
+        };
+        self.edit_pending(target.clone(), |(writes, most)| {
+            (*writes, *most) = (*writes + 1, most.max(growth))
+        });
+        Some(target)
+    }
+
+    fn edit_pending(&mut self, target: Target, edit: impl FnOnce(&mut (usize, Size))) {
+        let mut entry = self.pending.remove(&target).unwrap_or_default();
+        self.reserved = self.reserved - entry.1.max(Size::default());
+        edit(&mut entry);
+        if entry.0 > 0 {
+            self.reserved = self.reserved + entry.1.max(Size::default());
+            self.pending.insert(target, entry);
+        }
     }
 
     fn check(&self, growth: Size, unstored: Size) -> Result<(), QuotaError> {
@@ -616,6 +662,9 @@ impl Quota {
                 let growth =
                     Size::of_record(Some(&event.record)) - Size::of_record(event.previous.as_ref());
                 self.stored = self.stored + growth.counted_as(content);
+                // The event of a write can arrive before its response.
+                let target = Target::Key(event.record.key().to_vec());
+                self.edit_pending(target, |(_, rest)| *rest = *rest - growth);
                 // Expiring leases delete keys without any request.
                 is_write |= content == Content::Keys && !event.record.is_tombstone();
             }

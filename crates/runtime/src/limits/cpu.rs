@@ -22,18 +22,19 @@ use tokio::{
 };
 
 use super::{
-    Account,
+    Account, Resource,
     queue::{FairQueue, Turn, WAIT_MAX},
 };
 
 /// Work that can be interrupted yields after this time.
 const SLICE: Duration = Duration::from_micros(500);
 
-/// Polls take turns only with polls of similar length, so that a short one never waits for a long one to end. These
-/// are the lengths at which the second and the third lane begin. The third runs outside the runtime's threads.
+/// The lengths from which a poll counts as a whole slice, and as long.
 const SLICED_NANOS: u64 = 200_000;
 const LONG_NANOS: u64 = 2_000_000;
-const LONG_LANE: usize = 2;
+
+/// A long poll adds this to its connection's score, up to four times as much. Any other poll subtracts one.
+const LONG_POLL_SCORE: u64 = 4;
 
 /// One very long poll affects the estimates no more than a poll of this length.
 const ESTIMATE_NANOS_MAX: u64 = 8_000_000;
@@ -45,9 +46,9 @@ const FIRST_POLLS: u64 = 8;
 const SAMPLE: Duration = Duration::from_millis(4);
 
 /// The CPU is contended if the ready tasks could take this long. Tokio does not report the length of a thread's own
-/// queue, so it counts as full.
+/// queue, so every connection and request counts as ready, within these bounds.
 const BACKLOG_MAX: Duration = Duration::from_millis(25);
-const LOCAL_QUEUE_TASKS: usize = 256;
+const LOCAL_QUEUE_TASKS: (usize, usize) = (64, 256);
 
 /// How long the CPU counts as contended after that.
 const CONTENDED_NANOS: u64 = 100_000_000;
@@ -69,13 +70,24 @@ struct Window {
     opened: Duration,
 }
 
+/// Polls take turns only with polls of similar length, so that a short one never waits for a long one to end.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    Short,
+    Sliced,
+    /// The poll may be long, judging by one earlier poll or by other connections. A page fault is enough for that, so
+    /// it must not wait for work that is known to be long. From here on, polls run outside the runtime's threads.
+    Suspected,
+    Long,
+}
+
 /// The CPU of a gateway.
 #[derive(Debug)]
 pub(super) struct Cpu {
     started: Instant,
     /// In nanoseconds since `started`.
     contended_until: AtomicU64,
-    lanes: [Arc<FairQueue>; 3],
+    lanes: [Arc<FairQueue>; 4],
 }
 
 /// What the polls of one connection have cost under contention.
@@ -83,6 +95,8 @@ pub(super) struct Cpu {
 pub(super) struct PollHistory {
     estimate_nanos: AtomicU64,
     polls: AtomicU64,
+    /// See [`LONG_POLL_SCORE`].
+    long_score: AtomicU64,
     /// Whether the last turn took longer than [`WAIT_MAX`] to come.
     is_overdue: AtomicBool,
 }
@@ -102,7 +116,7 @@ pin_project_lite::pin_project! {
 
 struct Waiting {
     turn: Turn,
-    lane: usize,
+    lane: Lane,
     cost: u64,
     since: Instant,
     has_yielded: bool,
@@ -148,7 +162,8 @@ impl Cpu {
         Self {
             started: Instant::now(),
             contended_until: AtomicU64::new(0),
-            lanes: [4 * threads, threads, threads].map(|polls| FairQueue::new("cpu", polls)),
+            lanes: [4 * threads, threads, threads, threads]
+                .map(|polls| FairQueue::new("cpu", polls)),
         }
     }
 
@@ -170,7 +185,11 @@ impl Cpu {
         }
         account.record_work(window.busy, Duration::ZERO);
         let waiting = self.lanes.iter().map(|lane| lane.waiting()).sum::<usize>();
-        let ready = LOCAL_QUEUE_TASKS + Handle::current().metrics().global_queue_depth() + waiting;
+        let used =
+            |resource: Resource| account.client.limiter.used[resource as usize].load(Relaxed);
+        let open = used(Resource::Connections) + used(Resource::Streams);
+        let local = open.clamp(LOCAL_QUEUE_TASKS.0, LOCAL_QUEUE_TASKS.1);
+        let ready = local + Handle::current().metrics().global_queue_depth() + waiting;
         if window.busy / window.polls * ready as u32 >= BACKLOG_MAX {
             self.contended_until
                 .store(self.nanos_at(Instant::now()) + CONTENDED_NANOS, Relaxed);
@@ -208,6 +227,12 @@ impl Account {
     }
 
     fn record_poll(&self, nanos: u64) {
+        let score = self.polls.long_score.load(Relaxed);
+        let score = match nanos >= LONG_NANOS {
+            true => (score + LONG_POLL_SCORE).min(4 * LONG_POLL_SCORE),
+            false => score.saturating_sub(1),
+        };
+        self.polls.long_score.store(score, Relaxed);
         self.polls
             .estimate_nanos
             .store(nanos.max(self.estimate_nanos() / 2), Relaxed);
@@ -261,14 +286,22 @@ impl<F: Future> Metered<F> {
             true => LONG_NANOS,
             false => account.estimate_nanos().max(*this.last_nanos),
         };
-        let lane = usize::from(cost >= SLICED_NANOS) + usize::from(cost >= LONG_NANOS);
+        let lane = match cost {
+            ..SLICED_NANOS => Lane::Short,
+            SLICED_NANOS..LONG_NANOS => Lane::Sliced,
+            _ if *this.is_announced || account.polls.long_score.load(Relaxed) > LONG_POLL_SCORE => {
+                Lane::Long
+            }
+            _ => Lane::Suspected,
+        };
         // The connection's other tasks may have turned out to be expensive while this one was waiting.
         let moved = this
             .waiting
             .take_if(|waiting| waiting.lane < lane)
             .map(|waiting| waiting.since);
         let waiting = this.waiting.get_or_insert_with(|| {
-            let turn = account.client.limiter.cpu.lanes[lane].enter(account.origin(), 1, cost);
+            let turn =
+                account.client.limiter.cpu.lanes[lane as usize].enter(account.origin(), 1, cost);
             Box::new(Waiting {
                 turn,
                 lane,
@@ -288,7 +321,9 @@ impl<F: Future> Metered<F> {
             .store(now - waiting.since > WAIT_MAX, Relaxed);
         let (before, runtime) = (thread_time(), Handle::current());
         let polled = account.measure(now, || {
-            if waiting.lane != LONG_LANE || runtime.runtime_flavor() != RuntimeFlavor::MultiThread {
+            if waiting.lane < Lane::Suspected
+                || runtime.runtime_flavor() != RuntimeFlavor::MultiThread
+            {
                 return this.task.poll(cx);
             }
             // `block_on` restores the budget that makes Tokio's sockets and channels yield.
@@ -309,11 +344,18 @@ impl<F: Future> Metered<F> {
 mod tests {
     use super::{super::Limiter, *};
 
-    /// Counts polls instead of time, so the result does not depend on the machine.
+    /// Counts polls instead of time, so the result does not depend on the machine. The cheap task's connection has
+    /// had cheap polls, or also one slow poll, or it is new and the last one from its address was slow.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_cheap_task_passes_thousands_of_expensive_ones_from_its_address() {
         const TASKS: u64 = 4000;
-        for (connections, is_announced) in [(1, false), (TASKS, false), (TASKS, true)] {
+        for (connections, is_announced, cheap_polls, has_outlier) in [
+            (1, false, FIRST_POLLS, false),
+            (TASKS, false, FIRST_POLLS, false),
+            (TASKS, true, FIRST_POLLS, false),
+            (TASKS, true, FIRST_POLLS, true),
+            (TASKS, true, 0, true),
+        ] {
             let (limiter, done) = (
                 Limiter::new(Default::default()),
                 Arc::new(AtomicU64::new(0)),
@@ -335,14 +377,24 @@ mod tests {
                     done.fetch_add(1, Relaxed);
                 }));
             }
-            // The cost of a connection is known after its first polls.
-            (0..FIRST_POLLS).for_each(|_| good.record_poll(1000));
+            (0..cheap_polls).for_each(|_| good.record_poll(1000));
+            if has_outlier {
+                while done.load(Relaxed) < TASKS / 8 {
+                    yield_now().await;
+                }
+                let slow = if cheap_polls == 0 {
+                    connect()
+                } else {
+                    Arc::clone(&good)
+                };
+                slow.record_poll(ESTIMATE_NANOS_MAX);
+            }
             let passed = tokio::spawn(good.meter(async move { done.load(Relaxed) }))
                 .await
                 .unwrap();
             assert!(
                 passed < TASKS / 2,
-                "{connections} connections, {is_announced}: {passed}"
+                "{connections} connections, {is_announced}, {cheap_polls}, {has_outlier}: {passed}"
             );
         }
     }
