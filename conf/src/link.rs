@@ -52,6 +52,9 @@ tables! {
         listen: SocketAddr = or("127.0.0.1:7380", address()),
         /// Address announced to the region's other nodes. Defaults to `listen`. Not allowed on a hub.
         advertise: Option<HostPort> = optional(host_port()),
+        /// Addresses of other nodes of the region, or a DNS name for them. Needed only so that a node with a new
+        /// address can start while no hub is reachable. Not allowed on a hub.
+        neighbours: Vec<HostPort> = or_empty(list(host_port())),
     }
 }
 
@@ -85,7 +88,7 @@ pub(crate) fn read_link(section: &mut Section<'_>, is_hub: bool) -> Option<(Link
         let uplink = Uplink::read(section);
         return Some((Link::read(section)?, Some(uplink?)));
     }
-    for key in ["hubs", "listen", "advertise"] {
+    for key in ["hubs", "listen", "advertise", "neighbours"] {
         section.forbid(key, "is not allowed on a hub; remove it, or remove [hub]");
     }
     Some((Link::read(section)?, None))

@@ -12,10 +12,14 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
+    link::wire::NeighbourAddress,
     relay::Relay,
     replica::{ReplicaSlot, ReplicaSource},
     site::SiteService,
 };
+
+/// A node needs only one address of a running neighbour to find all others.
+const INTRODUCTIONS_MAX: usize = 64;
 
 /// The process in which a [`Node`](crate::Node) and possibly a [`Hub`](crate::Hub) run.
 pub struct Host {
@@ -23,6 +27,8 @@ pub struct Host {
     /// The newest authentic topology record.
     topology: watch::Sender<Option<Topology>>,
     relays: Mutex<Vec<(Arc<Relay>, Arc<ReplicaSlot>)>>,
+    /// Nodes of the region that a hub has named, and that the process's node has not seen yet.
+    introductions: Mutex<Vec<NeighbourAddress>>,
     components: OnceLock<Components>,
     site: OnceLock<Weak<dyn SiteService>>,
     /// The threads for the work that peers request: calls, snapshots and status.
@@ -48,6 +54,7 @@ impl Host {
             trust,
             topology: watch::Sender::default(),
             relays: Mutex::default(),
+            introductions: Mutex::default(),
             components: OnceLock::new(),
             site: OnceLock::new(),
             workers: workers.clone(),
@@ -114,6 +121,22 @@ impl Host {
 
     pub(crate) fn add_relay(&self, relay: Arc<Relay>, replica: Arc<ReplicaSlot>) {
         self.relays.lock().push((relay, replica));
+    }
+
+    /// The relay that was added first. In a hub's process that is the hub's.
+    pub(crate) fn first_relay(&self) -> Option<(Arc<Relay>, Arc<ReplicaSlot>)> {
+        self.relays.lock().first().cloned()
+    }
+
+    pub(crate) fn introduce(&self, node: NeighbourAddress) {
+        let mut introductions = self.introductions.lock();
+        if introductions.len() < INTRODUCTIONS_MAX {
+            introductions.push(node);
+        }
+    }
+
+    pub(crate) fn take_introductions(&self) -> Vec<NeighbourAddress> {
+        std::mem::take(&mut self.introductions.lock())
     }
 
     pub(crate) fn components(&self) -> Option<&Components> {

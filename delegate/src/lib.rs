@@ -12,6 +12,7 @@
 //! | uplink | The [`Node`] in a hub's process, through which the hub forwards calls while it does not lead |
 //! | hub right | The entry in a certificate that permits a node to act as a hub |
 //! | session | The control stream and the heartbeats between a node and its hub or delegate |
+//! | neighbour | Another node of the same region. Links between neighbours need no hub |
 //! | term | The sequence number of a delegate assignment. It is unrelated to Raft |
 //! | record | The topology record. In code that handles keys, a key with its value and metadata |
 //! | relay, window | A process's buffer of recent compressed log batches |
@@ -27,6 +28,7 @@ mod local;
 mod machine;
 mod metrics;
 mod name;
+mod neighbours;
 mod node;
 mod peer;
 mod reader;
@@ -51,6 +53,7 @@ pub use link::{
 };
 pub use metrics::METRICS;
 pub use name::NodeName;
+pub use neighbours::NeighbourChannel;
 pub use node::{Node, NodeConfig, RttMonitor, RttTarget};
 pub use peer::{PeerClient, SpoolDownload, SpoolError, SpoolOffset};
 pub use replica::ReplicaSource;

@@ -16,6 +16,7 @@ mod signing;
 pub mod simulation;
 mod stream;
 mod tls;
+pub(crate) mod tunnel;
 mod verify;
 pub mod wire;
 

@@ -109,6 +109,8 @@ impl LocalNode {
                     | StreamKind::Site
                     | StreamKind::Sibling
                     | StreamKind::Instance
+                    | StreamKind::Neighbour
+                    | StreamKind::Tunnel
             );
             task::spawn(
                 if is_replication { &tasks } else { &workers },

@@ -18,6 +18,7 @@
 
 pub(crate) mod assign;
 pub(crate) mod hubs;
+pub(crate) mod neighbours;
 pub(crate) mod source;
 mod timing;
 

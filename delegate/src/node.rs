@@ -17,7 +17,7 @@ use std::{
 use meridian_home::{Home, authority::HubState};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use self::{driver::Driver, state::NodeState, subscription::NodeOrigin};
 use crate::{
@@ -25,6 +25,7 @@ use crate::{
     link::{Endpoint, LinkConfig, OpenError, StreamError, wire::GatewayAddress},
     local::LocalNode,
     name::NodeName,
+    neighbours::{NeighbourChannel, Neighbours},
     reader::RelayLog,
     serve::{LogAccess, LogServer},
     status::{LinkRole, LinkStatus, NodeDocument, fetch_documents, fetch_status},
@@ -107,9 +108,12 @@ impl Node {
             .advertise
             .unwrap_or(endpoint.local_addr().to_string());
         let (delegate_term, access) = watch::channel(None);
-        let server = LogServer::new(config.window_bytes, LogAccess::Delegate(access), None);
+        let mut server = LogServer::new(config.window_bytes, LogAccess::Delegate(access), None);
+        server.own_hub = host.first_relay();
         let local = LocalNode::start(endpoint, server, host, tasks);
-        let (state, events) = NodeState::new(local.clone(), address, own_hub);
+        let listening = config.listen.map_or("", |_| &address);
+        let neighbours = Neighbours::new(local.clone(), listening, config.link.failure_grace);
+        let (state, events) = NodeState::new(local.clone(), address, neighbours, own_hub);
         let driver = Driver::new(
             state.clone(),
             config.hubs,
@@ -125,6 +129,21 @@ impl Node {
             rtt_monitor: RttMonitor::new(local),
             rtt_address: OnceLock::new(),
         })
+    }
+
+    /// Starts to keep links to other nodes of the region. The hubs name them. While no hub is reachable, the node
+    /// also dials `seeds` (`host:port`).
+    pub fn link_neighbours(&self, seeds: Vec<String>) {
+        let state = self.state.clone();
+        let serve = move |link: &_| session::serve_in_background(&state, link);
+        let linking = self.state.neighbours.clone().run(seeds, serve);
+        task::spawn_permanent(&self.state.local.tasks, "neighbours", linking);
+    }
+
+    /// Returns the channels to neighbours that have also taken theirs, as they open. Only nodes that may access
+    /// all keys get any. Returns `None` after the first call.
+    pub fn take_neighbour_channels(&self) -> Option<mpsc::Receiver<NeighbourChannel>> {
+        self.state.neighbours.take_channels()
     }
 
     /// The process that this node runs in.
@@ -243,11 +262,17 @@ impl Node {
             },
             source: reported.source.label().to_owned(),
             hub: reported.hub.as_ref().map(NodeName::to_string),
+            via: reported
+                .hub
+                .as_ref()
+                .and(reported.via.as_ref())
+                .map(NodeName::to_string),
             delegate: delegate.as_ref().map(NodeName::to_string),
             term: term.get(),
             head,
             lag_revisions,
             snapshot: reported.snapshot,
+            neighbours: state.neighbours.names(),
             ..common
         }
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use meridian_home::Home;
 use meridian_keyspace::{Commit, Fingerprint, Revision, SharedKeyspace};
-use meridian_revlog::Epoch;
+use meridian_revlog::{Epoch, Position, Provenance};
 use parking_lot::Mutex;
 
 /// Maximum number of changes to copy while holding the read lock. Copying them takes about 50 µs.
@@ -26,6 +26,11 @@ pub trait ReplicaSource: Send + Sync + 'static {
 
     /// Discards the replica because it belongs to a different history from the home's.
     fn discard(&self);
+
+    /// What the owner knows about the home, for a node that copies the replica.
+    fn provenance(&self) -> Option<Provenance> {
+        None
+    }
 
     /// Applies the owner's quotas to calls to `home`.
     fn with_quotas(&self, home: Arc<dyn Home>) -> Arc<dyn Home> {
@@ -74,6 +79,18 @@ impl ReplicaSlot {
     /// The replica, if it is valid and belongs to `epoch`.
     pub(crate) fn of_epoch(&self, epoch: Epoch) -> Option<Arc<SharedKeyspace>> {
         (self.source.get()?.epoch()? == epoch).then(|| self.replica())?
+    }
+
+    /// See [`ReplicaSource::provenance`].
+    pub(crate) fn provenance(&self) -> Option<Provenance> {
+        self.source.get()?.provenance()
+    }
+
+    /// Whether a log that ends at `at` contains the replica's revision.
+    pub(crate) fn is_within(&self, at: Position) -> bool {
+        let epoch = self.source.get().and_then(|source| source.epoch());
+        self.replica()
+            .is_some_and(|replica| epoch <= Some(at.epoch) && replica.revision() <= at.revision)
     }
 
     /// See [`ReplicaSource::discard`].

@@ -79,6 +79,8 @@ pub(crate) struct LogServer {
     /// etcd's own history. Only a hub has it.
     home: Option<Arc<dyn Log>>,
     snapshots: Semaphore,
+    /// At an uplink, the log of the hub in this process. The replica follows it while the site is the home.
+    pub(crate) own_hub: Option<(Arc<Relay>, Arc<ReplicaSlot>)>,
 }
 
 impl LogServer {
@@ -95,6 +97,7 @@ impl LogServer {
             bypassing: Mutex::default(),
             home,
             snapshots: Semaphore::new(SNAPSHOTS_MAX),
+            own_hub: None,
         }
     }
 

@@ -37,6 +37,8 @@ pub struct LinkStatus {
     /// Where the log comes from: `home`, `hub`, `delegate` or `none`.
     pub source: String,
     pub hub: Option<String>,
+    /// The neighbour that carries the link to the hub, while this node has no path of its own.
+    pub via: Option<String>,
     pub delegate: Option<String>,
     /// The term of the delegate's assignment.
     pub term: u64,
@@ -66,6 +68,8 @@ pub struct LinkStatus {
     pub window_first: Option<i64>,
     pub snapshot: Option<SnapshotProgress>,
     pub peers: Vec<PeerStatus>,
+    /// The nodes of the region that this node has a link to, as `region/name`.
+    pub neighbours: Vec<String>,
     /// A hub's role: `leading`, `paused`, `standby`, `superseded`, `waiting` (not elected) or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hub_role: Option<String>,

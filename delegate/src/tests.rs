@@ -3,5 +3,6 @@
 mod fixture;
 mod forwarder;
 mod links;
+mod neighbours;
 mod replica;
 mod sim;

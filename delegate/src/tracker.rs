@@ -116,7 +116,9 @@ impl LinkTracker {
         };
         let open = self.0.lock().open.clone();
         let mut peers: Vec<_> = open.into_iter().map(status).collect();
-        peers.sort_by(|a, b| a.peer.cmp(&b.peer));
+        peers.sort_by(|a, b| (&a.peer, b.bytes_received).cmp(&(&b.peer, a.bytes_received)));
+        // A delegate can also be a neighbour. Show the busier link.
+        peers.dedup_by(|a, b| a.peer == b.peer && !a.wan);
         peers
     }
 

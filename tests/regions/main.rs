@@ -7,6 +7,7 @@ mod certificates;
 mod joining;
 mod kernel_bytes;
 mod moved;
+mod neighbours;
 mod packet_loss;
 mod recovery;
 mod rights;

@@ -14,6 +14,7 @@ use meridian_tests::{
     regions::{Regions, RegionsPlan},
     request::{self, get, list, op_put, op_range, op_txn, put, txn},
     wait::{TIMEOUT, eventually},
+    wan::Gate,
     watching::{WatchStream, of_prefix},
 };
 use tonic::{Code, Status};
@@ -223,4 +224,43 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
         client.range(list(&us)).await?.count,
         3,
     )
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_reaches_the_hub_through_a_neighbour_with_its_own_rights() -> Result<()> {
+    let mut regions = start().await?;
+    regions.home()?.write("us/old", "1").await?;
+    add(&mut regions, "--prefix eu/").await?;
+    let node = add(&mut regions, "").await?;
+    crate::neighbours::wait_for_link(&regions).await?;
+    let client = regions.nodes[node].connect()?;
+    let mut watch = WatchStream::open(&client);
+    watch.create_and_confirm(of_prefix(&"us/".into())).await?;
+    let wait_for_path = async |via: Option<&str>| {
+        eventually(TIMEOUT, "the node changes its path", || async {
+            let link = regions.nodes[node].process.link().await?;
+            link.hub()?;
+            same("via", link.at("via").and_then(|via| via.as_str()), via)
+        })
+        .await
+    };
+    for (gate, via) in [(Gate::Cut, Some("eu/gw-0")), (Gate::Open, None)] {
+        regions.nodes[node].gate_wan(gate);
+        let started = std::time::Instant::now();
+        wait_for_path(via).await?;
+        println!("via {via:?} after {:?}", started.elapsed());
+        // The neighbour may neither write nor read these keys.
+        let written = client.write("us/new", vec![7; 500_000]).await?;
+        let event = watch.events(1).await?.remove(0);
+        same("event", event.kv.map(|kv| kv.mod_revision), Some(written))?;
+        same("keys", client.range(list(&"us/".into())).await?.count, 2)?;
+    }
+
+    // It also starts through the tunnel, and does not copy the neighbour's partial replica.
+    regions.nodes[node].gate_wan(Gate::Cut);
+    regions.nodes[node].process.kill();
+    regions.nodes[node].process.launch()?;
+    regions.nodes[node].process.ready().await?;
+    let client = regions.nodes[node].connect()?;
+    same("keys", client.range(list(&"us/".into())).await?.count, 2)
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
+use meridian_gateway_zookeeper::client::Client;
 use meridian_gateway_zookeeper::proto::{
     ConnectRequest, Error, EventType, Request, Stat, WatchLists,
 };
@@ -174,15 +175,16 @@ async fn silent_sessions_empty_containers_and_ttl_nodes_expire() -> Result<()> {
 }
 
 #[tokio::test]
-async fn cut_off_gateway_serves_readers_and_silences_a_lock_holder_before_it_expires() -> Result<()>
-{
+async fn cut_off_gateway_keeps_only_read_only_clients_and_silences_a_lock_holder_before_it_expires()
+-> Result<()> {
     let etcd = start_etcd().await?;
     let wan = TcpWan::start(etcd.address(0)).await?;
     let ((_near, near), (_far, far)) = tokio::try_join!(
         start_gateway(etcd.endpoint(0), ""),
         start_gateway(wan.endpoint(), "")
     )?;
-    let (mut waiter, mut reader) = (connect(near).await?, connect(far).await?);
+    let (mut waiter, mut strict) = (connect(near).await?, connect(far).await?);
+    let mut reader = open(far, &new_session(40_000), true).await?;
     let mut holder = open(far, &new_session(3000), true).await?;
     run(&mut holder, &[create("/lock", EPHEMERAL)]).await?;
     for client in [&mut waiter, &mut reader] {
@@ -190,6 +192,7 @@ async fn cut_off_gateway_serves_readers_and_silences_a_lock_holder_before_it_exp
     }
 
     wan.set(Conditions::default().with_gate(Gate::Cut));
+    let cut = Instant::now();
     let last_reply = async {
         let (mut last_reply, mut pings) = (Instant::now(), tokio::time::interval(POLL_INTERVAL));
         let deadline = last_reply + TIMEOUT;
@@ -208,6 +211,17 @@ async fn cut_off_gateway_serves_readers_and_silences_a_lock_holder_before_it_exp
         silence > Duration::from_millis(1700),
         "the holder got a reply {silence:?} before it lost the lock"
     );
+
+    // A client that needs a current view is sent away, but not by an outage as short as a failover.
+    let mut pings = tokio::time::interval(POLL_INTERVAL);
+    while strict.call(Request::Ping).await.is_ok() {
+        ensure!(cut.elapsed() < TIMEOUT, "the client is still connected");
+        pings.tick().await;
+    }
+    ensure!(cut.elapsed() > Duration::from_secs(8));
+    let stream = tokio::net::TcpStream::connect(far).await?;
+    let refused = Client::connect(stream, strict.session.clone(), false).await;
+    ensure!(refused.is_err());
 
     run(&mut reader, &[get("/lock")]).await?;
     let mut newcomer = open(far, &new_session(40_000), true).await?;

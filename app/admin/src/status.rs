@@ -172,6 +172,9 @@ impl NodeStatus {
     /// The other problems, apart from those of the machine.
     pub(crate) fn own_problems(&self) -> Vec<String> {
         let mut all = self.rejected_logins.clone();
+        all.extend(self.link.iter().flat_map(|link| &link.via).map(|via| {
+            format!("this node reaches its hub only through {via}. Check link.hubs and the network path to the hubs")
+        }));
         if self.engine.home_has_leader {
             all.extend(member_problems("home", &self.engine.home));
         }

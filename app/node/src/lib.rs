@@ -282,6 +282,11 @@ impl Node {
             past: Default::default(),
         });
         if let Some(links) = &node.upstream.links {
+            let seeds = match &conf.roles {
+                Roles::Region { uplink, .. } => &uplink.neighbours[..],
+                Roles::Direct { .. } | Roles::Hub { .. } => &[],
+            };
+            (links.node()).link_neighbours(seeds.iter().map(ToString::to_string).collect());
             let mirror = node.mirror.as_ref().map(|running| running.mirror.clone());
             let position = mirror.map(|mirror| {
                 Box::new(move || Revision::new(mirror.status().mirrored_revision)) as _

@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
-use meridian_delegate::{Components, Host, LinkStatus, Node, NodeDocument, ReplicaSource};
+use meridian_delegate::{
+    Components, Host, LinkStatus, NeighbourChannel, Node, NodeDocument, ReplicaSource,
+};
 use meridian_engine::Engine;
 use meridian_home::Home;
 use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
-use meridian_revlog::{Epoch, Log, topology::Trust};
+use meridian_revlog::{Epoch, Log, Provenance, topology::Trust};
 use meridian_runtime::TaskGroup;
 use meridian_site::Site;
+use tokio::sync::mpsc;
 
 /// Everything that a gateway or mirror needs from the home. Clones share the connections.
 #[derive(Clone)]
@@ -68,6 +71,11 @@ impl Upstream {
         self.links.as_ref()?.site()
     }
 
+    /// The channels to other nodes of the region, as they open. `None` without links, and after the first call.
+    pub fn take_neighbour_channels(&self) -> Option<mpsc::Receiver<NeighbourChannel>> {
+        self.links.as_ref()?.node().take_neighbour_channels()
+    }
+
     /// The newest topology record that the links have verified.
     pub(crate) fn topology(&self) -> Option<meridian_revlog::topology::Topology> {
         self.links.as_ref()?.host().topology().clone()
@@ -115,7 +123,10 @@ impl Links {
     pub(crate) fn status(&self) -> LinkStatus {
         match self {
             Self::Node(node) => node.status(),
-            Self::Site(site) => site.link_status(),
+            Self::Site(site) => LinkStatus {
+                neighbours: site.node().status().neighbours,
+                ..site.link_status()
+            },
         }
     }
 
@@ -204,6 +215,10 @@ impl ReplicaSource for EngineReplica {
 
     fn discard(&self) {
         self.0.discard_replica();
+    }
+
+    fn provenance(&self) -> Option<Provenance> {
+        Some(self.0.provenance())
     }
 
     fn with_quotas(&self, home: Arc<dyn Home>) -> Arc<dyn Home> {

@@ -138,6 +138,7 @@ pub(super) fn snapshot(committed: &CommittedState) -> Result<LogSnapshot, LogErr
     });
     let pages = pages.filter(|records| std::future::ready(!records.is_empty()));
     Ok(LogSnapshot {
+        provenance: None,
         revision,
         keys_total: keys as u64,
         pages: pages.map(Ok).boxed(),

@@ -296,6 +296,7 @@ pub(super) async fn snapshot(
         }
     });
     Ok(LogSnapshot {
+        provenance: None,
         revision,
         keys_total,
         pages: ReceiverStream::new(pages).boxed(),

@@ -1,5 +1,7 @@
 //! The [`Log`] trait and the check for gaps in what it delivers.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use meridian_keyspace::{Commit, Fingerprint, Record, Revision};
@@ -42,6 +44,23 @@ pub struct LogSnapshot {
     pub keys_total: u64,
     /// The records.
     pub pages: SnapshotPages,
+    /// Set if the snapshot is of another node's replica. Without it, the snapshot is current.
+    pub provenance: Option<Provenance>,
+}
+
+/// What a node knew about the home when it made a snapshot of its replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Provenance {
+    /// The cluster id in the home's responses, or zero.
+    pub cluster_id: u64,
+    /// The raft term in the home's responses.
+    pub raft_term: u64,
+    /// The replica's staleness, if it was known.
+    pub staleness: Option<Duration>,
+    /// Whether the home had authentication enabled, if that was known.
+    pub auth_enabled: Option<bool>,
+    /// The node's etcd user, if the home accepted its login.
+    pub accepted_user: Option<String>,
 }
 
 /// An error from reading the log.

@@ -8,7 +8,7 @@ use tokio::{sync::watch, time::Instant};
 use crate::{
     link::{
         Link,
-        wire::{GatewayAddress, Heartbeat, Hello},
+        wire::{GatewayAddress, Heartbeat, Hello, NeighbourAddress},
     },
     machine::{
         Assignment, Term,
@@ -27,6 +27,9 @@ const HELLO_INTERVAL_MAX: Duration = Duration::from_millis(1500);
 
 /// Limits the nodes that are remembered as turned away.
 const TURNED_AWAY_MAX: usize = 1024;
+
+/// How many nodes of its region a node is introduced to. One would do, if it were reachable.
+const INTRODUCTIONS: usize = 3;
 
 /// A number of nodes. Other sites count first, then the nodes of other regions.
 #[derive(
@@ -84,6 +87,7 @@ pub(super) struct Registry {
 struct Session {
     id: LinkId,
     link: Link,
+    address: String,
     assignment: watch::Sender<Option<Assignment>>,
     position: Revision,
     mirror: Option<MirrorReport>,
@@ -124,6 +128,7 @@ impl Registry {
         let session = Session {
             id,
             link: link.clone(),
+            address: hello.relay().to_owned(),
             assignment,
             position,
             mirror: self.sessions.get(&node).and_then(|old| old.mirror),
@@ -201,6 +206,25 @@ impl Registry {
             .retain(|_, node| node.last.elapsed() < HELLO_INTERVAL_MAX);
         self.handle(Event::Head { revision: head });
         self.handle(Event::Tick);
+    }
+
+    /// The nodes of the peer's region that follow it in the order of names, and have at least its rights.
+    pub(super) fn neighbours_of(&self, link: &Link) -> Vec<NeighbourAddress> {
+        let (node, scope) = (link.peer(), &link.peer_identity().scope);
+        let first = NodeName {
+            region: node.region.clone(),
+            name: String::new(),
+        };
+        let later = self.sessions.range(node..);
+        later
+            .take_while(|(other, _)| other.region == node.region)
+            .chain(self.sessions.range(&first..node))
+            .filter(|(other, session)| {
+                *other != node && session.link.peer_identity().scope.includes(scope)
+            })
+            .take(INTRODUCTIONS)
+            .map(|(other, session)| NeighbourAddress::new(&other.name, &session.address))
+            .collect()
     }
 
     pub(super) fn links(&self) -> Vec<Link> {

@@ -31,11 +31,12 @@ use crate::{
     link::{
         AcceptedStream, Link, LinkSlots, StreamError, StreamKind,
         wire::{
-            Complaint, Control, ControlBody, GatewayList, Heartbeat, Hello, MoveNotice, PROTOCOL,
+            Complaint, Control, ControlBody, GatewayList, Heartbeat, Hello, MoveNotice,
+            NeighbourAddress, PROTOCOL,
         },
     },
     local::LocalNode,
-    machine::{Assignment, TICK, Term, assign::LinkId},
+    machine::{Assignment, TICK, Term, assign::LinkId, neighbours::ADDRESS_BYTES_MAX},
     name::NodeName,
     serve::REQUEST_TIMEOUT,
     status::{NodeDocument, fetch_status, send_documents},
@@ -48,10 +49,6 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Time for a redirected node to read the notice and disconnect.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The longest `host:port` of a delegate. The hub forwards it to the region, and an oversized message would
-/// end the session of every node there.
-const ADDRESS_BYTES_MAX: usize = 300;
 
 /// The hub is drained when no call has been open for this many round trips plus [`QUIET_MIN`]. That is long
 /// enough for requests and responses in transit, with one retransmission.
@@ -229,6 +226,10 @@ impl HubServer {
         }
         control.receive_topology(&hello.topology);
         let region = &self.local.me.region;
+        if node.region == *region {
+            let neighbour = NeighbourAddress::new(&node.name, hello.relay());
+            self.local.host.introduce(neighbour);
+        }
         if self
             .local
             .host
@@ -284,7 +285,7 @@ impl HubServer {
         // The state that was last sent to the node.
         let (mut leads, mut forwards, mut term, mut sent_list) =
             (true, false, Term::default(), Vec::new());
-        let mut directory = self.directory.subscribe();
+        let (mut directory, mut introduced) = (self.directory.subscribe(), Vec::new());
         loop {
             tokio::select! {
                 event = control.next() => match event? {
@@ -295,6 +296,11 @@ impl HubServer {
                     ControlEvent::Tick => {
                         control.lacks_lease = !self.authority(|authority| authority.serves_log() && authority.validity().lease.covers(Instant::now()));
                         control.send_heartbeat(term, false);
+                        let neighbours = self.registry.lock().neighbours_of(control.link);
+                        for neighbour in neighbours.iter().filter(|node| !introduced.contains(*node)) {
+                            control.send(ControlBody::Introduce(neighbour.clone())).await?;
+                        }
+                        introduced = neighbours;
                         if leads && directory.borrow_and_update().has_changed() {
                             let gateways = self.directory.of_region(&node.region);
                             if gateways != sent_list {

@@ -21,8 +21,8 @@ use super::{
     connection::Link,
     identity::{HUB_NAME, NodeIdentity},
     peers::Peers,
-    stream::CloseReason,
-    tls,
+    stream::{CloseReason, StreamKind},
+    tls, tunnel,
 };
 use crate::{metrics, name::NodeName, task};
 
@@ -153,6 +153,39 @@ impl Endpoint {
         link.close("expected another node at this address");
         metrics::count(metrics::DIALS_FAILED);
         Err(LinkError::OtherNode(link.peer().clone()))
+    }
+
+    /// Connects to any node at `host:port`. If the host has several addresses, picks one at random, because the
+    /// first one may be this node's. Cancel-safe.
+    pub(crate) async fn connect_any(&self, address: &str) -> Result<Link, LinkError> {
+        let remotes = tokio::net::lookup_host(address).await;
+        let mut remotes = Vec::from_iter(remotes.map_err(LinkError::Resolve)?);
+        fastrand::shuffle(&mut remotes);
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        self.dial_any(remotes.into_iter(), NODE_NAME, deadline)
+            .await
+    }
+
+    /// Connects to the hub that `neighbour` uses, through a tunnel that runs in `tasks`. Cancel-safe.
+    pub(crate) async fn connect_hub_through(
+        &self,
+        neighbour: &Link,
+        tasks: &TaskGroup,
+    ) -> Result<Link, LinkError> {
+        // The tunnel's entrance is a loopback socket, which the dialler takes for the hub.
+        let entrance = async {
+            let dialler = (Ipv4Addr::LOCALHOST, self.dialler.local_addr()?.port());
+            let socket = tunnel::socket_to(dialler.into()).await?;
+            std::io::Result::Ok((socket.local_addr()?, socket))
+        };
+        let (address, socket) = entrance.await.map_err(LinkError::Resolve)?;
+        let opened = timeout(HANDSHAKE_TIMEOUT, neighbour.open(StreamKind::Tunnel)).await;
+        let (send, recv) = opened.map_err(|_| LinkError::Timeout)??;
+        let tunnel = task::spawn_guarded(tasks, "tunnel", tunnel::carry(socket, send, recv));
+        let link = self.connect_hub(&address.to_string()).await?;
+        // The tunnel now ends when the link falls silent, so that calls can finish after the session has ended.
+        tunnel.disarm();
+        Ok(link)
     }
 
     /// Accepts the next link, or returns `None` after shutdown. Cancel-safe.

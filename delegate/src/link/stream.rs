@@ -23,6 +23,9 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// when it is used up. The limit on streams per link bounds the memory that these frames use.
 const UNMETERED_BYTES: usize = 4 << 10;
 
+/// More than the largest UDP packet of a link.
+pub(super) const PACKET_BYTES_MAX: usize = 2048;
+
 // QUIC stream error codes.
 const CANCELLED: VarInt = VarInt::from_u32(1);
 pub(super) const UNKNOWN_KIND: VarInt = VarInt::from_u32(2);
@@ -66,6 +69,12 @@ pub enum StreamKind {
     AuthPolicy = 21,
     /// A heartbeat or a lease change, from the home's hub to a standby site.
     Site = 22,
+    /// The states of two neighbours.
+    Neighbour = 23,
+    /// The messages of a [`NeighbourChannel`](crate::NeighbourChannel).
+    Channel = 24,
+    /// The packets of a neighbour's link to a hub.
+    Tunnel = 25,
 }
 
 impl StreamKind {
@@ -74,6 +83,7 @@ impl StreamKind {
         match self {
             Self::Control
             | Self::Site
+            | Self::Neighbour
             | Self::ReadIndex
             | Self::NodeReadIndex
             | Self::RegionReadIndex => 3,
@@ -98,7 +108,8 @@ impl StreamKind {
         match self {
             Self::UnaryCall | Self::StreamingCall | Self::WatchRange => i32::MAX as usize,
             Self::AuthPolicy | Self::StatusAll | Self::Sibling => 16 << 20,
-            Self::Status => 1 << 20,
+            Self::Status | Self::Channel => 1 << 20,
+            Self::Tunnel => PACKET_BYTES_MAX,
             _ => self.message_bytes_max(),
         }
     }

@@ -8,10 +8,13 @@
     reason = "fields are documented only where the name is not enough"
 )]
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use meridian_keyspace::{Fingerprint, Revision};
-use meridian_revlog::{Epoch, LogError, Position};
+use meridian_revlog::{Epoch, LogError, Position, Provenance};
 
+pub use crate::machine::neighbours::NeighbourAddress;
 use crate::{
     machine::{Assignment, Term},
     name::NodeName,
@@ -238,10 +241,30 @@ pub struct GatewayList {
     pub gateways: Vec<GatewayAddress>,
 }
 
+/// Sent periodically by both ends of a link between neighbours.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct NeighbourState {
+    /// The receiver replaces the name with the one in the sender's certificate.
+    #[prost(message, optional, tag = "1")]
+    pub own: Option<NeighbourAddress>,
+    /// Addresses that have not been sent on this link yet.
+    #[prost(message, repeated, tag = "2")]
+    pub others: Vec<NeighbourAddress>,
+    /// The position of the sender's replica, if it is loaded.
+    #[prost(message, optional, tag = "3")]
+    pub replica: Option<LogPosition>,
+    /// Whether the sender reaches a hub without a tunnel.
+    #[prost(bool, tag = "4")]
+    pub has_hub: bool,
+    /// Whether the sender needs this link.
+    #[prost(bool, tag = "5")]
+    pub is_wanted: bool,
+}
+
 /// A message on the control stream.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Control {
-    #[prost(oneof = "ControlBody", tags = "1, 2, 3, 4, 5, 6, 7, 12, 13")]
+    #[prost(oneof = "ControlBody", tags = "1, 2, 3, 4, 5, 6, 7, 12, 13, 14")]
     pub body: Option<ControlBody>,
 }
 
@@ -267,6 +290,9 @@ pub enum ControlBody {
     /// From a hub to a node: the gateways of the node's region.
     #[prost(message, tag = "13")]
     Gateways(GatewayList),
+    /// From a hub to a node: another node of its region.
+    #[prost(message, tag = "14")]
+    Introduce(NeighbourAddress),
 }
 
 impl From<ControlBody> for Control {
@@ -462,6 +488,9 @@ pub struct SnapshotRequest {
     pub term: u64,
     #[prost(message, optional, tag = "3")]
     pub resume: Option<ResumePoint>,
+    /// Asks a neighbour, which responds although it is not the delegate.
+    #[prost(bool, tag = "4")]
+    pub from_neighbour: bool,
 }
 
 /// Where an interrupted snapshot continues.
@@ -475,7 +504,7 @@ pub struct ResumePoint {
     pub keys_done: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SnapshotHead {
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
@@ -485,6 +514,47 @@ pub struct SnapshotHead {
     pub revision: i64,
     #[prost(uint64, tag = "4")]
     pub keys_total: u64,
+    #[prost(message, optional, tag = "5")]
+    pub provenance: Option<WireProvenance>,
+}
+
+/// A [`Provenance`] on the wire.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct WireProvenance {
+    #[prost(fixed64, tag = "1")]
+    cluster_id: u64,
+    #[prost(uint64, tag = "2")]
+    raft_term: u64,
+    #[prost(uint64, optional, tag = "3")]
+    staleness_ms: Option<u64>,
+    #[prost(bool, optional, tag = "4")]
+    auth_enabled: Option<bool>,
+    #[prost(string, optional, tag = "5")]
+    accepted_user: Option<String>,
+}
+
+impl From<Provenance> for WireProvenance {
+    fn from(known: Provenance) -> Self {
+        Self {
+            cluster_id: known.cluster_id,
+            raft_term: known.raft_term,
+            staleness_ms: known.staleness.map(|age| age.as_millis() as u64 + 1),
+            auth_enabled: known.auth_enabled,
+            accepted_user: known.accepted_user,
+        }
+    }
+}
+
+impl From<WireProvenance> for Provenance {
+    fn from(known: WireProvenance) -> Self {
+        Self {
+            cluster_id: known.cluster_id,
+            raft_term: known.raft_term,
+            staleness: known.staleness_ms.map(Duration::from_millis),
+            auth_enabled: known.auth_enabled,
+            accepted_user: known.accepted_user,
+        }
+    }
 }
 
 /// Requests the home's database file. Unframed bytes follow the reply.

@@ -50,6 +50,14 @@ const LINGER_DELAY: Duration = Duration::from_secs(1);
 /// How long a node does not dial a delegate whose certificate has too few rights. The certificate may be replaced.
 const UNTRUSTED_DELAY: Duration = Duration::from_secs(30);
 
+/// The session that goes through a neighbour. The [`HubChooser`] does not know it, and keeps dialling all hubs.
+const TUNNEL: HubIndex = HubIndex(usize::MAX);
+const TUNNEL_LABEL: &str = "through a neighbour";
+
+/// How long a node is without a hub before it tries a tunnel. After a single fault, it finds one sooner.
+const TUNNEL_DELAY: Duration = Duration::from_millis(1500);
+const TUNNEL_RETRY_DELAY: Duration = Duration::from_millis(500);
+
 pub(super) struct Driver {
     node: Arc<NodeState>,
     started: Instant,
@@ -62,6 +70,8 @@ pub(super) struct Driver {
     addresses: Vec<String>,
     sessions: BTreeMap<HubIndex, HubSession>,
     current_hub: Option<HubIndex>,
+    /// The [`Driver::dial_clock`] from which a tunnel may be opened.
+    tunnel_at: Duration,
     delegate: Option<(NodeName, Task)>,
     /// The term in which this node is the delegate.
     delegate_term: watch::Sender<Option<Term>>,
@@ -130,6 +140,7 @@ impl Driver {
             addresses,
             sessions: BTreeMap::new(),
             current_hub: None,
+            tunnel_at: TUNNEL_DELAY,
             delegate: None,
             stream: None,
             attempt: None,
@@ -189,8 +200,39 @@ impl Driver {
             *self.node.links.last_hub_contact.lock() = Some(Instant::now());
         }
         self.leave_silent_former_hub();
+        self.check_tunnel();
         self.step_hubs(hubs::Event::Tick);
         self.step_source(source::Event::Tick);
+    }
+
+    /// Offers a direct link to the neighbours, or uses theirs while there is none.
+    fn check_tunnel(&mut self) {
+        let direct = self.current_hub.filter(|index| *index != TUNNEL);
+        let leading = direct.filter(|index| self.phase(*index) == Some(SessionPhase::Leading));
+        let link = leading.and_then(|index| self.link(index));
+        (self.node.neighbours).set_hub(link.map(|link| link.remote_address()));
+        let now = self.dial_clock();
+        match self.phase(TUNNEL) {
+            _ if direct.is_some() => self.tunnel_at = now + TUNNEL_DELAY,
+            Some(SessionPhase::Dialling | SessionPhase::Leading) => {}
+            // The home has moved. The next tunnel goes to the neighbour's new hub.
+            Some(_) => self.abandon_hub(TUNNEL),
+            // A site's hub decides by its own links whether the home is gone, and so uses no tunnel.
+            None if now < self.tunnel_at || self.node.links.own_hub.is_some() => {}
+            None => {
+                if let Some(neighbour) = self.node.neighbours.with_hub() {
+                    self.tunnel_at = now + TUNNEL_RETRY_DELAY;
+                    self.node.reported.lock().via = Some(neighbour.peer().clone());
+                    self.start_session(TUNNEL, Some(neighbour));
+                }
+            }
+        }
+    }
+
+    fn address(&self, index: HubIndex) -> &str {
+        self.addresses
+            .get(index.0)
+            .map_or(TUNNEL_LABEL, String::as_str)
     }
 
     /// The source chooser monitors a hub only while it leads. A former one may restart and lead again, and its address
@@ -273,7 +315,10 @@ impl Driver {
             return;
         };
         session.last_event = now;
-        let address = &self.addresses[index.0];
+        let address = self
+            .addresses
+            .get(index.0)
+            .map_or(TUNNEL_LABEL, String::as_str);
         let is_current = self.current_hub == Some(index);
         let leads = is_current && session.phase == SessionPhase::Leading;
         match event {
@@ -282,7 +327,10 @@ impl Driver {
                 session.phase = SessionPhase::Leading;
                 session.link = Some(link);
                 session.epoch = epoch;
-                self.step_hubs(hubs::Event::Up(index));
+                match index {
+                    TUNNEL => self.use_hub(index),
+                    _ => self.step_hubs(hubs::Event::Up(index)),
+                }
             }
             HubEvent::Assigned(_) | HubEvent::Heartbeat { .. } if !leads => {}
             HubEvent::Assigned(assignment) => self.step_source(source::Event::Assigned(assignment)),
@@ -421,7 +469,7 @@ impl Driver {
                 }
                 source::Command::DropHub => {
                     if let Some(index) = self.current_hub {
-                        tracing::warn!(address = self.addresses[index.0], "hub unresponsive");
+                        tracing::warn!(address = self.address(index), "hub unresponsive");
                         self.abandon_hub(index);
                     }
                 }
@@ -441,10 +489,17 @@ impl Driver {
         if self.phase(index) == Some(SessionPhase::Inactive) {
             return self.step_hubs(hubs::Event::NotHome(index));
         }
-        let address = self.addresses[index.0].clone();
+        self.start_session(index, None);
+    }
+
+    fn start_session(&mut self, index: HubIndex, via: Option<Link>) {
+        let address = self.address(index).to_owned();
         let (complaints, receiver) = watch::channel(Term::default());
         let task = self.spawn("hub session", |node, id| async move {
-            let Err(error) = session::connect_to_hub(&node, id, &address, receiver).await;
+            let Err(error) = match via {
+                Some(neighbour) => session::connect_through(&node, id, &neighbour, receiver).await,
+                None => session::connect_to_hub(&node, id, &address, receiver).await,
+            };
             node.report(Report::Hub(id, HubEvent::Down(error))).await;
         });
         let session = HubSession {
@@ -460,6 +515,10 @@ impl Driver {
     }
 
     fn use_hub(&mut self, index: HubIndex) {
+        if index != TUNNEL {
+            self.end_session(TUNNEL);
+            self.node.reported.lock().via = None;
+        }
         if let Some(former) = self.current_hub {
             if let Some(SessionPhase::Moved { .. }) = self.phase(former) {
                 metrics::count(metrics::MOVES);

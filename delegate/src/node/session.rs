@@ -63,7 +63,33 @@ pub(super) async fn connect_to_hub(
         return Err(SessionError::Duplicate);
     }
     let _connected = ConnectedHub(connected, hub);
-    let mut control = open_control(node, &link).await?;
+    join_hub(node, id, &link, complaints).await
+}
+
+/// Like [`connect_to_hub`], through a tunnel to the hub of `neighbour`. The session does not count as connected,
+/// so that a direct one to the same hub replaces it.
+pub(super) async fn connect_through(
+    node: &Arc<NodeState>,
+    id: TaskId,
+    neighbour: &Link,
+    complaints: watch::Receiver<Term>,
+) -> Result<Infallible, SessionError> {
+    let (endpoint, tasks) = (&node.local.endpoint, &node.local.tasks);
+    let link = endpoint.connect_hub_through(neighbour, tasks).await?;
+    if node.connected_hubs.borrow().contains(link.peer()) {
+        return Err(SessionError::Duplicate);
+    }
+    join_hub(node, id, &link, complaints).await
+}
+
+async fn join_hub(
+    node: &Arc<NodeState>,
+    id: TaskId,
+    link: &Link,
+    complaints: watch::Receiver<Term>,
+) -> Result<Infallible, SessionError> {
+    let report = |event| node.report(Report::Hub(id, event));
+    let mut control = open_control(node, link).await?;
     let Some(welcome) = exchange_hello(node, &mut control, WELCOME_TIMEOUT).await? else {
         // The uplink of the home's hub keeps polling the standbys' hubs. After a partition, that is how it detects
         // that another site has taken over.
@@ -85,7 +111,7 @@ pub(super) async fn connect_to_hub(
     node.local
         .relay()
         .set_cluster_id_if_empty(ClusterId(welcome.cluster_id));
-    let _serving = serve_in_background(node, &link);
+    let _serving = serve_in_background(node, link);
     report(HubEvent::Up(link.clone(), epoch)).await;
     Ok(run_hub_session(node, id, control, complaints).await?)
 }
@@ -107,6 +133,7 @@ async fn run_hub_session(
                     report(HubEvent::Assigned(assigned.into())).await;
                 }
                 ControlEvent::Message(ControlBody::Gateways(list)) => gateways = Some(list.gateways),
+                ControlEvent::Message(ControlBody::Introduce(neighbour)) => node.local.host.introduce(neighbour),
                 ControlEvent::Message(ControlBody::Moved(moved)) => {
                     if let Some(epoch) = control.receive_topology(&moved.topology) {
                         report(HubEvent::Epoch(epoch)).await;
@@ -290,7 +317,7 @@ async fn reject_streams(link: Link) {
 }
 
 /// Serves the peer's requests on an outgoing link until the guard is dropped.
-fn serve_in_background(node: &Arc<NodeState>, link: &Link) -> DropGuard {
+pub(super) fn serve_in_background(node: &Arc<NodeState>, link: &Link) -> DropGuard {
     task::spawn_guarded(
         &node.local.tasks,
         "link",
@@ -323,6 +350,10 @@ async fn serve_stream(
         }
         (StreamKind::Site, send, recv) => {
             site::serve(node.local.host.site(), &link, send, recv).await
+        }
+        (StreamKind::Neighbour | StreamKind::Channel | StreamKind::Tunnel, ..) => {
+            node.neighbours.serve(&link, accepted).await;
+            Ok(())
         }
         // Only hubs serve other calls. Dropping the stream rejects it.
         _ => Ok(()),

@@ -1,6 +1,7 @@
 //! Receives a snapshot. An interrupted transfer resumes after the last key, at any node that has the revision.
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -13,6 +14,7 @@ use futures_util::{StreamExt, stream};
 use meridian_keyspace::{Record, Revision};
 use meridian_revlog::{ChunkDecoder, ChunkReader, Epoch, LogError, LogSnapshot, Position};
 use meridian_runtime::Backoff;
+use tokio::time::timeout;
 
 use super::state::NodeState;
 use crate::{
@@ -33,11 +35,13 @@ const RESUME_ATTEMPTS_MAX: u32 = 12;
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
+/// How long a node that starts waits for its hub or delegate before it asks its neighbours.
+const NEIGHBOUR_DELAY: Duration = Duration::from_millis(1500);
+
 /// Starts a snapshot, and positions the relay to receive the revisions after it.
 pub(super) async fn fetch(node: Arc<NodeState>) -> Result<LogSnapshot, LogError> {
-    let link = node.source_link().await?;
-    let transfer = Transfer::open(&node, &link, None).await?;
-    let (head, relay) = (transfer.head, node.local.relay());
+    let transfer = Transfer::start(&node).await?;
+    let (head, relay) = (transfer.head.clone(), node.local.relay());
     let (cluster_id, revision) = (ClusterId(head.cluster_id), Revision::new(head.revision));
     let epoch = Epoch::new(head.epoch);
     let was_discarded = node.compacted_revision.swap(0, Ordering::SeqCst) == i64::MAX;
@@ -48,7 +52,7 @@ pub(super) async fn fetch(node: Arc<NodeState>) -> Result<LogSnapshot, LogError>
     }
     let download = Download {
         node,
-        head,
+        head: head.clone(),
         transfer,
         last_key: Bytes::new(),
         progress: SnapshotProgress {
@@ -65,6 +69,7 @@ pub(super) async fn fetch(node: Arc<NodeState>) -> Result<LogSnapshot, LogError>
         revision,
         keys_total: head.keys_total,
         pages: pages.boxed(),
+        provenance: head.provenance.map(Into::into),
     })
 }
 
@@ -74,13 +79,40 @@ struct Transfer {
     recv: RecvStream,
     frames: ChunkReader,
     decoder: ChunkDecoder,
+    from_neighbour: bool,
 }
 
 impl Transfer {
+    /// Opens a snapshot at the log source. If that is slow or fails, a node without a replica tries its neighbours.
+    async fn start(node: &NodeState) -> Result<Self, LogError> {
+        let from_source = async { Self::open(node, &node.source_link().await?, None, false).await };
+        let mut from_source = pin!(from_source);
+        loop {
+            let error = match timeout(NEIGHBOUR_DELAY, &mut from_source).await {
+                Ok(Ok(transfer)) => return Ok(transfer),
+                Ok(Err(error)) => Some(error),
+                Err(_) => None,
+            };
+            // After the home was restored, a neighbour may still have the history that this node has discarded.
+            if node.local.host.replica().is_none() && node.local.relay().discards() == 0 {
+                for link in node.neighbours.with_replica() {
+                    if let Ok(transfer) = Self::open(node, &link, None, true).await {
+                        tracing::info!(node = %link.peer(), "copying a neighbour's replica");
+                        return Ok(transfer);
+                    }
+                }
+            }
+            if let Some(error) = error {
+                return Err(error);
+            }
+        }
+    }
+
     async fn open(
         node: &NodeState,
         link: &Link,
         resume: Option<ResumePoint>,
+        from_neighbour: bool,
     ) -> Result<Self, LogError> {
         let relay = node.local.relay();
         let request = SnapshotRequest {
@@ -88,6 +120,7 @@ impl Transfer {
             cluster_id: resume.as_ref().map_or(0, |_| relay.cluster_id().0),
             resume,
             term: 0,
+            from_neighbour,
         };
         let opened = link
             .request(StreamKind::Snapshot, &request, CHUNK_TIMEOUT)
@@ -105,6 +138,7 @@ impl Transfer {
             recv,
             frames: ChunkReader::default(),
             decoder: ChunkDecoder::new(),
+            from_neighbour,
         })
     }
 
@@ -136,7 +170,8 @@ struct Download {
 impl Download {
     async fn next(&mut self) -> Result<Option<Vec<Record>>, LogError> {
         let error = match self.read().await {
-            Err(error) => error,
+            // A neighbour is near, and there may be no log source to resume at. Starting over is faster.
+            Err(error) if !self.transfer.from_neighbour => error,
             page => return page,
         };
         tracing::info!(%error, revision = self.progress.revision, keys_done = self.progress.keys_done,
@@ -179,10 +214,10 @@ impl Download {
             keys_done: self.progress.keys_done,
         });
         let link = self.node.source_link().await?;
-        let opened = Transfer::open(&self.node, &link, resume.clone()).await;
+        let opened = Transfer::open(&self.node, &link, resume.clone(), false).await;
         self.transfer = match (opened, self.node.fallback_hub(&link)) {
             (Err(LogError::Compacted { .. }), Some(hub)) => {
-                Transfer::open(&self.node, &hub, resume).await?
+                Transfer::open(&self.node, &hub, resume, false).await?
             }
             (opened, _) => opened?,
         };
@@ -195,7 +230,7 @@ impl Download {
 
     /// Whether the current transfer continues the first. In another epoch, a revision may have different keys.
     fn is_same_snapshot(&self) -> bool {
-        let (first, current) = (self.head, self.transfer.head);
+        let (first, current) = (&self.head, &self.transfer.head);
         ClusterId(first.cluster_id).matches(ClusterId(current.cluster_id))
             && (first.epoch, first.revision) == (current.epoch, current.revision)
     }
@@ -235,7 +270,8 @@ mod tests {
             &crate::Host::new(config.trust().unwrap(), tasks),
             tasks,
         );
-        let (state, _) = NodeState::new(local, String::new(), None);
+        let neighbours = crate::neighbours::Neighbours::new(local.clone(), "", Duration::ZERO);
+        let (state, _) = NodeState::new(local, String::new(), neighbours, None);
         state.source.send_replace(Some(pair.link.clone()));
         (pair, state)
     }
@@ -248,6 +284,7 @@ mod tests {
             epoch,
             revision: 20,
             keys_total,
+            provenance: None,
         };
         send.finish_with(&SnapshotReply::new(Ok(head)))
             .await

@@ -27,6 +27,7 @@ use crate::{
     local::LocalNode,
     machine::{Assignment, Term, source::Source},
     name::NodeName,
+    neighbours::Neighbours,
     relay::unavailable,
     status::SnapshotProgress,
 };
@@ -41,6 +42,7 @@ pub(super) struct NodeState {
     pub(super) local: Arc<LocalNode>,
     /// The `host:port` at which this node serves members.
     pub(super) address: String,
+    pub(super) neighbours: Arc<Neighbours>,
     pub(super) home: Arc<LinkHome>,
     pub(super) links: Arc<CurrentLinks>,
     /// Whether `links` has a hub.
@@ -63,6 +65,8 @@ pub(super) struct NodeState {
 #[derive(Default)]
 pub(super) struct ReportedState {
     pub(super) hub: Option<NodeName>,
+    /// The neighbour through which the node last tried to reach a hub, unless it has a direct link.
+    pub(super) via: Option<NodeName>,
     pub(super) head: Revision,
     pub(super) source: Source,
     pub(super) snapshot: Option<SnapshotProgress>,
@@ -148,6 +152,7 @@ impl NodeState {
     pub(super) fn new(
         local: Arc<LocalNode>,
         address: String,
+        neighbours: Neighbours,
         own_hub: Option<watch::Receiver<HubState>>,
     ) -> (Arc<Self>, mpsc::Receiver<Report>) {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
@@ -162,6 +167,7 @@ impl NodeState {
             ),
             local,
             address,
+            neighbours: Arc::new(neighbours),
             links,
             has_hub: Default::default(),
             source: Default::default(),

@@ -24,7 +24,8 @@ use crate::{
     metrics::{
         CountOnDrop, {self},
     },
-    relay::ClusterId,
+    relay::{ClusterId, Relay},
+    replica::ReplicaSlot,
 };
 
 /// Time to wait for a free slot. Shorter than the 20 s that the node waits for the reply.
@@ -90,15 +91,24 @@ async fn start_scan<'k>(
     start: &'k [u8],
     scope: &KeyScope,
 ) -> Result<(SnapshotHead, Scan<'k>), RejectReason> {
-    let relay = &server.relay;
+    let for_neighbour = request.from_neighbour && server.home.is_none();
+    let is_followed =
+        |relay: &Relay, slot: &ReplicaSlot| relay.at().is_some_and(|at| slot.is_within(at));
+    let may_use_hub = for_neighbour && !is_followed(&server.relay, &server.replica);
+    let (relay, slot) = match &server.own_hub {
+        Some((relay, slot)) if may_use_hub && is_followed(relay, slot) => (relay, slot),
+        _ => (&server.relay, &server.replica),
+    };
     let generation = relay.generation();
-    if !server.log_access.admits(request.term) {
+    if !for_neighbour && !server.log_access.admits(request.term) {
         return Err(RejectReason::NotServing);
     }
     if !relay.cluster_id().matches(ClusterId(request.cluster_id)) {
         return Err(RejectReason::OtherCluster);
     }
-    let replica = server.replica.replica().ok_or(RejectReason::Behind)?;
+    // Read first, so that the staleness also holds for the snapshot's revision.
+    let mut provenance = slot.provenance();
+    let replica = slot.replica().ok_or(RejectReason::Behind)?;
     let revision = request
         .resume
         .as_ref()
@@ -115,12 +125,21 @@ async fn start_scan<'k>(
     let revision = scan.revision();
     let keys_total = count_keys(&replica, revision, scope).await?;
     // The window must reach the snapshot's revision, because the receiver subscribes from there while it loads.
-    let caught_up = server.catches_up_to(revision).await;
+    let caught_up = timeout(CATCH_UP_TIMEOUT, relay.wait_for(revision))
+        .await
+        .is_ok();
+    // The snapshot may have keys that were written after authentication was enabled.
+    if let (Some(before), Some(now)) = (&mut provenance, slot.provenance()) {
+        before
+            .auth_enabled
+            .take_if(|enabled| Some(*enabled) != now.auth_enabled);
+    }
     let head = SnapshotHead {
         cluster_id: relay.cluster_id().0,
         epoch: relay.epoch().get(),
         revision: revision.get(),
         keys_total,
+        provenance: provenance.map(Into::into),
     };
     // After a reset, the replica may belong to a different cluster from the log.
     match caught_up && relay.generation() == generation {

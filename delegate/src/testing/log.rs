@@ -262,6 +262,7 @@ impl Log for FakeCluster {
             .map(|record| (record.key(), record.clone()))
             .collect();
         Ok(LogSnapshot {
+            provenance: None,
             revision: rev(state.head),
             keys_total: by_key.len() as u64,
             pages: stream::iter([Ok(by_key.into_values().collect())]).boxed(),

@@ -19,7 +19,7 @@ use meridian_home::{
 };
 use meridian_keyspace::{Fingerprint, HistoryLimits, KeyScope, LeaseId, Revision, SharedKeyspace};
 use meridian_revlog::{
-    Epoch, Position,
+    Epoch, Position, Provenance,
     topology::{Topology, Trust},
 };
 use meridian_runtime::{
@@ -390,6 +390,47 @@ impl Engine {
     /// Returns how long ago the replica was last confirmed current; `None` before the first probe.
     pub fn staleness(&self) -> Option<Duration> {
         Some(self.replica.freshness.as_of()?.elapsed())
+    }
+
+    /// Returns what this gateway knows about the home, for a node that copies its replica.
+    pub fn provenance(&self) -> Provenance {
+        let (header, mode) = (self.header(), self.mode());
+        let is_accepted = self.mode.login_accepted.load(SeqCst);
+        Provenance {
+            cluster_id: header.cluster_id,
+            raft_term: header.raft_term,
+            staleness: self.staleness(),
+            auth_enabled: (mode != Mode::Starting).then_some(mode == Mode::Authorizing),
+            accepted_user: self.user().filter(|_| is_accepted),
+        }
+    }
+
+    /// Lets a gateway that has not heard from the home serve the same readers as the node whose replica it has
+    /// copied. The home's first response overrules this. Permissions are not copied, so etcd users must wait.
+    pub(crate) fn adopt(&self, source: &Provenance) {
+        let Some(auth_enabled) = source.auth_enabled.filter(|_| source.cluster_id != 0) else {
+            return;
+        };
+        let cluster_id = &self.health.cluster_id;
+        let known = cluster_id.compare_exchange(0, source.cluster_id, SeqCst, SeqCst);
+        if self.replacements() > 0 || known.is_err_and(|known| known != source.cluster_id) {
+            return;
+        }
+        if known.is_ok() {
+            self.observe_term(source.raft_term);
+        }
+        if !auth_enabled {
+            self.mode.transition(Mode::Starting, Mode::Local);
+        } else if self.mode.transition(Mode::Starting, Mode::Authorizing)
+            && source.accepted_user.is_some()
+            && source.accepted_user == self.user()
+        {
+            self.mode.login_accepted.store(true, SeqCst);
+        }
+    }
+
+    fn user(&self) -> Option<String> {
+        Some(self.config.credentials.as_ref()?.user().to_owned())
     }
 
     /// Compacts the replica, because the home was compacted up to `revision`.

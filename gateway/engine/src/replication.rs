@@ -15,7 +15,7 @@ use meridian_keyspace::{
     Change, Commit, Fingerprint, Keyspace, Record, Revision, RewindError, SharedKeyspace,
 };
 use meridian_revlog::{
-    Epoch, Log, LogError, Position,
+    Epoch, Log, LogError, Position, Provenance,
     topology::{
         Topology, {self},
     },
@@ -171,7 +171,7 @@ impl Replicator {
 
     async fn bootstrap(&mut self) -> Result<InstalledReplica, LogError> {
         let (started, replacements) = (Instant::now(), self.engine.replacements());
-        let (revision, records) = self.download().await?;
+        let (revision, records, provenance) = self.download().await?;
         let writes = records.iter().filter(|record| Fingerprint::accepts(record));
         let newest = writes.max_by_key(|record| record.mod_revision());
         *self.engine.replica.snapshot_write.lock() = newest.map(|r| Fingerprint::new(revision, r));
@@ -183,7 +183,12 @@ impl Replicator {
         let epoch = self.epoch_of(&keyspace);
         self.discard_if_diverged();
         self.engine.replica.state_epoch.store(epoch.get(), SeqCst);
-        self.install(&keyspace, started, replacements)?;
+        let as_of = match &provenance {
+            Some(source) => source.staleness.and_then(|age| started.checked_sub(age)),
+            None => Some(started),
+        };
+        self.install(&keyspace, as_of, replacements)?;
+        provenance.inspect(|source| self.engine.adopt(source));
         let took_ms = started.elapsed().as_millis() as u64;
         tracing::info!(%revision, keys, took_ms, "replica loaded");
         gauge!(names::BOOTSTRAP_SECONDS).set(started.elapsed());
@@ -196,7 +201,7 @@ impl Replicator {
         })
     }
 
-    async fn download(&self) -> Result<(Revision, Vec<Record>), LogError> {
+    async fn download(&self) -> Result<(Revision, Vec<Record>, Option<Provenance>), LogError> {
         let started = Instant::now();
         let mut snapshot = with_source_timeout(self.log.snapshot()).await??;
         let (revision, keys_total) = (snapshot.revision, snapshot.keys_total);
@@ -220,7 +225,7 @@ impl Replicator {
             let text = format!("snapshot {revision} has {keys_done} of {keys_total} keys");
             return Err(unavailable(text));
         }
-        Ok((revision, records))
+        Ok((revision, records, snapshot.provenance))
     }
 
     async fn rebuild_derived(&self, keyspace: &Arc<SharedKeyspace>) -> Result<(), LogError> {
@@ -229,12 +234,11 @@ impl Replicator {
         spawn_blocking(rebuild).await.map_err(unavailable)
     }
 
-    /// Installs a snapshot that was requested at `started`. It has all writes acknowledged before then,
-    /// so it also counts as a probe.
+    /// Installs a snapshot that has all writes acknowledged before `as_of`, and so also counts as a probe.
     fn install(
         &mut self,
         keyspace: &Arc<SharedKeyspace>,
-        started: Instant,
+        as_of: Option<Instant>,
         replacements: u64,
     ) -> Result<(), LogError> {
         let (replica, revision) = (&self.engine.replica, keyspace.revision());
@@ -243,7 +247,9 @@ impl Replicator {
             replica.reset_to(Revision::ZERO);
             self.engine.discard_writes_after(Revision::ZERO);
         }
-        replica.freshness.record_probe(started, revision);
+        if let Some(as_of) = as_of {
+            replica.freshness.record_probe(as_of, revision);
+        }
         if !replica.install(keyspace, replacements) {
             return Err(unavailable("the home was replaced during the snapshot"));
         }

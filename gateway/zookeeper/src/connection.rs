@@ -210,9 +210,13 @@ async fn serve_session(
                     pipeline.answer_delayed_pings();
                 }
                 let is_silent = conn.shared.lock().last_contact.elapsed() > conn.timeout;
-                // Also close a read-only connection once the home is reachable again, so that the client
-                // reconnects and can write.
-                if pipeline.is_stuck() || is_silent || (mode == Mode::ReadOnly && !frontend.writer.is_cut_off()) {
+                let must_reconnect = match mode {
+                    Mode::RequiresReadWrite => frontend.writer.must_disconnect(),
+                    Mode::AllowsReadOnly => false,
+                    // The client can write again after it has reconnected.
+                    Mode::ReadOnly => !frontend.writer.is_cut_off(),
+                };
+                if pipeline.is_stuck() || is_silent || must_reconnect {
                     return None;
                 }
                 tick.as_mut().reset((Instant::now() + TICK_INTERVAL).into());

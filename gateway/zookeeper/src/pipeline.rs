@@ -38,9 +38,6 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 const IDENTITIES_MAX: usize = 32;
 const IDENTITY_BYTES_MAX: usize = 512;
 
-/// Reads tolerate at least this much staleness, so that a short pause of the home does not fail them.
-const STALENESS_LIMIT_MIN: Duration = Duration::from_secs(10);
-
 /// Minimum time that a ping waits before it is answered ahead of earlier requests.
 const PING_DELAY: Duration = Duration::from_millis(250);
 
@@ -214,10 +211,7 @@ impl<'a> Pipeline<'a> {
             self.mode == Mode::ReadOnly
                 || (self.mode == Mode::AllowsReadOnly && writer.is_cut_off())
         };
-        let is_too_stale = || {
-            self.mode == Mode::RequiresReadWrite
-                && writer.is_cut_off_for(conn.timeout.max(STALENESS_LIMIT_MIN))
-        };
+
         let journal = state.journal.read();
         let Journal {
             store, position, ..
@@ -280,15 +274,7 @@ impl<'a> Pipeline<'a> {
                     reply
                 }
             }
-            Ok(read)
-                if is_too_stale()
-                    && !matches!(
-                        read,
-                        Request::SetWatches { .. } | Request::SetWatches2 { .. }
-                    ) =>
-            {
-                Err(Error::ConnectionLoss)
-            }
+
             Ok(read) => {
                 // `ReadExecutor` may read-lock `conn.caller` again. That cannot deadlock, because
                 // only this task takes its write lock.

@@ -56,6 +56,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(35);
 /// The gateway counts as cut off when the home has not confirmed its replica for this long.
 pub(crate) const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// ZooKeeper's usual `syncLimit`. An election in etcd, a switchover and the restart of a hub take less.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
 const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -101,12 +104,16 @@ impl Writer {
 
     /// Returns whether the gateway has lost contact with the home, and no automatic failover can restore it.
     pub(crate) fn is_cut_off(&self) -> bool {
-        self.is_cut_off_for(CUT_OFF_TIMEOUT)
+        self.is_staler_than(CUT_OFF_TIMEOUT.max(self.engine.failover_timeout()))
     }
 
-    /// Like [`Writer::is_cut_off`], with a longer `limit`.
-    pub(crate) fn is_cut_off_for(&self, limit: Duration) -> bool {
-        self.is_staler_than(limit) && self.is_staler_than(self.engine.failover_timeout())
+    /// Returns whether the gateway has been cut off for so long that its clients should try another.
+    pub(crate) fn must_disconnect(&self) -> bool {
+        match self.engine.staleness() {
+            Some(staleness) => staleness > DISCONNECT_TIMEOUT && self.is_cut_off(),
+            // The staleness is unknown for one round trip after a rollback.
+            None => !self.engine.has_leader(),
+        }
     }
 
     pub(crate) fn is_staler_than(&self, limit: Duration) -> bool {

@@ -60,6 +60,11 @@ impl Credentials {
         Self::of(user, Source::Fixed(Arc::new(password.to_owned())))
     }
 
+    /// The etcd user.
+    pub fn user(&self) -> &str {
+        &self.user
+    }
+
     /// Credentials with the password in `file`, which is read again when it changes.
     ///
     /// # Errors

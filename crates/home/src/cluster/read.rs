@@ -204,6 +204,7 @@ impl Log for Cluster {
             Ok(scan.next_page().await?.map(|page| (page, scan)))
         });
         Ok(LogSnapshot {
+            provenance: None,
             revision,
             keys_total,
             pages: pages.boxed(),

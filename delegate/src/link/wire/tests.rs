@@ -182,6 +182,9 @@ fn stream_kind_numbers_are_stable() {
         (StreamKind::NodeReadIndex, 20),
         (StreamKind::AuthPolicy, 21),
         (StreamKind::Site, 22),
+        (StreamKind::Neighbour, 23),
+        (StreamKind::Channel, 24),
+        (StreamKind::Tunnel, 25),
         (StreamKind::Sibling, 31),
     ];
     let kinds: Vec<_> = stream_kinds().map(|kind| (kind, kind as u8)).collect();

@@ -343,6 +343,7 @@ impl Log for Handle {
         });
         let keys_total = records.len() as u64;
         Ok(LogSnapshot {
+            provenance: None,
             revision: header.revision,
             keys_total,
             pages: stream::iter([Ok(records)]).boxed(),

@@ -1,0 +1,158 @@
+//! Gateways start from their neighbours while the region is cut off.
+
+use std::{fs, time::Instant};
+
+use anyhow::{Context, Result, ensure};
+use meridian_etcd_api::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
+use meridian_tests::{
+    consul::Consul,
+    expect::same,
+    link::NodePlan,
+    ports,
+    regions::{Regions, RegionsPlan, compare_replicas},
+    request::get,
+    users,
+    wait::{TIMEOUT, eventually},
+    wan::{Conditions, Gate},
+    watching::{WatchStream, of_key},
+};
+use tonic::Response;
+
+use crate::STALL_TIMEOUT;
+
+async fn stale_read(regions: &Regions, node: usize) -> Result<Response<RangeResponse>> {
+    let request = RangeRequest {
+        serializable: true,
+        ..get("key")
+    };
+    let client = regions.nodes[node]
+        .connect()?
+        .with("grpc-timeout", "500m")?;
+    Ok(client.unary("/etcdserverpb.KV/Range", request).await?)
+}
+
+/// Waits until the first node has a link to the last one.
+pub(crate) async fn wait_for_link(regions: &Regions) -> Result<()> {
+    let last = &regions.nodes.last().context("no nodes")?.process.name;
+    eventually(TIMEOUT, "the nodes are neighbours", || async {
+        let link = regions.nodes[0].process.link().await?;
+        let all = link.at("neighbours").and_then(|all| all.as_array());
+        ensure!(
+            all.is_some_and(|all| all.iter().any(|name| name == last)),
+            "{link}"
+        );
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateways_start_in_a_cut_at_their_old_address_and_at_a_new_one() -> Result<()> {
+    let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 2)])?).await?;
+    let home = regions.home()?;
+    let written = regions.nodes[0].connect()?.write("key", "old").await?;
+    regions.wait_for_revision(1, written, TIMEOUT).await?;
+    wait_for_link(&regions).await?;
+    (regions.nodes.iter()).for_each(|node| node.gate_wan(Gate::Cut));
+    let cut = Instant::now();
+    let cluster = home.range(get("key")).await?.header.context("no header")?;
+
+    // The second node to restart has only a copy to copy from.
+    let mut watches = Vec::new();
+    for node in [0, 1, 2] {
+        if node == 2 {
+            let seed = regions.nodes[0].lan.address();
+            regions.add_with(&NodePlan {
+                link: format!("neighbours = [\"{seed}\"]"),
+                conditions: Conditions::default().with_gate(Gate::Cut),
+                ..regions.node_plan("eu")
+            })?;
+        } else {
+            regions.nodes[node].process.kill();
+            regions.nodes[node].process.launch()?;
+        }
+        let started = Instant::now();
+        let (age, response) = eventually(TIMEOUT, "a stale read", || async {
+            anyhow::Ok((cut.elapsed(), stale_read(&regions, node).await?))
+        })
+        .await?;
+        println!("node {node} serves after {:?}", started.elapsed());
+        let staleness = response.metadata().get("meridian-staleness-ms");
+        let staleness: u128 = staleness.context("no staleness")?.to_str()?.parse()?;
+        ensure!(staleness >= age.as_millis(), "{staleness} ms after {age:?}");
+        let RangeResponse { header, kvs, .. } = response.into_inner();
+        same("value", &kvs[0].value, "old")?;
+        same(
+            "cluster",
+            header.context("no header")?.cluster_id,
+            cluster.cluster_id,
+        )?;
+        let mut watch = WatchStream::open(&regions.nodes[node].connect()?);
+        let request = WatchCreateRequest {
+            start_revision: written + 1,
+            ..of_key("key")
+        };
+        watch.create_and_confirm(request).await?;
+        watches.push(watch);
+    }
+
+    home.write("key", "new").await?;
+    (regions.nodes.iter()).for_each(|node| node.gate_wan(Gate::Open));
+    for watch in &mut watches {
+        let event = watch.events(1).await?.remove(0);
+        same("event", &event.kv.context("no key")?.value, "new")?;
+    }
+    compare_replicas(&regions, STALL_TIMEOUT).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_that_starts_in_a_cut_serves_nobody_whom_its_neighbour_would_refuse() -> Result<()>
+{
+    let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
+    let login = users::login_config(regions.dir(), "password", users::PASSWORD)?;
+    regions.home()?.write("key", "secret").await?;
+    users::enable(&regions.cluster).await?;
+    let hub = &mut regions.hubs[0].process;
+    hub.kill();
+    let config = fs::read_to_string(hub.file())?;
+    fs::write(
+        hub.file(),
+        config.replace("[home]", &format!("[home]\n{login}")),
+    )?;
+    hub.launch()?;
+    let consuls = ports::free::<2>()?.map(|address| Consul { address });
+    for Consul { address } in consuls {
+        regions.add_with(&NodePlan {
+            etcd: format!("[gateway.consul]\nhttp = \"{address}\"\n{login}"),
+            ..regions.node_plan("eu")
+        })?;
+    }
+    let path = "/v1/kv/up?stale";
+    eventually(TIMEOUT, "a write", || consuls[0].put("/v1/kv/up", "")).await?;
+    for consul in &consuls {
+        eventually(TIMEOUT, "a read", || consul.get(path)).await?;
+    }
+    wait_for_link(&regions).await?;
+    (regions.nodes.iter()).for_each(|node| node.gate_wan(Gate::Cut));
+
+    let node = &mut regions.nodes[1].process;
+    node.kill();
+    node.launch()?;
+    eventually(TIMEOUT, "a read with the same user", || {
+        consuls[1].get(path)
+    })
+    .await?;
+    ensure!(stale_read(&regions, 1).await.is_err(), "anonymous read");
+
+    let node = &mut regions.nodes[1].process;
+    node.kill();
+    let config = fs::read_to_string(node.file())?;
+    fs::write(node.file(), config.replace("\"root\"", "\"other\""))?;
+    node.launch()?;
+    eventually(TIMEOUT, "the replica is copied", || async {
+        same("mode", &node.status().await?["mode"], "forwarding")
+    })
+    .await?;
+    ensure!(consuls[1].get(path).await.is_err(), "read as another user");
+    Ok(())
+}
