@@ -42,10 +42,15 @@ tables! {
         domain: String = or("consul", domain_name()),
         /// DNS servers for other domains. Without them, such queries are refused.
         recursors: Vec<SocketAddr> = or_empty(list(address())),
-        /// The etcd prefix of Consul's KV keys. Use the same value on all gateways.
+        /// The etcd prefix of global KV entries. Use the same value on all gateways.
         kv_prefix: String = or(KV_PREFIX, string_if("a prefix outside Meridian's own keys", is_kv_prefix)),
+        /// Prefixes of the KV entries and locks that all datacenters share; `[""]` shares all. The gateway that starts
+        /// last sets them for all. At first there are none, unless `kv_prefix` is changed or has entries.
+        global_prefixes: Option<Vec<String>> = optional(list(string_if("a key prefix", |text| text.len() <= 256))),
+        /// Returns the `wan` tagged address of nodes and services in other datacenters.
+        translate_wan_addrs: bool = or(false, boolean()),
         /// Catalog and health reads without a consistency mode are served locally if the replica is at
-        /// most this stale. "0s" makes them linearizable.
+        /// most this stale. With "0s" they ask the home first.
         discovery_max_stale: Duration = or("0s", duration("0s", "1day")),
         /// Accepted tokens. Without them, clients are not authenticated.
         tokens: Vec<Secret> = or_empty(list(secret())),
@@ -56,6 +61,8 @@ tables! {
         agent: Option<String> = optional(name()),
         /// The address of that catalog node. Defaults to the address of the HTTP API.
         address: Option<String> = optional(string_if("an IP address or host name", is_host)),
+        /// Its `wan` tagged address. Defaults to `address`.
+        wan_address: Option<String> = optional(string_if("an IP address or host name", is_host)),
         /// The metadata of that catalog node, for filters and prepared queries.
         node_meta: Vec<NodeMeta> = or_empty(list(string("NAME:VALUE", meta_entry))),
         /// Node names of client machines. Other machines are named after their address.

@@ -171,6 +171,15 @@ groups:
           summary: "Clients of {{ $labels.region }}/{{ $labels.node }} exceed the limit of {{ $labels.limit }}"
           runbook_url: docs/runbook.md#meridianclientlimitreached
 
+      - alert: MeridianConsulSessionsBlocked
+        expr: meridian_consul_session_expiry_blocked > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Consul sessions in {{ $labels.region }} do not expire, because all of its earlier gateways are missing"
+          runbook_url: docs/runbook.md#meridianconsulsessionsblocked
+
       - alert: MeridianZooKeeperConnectionsRejected
         expr: rate(meridian_zookeeper_handshakes_rejected_total[2m]) > 0
         for: 5m

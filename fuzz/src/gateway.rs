@@ -11,14 +11,18 @@ use std::{
 };
 
 use bytes::Bytes;
+use meridian_catalog::{
+    CatalogConfig, CatalogParts,
+    catalog::Catalog,
+    keys::KV_PREFIX,
+    regions::{Regions, RegionsConfig, StalePolicy},
+    rtt::NoRttSource,
+};
 use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
 use meridian_gateway_consul::{
-    Regions, RegionsConfig,
-    catalog::Catalog,
     dns::{Transport, Zone, ZoneConfig},
-    rtt::NoRttSource,
     {self as consul},
 };
 use meridian_gateway_etcd as etcd;
@@ -192,7 +196,7 @@ impl Gateway {
             client_urls: Vec::new(),
         };
         let home = EmbeddedHome::open(config, &tasks)?;
-        let catalog = Catalog::new(consul::keys::KV_PREFIX.as_bytes());
+        let catalog = Catalog::new(KV_PREFIX.as_bytes(), None);
         let log = home.clone();
         let config = EngineConfig::new("gateway", "us");
         let engine =
@@ -214,7 +218,7 @@ impl Gateway {
 
         let config = RegionsConfig {
             staleness_max: Duration::from_secs(30),
-            policy: consul::StalePolicy::Last,
+            policy: StalePolicy::Last,
         };
         let regions = Regions::new(config, "us", || Some(Duration::ZERO));
         let zone = Zone::new(
@@ -223,14 +227,31 @@ impl Gateway {
             regions.clone(),
             || true,
         )?;
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let settings = consul::Settings {
+            listen: listener.local_addr()?,
+            tls: None,
+            browsers: Default::default(),
+            domain: "consul".to_owned(),
+            discovery_max_stale: Duration::from_secs(10),
+            tokens: Vec::new(),
+            trusted_proxies: Vec::new(),
+        };
         let config = consul::FrontendConfig {
             limiter,
-            listener: TcpListener::bind("127.0.0.1:0").await?,
+            listener,
             dns: None,
-            settings: consul_settings(),
-            rtt: Arc::new(NoRttSource),
+            settings,
         };
-        let consul_frontend = consul::serve(config, engine, catalog.clone(), regions, &tasks)?;
+        let parts = CatalogParts {
+            engine,
+            catalog,
+            regions,
+            config: catalog_config(),
+            rtt: Arc::new(NoRttSource),
+            neighbours: None,
+        };
+        let consul_frontend = consul::serve(config, parts, &tasks);
         let consul = meridian_engine::Frontend::status(&consul_frontend).ports["http"];
         for seed in [
             &include_bytes!("../corpus/consul-http/catalog-register")[..],
@@ -268,20 +289,16 @@ impl Gateway {
     }
 }
 
-fn consul_settings() -> consul::Settings {
-    consul::Settings {
-        tls: None,
-        browsers: Default::default(),
-        domain: "consul".to_owned(),
-        kv_prefix: consul::keys::KV_PREFIX.into(),
-        discovery_max_stale: Duration::from_secs(10),
-        tokens: Vec::new(),
+fn catalog_config() -> CatalogConfig {
+    CatalogConfig {
+        kv_prefix: KV_PREFIX.into(),
+        global_prefixes: Some(["global/".to_owned()].into()),
+        wan_address: None,
         agent: "gateway".to_owned(),
         address: "127.0.0.1".to_owned(),
         node_meta: Default::default(),
         advertise: "127.0.0.1:8500".to_owned(),
         client_nodes: Default::default(),
-        trusted_proxies: Vec::new(),
         // No network is allowed, so generated health checks send no traffic.
         checks: Default::default(),
     }

@@ -99,7 +99,7 @@ async fn frontend_with_an_etcd_user_works_with_authentication_enabled() -> Resul
     exercise_api(gateway.consul)
         .await
         .context("a user of its own")?;
-    let written = request::get("meridian/v1/consul/kv/lock");
+    let written = request::get("meridian/v1/consul/dc/dc1/lock");
     let found = root.range(written).await?;
     expect::same("at the home", found.kvs.len(), 1)?;
     // A gateway that starts later and requires a token. Its anonymous etcd clients still get nothing.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use http::{Method, StatusCode};
+use http::Method;
 use meridian_tests::{
     consul::Consul,
     expect,
@@ -65,13 +65,19 @@ async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -
     let one = us[0];
     let watching = tokio::spawn(async move { one.request(Method::GET, &path, "").await });
     target.set_status(500);
-    wait_for_status(&us, "web", "critical").await?;
+    // Without links, only the gateway that runs the checks has their results.
+    wait_for_status(&us[..1], "web", "critical").await?;
     let woken = meridian_tests::wait::within(TIMEOUT, "a watch wakes", watching).await???;
     ensure!(
         meridian_tests::consul::index(&woken)? > at,
         "its index has not moved"
     );
-    home_has("passing").await.context("during the partition")?;
+    let stale = eu.get("/v1/health/checks/web?dc=us&stale").await?;
+    expect::same(
+        "during the partition",
+        &stale[0]["Status"],
+        &json!("passing"),
+    )?;
 
     regions.wan.set(Network::Normal);
     eventually(Duration::from_secs(40), "the home has it critical", || {
@@ -170,129 +176,5 @@ async fn script_checks_are_refused() -> Result<()> {
         );
         ensure!(!response.status.is_success(), "{check} was taken");
     }
-    Ok(())
-}
-
-/// Long enough for both gateways to notice the outage. `MERIDIAN_MINUTES` overrides it.
-const OUTAGE: Duration = Duration::from_secs(12);
-
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The HTTP statuses that the targets cycle through, and the resulting check statuses.
-const STATES: [(u16, &str); 3] = [(500, "critical"), (429, "warning"), (200, "passing")];
-
-fn outage_length() -> Result<Duration> {
-    let Ok(minutes) = std::env::var("MERIDIAN_MINUTES") else {
-        return Ok(OUTAGE);
-    };
-    let minutes: u64 = minutes.parse().context("MERIDIAN_MINUTES is a number")?;
-    Ok(Duration::from_secs(minutes * 60))
-}
-
-fn name(n: usize) -> String {
-    format!("cut-{n}")
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn results_are_written_after_a_frozen_home_resumes() -> Result<()> {
-    let length = outage_length()?;
-    let regions = TwoRegions::start().await?;
-    let us: Vec<Consul> = regions.us.iter().map(|gateway| gateway.consul).collect();
-    let eu = regions.eu.consul;
-    let mut targets = Vec::new();
-    for n in 0..6 {
-        let target = Target::start().await?;
-        register(us[n % 2], &name(n), &target, 1).await?;
-        targets.push((target, "passing"));
-    }
-    let query = json!({"Name": "cut", "Service": {"Service": "cut-0", "OnlyPassing": true}});
-    us[0]
-        .request(Method::POST, "/v1/query", &query.to_string())
-        .await?;
-    for n in 0..targets.len() {
-        wait_for_status(&us, &name(n), "passing").await?;
-    }
-    eventually(TIMEOUT, "the home has them passing", || async {
-        for n in 0..6 {
-            let found = eu
-                .get(&format!("/v1/health/checks/{}?dc=us&stale", name(n)))
-                .await?;
-            ensure!(found[0]["Status"] == "passing", "{found}");
-        }
-        anyhow::Ok(())
-    })
-    .await?;
-
-    regions.cluster.pause(0)?;
-    let began = Instant::now();
-    let (mut changes, mut slowest) = (0, Duration::ZERO);
-    while began.elapsed() < length {
-        let n = changes % targets.len();
-        let (status, new_status) = STATES[(changes / targets.len()) % STATES.len()];
-        let (target, expected) = &mut targets[n];
-        target.set_status(status);
-        *expected = new_status;
-        let changed = Instant::now();
-        wait_for_status(&us, &name(n), new_status)
-            .await
-            .context("the home is frozen")?;
-        slowest = slowest.max(changed.elapsed());
-        changes += 1;
-        let count = usize::from(targets[0].1 == "passing");
-        eventually(
-            TAKEOVER_TIMEOUT,
-            "a query uses the local results",
-            || async {
-                let executed = us[1].get("/v1/query/cut/execute?stale").await?;
-                let found = executed["Nodes"].as_array().map_or(0, Vec::len);
-                ensure!(found == count, "{found} instances, not {count}");
-                anyhow::Ok(())
-            },
-        )
-        .await?;
-    }
-    // The local results still apply, and no other region has them.
-    for (n, (_, expected)) in targets.iter().enumerate() {
-        wait_for_status(&us, &name(n), expected)
-            .await
-            .context("before the home is back")?;
-        let remote = eu
-            .get(&format!("/v1/health/checks/{}?dc=us&stale", name(n)))
-            .await?;
-        ensure!(
-            remote[0]["Status"] == "passing",
-            "eu has an unwritten result: {remote}"
-        );
-    }
-    let leader = us[0].request(Method::GET, "/v1/catalog/nodes", "").await?;
-    ensure!(
-        leader.status == StatusCode::INTERNAL_SERVER_ERROR,
-        "{}",
-        leader.status
-    );
-
-    regions.cluster.resume(0)?;
-    let back = Instant::now();
-    for (n, (_, expected)) in targets.iter().enumerate() {
-        let path = format!("/v1/health/checks/{}?dc=us", name(n));
-        eventually(WRITE_TIMEOUT, "the home has the results", || async {
-            let found = eu.get(&path).await?;
-            ensure!(
-                found[0]["Status"] == **expected,
-                "{} for {expected}",
-                found[0]["Status"]
-            );
-            anyhow::Ok(())
-        })
-        .await?;
-        wait_for_status(&us, &name(n), expected)
-            .await
-            .context("after the home is back")?;
-    }
-    println!(
-        "{changes} changes during a {} s outage, each detected within {slowest:?}; written {:?} after it",
-        length.as_secs(),
-        back.elapsed()
-    );
     Ok(())
 }

@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::fixture::{TwoRegions, plan, single};
 
-fn question(name: &str, kind: RecordType, edns: bool) -> Result<Vec<u8>> {
+pub(crate) fn question(name: &str, kind: RecordType, edns: bool) -> Result<Vec<u8>> {
     let mut message = Message::new(77, MessageType::Query, OpCode::Query);
     message.add_query(Query::query(Name::from_ascii(name)?, kind));
     if edns {
@@ -33,7 +33,7 @@ fn question(name: &str, kind: RecordType, edns: bool) -> Result<Vec<u8>> {
 }
 
 /// Retries every second like a DNS client, because a datagram can be dropped.
-async fn over_udp(server: SocketAddr, packet: &[u8]) -> Result<Message> {
+pub(crate) async fn over_udp(server: SocketAddr, packet: &[u8]) -> Result<Message> {
     let socket = UdpSocket::bind("127.0.0.1:0").await?;
     let mut reply = [0; 4096];
     let lookup = || async {
@@ -60,7 +60,7 @@ async fn over_tcp(server: SocketAddr, packets: &[Vec<u8>]) -> Result<Vec<Message
     Ok(replies)
 }
 
-fn rendered(reply: &Message) -> Vec<String> {
+pub(crate) fn rendered(reply: &Message) -> Vec<String> {
     let mut rendered: Vec<String> = reply
         .answers
         .iter()

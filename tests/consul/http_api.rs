@@ -7,9 +7,11 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, StatusCode, header};
 use meridian_tests::{
     client::Client,
+    cluster::Cluster,
     consul::{Consul, ConsulGateway, index},
     expect,
     plain_http::{self, HttpResponse},
+    release::Release,
     wait::{TIMEOUT, eventually, within},
     wan::Network,
 };
@@ -33,7 +35,9 @@ async fn a_write_at_one_gateway_is_read_at_every_other() -> Result<()> {
     for n in 0..20 {
         one.put("/v1/kv/shared", &n.to_string()).await?;
         for other in [two, regions.eu.consul] {
-            let read = other.request(Method::GET, "/v1/kv/shared?raw", "").await?;
+            let read = other
+                .request(Method::GET, "/v1/kv/shared?raw&dc=us", "")
+                .await?;
             expect::same("value", &read.body[..], n.to_string().as_bytes())?;
         }
         let here = one
@@ -137,23 +141,42 @@ async fn concurrent_cas_on_two_gateways_loses_no_updates() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_clients_read_what_consul_clients_write() -> Result<()> {
-    let (cluster, gateway) = single().await?;
+    let cluster = Cluster::single(Release::newest()?).await?;
+    let gateway = ConsulGateway::start(
+        &plan(&cluster.endpoint(0), "dc1", 1),
+        "kv_prefix = 'shared/'",
+    )
+    .await?;
     gateway.consul.put("/v1/kv/plain", "hello").await?;
     let home = Client::connect(&cluster.endpoint(0))?;
     let read = home
-        .range(meridian_tests::request::get("meridian/v1/consul/kv/plain"))
+        .range(meridian_tests::request::get("shared/plain"))
         .await?;
     expect::same("value", &read.kvs[0].value[..], &b"hello"[..])?;
-    home.put(meridian_tests::request::put(
-        "meridian/v1/consul/kv/by-etcd",
-        "there",
-    ))
-    .await?;
+    home.put(meridian_tests::request::put("shared/by-etcd", "there"))
+        .await?;
     let read = gateway
         .consul
         .request(Method::GET, "/v1/kv/by-etcd?raw", "")
         .await?;
     expect::same("value", &read.body[..], &b"there"[..])
+}
+
+#[tokio::test]
+async fn entries_of_an_earlier_release_stay_global() -> Result<()> {
+    let cluster = Cluster::single(Release::newest()?).await?;
+    cluster
+        .connect(0)?
+        .write("meridian/v1/consul/kv/old", "1")
+        .await?;
+    let us = ConsulGateway::start(&plan(&cluster.endpoint(0), "us", 1), "").await?;
+    us.consul.put("/v1/kv/new", "2").await?;
+    let eu = ConsulGateway::start(&plan(&cluster.endpoint(0), "eu", 1), "").await?;
+    expect::same(
+        "keys",
+        eu.consul.get("/v1/kv/?keys").await?,
+        json!(["new", "old"]),
+    )
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ mod auth;
 mod blocking;
 mod checks;
 mod compatibility;
+mod cut;
 mod dns;
 mod fixture;
 mod hostile;

@@ -241,14 +241,31 @@ async fn a_template_is_found_by_the_longest_prefix_and_rendered() -> Result<()> 
 }
 
 #[tokio::test]
-async fn queries_are_global_and_each_region_prefers_itself() -> Result<()> {
+async fn a_global_query_serves_all_regions_and_each_prefers_itself() -> Result<()> {
     let regions = TwoRegions::start().await?;
     let (us, eu) = (regions.us[0].consul, regions.eu.consul);
+    let service = json!({"Service": "web", "Failover": {"NearestN": 3}});
     created(
         us,
-        &json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 3}}}),
+        &json!({"Name": "q", "Service": service, "Meridian": {"Global": true}}),
     )
     .await?;
+    // The same name in two datacenters is no conflict, and neither sees the other's query.
+    let ids = [
+        created(us, &json!({"Name": "own", "Service": service})).await?,
+        created(eu, &json!({"Name": "own", "Service": service})).await?,
+    ];
+    expect::same(
+        "in eu",
+        &eu.get("/v1/query/own/explain").await?["Query"]["ID"],
+        &json!(ids[1]),
+    )?;
+    ensure!(
+        eu.request(Method::GET, &format!("/v1/query/{}", ids[0]), "")
+            .await?
+            .status
+            == 404
+    );
     register(us, "eu", "e1").await?;
     let expect_region = |consul, region: &'static str, failovers| async move {
         expect::same(

@@ -499,7 +499,7 @@ async fn pathological_requests_are_answered() -> Result<()> {
         .await?;
     Client::connect(&fixture.home.endpoint(0))?
         .put(request::put(
-            format!("meridian/v1/consul/kv/{}", "k".repeat(MIB)),
+            format!("meridian/v1/consul/dc/eu/{}", "k".repeat(MIB)),
             "",
         ))
         .await?;

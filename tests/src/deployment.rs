@@ -114,6 +114,8 @@ pub struct Deployment {
     servers: BTreeMap<(usize, Component), Server>,
     /// The Consul HTTP address of each region's gateway.
     pub consul: Vec<SocketAddr>,
+    /// Issues the certificates of links.
+    pub authority: Authority,
     /// The UDP addresses of each region's hubs.
     pub hub_addresses: Vec<Vec<String>>,
     /// How often [`Self::settle`] has rebuilt a site.
@@ -149,8 +151,10 @@ impl Deployment {
         network: Option<&Network>,
         has_users: bool,
     ) -> Result<Self> {
+        let dir = TempDir::with_prefix("meridian-sites-")?;
         let mut this = Self {
             servers: BTreeMap::new(),
+            authority: Authority::new(dir.path(), "link-ca")?,
             consul: Vec::new(),
             hub_addresses: Vec::new(),
             rebuilds: 0,
@@ -158,7 +162,7 @@ impl Deployment {
             hubs,
             is_isolated: network.is_some(),
             has_users: false,
-            dir: TempDir::with_prefix("meridian-sites-")?,
+            dir,
         };
         let arbiter = (0..if this.is_isolated { REGIONS.len() } else { 1 })
             .map(|region| member(region, &format!("{}-arbiter", REGIONS[region]), this.dir()))
@@ -212,7 +216,6 @@ impl Deployment {
     }
 
     fn add_nodes(&mut self, move_lines: &str) -> Result<()> {
-        let authority = Authority::new(self.dir(), "link-ca")?;
         let (mut hubs, mut sites) = (Vec::new(), String::new());
         for (region, name) in REGIONS.iter().enumerate() {
             let addresses = (0..self.hubs).map(|_| Ok(free_addresses::<1>(region)?[0].to_string()));
@@ -245,20 +248,20 @@ impl Deployment {
                 } else {
                     self.consul.push(consul);
                     let role = format!(
-                        "hubs = {:?}\nlisten = \"{link}\"\n[gateway.consul]\nhttp = \"{consul}\"\n{consul_login}",
+                        "hubs = {:?}\nlisten = \"{link}\"\n[gateway.consul]\nhttp = \"{consul}\"\nglobal_prefixes = [\"\"]\n{consul_login}",
                         hubs.concat()
                     );
                     (NodeCertificate::node(region_name, &name), role)
                 };
                 let (identity, file) = (
-                    authority.issue_node(&certificate)?,
+                    self.authority.issue_node(&certificate)?,
                     self.file(region, component, "toml"),
                 );
                 let config = format!(
                     "[node]\nname = {name:?}\nregion = {region_name:?}\n[log]\nformat = \"text\"\n\
                      [admin]\nlisten = \"{admin}\"\n[gateway.etcd]\nlisten = \"{client}\"\n\
                      [link]\nca = {:?}\ncert = {:?}\nkey = {:?}\n{role}",
-                    authority.file(),
+                    self.authority.file(),
                     identity.cert,
                     identity.key
                 );

@@ -82,12 +82,8 @@ pub(crate) enum Campaign {
         #[arg(long)]
         binary: Option<PathBuf>,
     },
-    /// Freeze the home while Consul service instances fail and recover.
-    ConsulCut {
-        /// How long the home stays frozen.
-        #[arg(long, default_value_t = 10)]
-        minutes: u64,
-    },
+    /// Cut and split three regions of five gateways while 1,000 Consul service instances come and go.
+    ConsulCut(Options),
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -111,7 +107,7 @@ const ALERTS: &str = "--workspace --test moves monitoring::alerts";
 const KUBERNETES: &str = "--workspace --test moves kubernetes::";
 const RECIPES: &str = "--workspace --test zookeeper recipes_never";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
-const CONSUL_CUT: &str = "--workspace --test consul a_frozen_home_resumes";
+const CONSUL_CUT: &str = "--workspace --test consul instances_through_cuts";
 const FAILOVER_SIM: &str = "--release --package meridian-site --lib seeded_";
 const SIM: &str = "--release --package meridian-delegate --lib every_seed";
 
@@ -197,7 +193,9 @@ impl Campaign {
                 }
                 process::run(command.arg("--ignored"))
             }
-            Self::ConsulCut { minutes } => once(CONSUL_CUT, format!("MINUTES={minutes}")),
+            Self::ConsulCut(Options { minutes, seed }) => {
+                once(CONSUL_CUT, format!("SEED={seed} MINUTES={minutes}"))
+            }
         }
     }
 }

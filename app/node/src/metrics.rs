@@ -36,6 +36,7 @@ pub fn sections() -> Vec<(String, Vec<&'static Metric>)> {
             ],
         ),
         section("Replica", &[meridian_engine::METRICS]),
+        section("Service catalog", &[meridian_catalog::METRICS]),
     ];
     all.extend(
         PROTOCOLS

@@ -40,6 +40,7 @@ use tokio::net::TcpListener;
 
 use crate::{
     checks::Checks,
+    config::Settings,
     error::{ApiError, Result, api_error, ensure},
     filter,
     model::Status,
@@ -133,7 +134,7 @@ const ROUTES: &[Route] = routes! {
     "agent/members" => GET cluster::members;
     "agent/leave" => PUT agent::leave;
     "agent/join/*" => PUT agent::ignore;
-    "agent/force-leave/*" => PUT agent::ignore;
+    "agent/force-leave/*" => PUT agent::force_leave;
     "agent/reload" => PUT agent::ignore;
     "agent/token/*" => PUT agent::ignore;
 
@@ -217,7 +218,10 @@ impl Route {
             "kv" | "query" | "session" | "status" | "operator"
         ) {
             // An unknown datacenter is an error even for data that all regions share.
-            request.region()?;
+            let region = request.region()?;
+            if method != "GET" && self.pattern != "session/destroy/*" {
+                request.store.require_contact(&region)?;
+            }
         }
         let Some(value) = request.headers.get(durability::DURABILITY) else {
             return handler(request).await;
@@ -237,6 +241,7 @@ pub(crate) fn listen(
     server: &Server,
     listener: TcpListener,
     limiter: &Arc<Limiter>,
+    settings: Arc<Settings>,
     store: Arc<Store>,
     checks: Arc<Checks>,
 ) {
@@ -252,26 +257,26 @@ pub(crate) fn listen(
         // Queue response buffers without copying, so that they count towards the limits until sent.
         .writev(true)
         .half_close(false);
-    server.listen(
-        listener,
-        store.config.tls.clone(),
-        limiter,
-        move |connection| {
-            let (store, checks, peer) = (
+    server.listen(listener, settings.tls.clone(), limiter, move |connection| {
+        let (settings, store, checks) = (
+            Arc::clone(&settings),
+            Arc::clone(&store),
+            Arc::clone(&checks),
+        );
+        let peer = connection.peer.ip();
+        let service = service_fn(move |request| {
+            let (settings, store, checks) = (
+                Arc::clone(&settings),
                 Arc::clone(&store),
                 Arc::clone(&checks),
-                connection.peer.ip(),
             );
-            let service = service_fn(move |request| {
-                let (store, checks) = (Arc::clone(&store), Arc::clone(&checks));
-                limits::serve(&connection.account, request, rejection, move |request| {
-                    respond(store, checks, peer, request)
-                })
-            });
-            let serving = http.serve_connection(TokioIo::new(connection.stream), service);
-            async move { accept::serve_http(serving, &connection.draining).await }
-        },
-    );
+            limits::serve(&connection.account, request, rejection, move |request| {
+                respond(settings, store, checks, peer, request)
+            })
+        });
+        let serving = http.serve_connection(TokioIo::new(connection.stream), service);
+        async move { accept::serve_http(serving, &connection.draining).await }
+    });
 }
 
 fn rejection(_: &http::Request<Incoming>, exceeded: LimitExceeded) -> http::Response<Full<Bytes>> {
@@ -281,18 +286,20 @@ fn rejection(_: &http::Request<Incoming>, exceeded: LimitExceeded) -> http::Resp
 }
 
 async fn respond(
+    settings: Arc<Settings>,
     store: Arc<Store>,
     checks: Arc<Checks>,
     peer: IpAddr,
     request: http::Request<Incoming>,
 ) -> http::Response<Full<Bytes>> {
     let (parts, body) = request.into_parts();
-    let cors = match store.config.browsers.check(&parts) {
+    let cors = match settings.browsers.check(&parts) {
         Verdict::Allow(cors) => cors,
         Verdict::Respond(response) => return response.map(Full::new),
     };
     let gzip = parts.method != Method::HEAD && response::accepts_gzip(&parts.headers);
-    let acl_policy = if store.config.tokens.is_empty() {
+    let is_translated = store.catalog.translates_addresses();
+    let acl_policy = if settings.tokens.is_empty() {
         "allow"
     } else {
         "deny"
@@ -301,9 +308,12 @@ async fn respond(
         let body = tokio::time::timeout(RECEIVE_TIMEOUT, read_body(body)).await;
         let body =
             body.map_err(|_| api_error!(BAD_REQUEST, "timed out reading the request body"))??;
-        Ok::<_, ApiError>(handle(Request::new(store, checks, parts, body, peer)?).await)
+        Ok::<_, ApiError>(handle(Request::new(settings, store, checks, parts, body, peer)?).await)
     };
     let mut response = result.await.unwrap_or_else(Response::from);
+    if is_translated {
+        response = response.with_header("x-consul-translate-addresses", "true");
+    }
     if gzip {
         response = response.compressed().await;
     }
@@ -408,7 +418,7 @@ fn redirect_or_not_found(request: &Request) -> Response {
 }
 
 fn authorize(request: &Request) -> Result<()> {
-    let tokens = &request.store.config.tokens;
+    let tokens = &request.settings.tokens;
     if !tokens.is_empty() {
         let bearer = || request.header("authorization")?.strip_prefix("Bearer ");
         let sent = request
@@ -425,7 +435,7 @@ fn authorize(request: &Request) -> Result<()> {
 
 async fn acl(request: &Request) -> Result<Response> {
     ensure!(
-        !request.store.config.tokens.is_empty(),
+        !request.settings.tokens.is_empty(),
         UNAUTHORIZED,
         "ACL support disabled"
     );

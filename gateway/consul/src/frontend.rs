@@ -2,24 +2,13 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use meridian_engine::Engine;
+use meridian_catalog::{CatalogParts, start};
 use meridian_engine::{Frontend, FrontendStatus};
 use meridian_runtime::{TaskGroup, accept::Server, limits::Limiter};
 use serde_json::json;
-use tokio::{net::TcpListener, sync::SetOnce};
+use tokio::net::TcpListener;
 
-use crate::{
-    api,
-    catalog::Catalog,
-    checks::{self, Checks},
-    config::Settings,
-    draft::Draft,
-    keys, nodes,
-    regions::Regions,
-    rtt::{self, RttSource},
-    sessions,
-    store::Store,
-};
+use crate::{api, config::Settings, draft::Draft, keys, store::Store};
 
 /// The inputs of [`serve`].
 pub struct FrontendConfig {
@@ -31,64 +20,43 @@ pub struct FrontendConfig {
     pub dns: Option<SocketAddr>,
     /// The configured settings.
     pub settings: Settings,
-    /// Measures the RTT to other regions.
-    pub rtt: Arc<dyn RttSource>,
 }
 
 /// A running frontend.
 pub struct FrontendHandle {
     store: Arc<Store>,
     server: Server,
+    http: SocketAddr,
     dns: Option<SocketAddr>,
 }
 
-/// Starts the frontend. `engine` must have been started with `catalog` as derived state.
-pub fn serve(
-    mut config: FrontendConfig,
-    engine: Arc<Engine>,
-    catalog: Arc<Catalog>,
-    regions: Arc<Regions>,
-    tasks: &TaskGroup,
-) -> std::io::Result<FrontendHandle> {
-    let (server, dns) = (Server::new("consul", tasks), config.dns);
-    config
-        .settings
+/// Starts the catalog and the HTTP port.
+pub fn serve(config: FrontendConfig, mut parts: CatalogParts, tasks: &TaskGroup) -> FrontendHandle {
+    let (server, http, dns) = (
+        Server::new("consul", tasks),
+        config.settings.listen,
+        config.dns,
+    );
+    parts
+        .config
         .checks
         .protected
         .extend(dns.map(|dns| dns.to_string()));
-    let store = Arc::new(Store {
-        region: engine.region().to_lowercase(),
-        name: engine.node().to_lowercase(),
-        engine,
-        catalog,
-        regions,
-        config: config.settings,
-        listen: config.listener.local_addr()?,
-        draining: server.draining(),
-        has_clients: SetOnce::new(),
-        registration_attempted: SetOnce::new(),
-        last_cut_off: Default::default(),
-    });
-    let checks = Arc::new(Checks::new(Arc::clone(&store)));
-    let tasks = server.tasks();
-    tasks.spawn_until_stopped("regions", rtt::follow(Arc::clone(&store)));
-    tasks.spawn("rtt", rtt::report(Arc::clone(&store), config.rtt));
-    tasks.spawn("announce", nodes::announce(Arc::clone(&store)));
-    tasks.spawn("nodes", nodes::monitor(Arc::clone(&store)));
-    tasks.spawn("sessions", sessions::reap(Arc::clone(&store)));
-    tasks.spawn(
-        "checks",
-        checks::run(Arc::clone(&checks), tasks.child("probes")),
-    );
-    tasks.spawn("results", checks::write_results(Arc::clone(&checks)));
+    let (store, checks) = start(parts, server.draining(), server.tasks());
     api::listen(
         &server,
         config.listener,
         &config.limiter,
+        Arc::new(config.settings),
         Arc::clone(&store),
         checks,
     );
-    Ok(FrontendHandle { store, server, dns })
+    FrontendHandle {
+        store,
+        server,
+        http,
+        dns,
+    }
 }
 
 impl Frontend for FrontendHandle {
@@ -99,12 +67,13 @@ impl Frontend for FrontendHandle {
                 ("nodes", region.nodes.len() as u64),
                 ("services", region.services.len() as u64),
                 ("invalid_records", index.invalid_records),
+                ("pending_changes", index.pending_changes() as u64),
             ]
         });
         let dns = self.dns.map(|address| ("dns", address));
         FrontendStatus::new(
             &self.server,
-            dns.into_iter().chain([("http", self.store.listen)]),
+            dns.into_iter().chain([("http", self.http)]),
             figures,
         )
     }
@@ -163,8 +132,8 @@ fn put_demo(draft: &mut Draft, region: &str, subnet: u8) {
     let definition = json!({
         "ID": QUERY_ID, "Name": "web",
         "Service": {"Service": "web", "Failover": {"NearestN": 2}},
-        "DNS": {"TTL": "5s"},
+        "DNS": {"TTL": "5s"}, "Meridian": {"Global": true},
     });
-    draft.put_json(keys::query(QUERY_ID), &definition);
-    draft.put(keys::query_name("web"), QUERY_ID.into());
+    draft.put_json(keys::query(None, QUERY_ID), &definition);
+    draft.put(keys::query_name(None, "web"), QUERY_ID.into());
 }

@@ -6,12 +6,35 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use crate::{
+    catalog::Instance,
     go,
     model::{
         Check, CheckDefinition, Indexes, Node, Origin, Service, ServiceAddress, Status, StringMap,
-        Weights,
+        Weights, to_json,
     },
 };
+
+/// Returns an instance as `/health/service` shows it.
+pub(crate) fn instance_json(instance: &Instance) -> &[u8] {
+    #[derive(Serialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Entry<'a> {
+        node: NodeJson<'a>,
+        service: ServiceJson<'a>,
+        checks: Vec<CheckJson<'a>>,
+    }
+    instance.encoded(|instance| {
+        to_json(&Entry {
+            node: NodeJson::new(&instance.node),
+            service: ServiceJson::new(&instance.service),
+            checks: instance
+                .checks
+                .iter()
+                .map(|check| CheckJson::new(check))
+                .collect(),
+        })
+    })
+}
 
 /// A node in `/catalog/nodes`, `/health/service` and prepared queries.
 #[derive(Serialize)]

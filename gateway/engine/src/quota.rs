@@ -364,6 +364,29 @@ impl Quotas {
         Ok(reservation)
     }
 
+    /// Makes each quota that covers the keys under `from` and some name also cover those under `to` and that name.
+    pub fn extend_prefixes(&self, from: &[u8], to: &[u8]) {
+        for quota in self
+            .all
+            .lock()
+            .iter_mut()
+            .filter(|quota| quota.config.user.is_none())
+        {
+            let mut names = quota
+                .config
+                .ranges
+                .iter()
+                .filter_map(|(range, _)| range.span().start.strip_prefix(from));
+            let range = names
+                .next()
+                .map(|name| KeyRange::prefix(&[to, name].concat()));
+            if let Some(range) = range.filter(|range| quota.content(range.span()).is_none()) {
+                quota.config.ranges.push((range, Content::Keys));
+                quota.counted = None;
+            }
+        }
+    }
+
     /// Counts a write of any gateway to the znodes with these keys.
     pub fn note_node_write(&self, keys: &[impl AsRef<[u8]>]) {
         for quota in self.all.lock().iter_mut() {

@@ -8,7 +8,7 @@ mod request;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use futures_util::{StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header, request::Parts};
 use hyper::body::Incoming;
 use meridian_etcd_api::{Method, Shape, response_to_json};
@@ -149,23 +149,29 @@ async fn streaming(
     };
     add_request_bytes(first.len())?;
     Ok(to_response(reply.map(|rest| {
-        let lines = stream::iter([Ok(first)]).chain(rest).map(move |frames| {
-            let lines = frames.and_then(|frames| to_lines(method, frames));
-            lines.unwrap_or_else(|failure| (dialect.stream_error(&failure) + "\n").into())
+        // Each response is an HTTP chunk of its own, as in etcd. Some clients parse every chunk as one document.
+        let messages = stream::iter([Ok(first)])
+            .chain(rest)
+            .map_ok(split_messages)
+            .try_flatten();
+        let lines = messages.map(move |message| {
+            let line = message.and_then(|message| {
+                Ok([&b"{\"result\":"[..], &to_json(method, &message)?, b"}\n"].concat())
+            });
+            line.map_or_else(
+                |failure| (dialect.stream_error(&failure) + "\n").into(),
+                Bytes::from,
+            )
         });
         ResponseBody::Chunks(lines.boxed())
     })))
 }
 
-fn to_lines(method: Method, mut frames: Bytes) -> Result<Bytes, Failure> {
-    let mut text = Vec::new();
-    while !frames.is_empty() {
-        let (_flag, len) = (frames.get_u8(), frames.get_u32());
-        text.extend(b"{\"result\":");
-        text.extend(to_json(method, &frames.split_to(len as usize))?);
-        text.extend(b"}\n");
-    }
-    Ok(text.into())
+fn split_messages(mut frames: Bytes) -> impl Stream<Item = Result<Bytes, Failure>> {
+    stream::iter(std::iter::from_fn(move || {
+        let (_flag, len) = (frames.try_get_u8().ok()?, frames.get_u32());
+        Some(Ok(frames.split_to(len as usize)))
+    }))
 }
 
 fn to_json(method: Method, message: &[u8]) -> Result<Vec<u8>, Failure> {

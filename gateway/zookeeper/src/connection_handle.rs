@@ -177,10 +177,13 @@ impl ConnectionHandle {
 
     pub(crate) fn reply(&self, xid: i32, zxid: i64, reply: &Reply) {
         let error = reply.as_ref().err().map_or(0, |error| *error as i32);
-        self.send(
-            ReplyHeader { xid, zxid, error },
-            Raw(reply.as_deref().unwrap_or_default()),
-        );
+        let body = match reply {
+            Ok(body) => &body[..],
+            // Java clients read a token from the reply to a SASL request, whatever its error. This one is null.
+            Err(Error::AuthFailed) if xid >= 0 => &[0xff; 4],
+            Err(_) => &[],
+        };
+        self.send(ReplyHeader { xid, zxid, error }, Raw(body));
         if matches!(
             reply,
             Err(Error::SessionExpired | Error::SessionMoved | Error::AuthFailed)

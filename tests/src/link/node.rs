@@ -28,6 +28,8 @@ pub struct NodePlan {
     pub etcd: String,
     /// Lines added to `[gateway.replica]`.
     pub replica: String,
+    /// Further tables.
+    pub tables: String,
     /// WAN conditions between the node and each hub, per direction.
     pub conditions: Conditions,
     /// If set, the node listens on this address and connects to the hubs without an emulator.
@@ -45,6 +47,7 @@ impl NodePlan {
             link: String::new(),
             etcd: String::new(),
             replica: String::new(),
+            tables: String::new(),
             conditions: Conditions::default(),
             direct: None,
             seed: 0,
@@ -191,7 +194,7 @@ impl NodePlan {
              [link]\nhubs = {:?}\nlisten = \"{}\"\nadvertise = \"{}\"\n\
              ca = {ca:?}\ncert = {:?}\nkey = {:?}\n{}\n\
              [gateway.etcd]\nlisten = \"{}\"\n{}\n\n[gateway.replica]\n{}\n\n\
-             [admin]\nlisten = \"{}\"\n\n[log]\nformat = \"text\"\nlevel = \"info\"\n",
+             [admin]\nlisten = \"{}\"\n\n[log]\nformat = \"text\"\nlevel = \"info\"\n{}\n",
             self.name,
             self.region,
             at.hubs,
@@ -204,6 +207,7 @@ impl NodePlan {
             self.etcd,
             self.replica,
             at.admin,
+            self.tables,
         )
     }
 }

@@ -38,7 +38,11 @@ const COMPONENTS: &[(&str, &str)] = &[
         "gateway-etcd",
         "engine etcd-api home keyspace revlog runtime",
     ),
-    ("gateway-consul", "engine home keyspace revlog runtime"),
+    ("catalog", "engine home keyspace runtime"),
+    (
+        "gateway-consul",
+        "catalog engine home keyspace revlog runtime",
+    ),
     ("gateway-zookeeper", "engine home keyspace revlog runtime"),
 ];
 

@@ -8,19 +8,25 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
+use futures_util::stream::{self, BoxStream, StreamExt};
+use meridian_catalog::{
+    CatalogConfig, CatalogParts, CheckRules, Neighbour,
+    catalog::Catalog,
+    keys,
+    regions::{Regions, RegionsConfig, StalePolicy},
+    rtt::{NoRttSource, RttSource, RttTarget},
+};
 use meridian_conf::{Conf, Consul, ConsulQuery, ConsulZone, Roles, Secret, StaleRegions};
-use meridian_delegate::NodeName;
+use meridian_delegate::{NeighbourChannel, NodeName};
 use meridian_engine::{Engine, Reader};
 use meridian_gateway_consul::{
-    CheckRules, FrontendConfig, METRICS, Regions, RegionsConfig, Settings, StalePolicy,
-    catalog::Catalog,
+    FrontendConfig, METRICS, Settings,
     dns::{DnsPorts, DnsServer, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
-    keys,
-    rtt::{NoRttSource, RttSource, RttTarget},
     serve,
 };
 use meridian_keyspace::KeyScope;
 use meridian_runtime::tls;
+use tokio::sync::mpsc;
 
 use super::{Opened, Protocol, scope_problem};
 use crate::{
@@ -84,7 +90,7 @@ fn open(conf: &Conf) -> Result<Option<Opened>> {
         dns_tls = listener::tls(Some(&port.tls), tls::Protocol::Dns)?
             .map(|tls| TlsPort { listener, tls });
     }
-    let settings = settings(conf, consul, listener.local_addr()?)?;
+    let (settings, catalog_config) = settings(conf, consul, listener.local_addr()?)?;
     // Keys contain the region in lowercase.
     let region = conf.node.region.to_lowercase();
     let zone = ZoneConfig {
@@ -92,12 +98,15 @@ fn open(conf: &Conf) -> Result<Option<Opened>> {
             .into_iter()
             .chain(consul.zone.alt_domain.clone())
             .collect(),
-        name_servers: settings.address.parse().into_iter().collect(),
+        name_servers: catalog_config.address.parse().into_iter().collect(),
         recursion: !consul.recursors.is_empty(),
-        ..zone_config(&consul.zone, &region, &settings.agent)
+        ..zone_config(&consul.zone, &region, &catalog_config.agent)
     };
     let (catalog, regions) = (
-        Catalog::new(&settings.kv_prefix),
+        Catalog::new(
+            &catalog_config.kv_prefix,
+            consul.translate_wan_addrs.then(|| region.clone()),
+        ),
         regions_config(&consul.query),
     );
     let resolvers = Resolvers::new(&consul.recursors, RECURSOR_TIMEOUT);
@@ -129,23 +138,24 @@ fn open(conf: &Conf) -> Result<Option<Opened>> {
                 listener,
                 dns: dns.context("cannot start DNS")?.address(),
                 settings,
+            };
+            let parts = CatalogParts {
+                engine: shared.engine.clone(),
+                catalog,
+                regions,
+                config: catalog_config,
+                neighbours: shared.upstream.take_neighbour_channels().map(neighbours),
                 rtt: match shared.upstream.links.clone() {
                     Some(links) => Arc::new(LinkRtt(links)),
                     None => Arc::new(NoRttSource),
                 },
             };
-            Ok(Arc::new(serve(
-                config,
-                shared.engine.clone(),
-                catalog,
-                regions,
-                shared.tasks,
-            )?))
+            Ok(Arc::new(serve(config, parts, shared.tasks)))
         }),
     }))
 }
 
-fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<Settings> {
+fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<(Settings, CatalogConfig)> {
     let usable = match listen.ip() {
         ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         ip => ip,
@@ -169,11 +179,12 @@ fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<Settings
         .client_nodes
         .iter()
         .map(|node| (node.address.to_canonical(), node.name.clone()));
-    Ok(Settings {
+    let settings = Settings {
+        listen,
         tls: listener::tls(consul.tls.as_ref(), tls::Protocol::Http1)?,
         browsers,
         domain: consul.domain.clone(),
-        kv_prefix: consul.kv_prefix.clone().into_bytes(),
+
         discovery_max_stale: consul.discovery_max_stale,
         tokens: consul
             .tokens
@@ -181,6 +192,12 @@ fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<Settings
             .map(Secret::reveal)
             .map(str::to_owned)
             .collect(),
+        trusted_proxies: consul.trusted_proxies.clone(),
+    };
+    let catalog = CatalogConfig {
+        kv_prefix: consul.kv_prefix.clone().into_bytes(),
+        global_prefixes: consul.global_prefixes.as_deref().map(Arc::from),
+        wan_address: consul.wan_address.clone(),
         agent: consul.agent.as_ref().unwrap_or(&conf.node.name).clone(),
         address: consul
             .address
@@ -189,7 +206,6 @@ fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<Settings
         node_meta: node_meta.collect(),
         advertise: advertise.to_string(),
         client_nodes: client_nodes.collect(),
-        trusted_proxies: consul.trusted_proxies.clone(),
         checks: CheckRules {
             allow_networks: checks.allow_networks.clone(),
             deny_networks: checks.deny_networks.clone(),
@@ -197,7 +213,23 @@ fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<Settings
             allow_headers: checks.allow_headers.clone(),
             protected: protected_addresses(&conf.roles),
         },
-    })
+    };
+    Ok((settings, catalog))
+}
+
+fn neighbours(mut channels: mpsc::Receiver<NeighbourChannel>) -> BoxStream<'static, Neighbour> {
+    let convert = |NeighbourChannel {
+                       name,
+                       outgoing,
+                       incoming,
+                   }| Neighbour {
+        name,
+        outgoing,
+        incoming,
+    };
+    stream::poll_fn(move |cx| channels.poll_recv(cx))
+        .map(convert)
+        .boxed()
 }
 
 /// The configured etcd clusters and link ports, which health checks may not connect to.

@@ -22,6 +22,7 @@ use crate::{
     keys::Lowercase,
     model::{Check, Service, Status, to_json},
     nodes::{self, SERF_HEALTH, VERSION},
+    removal,
 };
 
 /// The health of a service, from best to worst.
@@ -189,6 +190,11 @@ pub(super) async fn leave(_: &Request) -> Result<Response> {
         NOT_IMPLEMENTED,
         "agent/leave is not supported: {fix}"
     ))
+}
+
+pub(super) async fn force_leave(request: &Request) -> Result<Response> {
+    removal::force_leave(&request.store, &request.name).await?;
+    Ok(Response::default())
 }
 
 /// Accepts a request that has no meaning without gossip or an agent configuration.

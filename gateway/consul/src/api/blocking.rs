@@ -11,7 +11,7 @@ use crate::{
     catalog::{CatalogIndex, Topic, Waiter},
     error::{Result, api_error, ensure},
     go, keys,
-    store::Store,
+    store::{Outage, Store},
 };
 
 const WAIT_DEFAULT: Duration = Duration::from_secs(5 * 60);
@@ -28,7 +28,10 @@ const TERM_BYTES: usize = 64;
 /// The read parameters of a request.
 pub(super) struct ReadOptions<'a> {
     store: &'a Store,
-    pub(super) level: Level,
+    region: String,
+    level: Level,
+    /// Whether the replica may answer if the home does not. The region's own catalog does not depend on it.
+    is_regional: bool,
     /// Consul's name for the level.
     pub(super) consistency: &'static str,
     /// The index that the client has seen. Zero if the request does not block.
@@ -40,7 +43,7 @@ pub(super) struct ReadOptions<'a> {
 
 impl<'a> ReadOptions<'a> {
     pub(super) fn new(request: &'a Request) -> Result<Self> {
-        let max_stale = request.store.config.discovery_max_stale;
+        let max_stale = request.settings.discovery_max_stale;
         let is_bounded = request.is_discovery() && !max_stale.is_zero();
         Self::with_default(request, is_bounded.then_some(Level::Bounded(max_stale)))
     }
@@ -86,14 +89,57 @@ impl<'a> ReadOptions<'a> {
         } else {
             (Level::Linearizable, "leader")
         };
+        let region = request
+            .region()
+            .unwrap_or_else(|_| request.store.region.clone());
         Ok(Self {
             store: &request.store,
+            is_regional: region == request.store.region
+                && request.is_discovery()
+                && !request.has("consistent"),
+            region,
             level,
             consistency,
             index,
             deadline: Instant::now() + wait.mul_f64(1.0 + fastrand::f64() * JITTER),
             cached: cached && (request.is_discovery() || request.path.starts_with("/v1/query/")),
         })
+    }
+
+    /// Waits until the replica satisfies the consistency mode.
+    pub(super) async fn admit(&mut self) -> Result<View> {
+        self.check_region()?;
+        if self.is_regional && self.level != Level::Serializable {
+            if !self.store.try_catch_up(self.level).await {
+                self.accept_stale();
+            }
+            return self.store.admit(Level::Serializable).await;
+        }
+        self.store.admit(self.level).await
+    }
+
+    /// Fails if the region is silent and the mode does not allow that. The default mode does, as a stale read.
+    fn check_region(&mut self) -> Result<()> {
+        match (self.store.regions.silence(&self.region), self.level) {
+            (Some(silence), Level::Bounded(limit)) if silence > limit => {
+                self.store.require_contact(&self.region)?
+            }
+            (Some(_), _) if self.consistency == "consistent" => {
+                self.store.require_contact(&self.region)?
+            }
+            (Some(_), Level::Linearizable) => self.consistency = "stale",
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn accept_stale(&mut self) {
+        (self.level, self.consistency) = (Level::Serializable, "stale");
+    }
+
+    /// Whether the data can still change: this gateway has the home, and so has the region that was asked for.
+    pub(super) fn has_leader(&self) -> bool {
+        self.store.engine.has_leader() && self.store.regions.silence(&self.region).is_none()
     }
 
     /// Returns whether the query has timed out or the gateway is shutting down.
@@ -110,10 +156,11 @@ impl<'a> ReadOptions<'a> {
 
     /// Returns the staleness to report to the client.
     pub(super) fn last_contact(&self, view: &View) -> Duration {
-        match self.level == Level::Linearizable {
+        let replica = match self.level == Level::Linearizable {
             true => Duration::ZERO,
             false => self.store.engine.staleness().unwrap_or(view.staleness),
-        }
+        };
+        replica.max(self.store.regions.silence(&self.region).unwrap_or_default())
     }
 
     pub(super) fn add_headers(&self, mut response: Response, view: &View, index: u64) -> Response {
@@ -125,10 +172,7 @@ impl<'a> ReadOptions<'a> {
         let last_contact = u64::try_from(self.last_contact(view).as_millis()).unwrap_or(u64::MAX);
         response
             .with_header("x-consul-lastcontact", last_contact)
-            .with_header(
-                "x-consul-knownleader",
-                self.store.engine.has_leader().to_string(),
-            )
+            .with_header("x-consul-knownleader", self.has_leader().to_string())
             .with_header("x-consul-effective-consistency", self.consistency)
             .with_header("x-consul-index", index.max(1))
     }
@@ -155,32 +199,67 @@ pub(super) async fn read<T>(
 /// Like [`read`], for data that may not exist. A query for data that is still missing keeps blocking.
 pub(super) async fn read_optional<T>(
     request: &Request,
-    mut topic: Topic,
+    topics: impl Into<Vec<Topic>>,
     query: impl Fn(&CatalogIndex, &View) -> (Option<T>, u64),
     render: impl FnOnce(Option<T>) -> Response,
 ) -> Result<Response> {
-    let (store, options) = (&request.store, ReadOptions::new(request)?);
-    let mut view = store.admit(options.level).await?;
+    let (store, mut options, mut topics) =
+        (&request.store, ReadOptions::new(request)?, topics.into());
+    let steps = |topics: &[Topic], view: &View| {
+        topics
+            .iter()
+            .map(|topic| estimate_steps(request, topic, view))
+            .sum::<usize>()
+    };
+    let is_listing = matches!(topics[0], Topic::Prefix(_));
+    let is_global = |topic: &Topic| matches!(topic, Topic::Key(key) | Topic::Prefix(key) if key.starts_with(&store.config.kv_prefix));
+    let is_regional = options.region == store.region && !topics.iter().any(is_global);
+    // The holder of a lock relies on such a query to learn that it has lost the lock.
+    let may_watch_lock = options.index > 0
+        && options.level == Level::Linearizable
+        && matches!(
+            topics[0],
+            Topic::Key(_) | Topic::Prefix(_) | Topic::Sessions(_)
+        );
+    if let Topic::Key(key) = &topics[0]
+        && may_watch_lock
+        && is_regional
+        && store.is_region_cut_off()
+        && store.catalog.read(|catalog| catalog.kv.is_locked(key))
+    {
+        options.accept_stale();
+    }
+    let (mut view, mut is_empty) = (options.admit().await?, false);
+    topics.push(Topic::Outage);
     let mut detector = ChangeDetector {
         client_index: options.index,
         was_missing: false,
         previous_index: None,
     };
     loop {
-        let waiter = store
-            .catalog
-            .waiter(Vec::from_iter((options.index > 0).then(|| topic.clone())));
+        let waiter = store.catalog.waiter(match options.index {
+            0 => Vec::new(),
+            _ if is_empty => vec![Topic::Prefix(Vec::new()), Topic::Outage],
+            _ => topics.clone(),
+        });
         if options.index > 0 {
+            options.check_region()?;
+            let is_safe =
+                |outage| outage == Outage::None || (outage == Outage::Region && is_regional);
+            ensure!(
+                !may_watch_lock || is_safe(store.outage()),
+                "No cluster leader"
+            );
             // The replica may have been replaced before the waiter was registered.
             view = store.admit(Level::Serializable).await?;
         }
-        if estimate_steps(request, &topic, &view) >= LONG_STEPS {
+        if steps(&topics, &view) >= LONG_STEPS {
             limits::expect_long_work().await;
             view = store.admit(Level::Serializable).await?;
         }
         let (data, index) = store.catalog.read(|catalog| query(catalog, &view));
         // An empty KV listing has the index of the whole store, so every KV write changes it.
-        let empty_listing = data.is_none() && matches!(topic, Topic::Prefix(_));
+        let empty_listing = data.is_none() && is_listing;
         if options.index == 0
             || detector.has_changed(index, data.is_some() || empty_listing)
             || store
@@ -190,8 +269,7 @@ pub(super) async fn read_optional<T>(
         {
             return Ok(options.add_headers(render(data), &view, index));
         }
-        if empty_listing && topic != Topic::Prefix(Vec::new()) {
-            topic = Topic::Prefix(Vec::new());
+        if empty_listing && !std::mem::replace(&mut is_empty, true) {
             continue;
         }
         drop(data);
@@ -205,8 +283,8 @@ fn estimate_steps(request: &Request, topic: &Topic, view: &View) -> usize {
     let terms = request.uri.query().map_or(0, str::len) / TERM_BYTES;
     let count = |prefix: &[u8]| keys::count(&view.keyspace, prefix);
     match topic {
-        Topic::Key(_) => 1,
-        Topic::Prefix(prefix) => count(&request.store.kv_key(prefix)),
+        Topic::Key(_) | Topic::Outage => 1,
+        Topic::Prefix(prefix) => count(prefix),
         _ if terms > 2 || request.has("filter") => count(keys::PREFIX.as_bytes()) * (1 + terms),
         _ => 1,
     }

@@ -21,7 +21,7 @@ use crate::{
     error::{Result, api_error, ensure},
     filter::{Filter, schema},
     go,
-    json::{CatalogServiceJson, CheckJson, NodeJson, ServiceJson},
+    json::{CatalogServiceJson, CheckJson, NodeJson, ServiceJson, instance_json},
     keys::Lowercase,
     lookup::sort_by_distance,
     model::{
@@ -78,6 +78,7 @@ pub(super) async fn register(request: &Request) -> Result<Response> {
         "Must provide address if SkipNodeUpdate is not set"
     );
     let region = request.region_from_body(&body.datacenter)?;
+    request.store.require_contact(&region)?;
     let record = NodeRecord {
         id: body.id.to_lowercase(),
         node: body.node,
@@ -99,7 +100,7 @@ pub(super) async fn register(request: &Request) -> Result<Response> {
         }
         Ok(Response::json(&true))
     };
-    request.store.write(plan).await
+    request.store.write_catalog(&region, plan).await
 }
 
 pub(super) async fn deregister(request: &Request) -> Result<Response> {
@@ -115,7 +116,7 @@ pub(super) async fn deregister(request: &Request) -> Result<Response> {
         }
         Ok(Response::json(&true))
     };
-    request.store.write(plan).await
+    request.store.write_catalog(&region, plan).await
 }
 
 /// Lists this region first, then the others by distance.
@@ -279,7 +280,7 @@ pub(super) async fn service_health(request: &Request, endpoints: Endpoints) -> R
             &mut body,
             instances
                 .iter()
-                .map(|instance| instance.json())
+                .map(|instance| instance_json(instance))
                 .filter(|item| filter.matches_json(item)),
         );
         Response::raw_json(body)

@@ -48,9 +48,9 @@ pub(super) async fn agent_self(request: &Request) -> Result<Response> {
         },
         "DebugConfig": {
             "Datacenter": store.region, "NodeName": agent, "NodeID": client.id(store),
-            "ClientAddrs": [store.listen.ip().to_string()],
+            "ClientAddrs": [request.settings.listen.ip().to_string()],
             "SerfAdvertiseAddrLAN": format!("tcp://{}", host_port(address, GOSSIP_PORT)),
-            "ACLsEnabled": !store.config.tokens.is_empty(),
+            "ACLsEnabled": !request.settings.tokens.is_empty(),
             "ConnectEnabled": false, "GRPCPort": -1,
         },
         "Coord": {"Vec": [0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], "Error": 1.5, "Adjustment": 0.0, "Height": 1e-5},
@@ -277,7 +277,7 @@ pub(super) async fn update_coordinate(request: &Request) -> Result<Response> {
         }
         Ok(Response::default())
     };
-    request.store.write(plan).await
+    request.store.write_catalog(&region, plan).await
 }
 
 #[cfg(test)]

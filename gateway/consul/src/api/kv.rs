@@ -1,4 +1,4 @@
-//! `/v1/kv/*`. Each Consul key is one etcd key, shared by all regions.
+//! `/v1/kv/*`. Each entry is one etcd key. It belongs to a datacenter, unless it is under a global prefix.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_engine::View;
@@ -56,14 +56,15 @@ pub(super) enum PutMode<'a> {
 
 /// Writes an entry. Returns false if the condition of `mode` is not met.
 pub(super) fn put_entry(
-    store: &Store,
+    (store, region): (&Store, &str),
     draft: &mut Draft,
     name: &str,
     value: &[u8],
     flags: u64,
     mode: PutMode<'_>,
 ) -> Result<bool> {
-    let key = store.kv_key(name);
+    let layout = store.kv(region);
+    let key = layout.key(name);
     let stored = draft.get(&key).unwrap_or_default();
     let mut entry = Entry {
         flags,
@@ -81,12 +82,22 @@ pub(super) fn put_entry(
             ensure!(!id.is_empty(), "missing session");
             let session = sessions::find_live(store, draft, id)
                 .ok_or_else(|| api_error!("invalid session {id:?}"))?;
+            // A region's gateways must know of its sessions' global locks, also during a cut.
+            let is_global = layout.is_global(name.as_bytes());
+            ensure!(
+                session.region == if is_global { &store.region } else { region },
+                "invalid session {id:?}: it belongs to the datacenter {}; acquire the key there",
+                session.region
+            );
+
             if !entry.session.eq_ignore_ascii_case(id) {
-                if !entry.session.is_empty() || draft.exists(&keys::delay(name.as_bytes())) {
+                if !entry.session.is_empty() || draft.exists(&layout.delay_key(&key)) {
                     return Ok(false);
                 }
                 entry.lock_index = entry.lock_index.wrapping_add(1);
                 sessions::count_lock(draft, &session);
+                draft.takes_lock = true;
+                draft.takes_global_lock |= is_global;
             }
             entry.session = id;
         }
@@ -104,8 +115,8 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
     if request.has("keys") || request.has("recurse") {
         return list(request).await;
     }
-    let name = request.required_name("key name")?.as_bytes();
-    let key = request.store.kv_key(name);
+    let name = request.required_name("key name")?;
+    let key = request.store.kv(&request.region()?).key(name);
     let query = |catalog: &CatalogIndex, view: &View| {
         let mut stored = None;
         view.keyspace
@@ -117,7 +128,7 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
     };
     read_optional(
         request,
-        Topic::Key(name.to_vec()),
+        Topic::Key(key.clone()),
         query,
         |stored| match stored {
             None => Response::not_found(),
@@ -127,19 +138,26 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
                     .with_header("x-content-type-options", "nosniff")
                     .with_header("content-security-policy", "sandbox")
             }
-            Some(stored) => Response::json(&[EntryJson::new(name, &stored)]),
+            Some(stored) => Response::json(&[EntryJson::new(name.as_bytes(), &stored)]),
         },
     )
     .await
 }
 
 async fn list(request: &Request) -> Result<Response> {
-    let (store, prefix) = (&request.store, request.name.as_bytes());
+    let (layout, prefix) = (request.store.kv(&request.region()?), &request.name);
+    let ranges = layout.ranges(prefix);
     let query = |index: &CatalogIndex, view: &View| {
         let mut records = Vec::new();
-        keys::scan(&view.keyspace, &store.kv_key(prefix), |record| {
-            records.push(record.clone())
-        });
+        for range in &ranges {
+            keys::scan(&view.keyspace, range, |record| {
+                records.extend(layout.name(record.key()).map(|_| record.clone()))
+            });
+        }
+        if ranges.len() > 1 {
+            records.sort_by(|a, b| layout.name(a.key()).cmp(&layout.name(b.key())));
+        }
+        let deletions = ranges.iter().map(|range| index.kv.last_deletion(range));
         match records
             .iter()
             .map(|record| record.mod_revision().get() as u64)
@@ -147,35 +165,41 @@ async fn list(request: &Request) -> Result<Response> {
         {
             None => (None, index.kv.index),
             Some(_) if prefix.is_empty() => (Some(records), index.kv.index),
-            Some(newest) => (Some(records), newest.max(index.kv.last_deletion(prefix))),
+            Some(newest) => (Some(records), deletions.fold(newest, u64::max)),
         }
     };
-    read_optional(request, Topic::Prefix(prefix.to_vec()), query, |records| {
-        if records.is_none() && !(request.has("keys") && prefix.is_empty()) {
-            return Response::not_found();
-        }
-        let entries = records
-            .iter()
-            .flatten()
-            .map(|record| (&record.key()[store.config.kv_prefix.len()..], record));
-        if !request.has("keys") {
-            return Response::list(
-                entries.map(|(name, record)| EntryJson::new(name, &StoredValue::of(record))),
-            );
-        }
-        // Consul accepts the misspelling, and clients use it.
-        let separator = request
-            .non_empty("separator")
-            .or(request.non_empty("seperator"));
-        let mut names = Vec::from_iter(entries.map(|(name, _)| {
-            let name = String::from_utf8_lossy(name);
-            let end = separator
-                .and_then(|s| Some(prefix.len() + name.get(prefix.len()..)?.find(s)? + s.len()));
-            name[..end.unwrap_or(name.len())].to_owned()
-        }));
-        names.dedup();
-        Response::json(&names)
-    })
+    read_optional(
+        request,
+        Vec::from_iter(ranges.iter().cloned().map(Topic::Prefix)),
+        query,
+        |records| {
+            if records.is_none() && !(request.has("keys") && prefix.is_empty()) {
+                return Response::not_found();
+            }
+            let entries = records
+                .iter()
+                .flatten()
+                .filter_map(|record| Some((layout.name(record.key())?, record)));
+            if !request.has("keys") {
+                return Response::list(
+                    entries.map(|(name, record)| EntryJson::new(name, &StoredValue::of(record))),
+                );
+            }
+            // Consul accepts the misspelling, and clients use it.
+            let separator = request
+                .non_empty("separator")
+                .or(request.non_empty("seperator"));
+            let mut names = Vec::from_iter(entries.map(|(name, _)| {
+                let name = String::from_utf8_lossy(name);
+                let end = separator.and_then(|s| {
+                    Some(prefix.len() + name.get(prefix.len()..)?.find(s)? + s.len())
+                });
+                name[..end.unwrap_or(name.len())].to_owned()
+            }));
+            names.dedup();
+            Response::json(&names)
+        },
+    )
     .await
 }
 
@@ -194,8 +218,9 @@ pub(super) async fn put(request: &Request) -> Result<Response> {
         _ => PutMode::Set,
     };
     request.check_size("kv_max_value_size")?;
+    let region = request.region()?;
     let succeeded = store
-        .write(|draft| put_entry(store, draft, name, &request.body, flags, mode))
+        .write(|draft| put_entry((store, &region), draft, name, &request.body, flags, mode))
         .await?;
     Ok(Response::json(&succeeded))
 }
@@ -205,11 +230,15 @@ pub(super) async fn delete(request: &Request) -> Result<Response> {
         request.required_name("key name")?;
     }
     at_most_one(request, &["cas", "recurse"])?;
-    let (key, cas) = (request.store.kv_key(&request.name), number(request, "cas")?);
+    let layout = request.store.kv(&request.region()?);
+    let (key, cas) = (layout.key(&request.name), number(request, "cas")?);
     let plan = |draft: &mut Draft| {
         match cas {
             Some(index) => return Ok(delete_cas(draft, &key, index)),
-            None if request.has("recurse") => draft.delete_all(&key),
+            None if request.has("recurse") => layout
+                .ranges(&request.name)
+                .iter()
+                .for_each(|range| draft.delete_all(range)),
             None => _ = draft.delete(&key),
         }
         Ok(true)

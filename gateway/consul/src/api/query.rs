@@ -1,4 +1,4 @@
-//! `/v1/query*`: prepared queries, which all regions share.
+//! `/v1/query*`: prepared queries. Each belongs to a datacenter, or is global.
 
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use crate::{
     draft::Draft,
     error::{Result, api_error, ensure},
     go,
+    json::instance_json,
     keys::{self, Lowercase},
     lookup::{self, QueryOptions, QueryResult, StaleOutcome},
     model::{is_uuid, or_default, random_uuid, to_json},
@@ -26,9 +27,15 @@ use crate::{
 };
 
 pub(super) async fn list(request: &Request) -> Result<Response> {
+    let region = request.region()?;
     let query = |index: &CatalogIndex| {
         (
-            Vec::from_iter(index.queries.all().cloned()),
+            Vec::from_iter(
+                index
+                    .queries
+                    .visible_in(&region)
+                    .flat_map(|set| set.all().cloned()),
+            ),
             index.queries_index,
         )
     };
@@ -43,9 +50,13 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
         is_uuid(&request.name),
         "failed prepared query lookup: index error: UUID must be 36 characters"
     );
+    let region = request.region()?;
     let query = |index: &CatalogIndex, _: &_| {
         (
-            index.queries.by_id(&request.name).cloned(),
+            index
+                .queries
+                .visible_in(&region)
+                .find_map(|set| set.by_id(&request.name).cloned()),
             index.queries_index,
         )
     };
@@ -62,28 +73,36 @@ pub(super) async fn create(request: &Request) -> Result<Response> {
         definition.id.is_empty(),
         "ID must be empty when creating a new prepared query"
     );
-    let definition = validate(definition, random_uuid())?;
+    let (definition, region) = (validate(definition, random_uuid())?, request.region()?);
     request
         .store
-        .write(|draft| put(&request.store, draft, &definition))
+        .write(|draft| put(&request.store, draft, Some(&region), &definition))
         .await?;
     Ok(Response::json(&json!({"ID": definition.id})))
 }
 
 pub(super) async fn update(request: &Request) -> Result<Response> {
     let definition = validate(request.json(Mode::Strict)?, request.name.to_lowercase())?;
+    let region = request.region()?;
     let plan = |draft: &mut Draft| {
-        release_name(draft, &definition.id, "modify")?;
-        put(&request.store, draft, &definition)?;
+        // Consul's clients drop the field `Global`, so a global query stays global.
+        let scope = remove(
+            draft,
+            &region,
+            &definition.id,
+            "modify",
+            definition.meridian.global,
+        )?;
+        put(&request.store, draft, scope, &definition)?;
         Ok(Response::default())
     };
     request.store.write(plan).await
 }
 
 pub(super) async fn delete(request: &Request) -> Result<Response> {
+    let region = request.region()?;
     let plan = |draft: &mut Draft| {
-        release_name(draft, &request.name.to_lowercase(), "delete")?;
-        draft.delete(&keys::query(&request.name));
+        remove(draft, &region, &request.name.to_lowercase(), "delete", true)?;
         Ok(Response::default())
     };
     request.store.write(plan).await
@@ -96,8 +115,14 @@ fn validate(definition: Definition, id: String) -> Result<Definition> {
     Ok(Definition { id, ..definition })
 }
 
-/// Writes a query together with the key that reserves its name, so that names are unique across gateways.
-fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> {
+/// Writes a query together with the key that reserves its name, so that names are unique within its scope.
+fn put(
+    store: &Store,
+    draft: &mut Draft,
+    scope: Option<&str>,
+    definition: &Definition,
+) -> Result<()> {
+    let scope = scope.filter(|_| !definition.meridian.global);
     let (id, name, session) = (&definition.id, &definition.name, &definition.session);
     if !session.is_empty() {
         let session = sessions::find_live(store, draft, session)
@@ -105,7 +130,7 @@ fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> 
         sessions::count_lock(draft, &session);
     }
     let is_other_query = |draft: &mut Draft, other: &str| {
-        !other.eq_ignore_ascii_case(id) && draft.exists(&keys::query(other))
+        !other.eq_ignore_ascii_case(id) && draft.exists(&keys::query(scope, other))
     };
     ensure!(
         !is_uuid(name) || !is_other_query(draft, name),
@@ -115,11 +140,19 @@ fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> 
         // Check both the reservation and the index. A reservation outlives a query that was deleted with its
         // session, and a query that was written directly to etcd has no reservation.
         let reserved = draft
-            .get(&keys::query_name(name))
+            .get(&keys::query_name(scope, name))
             .and_then(|stored| String::from_utf8(stored.value.into()).ok());
-        let indexed = store
-            .catalog
-            .read(|index| Some(index.queries.by_name(name)?.definition.id.clone()));
+        let indexed = store.catalog.read(|index| {
+            Some(
+                index
+                    .queries
+                    .of(scope)?
+                    .by_name(name)?
+                    .definition
+                    .id
+                    .clone(),
+            )
+        });
         if reserved
             .iter()
             .chain(&indexed)
@@ -131,25 +164,38 @@ fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> 
             );
             return Err(api_error!("name '{name}' aliases an existing query name"));
         }
-        draft.put(keys::query_name(name), id.clone().into());
+        draft.put(keys::query_name(scope, name), id.clone().into());
     }
-    draft.put_json(keys::query(id), definition);
+    draft.put_json(keys::query(scope, id), definition);
     Ok(())
 }
 
-/// Frees the name of a query. If the query does not exist, fails with `Cannot <verb> ...`.
-fn release_name(draft: &mut Draft, id: &str, verb: &str) -> Result<()> {
-    let missing = || api_error!("Cannot {verb} non-existent prepared query: '{id}'");
-    let key = keys::query_name(
-        &draft
-            .get_json::<Definition>(&keys::query(id))
-            .ok_or_else(missing)?
-            .name,
-    );
+/// Frees the name of a query that `region` sees, and with `deletes` the query too. Returns its scope. If the query does
+/// not exist, fails with `Cannot <verb> ...`.
+fn remove<'a>(
+    draft: &mut Draft,
+    region: &'a str,
+    id: &str,
+    verb: &str,
+    deletes: bool,
+) -> Result<Option<&'a str>> {
+    let find = |scope| {
+        Some((
+            scope,
+            draft.get_json::<Definition>(&keys::query(scope, id))?,
+        ))
+    };
+    let found = [Some(region), None].into_iter().find_map(find);
+    let (scope, definition) =
+        found.ok_or_else(|| api_error!("Cannot {verb} non-existent prepared query: '{id}'"))?;
+    let key = keys::query_name(scope, &definition.name);
     if draft.get(&key).is_some_and(|stored| stored.value == id) {
         draft.delete(&key);
     }
-    Ok(())
+    if deletes {
+        draft.delete(&keys::query(scope, id));
+    }
+    Ok(scope)
 }
 
 /// The fields that the responses of `execute` and `explain` share.
@@ -163,11 +209,11 @@ struct QueryMeta {
 }
 
 impl QueryMeta {
-    fn new(store: &Store, options: &ReadOptions<'_>, view: &View) -> Self {
+    fn new(options: &ReadOptions<'_>, view: &View) -> Self {
         Self {
             index: 0,
             last_contact: u64::try_from(options.last_contact(view).as_nanos()).unwrap_or(u64::MAX),
-            known_leader: store.engine.has_leader(),
+            known_leader: options.has_leader(),
             consistency_level: options.consistency,
         }
     }
@@ -192,7 +238,7 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
         let blocks = is_watchable && options.index > 0;
         let waiter = if blocks {
             let topics = topics(store, &query, region, connect);
-            subscribe(&store.catalog, &request.name, &query, topics)
+            subscribe(&store.catalog, region, &request.name, &query, topics)
         } else {
             None
         };
@@ -213,9 +259,13 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
         };
         let result = lookup::execute(&store.catalog, &store.regions, &query, lookup);
         let index = if is_watchable { result.index } else { 1 };
-        let has_changed = *first_index.get_or_insert(index) != index || index > options.index;
+        let has_changed = *first_index.get_or_insert(index) != index
+            || index > options.index
+            || store
+                .catalog
+                .read(|catalog| catalog.is_discarded(options.index, index));
         let Some(waiter) = waiter.filter(|_| !has_changed && !options.must_return()) else {
-            let response = render(&query, &result, &QueryMeta::new(store, &options, &view));
+            let response = render(&query, &result, &QueryMeta::new(&options, &view));
             return Ok(options.add_headers(response, &view, index));
         };
         drop((query, result));
@@ -236,7 +286,7 @@ pub(super) async fn explain(request: &Request) -> Result<Response> {
             "TooOld": regions.stale_age(&region).is_some(),
         })
     });
-    let mut body = json!(QueryMeta::new(&request.store, &options, &view));
+    let mut body = json!(QueryMeta::new(&options, &view));
     body["Query"] = json!(*query.prepared);
     body["Query"]["Service"] = json!(query.service());
     body["Meridian"] = json!({"Regions": Vec::from_iter(candidates)});
@@ -245,8 +295,8 @@ pub(super) async fn explain(request: &Request) -> Result<Response> {
 
 /// Admits the read and finds the query. By default any staleness is accepted, so queries work without the home.
 async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, ResolvedQuery)> {
-    let options = ReadOptions::with_default(request, Some(Level::Serializable))?;
-    let view = request.store.admit(options.level).await?;
+    let mut options = ReadOptions::with_default(request, Some(Level::Serializable))?;
+    let view = options.admit().await?;
     let mut query = resolve(request);
     if query.is_err()
         && !["stale", "max_stale", "cached"]
@@ -261,10 +311,11 @@ async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, ResolvedQu
 }
 
 fn resolve(request: &Request) -> Result<ResolvedQuery> {
+    let region = request.region()?;
     request
         .store
         .catalog
-        .read(|index| index.queries.resolve(&request.name))
+        .read(|index| index.queries.resolve(&region, &request.name))
         .map_err(|error| match error {
             ResolveError::NotFound => api_error!(NOT_FOUND, "{error}"),
             ResolveError::TemplateById | ResolveError::EmptyName => api_error!("{error}"),
@@ -274,12 +325,15 @@ fn resolve(request: &Request) -> Result<ResolvedQuery> {
 /// Subscribes to a query's topics. Returns `None` if its definition has changed since `name` was resolved.
 fn subscribe<'a>(
     catalog: &'a Catalog,
+    region: &str,
     name: &str,
     query: &ResolvedQuery,
     topics: Vec<Topic>,
 ) -> Option<Waiter<'a>> {
     let waiter = catalog.waiter(topics);
-    let current = catalog.read(|index| index.queries.resolve(name)).ok()?;
+    let current = catalog
+        .read(|index| index.queries.resolve(region, name))
+        .ok()?;
     Arc::ptr_eq(&current.prepared, &query.prepared).then_some(waiter)
 }
 
@@ -297,7 +351,10 @@ fn topics(store: &Store, query: &ResolvedQuery, first: &str, connect: bool) -> V
 
 /// Builds the body by hand, to reuse the cached JSON of each instance.
 fn render(query: &ResolvedQuery, result: &QueryResult, meta: &QueryMeta) -> Response {
-    let instances = result.instances.iter().map(|instance| instance.json());
+    let instances = result
+        .instances
+        .iter()
+        .map(|instance| instance_json(instance));
     let mut body =
         Vec::with_capacity(512 + instances.clone().map(|json| json.len() + 1).sum::<usize>());
     append(&mut body, r#"{"Service":"#, &query.service().service);

@@ -182,7 +182,7 @@ pub(super) async fn service(request: &Request) -> Result<Response> {
             .iter()
             .try_for_each(|check| put_keeping_status(draft, node, check.clone()))
     };
-    store.write(plan).await?;
+    store.write_catalog(&store.region, plan).await?;
     checks
         .iter()
         .for_each(|check| request.checks.handle_registration(check));
@@ -260,7 +260,7 @@ pub(super) async fn check(request: &Request) -> Result<Response> {
         ensure!(exists, NOT_FOUND, "ServiceID {service:?} does not exist");
         put_keeping_status(draft, node, check.clone())
     };
-    store.write(plan).await?;
+    store.write_catalog(&store.region, plan).await?;
     request.checks.handle_registration(&check);
     Ok(Response::default())
 }
@@ -279,7 +279,7 @@ pub(super) async fn deregister_service(request: &Request) -> Result<Response> {
         true => Ok(Response::default()),
         false => Err(unknown("service", id)),
     };
-    store.write(plan).await
+    store.write_catalog(&store.region, plan).await
 }
 
 pub(super) async fn deregister_check(request: &Request) -> Result<Response> {
@@ -290,7 +290,10 @@ pub(super) async fn deregister_check(request: &Request) -> Result<Response> {
         true => Ok(Response::default()),
         false => Err(unknown("check", id)),
     };
-    request.store.write(plan).await
+    request
+        .store
+        .write_catalog(&request.store.region, plan)
+        .await
 }
 
 pub(super) async fn set_status(request: &Request, status: Status) -> Result<Response> {
@@ -321,7 +324,7 @@ async fn heartbeat(request: &Request, status: Status, output: &str) -> Result<Re
             index
                 .region(&store.region)
                 .node(&agent.name)
-                .stored_check(id)
+                .check(id)
                 .cloned()
         })
         .await?;
@@ -392,7 +395,7 @@ async fn maintenance(
         }
         Ok(Response::default())
     };
-    store.write(plan).await
+    store.write_catalog(&store.region, plan).await
 }
 
 fn unknown(kind: &str, id: &str) -> ApiError {

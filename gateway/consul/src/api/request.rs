@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     checks::Checks,
+    config::Settings,
     decode::{self, Mode},
     error::{Result, api_error, ensure},
     filter::{Filter, schema::Schema},
@@ -21,6 +22,7 @@ const VALUE_BYTES_MAX: usize = 512 << 10;
 
 /// Everything that a handler needs.
 pub(super) struct Request {
+    pub(super) settings: Arc<Settings>,
     pub(super) store: Arc<Store>,
     pub(super) checks: Arc<Checks>,
     pub(super) method: Method,
@@ -37,6 +39,7 @@ pub(super) struct Request {
 
 impl Request {
     pub(super) fn new(
+        settings: Arc<Settings>,
         store: Arc<Store>,
         checks: Arc<Checks>,
         parts: Parts,
@@ -45,6 +48,7 @@ impl Request {
     ) -> Result<Self> {
         let query = parts.uri.query().unwrap_or_default();
         Ok(Self {
+            settings,
             store,
             checks,
             path: decode_path(parts.uri.path())?,
@@ -134,7 +138,7 @@ impl Request {
     pub(super) fn agent(&self) -> Agent {
         Agent::for_client(
             &self.store,
-            self.machine_address(&self.store.config.trusted_proxies),
+            self.machine_address(&self.settings.trusted_proxies),
         )
     }
 

@@ -1,4 +1,4 @@
-//! `/v1/session/*`. A session's TTL is a lease at the home, and a renewal is a keepalive.
+//! `/v1/session/*`.
 
 use std::{ops::RangeInclusive, sync::Arc};
 
@@ -145,10 +145,7 @@ pub(super) async fn destroy(request: &Request) -> Result<Response> {
 pub(super) async fn renew(request: &Request) -> Result<Response> {
     let (store, id) = (&request.store, request.required_name("session")?);
     if let Some(session) = store.find_or_catch_up(|index| find(index, id)).await?
-        && (session.record.lease == 0
-            || store
-                .renew_lease(LeaseId::new(session.record.lease))
-                .await?)
+        && sessions::renew(store, &session).await?
     {
         return Ok(render([session]));
     }

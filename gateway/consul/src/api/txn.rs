@@ -1,5 +1,7 @@
 //! `/v1/txn`: up to 128 operations in one etcd transaction.
 
+use std::collections::BTreeMap;
+
 use base64::{Engine, prelude::BASE64_STANDARD};
 use http::StatusCode;
 use meridian_runtime::limits::{self, ResponseKind};
@@ -121,8 +123,8 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
     };
     let has_tree = ops.iter().any(Op::is_tree);
     if ops.iter().all(Op::is_read) {
-        let options = ReadOptions::new(request)?;
-        let view = store.admit(options.level).await?;
+        let mut options = ReadOptions::new(request)?;
+        let view = options.admit().await?;
         if has_tree {
             limits::expect_long_work().await;
         }
@@ -130,10 +132,11 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
         // Consul adds these fields to read-only transactions.
         body["Index"] = json!(0);
         body["LastContact"] = json!(0);
-        body["KnownLeader"] = json!(store.engine.has_leader());
+        body["KnownLeader"] = json!(options.has_leader());
         body["ConsistencyLevel"] = json!("");
         return Ok(options.add_headers(Response::json(&body).with_status(status), &view, 1));
     }
+    store.require_contact(region)?;
     if has_tree {
         limits::expect_long_work().await;
     }
@@ -206,8 +209,18 @@ impl Transaction<'_> {
             .decode(&op.value)
             .map_err(|error| api_error!("failed to decode the value: {error}"))?;
         let (store, name, verb) = (self.store, &op.key, op.verb.as_str());
-        let key = store.kv_key(name);
-        let mut put = |mode| put_entry(store, self.draft, name, &value, op.flags, mode);
+        let layout = store.kv(self.region);
+        let key = layout.key(name);
+        let mut put = |mode| {
+            put_entry(
+                (store, self.region),
+                self.draft,
+                name,
+                &value,
+                op.flags,
+                mode,
+            )
+        };
         match verb {
             "set" => _ = put(PutMode::Set)?,
             "cas" => ensure!(
@@ -233,7 +246,7 @@ impl Transaction<'_> {
                 if stored.is_none() {
                     self.missing.push(self.results.len());
                 }
-                return self.add_entry(verb, &key, &stored.unwrap_or_default());
+                return self.add_entry(verb, name.as_bytes(), &stored.unwrap_or_default());
             }
             "check-not-exists" => ensure!(!self.draft.exists(&key), "key {name:?} exists"),
             "check-session" | "check-index" => {
@@ -255,20 +268,32 @@ impl Transaction<'_> {
                 );
             }
             "get-tree" => {
-                for (key, stored) in self.draft.list(&key) {
-                    self.add_entry(verb, &key, &stored)?;
+                let found = Vec::from_iter(
+                    layout
+                        .ranges(name)
+                        .iter()
+                        .flat_map(|range| self.draft.list(range)),
+                );
+                let named = found
+                    .iter()
+                    .filter_map(|(key, stored)| Some((layout.name(key)?, stored)));
+                for (name, stored) in BTreeMap::from_iter(named) {
+                    self.add_entry(verb, name, stored)?;
                 }
                 return Ok(());
             }
             "delete-tree" => {
-                self.draft.delete_all(&key);
+                layout
+                    .ranges(name)
+                    .iter()
+                    .for_each(|range| self.draft.delete_all(range));
                 return Ok(());
             }
             _ => return Err(api_error!("unknown KV verb {verb:?}")),
         }
-        self.draft
-            .get(&key)
-            .map_or(Ok(()), |stored| self.add_entry(verb, &key, &stored))
+        self.draft.get(&key).map_or(Ok(()), |stored| {
+            self.add_entry(verb, name.as_bytes(), &stored)
+        })
     }
 
     fn node(&mut self, op: &NodeOp) -> Result<()> {
@@ -366,9 +391,9 @@ impl Transaction<'_> {
         }
     }
 
-    fn add_entry(&mut self, verb: &str, key: &[u8], stored: &StoredValue) -> Result<()> {
-        self.reserve(key, stored)?;
-        let mut entry = EntryJson::new(&key[self.store.config.kv_prefix.len()..], stored);
+    fn add_entry(&mut self, verb: &str, name: &[u8], stored: &StoredValue) -> Result<()> {
+        self.reserve(name, stored)?;
+        let mut entry = EntryJson::new(name, stored);
         entry.value.take_if(|_| !verb.starts_with("get"));
         self.results.push(json!({"KV": entry}));
         Ok(())
@@ -389,6 +414,7 @@ impl Transaction<'_> {
                 region: self.region.to_owned(),
                 record,
                 indexes: stored.indexes,
+                stamp: stored.stamp,
             }));
         }
         Ok(())

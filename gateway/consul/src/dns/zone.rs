@@ -152,7 +152,9 @@ impl Zone {
     /// Returns `None` if the name is in none of the zone's domains.
     fn reply_in_domain(&self, request: &Request, from: IpAddr) -> Option<(&'static str, Reply)> {
         let (owner, query_type) = (request.query.name(), request.query.query_type());
-        let domain = self.domains.iter().find(|domain| domain.zone_of(owner))?;
+        // One domain may be below another.
+        let matching = self.domains.iter().filter(|domain| domain.zone_of(owner));
+        let domain = matching.max_by_key(|domain| domain.iter().len())?;
         if matches!(query_type, RecordType::AXFR | RecordType::IXFR) {
             return Some(("none", Reply::new(ResponseCode::NotImp)));
         }
@@ -352,7 +354,10 @@ impl Lookup<'_> {
 
     fn query(&self, name: &str) -> Option<Reply> {
         let zone = self.zone;
-        let query = match zone.catalog.read(|index| index.queries.resolve(name)) {
+        let query = match zone
+            .catalog
+            .read(|index| index.queries.resolve(self.region, name))
+        {
             Err(ResolveError::TemplateById) => return Some(Reply::new(ResponseCode::ServFail)),
             result => result.ok().filter(|_| self.region_exists())?,
         };

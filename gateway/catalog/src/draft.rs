@@ -1,0 +1,454 @@
+//! Optimistic transactions. A [`Draft`] reads from the replica and buffers its writes. Each read becomes a
+//! guard of the etcd transaction, so the writes apply only if nothing that they depend on has changed.
+//!
+//! A *regional* draft also reads the pending changes of the catalog, and its writes become new ones.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use meridian_engine::quota::{Size, Write};
+use meridian_home::cluster::{Guard, WriteOp};
+use meridian_keyspace::{
+    KeyRange, KeySpan, LeaseId, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
+    txn::TXN_OPS_MAX,
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{
+    catalog::{Catalog, RecordChange},
+    error::{Result, api_error, ensure},
+    keys,
+    model::{Indexes, to_json},
+    stamp::{Stamp, WriteKind},
+};
+
+const SNAPSHOT_ATTEMPTS_MAX: u32 = 4;
+
+/// The reads and writes of one transaction.
+pub struct Draft {
+    keyspace: Arc<SharedKeyspace>,
+    /// Set in a regional draft.
+    catalog: Option<Arc<Catalog>>,
+    /// Whether it gives any lock a new holder.
+    pub takes_lock: bool,
+    /// Whether all datacenters share that lock.
+    pub takes_global_lock: bool,
+    /// Whether the replica may lack removals, so that a registration must be written even if it changes nothing here.
+    pub(crate) is_outdated: bool,
+    /// The stamps of merged changes. Other writes of catalog records get new ones.
+    stamps: BTreeMap<Vec<u8>, Stamp>,
+    revision: Revision,
+    /// Whether to read at `revision` instead of the replica's current revision.
+    is_snapshot: bool,
+    /// Whether a read failed because the replica no longer has `revision`.
+    has_failed_read: bool,
+    /// The mod revision of each key that was read. Zero if it did not exist.
+    read_keys: BTreeMap<Vec<u8>, Revision>,
+    read_ranges: Vec<Guard>,
+    /// `None` deletes the key.
+    writes: BTreeMap<Vec<u8>, Option<(Bytes, LeaseId)>>,
+    /// Prefixes whose deletions in `writes` are sent as one range.
+    deleted_prefixes: Vec<Vec<u8>>,
+}
+
+/// A value that a draft has read.
+#[derive(Clone, Debug, Default)]
+pub struct StoredValue {
+    /// The bytes.
+    pub value: Bytes,
+    /// `modify` is zero if this draft wrote the key, and `create` is zero if this draft created it. The revision
+    /// of those writes is not known until the commit.
+    pub indexes: Indexes,
+    /// The stamp of a catalog record, which `value` does not include.
+    pub stamp: Stamp,
+}
+
+impl StoredValue {
+    /// Copies a record.
+    pub fn of(record: &Record) -> Self {
+        let (key, value) = (record.key(), record.fields().value);
+        let (value, stamp) = match keys::is_catalog_record(key) || keys::kind(key) == b"removed" {
+            true => (Stamp::strip(value), Stamp::of(value)),
+            false => (value.to_vec(), Stamp::default()),
+        };
+        Self {
+            value: value.into(),
+            indexes: Indexes::of(record),
+            stamp,
+        }
+    }
+
+    fn of_change(change: &RecordChange) -> Option<Self> {
+        let indexes = Indexes {
+            create: change.index,
+            modify: change.index,
+        };
+        Some(Self {
+            value: change.value.clone()?.into(),
+            indexes,
+            stamp: change.stamp,
+        })
+    }
+
+    /// Parses the value as JSON.
+    pub fn decode<T: DeserializeOwned>(&self) -> Option<T> {
+        serde_json::from_slice(&self.value).ok()
+    }
+}
+
+impl Draft {
+    pub(crate) fn new(keyspace: Arc<SharedKeyspace>) -> Self {
+        Self {
+            revision: keyspace.revision(),
+            keyspace,
+            catalog: None,
+            takes_lock: false,
+            takes_global_lock: false,
+            is_outdated: false,
+            stamps: BTreeMap::new(),
+            is_snapshot: false,
+            has_failed_read: false,
+            read_keys: BTreeMap::new(),
+            read_ranges: Vec::new(),
+            writes: BTreeMap::new(),
+            deleted_prefixes: Vec::new(),
+        }
+    }
+
+    pub(crate) fn regional(keyspace: Arc<SharedKeyspace>, catalog: Arc<Catalog>) -> Self {
+        Self {
+            catalog: Some(catalog),
+            ..Self::new(keyspace)
+        }
+    }
+
+    /// Runs a read-only `plan` at one revision, because no guards will validate its reads.
+    pub fn read_snapshot<T>(
+        keyspace: &Arc<SharedKeyspace>,
+        mut plan: impl FnMut(&mut Draft) -> Result<T>,
+    ) -> Result<T> {
+        for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
+            let mut draft = Self::new(Arc::clone(keyspace));
+            draft.is_snapshot = true;
+            let output = plan(&mut draft);
+            if !draft.has_failed_read {
+                return output;
+            }
+        }
+        Err(api_error!(
+            SERVICE_UNAVAILABLE,
+            "meridian: the transaction's revision was compacted during the read; retry"
+        ))
+    }
+
+    /// Reads a key, including this draft's own writes.
+    pub fn get(&mut self, key: &[u8]) -> Option<StoredValue> {
+        // A change stops being pending only after the replica has it, so the order of these reads matters.
+        if let Some(change) = self.pending(key) {
+            return self.with_own_write(key, StoredValue::of_change(&change));
+        }
+        let mut stored = None;
+        self.scan(KeySpan::single(key), |record| {
+            stored = Some(StoredValue::of(record))
+        });
+        let revision = stored.as_ref().map_or(0, |stored| stored.indexes.modify);
+        self.read_keys
+            .entry(key.to_vec())
+            .or_insert(Revision::new(revision as i64));
+        self.with_own_write(key, stored)
+    }
+
+    /// Reads a JSON record. An invalid record counts as missing.
+    pub fn get_json<T: DeserializeOwned>(&mut self, key: &[u8]) -> Option<T> {
+        self.get(key)?.decode()
+    }
+
+    /// Reads whether a key exists.
+    pub fn exists(&mut self, key: &[u8]) -> bool {
+        self.get(key).is_some()
+    }
+
+    /// Consul's check-and-set condition: the key has this modify index, or it is missing and `index` is zero.
+    pub fn has_index(&mut self, key: &[u8], index: u64) -> bool {
+        self.get(key).map(|stored| stored.indexes.modify) == (index != 0).then_some(index)
+    }
+
+    /// Reads all keys under a prefix. Any later put under it is a conflict.
+    pub fn list(&mut self, prefix: &[u8]) -> Vec<(Vec<u8>, StoredValue)> {
+        let written = self.writes.keys().filter(|key| key.starts_with(prefix));
+        let mut found: BTreeMap<_, _> = written.map(|key| (key.clone(), None)).collect();
+        let pending = self.catalog.as_ref().map(|catalog| {
+            catalog.read(|index| {
+                Vec::from_iter(
+                    index
+                        .pending
+                        .under(prefix)
+                        .map(|entry| Arc::clone(&entry.change)),
+                )
+            })
+        });
+        self.scan(KeyRange::prefix(prefix).span(), |record| {
+            found.insert(record.key().to_vec(), Some(StoredValue::of(record)));
+        });
+        for change in pending.into_iter().flatten() {
+            found.insert(change.key.clone().into(), StoredValue::of_change(&change));
+        }
+        let ((key, end), revision) = (prefix_range(prefix), self.revision);
+        self.read_ranges
+            .push(Guard::NotModifiedAfter { key, end, revision });
+        let current = |(key, stored): (Vec<u8>, _)| {
+            self.with_own_write(&key, stored).map(|value| (key, value))
+        };
+        found.into_iter().filter_map(current).collect()
+    }
+
+    /// Writes a key, unless it already has this value.
+    pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        let is_forced = self.is_outdated && matches!(keys::kind(&key), b"service" | b"check");
+        if self.get(&key).is_none_or(|stored| stored.value != value) || is_forced {
+            self.put_leased(key, value, LeaseId::NONE);
+        }
+    }
+
+    /// Like [`Self::put`], for a record.
+    pub fn put_json(&mut self, key: Vec<u8>, record: &impl Serialize) {
+        self.put(key, to_json(record));
+    }
+
+    /// Writes a key and attaches it to a lease.
+    pub fn put_leased(&mut self, key: Vec<u8>, value: Vec<u8>, lease: LeaseId) {
+        // etcd rejects a put inside a range that the same transaction deletes.
+        self.deleted_prefixes
+            .retain(|prefix| !key.starts_with(prefix));
+        self.writes.insert(key, Some((value.into(), lease)));
+    }
+
+    /// Deletes a key. Returns whether it existed.
+    pub fn delete(&mut self, key: &[u8]) -> bool {
+        let exists = self.exists(key);
+        if exists {
+            self.writes.insert(key.to_vec(), None);
+        }
+        exists
+    }
+
+    /// Deletes all keys under a prefix. This takes one operation, unless the draft puts a key there afterwards.
+    pub fn delete_all(&mut self, prefix: &[u8]) {
+        let found = self.list(prefix);
+        if !found.is_empty() {
+            self.deleted_prefixes.push(prefix.to_vec());
+        }
+        self.writes
+            .extend(found.into_iter().map(|(key, _)| (key, None)));
+    }
+
+    /// Writes a pending change, unless the home has something newer. The marker of a removal is attached to `lease`.
+    pub(crate) fn merge(&mut self, change: &RecordChange, lease: LeaseId) {
+        let (key, marker) = (
+            change.key.clone().into_bytes(),
+            keys::removed(change.key.as_bytes()),
+        );
+        let [stored, removed] = [&key, &marker].map(|key| self.get(key).map(|stored| stored.stamp));
+        if change.supersedes(u64::MAX, stored, removed) {
+            let (written, deleted, value, lease) = match change.value.clone() {
+                Some(value) => (key, marker, value.into(), LeaseId::NONE),
+                None => (marker, key, br#"{"Removed":true}"#.to_vec(), lease),
+            };
+            self.delete(&deleted);
+            self.stamps.insert(written.clone(), change.stamp);
+            self.put_leased(written, value, lease);
+        }
+    }
+
+    /// Converts the writes of a regional draft. Also returns what they add to quotas.
+    pub(crate) fn into_changes(
+        self,
+        kind: WriteKind,
+        client: u32,
+    ) -> Result<(Vec<RecordChange>, Write)> {
+        let next_index = |catalog: &Arc<Catalog>| {
+            catalog.read(|index| index.pending.clock.max(index.revision) + 1)
+        };
+        let (mut changes, mut growth) = (Vec::new(), Write::default());
+        for (key, write) in &self.writes {
+            let value = write.as_ref().map(|(value, _)| value);
+            value.map_or(Ok(()), |value| check_size(key, value))?;
+            let (stamp, stored) = (self.last_stamp(key).next(kind), self.stored(key));
+            let (before, after) = (
+                stored.as_ref().map(|stored| stored.value.len()),
+                value.map(Bytes::len),
+            );
+            let added = Size::of(key, after.max(before)) - Size::of(key, before);
+            growth.changes.push((KeyRange::single(key), added));
+            changes.push(RecordChange {
+                key: String::from_utf8_lossy(key).into_owned(),
+                value: value.map(|value| String::from_utf8_lossy(value).into_owned()),
+                stamp,
+                stored_at: stored
+                    .filter(|stored| stored.stamp.registered == stamp.registered)
+                    .map(|stored| stored.indexes.modify),
+                index: self.catalog.as_ref().map_or(0, next_index),
+                client,
+            });
+        }
+        Ok((changes, growth))
+    }
+
+    fn pending(&self, key: &[u8]) -> Option<Arc<RecordChange>> {
+        self.catalog
+            .as_ref()?
+            .read(|index| index.pending.get(key).cloned())
+    }
+
+    /// Reads the replica without a guard.
+    fn stored(&self, key: &[u8]) -> Option<StoredValue> {
+        self.keyspace
+            .read(|keyspace| keyspace.get(key).map(StoredValue::of))
+    }
+
+    /// The stamp of the last known write or removal of a catalog record.
+    fn last_stamp(&self, key: &[u8]) -> Stamp {
+        let pending = self.pending(key).map(|change| change.stamp);
+        let [stored, removed] =
+            [key, &keys::removed(key)].map(|key| self.stored(key).map(|stored| stored.stamp));
+        pending.max(stored).max(removed).unwrap_or_default()
+    }
+
+    /// Drops the writes and keeps the guards.
+    pub fn discard_writes(&mut self) {
+        self.writes.clear();
+        self.deleted_prefixes.clear();
+    }
+
+    /// Builds the transaction. Fails if etcd would reject it, or the catalog would ignore a record as too large.
+    pub(crate) fn into_transaction(self, kv_prefix: &[u8]) -> Result<(Vec<Guard>, Vec<WriteOp>)> {
+        let (guards, mut ops) = (self.guards(), Vec::new());
+        for (key, write) in &self.writes {
+            let key = Bytes::copy_from_slice(key);
+            let Some((mut value, lease)) = write.clone() else {
+                let mut prefixes = self.deleted_prefixes.iter();
+                if !prefixes.any(|prefix| key.starts_with(prefix)) {
+                    ops.push(WriteOp::Delete { key });
+                }
+                continue;
+            };
+            if !key.starts_with(kv_prefix) && keys::kind(&key) != b"dc" {
+                check_size(&key, &value)?;
+            }
+            let new_stamp = || {
+                keys::is_catalog_record(&key)
+                    .then(|| self.last_stamp(&key).next(WriteKind::Registration))
+            };
+            if let Some(stamp) = self.stamps.get(&key[..]).copied().or_else(new_stamp) {
+                value = stamp.attach(&value).into();
+            }
+            ops.push(WriteOp::Put { key, value, lease });
+        }
+        for prefix in &self.deleted_prefixes {
+            let (key, end) = prefix_range(prefix);
+            ops.push(WriteOp::DeleteRange { key, end });
+        }
+        let count = guards.len().max(ops.len());
+        ensure!(
+            count <= TXN_OPS_MAX,
+            PAYLOAD_TOO_LARGE,
+            "Transaction contains too many operations ({count} > {TXN_OPS_MAX}: etcd's --max-txn-ops limits \
+             the keys that one transaction reads or writes)"
+        );
+        Ok((guards, ops))
+    }
+
+    /// Returns a guard for each read. If that exceeds etcd's limit, the keys that were read but did not exist
+    /// are grouped by [`keys::kind`], and each group gets one range guard.
+    fn guards(&self) -> Vec<Guard> {
+        let too_many = self.read_keys.len() + self.read_ranges.len() > TXN_OPS_MAX;
+        let (mut guards, mut missing) = (self.read_ranges.clone(), Vec::new());
+        for (key, &revision) in &self.read_keys {
+            let key = Bytes::copy_from_slice(key);
+            match too_many && revision == Revision::ZERO {
+                true => missing.push(key),
+                false => guards.push(Guard::ModifiedAt { key, revision }),
+            }
+        }
+        for group in missing.chunk_by(|a, b| keys::kind(a) == keys::kind(b)) {
+            let end = [&group[group.len() - 1][..], &[0]].concat().into();
+            guards.push(Guard::NotModifiedAfter {
+                key: group[0].clone(),
+                end,
+                revision: self.revision,
+            });
+        }
+        guards
+    }
+
+    fn scan(&mut self, span: KeySpan<'_>, mut visit: impl FnMut(&Record)) {
+        let mut query = RangeQuery::of(span);
+        query.revision = self.is_snapshot.then_some(self.revision);
+        let Ok(mut scan) = self.keyspace.scan(query) else {
+            self.has_failed_read = true;
+            return;
+        };
+        while scan.step(&mut visit) == Step::More {}
+    }
+
+    fn with_own_write(&self, key: &[u8], stored: Option<StoredValue>) -> Option<StoredValue> {
+        let Some(write) = self.writes.get(key) else {
+            return stored;
+        };
+        let (value, _) = write.clone()?;
+        let stored = stored.unwrap_or_default();
+        Some(StoredValue {
+            value,
+            indexes: Indexes {
+                modify: 0,
+                ..stored.indexes
+            },
+            stamp: stored.stamp,
+        })
+    }
+}
+
+fn check_size(key: &[u8], value: &[u8]) -> Result<()> {
+    let limit = keys::record_bytes_max(key);
+    ensure!(
+        key.len() + value.len() <= limit,
+        PAYLOAD_TOO_LARGE,
+        "Request body too large, max size: {limit} bytes."
+    );
+    Ok(())
+}
+
+fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
+    let range = KeyRange::prefix(prefix);
+    let (key, end) = range.to_wire();
+    (Bytes::copy_from_slice(key), Bytes::copy_from_slice(end))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::Draft;
+    use crate::testing::Fixture;
+
+    #[test]
+    fn snapshot_reads_never_see_half_of_a_transaction() {
+        // A compaction forces a second attempt, which sees the whole transaction.
+        for (compacts, expected) in [(false, (true, true, 2)), (true, (false, false, 0))] {
+            let fixture = Fixture::new();
+            let keys = [b"kv/a", b"kv/b"];
+            fixture.write(&keys.map(|key| (key.to_vec(), Some(json!(1)))));
+            let found = Draft::read_snapshot(&fixture.keyspace, |draft| {
+                let has_first = draft.exists(b"kv/a");
+                if has_first {
+                    fixture.write(&keys.map(|key| (key.to_vec(), None)));
+                    if compacts {
+                        fixture.keyspace.compact(fixture.keyspace.revision());
+                    }
+                }
+                Ok((has_first, draft.exists(b"kv/b"), draft.list(b"kv/").len()))
+            });
+            assert_eq!(found, Ok(expected));
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The etcd keys of Consul's records.
+//!
+//! Consul's names are case-insensitive, so each key segment is a name in lower case, with `/` and `%` escaped.
+//! The value has the original spelling. Global KV entries have a separate, configurable prefix.
+//!
+//! | key under [`PREFIX`] | value |
+//! |---|---|
+//! | `node/REGION/NODE` | a node |
+//! | `service/REGION/NODE/ID` | a service instance |
+//! | `check/REGION/NODE/ID` | a health check |
+//! | `removed/` and one of these | the stamp of its removal, on a lease |
+//! | `dc/REGION/KEY` | a KV entry of one datacenter |
+//! | `global-prefixes` | the prefixes of the KV entries that all datacenters share |
+//! | `session/REGION/ID` | a session |
+//! | `alive/REGION/ID` | empty, on the session's lease |
+//! | `locks/REGION/ID` | a counter that increases with each lock that the session acquires |
+//! | `delay/KEY` | empty, on a lease: the KV entry is in its lock delay |
+//! | `query/REGION/ID`, `query/ID` | a prepared query of one datacenter, or of all |
+//! | `query-name/REGION/NAME`, `query-name/NAME` | the id of the query that owns the name |
+//! | `heard/REGION` | the gateway that reports the region's RTTs, on a lease |
+//! | `region/REGION` | the region's RTTs to the other regions |
+//! | `coordinate/REGION/NODE` | a node's network coordinate |
+//! | `gateway/REGION/NAME` | a live gateway and its node, on a lease |
+//! | `members/REGION` | the gateways that may end the region's sessions |
+//! | `event/REGION/ID` | a user event, on a lease |
+
+use std::{borrow::Borrow, sync::Arc};
+
+use meridian_keyspace::{KeyRange, RangeQuery, Record, SharedKeyspace, shared::Step};
+
+/// The prefix of all records except KV entries.
+pub const PREFIX: &str = "meridian/v1/consul/";
+
+/// The prefix of the KV entries of all datacenters.
+pub(crate) const DATACENTERS: &str = "meridian/v1/consul/dc/";
+
+/// The key of the global prefixes.
+pub(crate) const GLOBAL_PREFIXES: &str = "meridian/v1/consul/global-prefixes";
+
+const REMOVED: &str = "meridian/v1/consul/removed/";
+
+/// The default prefix of global KV entries.
+pub const KV_PREFIX: &str = "meridian/v1/consul/kv/";
+
+/// A case-insensitive name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Lowercase(Box<str>);
+
+impl Lowercase {
+    /// Converts a name to lower case.
+    pub fn new(name: &str) -> Self {
+        Self(name.to_lowercase().into())
+    }
+
+    /// Returns the name in lower case.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Borrow<str> for Lowercase {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
+/// Returns the names that follow the [`kind`] in a key, or `None` if the key is malformed.
+pub fn names(key: &[u8]) -> Option<Vec<Lowercase>> {
+    let parse = |segment: &str| {
+        let name = Lowercase::new(&segment.replace("%2f", "/").replace("%25", "%"));
+        // Accept only the canonical spelling. The API could not update or delete a key that is spelled differently.
+        (escape(name.as_str()) == segment).then_some(name)
+    };
+    // A valid key has at most three names. Parse up to four, so that the caller can reject a longer key.
+    let segments = str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.split('/');
+    segments.skip(1).take(4).map(parse).collect()
+}
+
+/// Returns the first segment after [`PREFIX`], such as `node`. Empty for other keys.
+pub fn kind(key: &[u8]) -> &[u8] {
+    let rest = key.strip_prefix(PREFIX.as_bytes()).unwrap_or_default();
+    rest.split(|byte| *byte == b'/').next().unwrap_or_default()
+}
+
+/// Whether a key is that of a node, service, check or coordinate.
+pub(crate) fn is_catalog_record(key: &[u8]) -> bool {
+    matches!(kind(key), b"node" | b"service" | b"check" | b"coordinate")
+}
+
+/// Returns the key of the marker that the removal of a catalog record leaves.
+pub(crate) fn removed(key: &[u8]) -> Vec<u8> {
+    [
+        REMOVED.as_bytes(),
+        key.get(PREFIX.len()..).unwrap_or_default(),
+    ]
+    .concat()
+}
+
+/// Returns the key of the record that a marker refers to.
+pub(crate) fn removed_record(marker: &[u8]) -> Option<Vec<u8>> {
+    Some([PREFIX.as_bytes(), marker.strip_prefix(REMOVED.as_bytes())?].concat())
+}
+
+/// Returns the prefix of a region's records of one kind.
+pub(crate) fn all_of(kind: &str, region: &str) -> Vec<u8> {
+    path(kind, &[region, ""])
+}
+
+pub(crate) fn members(region: &str) -> Vec<u8> {
+    path("members", &[region])
+}
+
+/// Returns the size limit of a record's key and value together. KV entries have their own limit.
+pub(crate) fn record_bytes_max(key: &[u8]) -> usize {
+    match kind(key) {
+        b"query" | b"region" | b"gateway" | b"heard" | b"coordinate" => 32 << 10,
+        _ => 256 << 10,
+    }
+}
+
+/// The key of a node.
+pub fn node(region: &str, node: &str) -> Vec<u8> {
+    path("node", &[region, node])
+}
+
+/// The key of a service instance.
+pub fn service(region: &str, node: &str, id: &str) -> Vec<u8> {
+    path("service", &[region, node, id])
+}
+
+/// The key of a check.
+pub fn check(region: &str, node: &str, id: &str) -> Vec<u8> {
+    path("check", &[region, node, id])
+}
+
+/// The key of a session.
+pub fn session(region: &str, id: &str) -> Vec<u8> {
+    path("session", &[region, id])
+}
+
+/// The key on a session's lease.
+pub fn alive(region: &str, id: &str) -> Vec<u8> {
+    path("alive", &[region, id])
+}
+
+pub(crate) fn locks(region: &str, id: &str) -> Vec<u8> {
+    path("locks", &[region, id])
+}
+
+pub(crate) fn delay(key: &[u8]) -> Vec<u8> {
+    let mut text = format!("{PREFIX}delay/");
+    for byte in key {
+        match byte {
+            b'/' | b'%' | 0..=0x1f | 0x7f.. => text.push_str(&format!("%{byte:02x}")),
+            _ => text.push(char::from(*byte)),
+        }
+    }
+    text.into_bytes()
+}
+
+/// The key of a prepared query. `scope` is its datacenter, or `None` for a global one.
+pub fn query(scope: Option<&str>, id: &str) -> Vec<u8> {
+    path("query", &Vec::from_iter(scope.into_iter().chain([id])))
+}
+
+/// The key that reserves the name of a prepared query.
+pub fn query_name(scope: Option<&str>, name: &str) -> Vec<u8> {
+    path(
+        "query-name",
+        &Vec::from_iter(scope.into_iter().chain([name])),
+    )
+}
+
+pub(crate) fn region(region: &str) -> Vec<u8> {
+    path("region", &[region])
+}
+
+pub(crate) fn reporter(region: &str) -> Vec<u8> {
+    path("heard", &[region])
+}
+
+/// The key of a node's coordinate.
+pub fn coordinate(region: &str, node: &str) -> Vec<u8> {
+    path("coordinate", &[region, node])
+}
+
+pub(crate) fn gateway(region: &str, name: &str) -> Vec<u8> {
+    path("gateway", &[region, name])
+}
+
+/// The key of a user event.
+pub fn event(region: &str, id: &str) -> Vec<u8> {
+    path("event", &[region, id])
+}
+
+fn path(kind: &str, segments: &[&str]) -> Vec<u8> {
+    let mut key = format!("{PREFIX}{kind}");
+    for segment in segments {
+        key.push('/');
+        key.push_str(&escape(&segment.to_lowercase()));
+    }
+    key.into_bytes()
+}
+
+fn escape(name: &str) -> String {
+    name.replace('%', "%25").replace('/', "%2f")
+}
+
+/// Visits every record under a prefix. Returns the revision of the read.
+pub fn scan(keyspace: &Arc<SharedKeyspace>, prefix: &[u8], mut visit: impl FnMut(&Record)) -> u64 {
+    let range = KeyRange::prefix(prefix);
+    let Ok(mut scan) = keyspace.scan(RangeQuery::of(range.span())) else {
+        return 0;
+    };
+    while scan.step(&mut visit) == Step::More {}
+    scan.revision().get() as u64
+}
+
+/// Counts the keys that start with `prefix`, without visiting each.
+pub fn count(keyspace: &SharedKeyspace, prefix: &[u8]) -> usize {
+    let range = KeyRange::prefix(prefix);
+    let query = RangeQuery {
+        count_only: true,
+        ..RangeQuery::of(range.span())
+    };
+    let summary = keyspace.read(|keyspace| keyspace.range(&query, &mut |_| {}));
+    summary.map_or(0, |summary| summary.count as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_name_has_exactly_one_spelling() {
+        assert_eq!(
+            service("us", "Web/1", "a%b/c"),
+            b"meridian/v1/consul/service/us/web%2f1/a%25b%2fc"
+        );
+        for other in ["Web", "a%2Fb", "%61", "%"] {
+            assert_eq!(names(format!("{PREFIX}node/us/{other}").as_bytes()), None);
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn names_round_trip(node in ".{1,20}", id in "[%/25fF]{1,12}") {
+            let expected = ["us", &node, &id].map(Lowercase::new).to_vec();
+            assert_eq!(names(&check("us", &node, &id)), Some(expected));
+        }
+    }
+}

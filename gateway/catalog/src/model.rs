@@ -1,0 +1,475 @@
+//! Consul's records as they are stored in etcd, as JSON.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
+
+use meridian_keyspace::Record;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+
+use crate::{go, stamp::Stamp};
+
+/// Metadata or tagged addresses.
+pub type StringMap = BTreeMap<String, String>;
+
+/// A node in the catalog.
+pub type Node = Stored<NodeRecord>;
+/// A service instance in the catalog.
+pub type Service = Stored<ServiceRecord>;
+/// A check in the catalog.
+pub type Check = Stored<CheckRecord>;
+/// A session in the catalog.
+pub type Session = Stored<SessionRecord>;
+
+/// A record with its region and revisions.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Stored<T> {
+    /// The region, in lower case.
+    pub region: String,
+    /// The decoded value.
+    pub record: T,
+    /// Its revisions.
+    pub indexes: Indexes,
+    /// Its version within the region.
+    pub stamp: Stamp,
+}
+
+/// The etcd revisions of a record, which serve as Consul's Raft indexes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Indexes {
+    /// When it was created.
+    #[serde(rename = "CreateIndex")]
+    pub create: u64,
+    /// When it was last changed.
+    #[serde(rename = "ModifyIndex")]
+    pub modify: u64,
+}
+
+impl Indexes {
+    /// Returns the revisions of an etcd record.
+    pub fn of(record: &Record) -> Self {
+        let fields = record.fields();
+        Self {
+            create: fields.create_revision.get() as u64,
+            modify: fields.mod_revision.get() as u64,
+        }
+    }
+}
+
+/// A machine.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct NodeRecord {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub node: String,
+    pub address: String,
+    pub tagged_addresses: StringMap,
+    pub meta: StringMap,
+}
+
+/// What a live gateway stores about itself. Meridian never connects to the address in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct GatewayRecord {
+    /// Its HTTP address, shown by `/v1/status/peers`.
+    #[serde(rename = "HTTP")]
+    pub http: String,
+    /// The node of its machine, in lower case.
+    pub node: String,
+    /// The lowest Consul index that the gateway reports: the revision of the snapshot that it loaded.
+    /// A lower index could miss a deletion, because a snapshot does not record when keys were deleted.
+    /// The other gateways raise their indexes to this floor too.
+    pub index_floor: u64,
+    /// Whether it has links to the region's other gateways.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_linked: bool,
+}
+
+/// A node's network coordinate, in seconds.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Coordinate {
+    pub vec: Vec<f64>,
+    pub error: f64,
+    pub adjustment: f64,
+    pub height: f64,
+}
+
+/// An instance of a service.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename = "NodeService", rename_all = "PascalCase")]
+pub struct ServiceRecord {
+    pub node: String,
+    /// `connect-proxy` and the like; empty for an ordinary service.
+    pub kind: String,
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub service: String,
+    pub tags: Option<Vec<String>>,
+    /// Empty if the instance uses its node's address.
+    pub address: String,
+    pub tagged_addresses: BTreeMap<String, ServiceAddress>,
+    pub meta: StringMap,
+    pub port: i64,
+    pub weights: Option<Weights>,
+    pub enable_tag_override: bool,
+    pub proxy: Option<Value>,
+    pub connect: Option<Value>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub socket_path: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ports: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Value>,
+}
+
+/// A tagged address of a service instance.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct ServiceAddress {
+    pub address: String,
+    pub port: i64,
+}
+
+/// The SRV weight of an instance, by its status.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Weights {
+    pub passing: i64,
+    pub warning: i64,
+}
+
+impl Default for Weights {
+    fn default() -> Self {
+        Self {
+            passing: 1,
+            warning: 1,
+        }
+    }
+}
+
+/// The tagged addresses for other regions, in the order of preference.
+const WAN_TAGS: [&str; 3] = ["wan", "wan_ipv4", "wan_ipv6"];
+
+impl NodeRecord {
+    /// Replaces the address with the one for other regions.
+    pub fn translate(&mut self) {
+        let mut tagged = WAN_TAGS
+            .iter()
+            .filter_map(|tag| self.tagged_addresses.get(*tag));
+        if let Some(wan) = tagged.find(|wan| !wan.is_empty()) {
+            self.address = wan.clone();
+        }
+    }
+}
+
+impl ServiceRecord {
+    /// Replaces the address and port with those for other regions.
+    pub fn translate(&mut self) {
+        if let Some(wan) = WAN_TAGS
+            .iter()
+            .find_map(|tag| self.tagged_addresses.get(*tag))
+        {
+            self.address = or_default(&wan.address, &self.address).to_owned();
+            self.port = if wan.port == 0 { self.port } else { wan.port };
+        }
+    }
+}
+
+impl Service {
+    /// Returns the weights or Consul's default. The Go client sends zeros when they are not set.
+    pub fn weights(&self) -> Weights {
+        let given = self.record.weights.filter(|weights| weights.passing > 0);
+        given.unwrap_or_default()
+    }
+
+    /// Returns its tags.
+    pub fn tags(&self) -> &[String] {
+        self.record.tags.as_deref().unwrap_or_default()
+    }
+
+    /// Whether it has a tag, ignoring case.
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.tags().iter().any(|own| own.eq_ignore_ascii_case(tag))
+    }
+
+    /// Returns whether this is a Connect proxy for the service `name`, or a Connect-native instance of it.
+    pub fn is_connect_endpoint(&self, name: &str) -> bool {
+        let record = &self.record;
+        if record.kind == "connect-proxy" {
+            let field = |field: &str| record.proxy.as_ref()?.get(field)?.as_str();
+            let destination =
+                field("DestinationServiceName").or_else(|| field("destination_service_name"));
+            return destination.is_some_and(|destination| destination.eq_ignore_ascii_case(name));
+        }
+        let is_native = |connect: &Value| connect["Native"] == true;
+        record.service.eq_ignore_ascii_case(name) && record.connect.as_ref().is_some_and(is_native)
+    }
+}
+
+/// A check's status, ordered from best to worst.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Status {
+    Passing,
+    Warning,
+    #[default]
+    Critical,
+}
+
+impl Status {
+    /// Returns the word that Consul uses.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Passing => "passing",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+
+    /// The inverse of [`Self::as_str`].
+    pub fn parse(word: &str) -> Option<Self> {
+        [Self::Passing, Self::Warning, Self::Critical]
+            .into_iter()
+            .find(|status| status.as_str() == word)
+    }
+}
+
+impl<'de> Deserialize<'de> for Status {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let word = String::deserialize(deserializer)?;
+        match word.as_str() {
+            "" => Ok(Self::default()),
+            word => Self::parse(word)
+                .ok_or_else(|| serde::de::Error::custom(format!("invalid check status {word:?}"))),
+        }
+    }
+}
+
+/// The API through which a check was registered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Origin {
+    /// A gateway runs the check.
+    Agent,
+    /// The client updates the status itself.
+    #[default]
+    Catalog,
+}
+
+/// A health check and its last result.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename = "HealthCheck", rename_all = "PascalCase")]
+pub struct CheckRecord {
+    pub node: String,
+    #[serde(rename = "CheckID")]
+    pub check_id: String,
+    pub name: String,
+    pub status: Status,
+    pub notes: String,
+    pub output: String,
+    /// Empty for a node check.
+    #[serde(rename = "ServiceID")]
+    pub service_id: String,
+    pub service_name: String,
+    pub service_tags: Option<Vec<String>>,
+    /// See [`CheckDefinition::kind`].
+    #[serde(rename = "Type")]
+    pub kind: String,
+    pub definition: CheckDefinition,
+    pub origin: Origin,
+    /// The gateway that runs the check, or expires its TTL.
+    #[serde(skip_serializing_if = "is_default")]
+    pub runner: String,
+    /// The client machine that `localhost` in the definition refers to; none for a gateway's machine.
+    #[serde(skip_serializing_if = "is_default")]
+    pub machine: Option<std::net::IpAddr>,
+    /// In the `serfHealth` check of a gateway's machine, the address that the gateway is configured with.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway_address: String,
+}
+
+/// How a check is run. Durations are nanoseconds.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct CheckDefinition {
+    #[serde(rename = "HTTP", skip_serializing_if = "is_default")]
+    pub http: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub header: BTreeMap<String, Vec<String>>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub method: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub body: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub disable_redirects: bool,
+    #[serde(rename = "TLSServerName", skip_serializing_if = "is_default")]
+    pub tls_server_name: String,
+    #[serde(rename = "TLSSkipVerify", skip_serializing_if = "is_default")]
+    pub tls_skip_verify: bool,
+    #[serde(rename = "TCP", skip_serializing_if = "is_default")]
+    pub tcp: String,
+    #[serde(rename = "TCPUseTLS", skip_serializing_if = "is_default")]
+    pub tcp_use_tls: bool,
+    #[serde(rename = "UDP", skip_serializing_if = "is_default")]
+    pub udp: String,
+    #[serde(rename = "GRPC", skip_serializing_if = "is_default")]
+    pub grpc: String,
+    #[serde(rename = "GRPCUseTLS", skip_serializing_if = "is_default")]
+    pub grpc_use_tls: bool,
+    #[serde(rename = "H2PING", skip_serializing_if = "is_default")]
+    pub h2ping: String,
+    #[serde(rename = "H2PingUseTLS", skip_serializing_if = "is_default")]
+    pub h2ping_use_tls: Option<bool>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub alias_node: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub alias_service: String,
+    #[serde(with = "go::nanos", skip_serializing_if = "is_default")]
+    pub interval: i64,
+    #[serde(with = "go::nanos", skip_serializing_if = "is_default")]
+    pub timeout: i64,
+    #[serde(rename = "TTL", with = "go::nanos", skip_serializing_if = "is_default")]
+    pub ttl: i64,
+    #[serde(with = "go::nanos", skip_serializing_if = "is_default")]
+    pub deregister_critical_service_after: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub success_before_passing: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub failures_before_warning: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub failures_before_critical: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub output_max_size: u32,
+}
+
+impl CheckDefinition {
+    /// Returns the check's type, or an empty string if there is nothing to run.
+    pub fn kind(&self) -> &'static str {
+        let targets = [
+            ("http", &self.http),
+            ("tcp", &self.tcp),
+            ("udp", &self.udp),
+            ("grpc", &self.grpc),
+            ("h2ping", &self.h2ping),
+            ("alias", &self.alias_node),
+            ("alias", &self.alias_service),
+        ];
+        let found = targets.iter().find(|(_, target)| !target.is_empty());
+        found.map_or(if self.ttl > 0 { "ttl" } else { "" }, |(kind, _)| *kind)
+    }
+}
+
+impl Check {
+    /// Whether the check belongs to its node and not to a service.
+    pub fn is_node_check(&self) -> bool {
+        self.record.service_id.is_empty()
+    }
+
+    /// Returns whether the check affects the health of an instance on its node.
+    pub fn applies_to(&self, service_id: &str) -> bool {
+        self.is_node_check() || self.record.service_id.eq_ignore_ascii_case(service_id)
+    }
+}
+
+/// What happens to a session's locked keys when it ends.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Behavior {
+    #[default]
+    Release,
+    Delete,
+}
+
+/// A session, which can hold locks.
+#[expect(missing_docs, reason = "the other names are those of Consul's API")]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct SessionRecord {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub name: String,
+    pub node: String,
+    /// How long its keys cannot be acquired after it ends, in nanoseconds.
+    pub lock_delay: i64,
+    pub behavior: Behavior,
+    #[serde(rename = "TTL")]
+    pub ttl: String,
+    pub node_checks: Vec<String>,
+    pub service_checks: Vec<String>,
+    /// The etcd lease of its `alive` key; zero without a TTL.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lease: i64,
+    /// Set when ending the session takes several transactions. Clients no longer see it, and any gateway may
+    /// finish the job.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ending: bool,
+}
+
+/// For `skip_serializing_if`.
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Encodes a record or a response.
+pub fn to_json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("all maps have string keys")
+}
+
+/// Returns `text`, or `default` if it is empty. Consul treats an empty string as not set.
+pub fn or_default<'a>(text: &'a str, default: &'a str) -> &'a str {
+    if text.is_empty() { default } else { text }
+}
+
+/// Whether an address is exactly `127.0.0.1` or `::1`.
+pub fn is_localhost(address: IpAddr) -> bool {
+    address == Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST
+}
+
+/// Whether an address is `0.0.0.0` or `::`.
+pub fn is_unspecified(address: &str) -> bool {
+    address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
+}
+
+/// Returns an id that cannot be guessed.
+pub fn random_uuid() -> String {
+    uuid(u128::from_be_bytes(secure_random()))
+}
+
+/// Returns bytes that cannot be predicted from earlier ones, unlike those of `fastrand`.
+pub fn secure_random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system provides random numbers");
+    bytes
+}
+
+/// Formats `bits` as a version 4 UUID.
+pub fn uuid(bits: u128) -> String {
+    let bits = (bits & !(0xf << 76) & !(0xc << 60)) | (4 << 76) | (8 << 60);
+    let mut text = format!("{bits:032x}");
+    for position in [8, 13, 18, 23] {
+        text.insert(position, '-');
+    }
+    text
+}
+
+/// Whether `text` has the form of a UUID.
+pub fn is_uuid(text: &str) -> bool {
+    text.len() == 36
+        && text.bytes().enumerate().all(|(at, byte)| match at {
+            8 | 13 | 18 | 23 => byte == b'-',
+            _ => byte.is_ascii_hexdigit(),
+        })
+}

@@ -1,0 +1,181 @@
+//! Writes and deletes catalog records. The catalog, agent and transaction endpoints share these rules.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    catalog::Catalog,
+    draft::Draft,
+    error::{Result, api_error, ensure},
+    keys,
+    model::{CheckRecord, ServiceRecord, is_unspecified, or_default},
+};
+
+/// The node that an operation applies to.
+#[derive(Clone, Copy)]
+pub struct NodeRef<'a> {
+    region: &'a str,
+    /// The node's name.
+    pub name: &'a str,
+}
+
+impl<'a> NodeRef<'a> {
+    /// Refers to a node of a region.
+    pub fn new(region: &'a str, name: &'a str) -> Self {
+        Self { region, name }
+    }
+
+    /// Returns the node's key.
+    pub fn key(self) -> Vec<u8> {
+        keys::node(self.region, self.name)
+    }
+
+    /// Returns the key of one of its service instances.
+    pub fn service_key(self, id: &str) -> Vec<u8> {
+        keys::service(self.region, self.name, id)
+    }
+
+    /// Returns the key of one of its checks.
+    pub fn check_key(self, id: &str) -> Vec<u8> {
+        keys::check(self.region, self.name, id)
+    }
+
+    /// Fails unless the node exists.
+    pub fn require(self, draft: &mut Draft) -> Result<()> {
+        ensure!(draft.exists(&self.key()), "Missing node registration");
+        Ok(())
+    }
+
+    /// Validates and writes a service instance.
+    pub fn put_service(self, draft: &mut Draft, mut service: ServiceRecord) -> Result<()> {
+        self.require(draft)?;
+        service.node = self.name.to_owned();
+        service.id = or_default(&service.id, &service.service).to_owned();
+        ensure!(
+            !service.service.is_empty(),
+            "Must provide service name with ID"
+        );
+        ensure!(!is_unspecified(&service.address), "Invalid service address");
+        draft.put_json(self.service_key(&service.id), &service);
+        Ok(())
+    }
+
+    /// Writes a check, with the current name and tags of its service.
+    pub fn put_check(self, draft: &mut Draft, mut check: CheckRecord) -> Result<()> {
+        check.node = self.name.to_owned();
+        check.check_id = or_default(&check.check_id, &check.name).to_owned();
+        check.kind = or_default(&check.kind, check.definition.kind()).to_owned();
+        ensure!(
+            !check.check_id.is_empty(),
+            "Must provide a CheckID or a Name for a check"
+        );
+        self.require(draft)?;
+        if !check.service_id.is_empty() {
+            let missing = || {
+                api_error!(
+                    "failed inserting check: Missing service registration on node {:?}",
+                    self.name
+                )
+            };
+            let service: ServiceRecord = draft
+                .get_json(&self.service_key(&check.service_id))
+                .ok_or_else(missing)?;
+            (check.service_name, check.service_tags) = (service.service, service.tags);
+        }
+        draft.put_json(self.check_key(&check.check_id), &check);
+        Ok(())
+    }
+
+    /// Deletes the node and everything that is registered on it.
+    pub fn delete(self, draft: &mut Draft) {
+        draft.delete(&self.key());
+        draft.delete(&keys::coordinate(self.region, self.name));
+        draft.delete_all(&self.service_key(""));
+        draft.delete_all(&self.check_key(""));
+    }
+
+    /// Deletes a service instance and its checks.
+    pub fn delete_service(self, draft: &mut Draft, id: &str) {
+        for (key, stored) in draft.list(&self.check_key("")) {
+            if stored
+                .decode()
+                .is_some_and(|check: CheckRecord| check.service_id.eq_ignore_ascii_case(id))
+            {
+                draft.delete(&key);
+            }
+        }
+        draft.delete(&self.service_key(id));
+    }
+
+    /// Like [`Self::delete_service`], but does not read the node's other checks. Returns
+    /// whether the service existed.
+    pub fn delete_agent_service(self, draft: &mut Draft, catalog: &Catalog, id: &str) -> bool {
+        // The result is unused. Listing these keys makes the draft conflict with a concurrent registration
+        // of a check that has a default id (`service:ID...`).
+        draft.list(&self.check_key(&format!("service:{id}")));
+        for check in self.service_checks(draft, catalog, id) {
+            draft.delete(&self.check_key(&check.check_id));
+        }
+        draft.delete(&self.service_key(id))
+    }
+
+    /// Reads only the checks of one service, because a node can have thousands.
+    pub fn service_checks(
+        self,
+        draft: &mut Draft,
+        catalog: &Catalog,
+        id: &str,
+    ) -> Vec<CheckRecord> {
+        let (prefix, belongs) = (self.check_key(""), |check: &CheckRecord| {
+            check.service_id.eq_ignore_ascii_case(id)
+        });
+        let keys: BTreeSet<_> = catalog.read(|index| {
+            let checks = index.region(self.region).node(self.name).checks();
+            let shown = checks
+                .filter(|check| belongs(&check.record))
+                .map(|check| self.check_key(&check.record.check_id));
+            let hidden = index
+                .pending
+                .hidden()
+                .map(|entry| entry.change.key.as_bytes());
+            shown
+                .chain(hidden.filter(|key| key.starts_with(&prefix)).map(Vec::from))
+                .collect()
+        });
+        keys.iter()
+            .filter_map(|key| draft.get_json(key))
+            .filter(belongs)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_home::cluster::Guard;
+
+    use super::*;
+    use crate::testing::{Fixture, web};
+
+    #[test]
+    fn a_registration_depends_on_no_other_service_of_the_node() {
+        let fixture = Fixture::new();
+        for service in ["web", "db", "cache"] {
+            fixture.register(crate::testing::TestInstance {
+                service,
+                ..web("us", "agent", "10.0.0.1")
+            });
+        }
+        let mut draft = fixture.draft();
+        let node = NodeRef::new("us", "agent");
+        assert_eq!(
+            node.service_checks(&mut draft, &fixture.catalog, "db-agent")
+                .len(),
+            1
+        );
+        let expected = node.check_key("check-db-agent");
+        let (guards, _) = draft.into_transaction(b"kv/").unwrap();
+        assert!(
+            matches!(&guards[..], [Guard::ModifiedAt { key, .. }] if *key == expected),
+            "{guards:?}"
+        );
+    }
+}

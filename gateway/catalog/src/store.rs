@@ -1,0 +1,630 @@
+//! Access to the replica and the home, for all handlers and background tasks.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+    time::{Duration, Instant},
+};
+
+use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View};
+use meridian_home::{CallError, Durability, Outcome};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_runtime::{Backoff, limits};
+use parking_lot::Mutex;
+use tokio::{
+    sync::SetOnce,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    catalog::{Catalog, CatalogIndex, RecordChange, RegionIndex, Topic},
+    config::CatalogConfig,
+    draft::Draft,
+    error::{Result, api_error, ensure},
+    kv::KvLayout,
+    metrics,
+    presence::{Gateways, Heartbeat, Presence},
+    regions::Regions,
+    registration::NodeRef,
+    stamp::WriteKind,
+};
+
+const WRITE_ATTEMPTS_MAX: u32 = 24;
+
+/// Maximum time for all attempts of a write.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Maximum time to wait for the replica to catch up, if the request can proceed anyway.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(900);
+
+/// How long a registration waits for the home to store it, unless the home is known to be unreachable.
+const STORE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The memory of pending changes beyond which clients can register nothing more. One client may use a quarter.
+pub(crate) const PENDING_BYTES_MAX: usize = 256 << 20;
+
+const REVOKE_TIMEOUT: Duration = Duration::from_millis(700);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A gateway whose replica is this far behind counts as cut off from the home.
+const CUT_OFF_STALENESS: Duration = Duration::from_secs(3);
+
+/// How long to wait after an outage, so that other gateways can register again and write their check results.
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
+
+/// An outage of this length is not a failover. It is shorter than the 16 s after which others treat a gateway as dead.
+const LONG_OUTAGE: Duration = Duration::from_secs(10);
+
+/// What a gateway can promise to the holders of locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// The home is reachable, or was a moment ago.
+    None,
+    /// The whole region is cut off, so nobody ends its sessions, unless they hold a global lock.
+    Region,
+    /// Other gateways may still reach the home, and end any session.
+    Gateway,
+}
+
+tokio::task_local! {
+    /// The durability of the current HTTP request. Applies to every [`Store::write`] that it makes.
+    pub static DURABILITY: Durability;
+}
+
+/// A gateway's access to the catalog.
+pub struct Store {
+    /// The replica and the way to the home.
+    pub engine: Arc<Engine>,
+    /// The index of all regions' records.
+    pub catalog: Arc<Catalog>,
+    /// The order and age of the regions.
+    pub regions: Arc<Regions>,
+    /// The gateway's settings.
+    pub config: CatalogConfig,
+    /// This gateway's region, in lower case as in keys.
+    pub region: String,
+    /// This gateway's name, in lower case.
+    pub name: String,
+    /// Cancelled at shutdown.
+    pub draining: CancellationToken,
+    /// Whether the gateway can have channels to its neighbours.
+    pub(crate) is_linked: bool,
+    /// Set by the first HTTP request.
+    pub has_clients: SetOnce<()>,
+    /// Set after the first attempt to register this gateway's node.
+    pub(crate) registration_attempted: SetOnce<()>,
+    pub(crate) presence: Mutex<Presence>,
+    /// The revision of the last lock that this gateway has granted.
+    last_grant: AtomicU64,
+    /// When it sent each grant of a global lock whose outcome it does not know.
+    unknown_grants: Mutex<Vec<Instant>>,
+    /// When the whole region was last found to be cut off.
+    last_region_cut: Mutex<Option<Instant>>,
+    started: Instant,
+    last_cut_off: Mutex<Option<Instant>>,
+    /// When the last attempt to catch up began that timed out.
+    last_timeout: Mutex<Option<Instant>>,
+    /// Held while a regional write reads and changes the catalog.
+    planning: Mutex<()>,
+}
+
+impl Store {
+    /// Creates a store. `engine` must have been started with `catalog` as derived state.
+    pub fn new(
+        engine: Arc<Engine>,
+        catalog: Arc<Catalog>,
+        regions: Arc<Regions>,
+        config: CatalogConfig,
+        is_linked: bool,
+        draining: CancellationToken,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            region: engine.region().to_lowercase(),
+            name: engine.node().to_lowercase(),
+            engine,
+            catalog,
+            regions,
+            config,
+            draining,
+            is_linked,
+            has_clients: SetOnce::new(),
+            registration_attempted: SetOnce::new(),
+            presence: Mutex::default(),
+            last_grant: AtomicU64::new(0),
+            unknown_grants: Mutex::default(),
+            last_region_cut: Mutex::default(),
+            started: Instant::now(),
+            last_cut_off: Mutex::default(),
+            last_timeout: Mutex::default(),
+            planning: Mutex::default(),
+        })
+    }
+    /// Waits until the replica satisfies a read level. An incomplete replica is an error, never an empty result.
+    pub async fn admit(&self, level: Level) -> Result<View> {
+        if let Some(view) = self
+            .engine
+            .admit_now_for(Reader::Node, &level, Revision::ZERO)
+        {
+            return Ok(view);
+        }
+        match self
+            .engine
+            .admit_for(Reader::Node, level, Revision::ZERO, None)
+            .await
+        {
+            Ok(Admission::Local(view)) => Ok(view),
+            Ok(Admission::Forward) | Err(AdmitError::Incomplete) => Err(api_error!(
+                SERVICE_UNAVAILABLE,
+                "meridian: this gateway's replica is loading or lagging, or it has no valid etcd login; retry"
+            )),
+            Err(AdmitError::Home(error)) => {
+                Err(api_error!("No cluster leader ({})", error.message))
+            }
+            Err(error) => Err(api_error!("No cluster leader ({error})")),
+        }
+    }
+
+    /// Gives the replica a short time to satisfy a read level, unless the home is silent. Returns whether it does.
+    pub async fn try_catch_up(&self, level: Level) -> bool {
+        let started = Instant::now();
+        if self.is_home_silent() {
+            return false;
+        }
+        let admitted = timeout(CATCH_UP_TIMEOUT, self.admit(level)).await;
+        if admitted.is_err() {
+            *self.last_timeout.lock() = Some(started);
+        }
+        matches!(admitted, Ok(Ok(_)))
+    }
+
+    /// Awaits `work`, or returns `None` as soon as this gateway is cut off from the home.
+    pub(crate) async fn unless_cut_off<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let cut_off = async {
+            while !self.is_cut_off() {
+                sleep(IDLE_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = cut_off => None,
+            output = work => Some(output),
+        }
+    }
+
+    /// Reads the records of this gateway's region.
+    pub fn read_local_region<T>(&self, read: impl FnOnce(&RegionIndex) -> T) -> T {
+        self.catalog.read(|index| read(index.region(&self.region)))
+    }
+
+    /// Looks up a record that another gateway may have just created. If it is missing, waits for the
+    /// replica to catch up with the home and looks again.
+    pub async fn find_or_catch_up<T>(
+        &self,
+        find: impl Fn(&CatalogIndex) -> Option<T>,
+    ) -> Result<Option<T>> {
+        if let Some(found) = self.catalog.read(&find) {
+            return Ok(Some(found));
+        }
+        self.admit(Level::Linearizable).await?;
+        Ok(self.catalog.read(find))
+    }
+
+    /// Runs `plan` on a draft of a region's nodes, services, checks and coordinates.
+    ///
+    /// In this gateway's own region, the draft becomes pending changes, which need no home. The call returns when the
+    /// home has stored them, or when it is silent and this gateway shows them. Other writes go to the home directly.
+    pub async fn write_catalog<T>(
+        &self,
+        region: &str,
+        mut plan: impl FnMut(&mut Draft) -> Result<T>,
+    ) -> Result<T> {
+        if region != self.region || DURABILITY.try_with(|value| *value) == Ok(Durability::Standby) {
+            return self.write(plan).await;
+        }
+        let mut is_current = self.try_catch_up(Level::Linearizable).await;
+        loop {
+            let plan = |draft: &mut Draft| {
+                draft.is_outdated = !is_current;
+                plan(draft)
+            };
+            match self.commit_pending(WriteKind::Registration, plan).await {
+                // The plan may have failed only because the replica is behind.
+                Err(_) if !std::mem::replace(&mut is_current, true) => {
+                    self.unless_cut_off(self.admit(Level::Linearizable)).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Makes the writes of `plan` pending changes, and waits until this gateway's clients see them.
+    pub(crate) async fn commit_pending<T>(
+        &self,
+        kind: WriteKind,
+        plan: impl FnOnce(&mut Draft) -> Result<T>,
+    ) -> Result<T> {
+        let (keyspace, client) = (
+            self.admit(Level::Serializable).await?.keyspace,
+            limits::current_origin(),
+        );
+        let (waiter, deadline) = (
+            self.catalog.waiter([Topic::Pending]),
+            Instant::now() + STORE_TIMEOUT,
+        );
+        let (output, keys, reservation) = {
+            let _planning = self.planning.lock();
+            let mut draft = Draft::regional(keyspace, Arc::clone(&self.catalog));
+            let output = plan(&mut draft)?;
+            let (changes, growth) = draft.into_changes(kind, client.address)?;
+            let mut reservation = None;
+            if client.connection != 0 && !changes.is_empty() {
+                self.check_room(&changes, client.address)?;
+                reservation = Some(
+                    self.engine
+                        .quotas()
+                        .admit(&growth, |_| Default::default())
+                        .map_err(CallError::from)?,
+                );
+            }
+            let keys = Vec::from_iter(changes.iter().map(|change| change.key.clone()));
+            let show = self.is_home_silent();
+            self.catalog
+                .update(|index| index.add_pending(changes, None, show));
+            (output, keys, reservation)
+        };
+        loop {
+            let waits_for_home = kind == WriteKind::Registration && !self.is_home_silent();
+            let is_waiting = |index: &CatalogIndex| {
+                let mut keys = keys.iter().map(String::as_bytes);
+                keys.any(|key| {
+                    index.pending.is_hidden(key) || (waits_for_home && index.pending.is_shown(key))
+                })
+            };
+            if !self.catalog.read(is_waiting) || Instant::now() >= deadline {
+                reservation
+                    .into_iter()
+                    .for_each(|reservation| reservation.settle(Revision::ZERO));
+                return Ok(output);
+            }
+            let _ = timeout(IDLE_POLL_INTERVAL, waiter.changed()).await;
+        }
+    }
+
+    fn check_room(&self, changes: &[RecordChange], client: u32) -> Result<()> {
+        let has_room = self.catalog.read(|index| {
+            index.pending.bytes < PENDING_BYTES_MAX
+                && index.pending.bytes_of(client) < PENDING_BYTES_MAX / 4
+        });
+        ensure!(
+            has_room || changes.iter().all(|change| change.value.is_none()),
+            TOO_MANY_REQUESTS,
+            "Too many requests: too many catalog changes are waiting for the home. Retry when it is reachable."
+        );
+        Ok(())
+    }
+
+    /// Runs `plan` on a draft and commits the draft at the home. Retries after a conflict, but never after an
+    /// unknown outcome. Then waits briefly for the replica, so that clients read their own writes.
+    pub async fn write<T>(&self, plan: impl FnMut(&mut Draft) -> Result<T>) -> Result<T> {
+        Ok(self.write_with_revision(plan).await?.0)
+    }
+
+    /// Like [`Self::write`], and also returns the revision.
+    pub async fn write_with_revision<T>(
+        &self,
+        mut plan: impl FnMut(&mut Draft) -> Result<T>,
+    ) -> Result<(T, u64)> {
+        let deadline = tokio::time::Instant::now() + WRITE_TIMEOUT;
+        let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
+        let mut level = Level::Serializable;
+        let cluster = self
+            .engine
+            .cluster()
+            .with_durability(DURABILITY.try_with(|value| *value).unwrap_or_default());
+        for attempt in 0..WRITE_ATTEMPTS_MAX {
+            if attempt > 0 {
+                metrics::count(metrics::WRITE_RETRIES);
+                backoff.pause().await;
+            }
+            let mut draft = Draft::new(self.admit(level).await?.keyspace);
+            let output = match plan(&mut draft) {
+                // The plan may have failed only because the replica is behind.
+                Err(_) if attempt == 0 => {
+                    level = Level::Linearizable;
+                    continue;
+                }
+                result => result?,
+            };
+            let (takes_lock, takes_global_lock) = (draft.takes_lock, draft.takes_global_lock);
+            let (guards, ops) = draft.into_transaction(&self.config.kv_prefix)?;
+            let timed_out = |_| {
+                api_error!(
+                    "leadership lost while committing log (timed out; the outcome is unknown)"
+                )
+            };
+            let sent = Instant::now();
+            if takes_global_lock {
+                ensure!(!self.is_cut_off(), "No cluster leader");
+                self.unknown_grants.lock().push(sent);
+            }
+            let commit = cluster.transact(&guards, &ops);
+            let response = tokio::time::timeout_at(deadline, commit)
+                .await
+                .map_err(timed_out)?;
+            if let Ok(response) = &response
+                && response.succeeded
+                && takes_lock
+            {
+                self.last_grant
+                    .fetch_max(response.header.revision.get() as u64, SeqCst);
+            }
+            if takes_global_lock
+                && !response
+                    .as_ref()
+                    .is_err_and(|error| error.outcome == Outcome::Unknown)
+            {
+                self.unknown_grants.lock().retain(|at| *at != sent);
+            }
+            let response = response?;
+            level = Level::Session(response.header.revision);
+            if response.succeeded {
+                if !ops.is_empty() {
+                    let _ = timeout(CATCH_UP_TIMEOUT, self.admit(level)).await;
+                }
+                return Ok((output, response.header.revision.get() as u64));
+            }
+        }
+        Err(api_error!(
+            "too many concurrent writes to the same keys; retry"
+        ))
+    }
+
+    /// Grants a lease, with the TTL rounded up to whole seconds.
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId> {
+        let lease = LeaseId::new(fastrand::i64(1..i64::MAX));
+        self.engine
+            .cluster()
+            .lease_grant(lease, ttl.as_secs_f64().ceil() as i64)
+            .await?;
+        Ok(lease)
+    }
+
+    /// Renews a lease. Returns whether it still exists.
+    pub(crate) async fn renew_lease(&self, lease: LeaseId) -> Result<bool> {
+        Ok(!lease.is_none() && self.engine.renew_as_node(lease).await?.ttl > 0)
+    }
+
+    /// Tries to revoke a lease. If that fails, the lease expires later.
+    pub async fn revoke_lease(&self, lease: LeaseId) {
+        if !lease.is_none() {
+            let _ = tokio::time::timeout(REVOKE_TIMEOUT, self.engine.cluster().lease_revoke(lease))
+                .await;
+        }
+    }
+
+    /// Returns where the KV entries of a datacenter are stored.
+    pub fn kv(&self, region: &str) -> KvLayout<'_> {
+        let recorded = self.catalog.read(|index| index.global_prefixes.clone());
+        let global = recorded.or_else(|| self.config.global_prefixes.clone());
+        KvLayout::new(
+            &self.config.kv_prefix,
+            region,
+            global,
+            self.engine.replica(),
+        )
+    }
+
+    /// Fails if a region's gateways have lost the home, as Consul does for a datacenter that it cannot reach.
+    pub fn require_contact(&self, region: &str) -> Result<()> {
+        self.regions.silence(region).map_or(Ok(()), |silence| {
+            Err(api_error!(
+                "No path to datacenter ({region} has been silent for {} s)",
+                silence.as_secs()
+            ))
+        })
+    }
+
+    /// Refers to a node in this gateway's region.
+    pub fn node<'a>(&'a self, name: &'a str) -> NodeRef<'a> {
+        NodeRef::new(&self.region, name)
+    }
+
+    /// Returns this region and those with a gateway or records.
+    pub fn known_regions(&self) -> BTreeSet<String> {
+        self.catalog.read(|index| {
+            index
+                .region_names()
+                .chain([&*self.region])
+                .map(str::to_owned)
+                .collect()
+        })
+    }
+
+    /// Runs background work until shutdown. It starts once the replica is complete and Consul is in use, so a
+    /// gateway writes no Consul keys to an etcd that has no Consul clients.
+    pub(crate) async fn run_while_active(&self, work: impl Future<Output = ()>) {
+        let run = async {
+            while !self.has_clients.initialized() && !self.catalog.read(CatalogIndex::is_used) {
+                let _ = tokio::time::timeout(IDLE_POLL_INTERVAL, self.has_clients.wait()).await;
+            }
+            while !self.engine.is_readable_by(Reader::Node) {
+                tokio::time::sleep(IDLE_POLL_INTERVAL / 5).await;
+            }
+            work.await;
+        };
+        self.draining.run_until_cancelled(run).await;
+    }
+
+    /// Delays the first catalog read until this gateway's node is registered. A real Consul always has a node.
+    pub async fn wait_until_registered(&self) {
+        if !self.registration_attempted.initialized() && self.engine.is_readable_by(Reader::Node) {
+            let _ =
+                tokio::time::timeout(CATCH_UP_TIMEOUT, self.registration_attempted.wait()).await;
+            let _ = self.registration_attempted.set(());
+        }
+    }
+
+    /// The time since the last contact with the home.
+    fn staleness(&self) -> Duration {
+        self.engine
+            .staleness()
+            .unwrap_or_else(|| self.started.elapsed())
+    }
+
+    /// Returns whether this gateway is cut off from the home.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let is_cut_off = self.staleness() > CUT_OFF_STALENESS + self.engine.probe_interval();
+        if is_cut_off {
+            *self.last_cut_off.lock() = Some(Instant::now());
+        }
+        is_cut_off
+    }
+
+    /// Whether the home has not answered since a request found it slow. Nothing optional waits for it then.
+    fn is_home_silent(&self) -> bool {
+        self.is_cut_off()
+            || self
+                .last_timeout
+                .lock()
+                .is_some_and(|at| at.elapsed() < self.staleness())
+    }
+
+    /// The time since this gateway started or was last cut off.
+    pub(crate) fn connected_for(&self) -> Duration {
+        self.is_cut_off();
+        self.last_cut_off.lock().unwrap_or(self.started).elapsed()
+    }
+
+    /// Whether every gateway that could end this region's sessions is cut off, and `is_fine`.
+    fn are_all_cut_off(&self, is_fine: impl Fn(&Heartbeat) -> bool) -> bool {
+        let presence = self.presence.lock();
+        self.catalog.read(|index| {
+            let (members, live) = (index.members(&self.region), index.gateways(&self.region));
+            let mut all = live
+                .map(|(name, _)| name)
+                .chain(members.iter().map(String::as_str));
+            !members.is_empty()
+                && all.all(|name| {
+                    presence
+                        .of(name)
+                        .is_some_and(|other| other.is_cut_off && is_fine(other))
+                })
+        })
+    }
+
+    /// See [`Heartbeat::last_grant`].
+    fn last_grant(&self) -> u64 {
+        if !self.unknown_grants.lock().is_empty() {
+            return u64::MAX;
+        }
+        self.last_grant
+            .load(SeqCst)
+            .max(self.catalog.read(|index| index.kv.last_grant))
+    }
+
+    /// Whether the whole region is cut off, and this replica has all locks that its gateways have granted or seen.
+    pub fn is_region_cut_off(&self) -> bool {
+        let revision = self.engine.revision().get() as u64;
+        self.is_cut_off()
+            && self.last_grant() <= revision
+            && self.are_all_cut_off(|other| other.is_with_all && other.last_grant <= revision)
+    }
+
+    /// Classifies the current outage, if there is one.
+    pub fn outage(&self) -> Outage {
+        if self.staleness() < LONG_OUTAGE || !self.is_cut_off() {
+            return Outage::None;
+        } else if self.is_region_cut_off() {
+            *self.last_region_cut.lock() = Some(Instant::now());
+        }
+        // The gateways do not get the home back at the same moment, and the first one ends no session for a while.
+        match self
+            .last_region_cut
+            .lock()
+            .is_some_and(|at| at.elapsed() < LONG_OUTAGE)
+        {
+            true => Outage::Region,
+            false => Outage::Gateway,
+        }
+    }
+
+    /// Returns whether there is a new heartbeat for the neighbours.
+    pub(crate) fn send_heartbeat_if_due(&self) -> bool {
+        let is_cut_off = self.is_cut_off();
+        // By then the replica shows whether they took effect.
+        let staleness = self.staleness();
+        self.unknown_grants
+            .lock()
+            .retain(|sent| sent.elapsed() < staleness + WRITE_TIMEOUT);
+        let is_due = self.presence.lock().is_due(&self.name, is_cut_off);
+        if is_due {
+            let heartbeat = Heartbeat {
+                name: self.name.clone(),
+                node: self.config.agent.to_lowercase(),
+                number: 0,
+                is_cut_off,
+                is_with_all: self.are_all_cut_off(|_| true),
+                last_grant: self.last_grant(),
+            };
+            self.presence.lock().send(heartbeat);
+        }
+        is_due
+    }
+
+    /// Returns the region's live gateways.
+    pub(crate) fn gateways(&self) -> Gateways {
+        let (is_cut_off, staleness, presence) =
+            (self.is_cut_off(), self.staleness(), self.presence.lock());
+        let mut nodes = self.catalog.read(|index| {
+            let gateways = index.gateways(&self.region);
+            HashMap::<_, _>::from_iter(
+                gateways.map(|(name, gateway)| (name.to_owned(), gateway.node.clone())),
+            )
+        });
+        let heard = nodes
+            .keys()
+            .filter(|name| presence.of(name).is_some())
+            .count();
+        let settled = match is_cut_off {
+            true => staleness >= LONG_OUTAGE && 2 * heard > nodes.len(),
+            false => {
+                nodes.contains_key(&self.name)
+                    && self
+                        .last_cut_off
+                        .lock()
+                        .is_none_or(|at| at.elapsed() >= SETTLE_DELAY)
+            }
+        };
+        let delay = match heard == nodes.len() || (is_cut_off && settled) {
+            true => Some(Duration::ZERO),
+            false => settled.then_some(staleness),
+        };
+        if is_cut_off && settled {
+            nodes.clear();
+        }
+        nodes.extend(
+            presence
+                .alive()
+                .map(|other| (other.name.clone(), other.node.clone())),
+        );
+        let own_node = self.config.agent.to_lowercase();
+        let mut view = Gateways {
+            own_name: self.name.clone(),
+            own_node,
+            delay,
+            settled,
+            ..Gateways::default()
+        };
+        for (name, node) in nodes {
+            view.local
+                .extend((node == view.own_node).then(|| name.clone()));
+            view.live.insert(name);
+            *view.count_by_node.entry(node).or_default() += 1;
+        }
+        view
+    }
+}
