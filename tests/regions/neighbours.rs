@@ -123,7 +123,7 @@ async fn gateway_that_starts_in_a_cut_serves_nobody_whom_its_neighbour_would_ref
     let consuls = ports::free::<2>()?.map(|address| Consul { address });
     for Consul { address } in consuls {
         regions.add_with(&NodePlan {
-            etcd: format!("[gateway.consul]\nhttp = \"{address}\"\n{login}"),
+            etcd: format!("[gateway.consul]\nhttp = \"{address}\"\nallow_open = true\n{login}"),
             ..regions.node_plan("eu")
         })?;
     }
