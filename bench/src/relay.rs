@@ -504,6 +504,7 @@ impl Benchmark<'_> {
             authority.issue_node(&NodeCertificate::node(&node.region, &node.name))?;
         Ok(LinkConfig {
             crl: None,
+            members: None,
             ca: authority.file(),
             cert,
             key,

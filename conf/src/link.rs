@@ -25,6 +25,8 @@ tables! {
         identity: FilePair = flatten(FilePair::read),
         /// Certificate revocation lists (PEM).
         crl: Option<PathBuf> = optional(file()),
+        /// The only nodes that are accepted, with their public keys. `meridian init` and `join` maintain this file.
+        members: Option<PathBuf> = optional(file()),
         /// Congestion control algorithm. Use "bbr" on paths that lose packets.
         congestion: Congestion = or("cubic", one_of(CONGESTION)),
         /// Added to the second or less after which a silent hub or delegate is replaced. Raise it on all nodes if the

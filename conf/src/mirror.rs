@@ -182,12 +182,6 @@ impl Move {
     }
 
     fn check(&self, section: &mut Section<'_>) {
-        if self.sites.len() < 2 {
-            section.report(
-                "sites",
-                "has fewer than two sites; list each as REGION = [\"HOST:PORT\"]",
-            );
-        }
         if !self.sites.contains_key(&self.first) {
             section.report("first", "is not a site; use a region from [move.sites]");
         }

@@ -15,10 +15,13 @@ use crate::{
     mirror::{Mirror, Move},
     quota::{Quota, read_quotas},
     section::{Environment, Fallback, Reader, Section, TableInfo, tables},
-    values::{Parser, endpoint, name, number, one_of, string_if, timeout},
+    values::{Parser, endpoint, name, number, one_of, path, string_if, timeout},
 };
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The file in `node.installation` that the configuration file overrides.
+pub const GENERATED_FILE: &str = "generated.toml";
 
 /// The validated configuration of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +51,8 @@ tables! {
         region: String = required(name()),
         /// How long a shutdown waits for requests in progress.
         drain_timeout: Duration = or("10s", timeout()),
+        /// The directory that `meridian init` or `join` has set up. Its `generated.toml` supplies the keys that this file omits.
+        installation: Option<PathBuf> = optional(path()),
     }
 
     /// Logging.
@@ -212,15 +217,22 @@ pub fn load(path: &Path) -> Result<Conf, LoadError> {
 /// Parses a configuration. `path` is used only in errors.
 pub fn parse(text: &str, path: &Path, environment: Environment) -> Result<Conf, LoadError> {
     // The parser's own Display quotes the line, which may contain a secret.
-    text.parse::<toml::Table>().map_err(|error| {
+    let table = text.parse::<toml::Table>().map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);
         let before = text.get(..offset).unwrap_or(text);
         let line = before.matches('\n').count() + 1;
         let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
         LoadError::Syntax(path.into(), line, column, error.message().trim().into())
     })?;
+    let installation = table
+        .get("node")
+        .and_then(|node| node.get("installation")?.as_str());
+    let generated = installation.map(|dir| {
+        let file = environment.dir.join(dir).join(GENERATED_FILE);
+        fs::read_to_string(&file).map_err(|error| LoadError::Unreadable(file, error))
+    });
     let file = environment
-        .merge_with(text)
+        .merge_with(&generated.transpose()?.unwrap_or_default(), text)
         .map_err(|error| LoadError::Invalid(path.to_owned(), vec![error.to_string()]))?;
     let mut reader = Reader::new(environment);
     match reader.read(String::new(), "", file, read_root) {
@@ -308,6 +320,15 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
                 "lacks this node's region; add {} = [\"HOST:PORT\"]",
                 node.region
             ),
+        );
+    }
+    if let (Some(node), Some(Some(moving))) = (&node, &moving)
+        && moving.sites.len() < 2
+        && node.installation.is_none()
+    {
+        root.report(
+            "move.sites",
+            "has fewer than two sites; list each as REGION = [\"HOST:PORT\"]",
         );
     }
     let mut listeners = Vec::from_iter(gateway.iter().flatten().flat_map(Gateway::listeners));

@@ -68,12 +68,13 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// Returns the TOML document `text`, overridden by the variables.
-    pub(crate) fn merge_with(&self, text: &str) -> Result<Table, config::ConfigError> {
+    /// Returns the TOML document `base`, overridden by `text` and then by the variables.
+    pub(crate) fn merge_with(&self, base: &str, text: &str) -> Result<Table, config::ConfigError> {
         let variables = config::Environment::with_prefix("MERIDIAN")
             .separator("__")
             .source(Some(self.variables.clone().into_iter().collect()));
         config::Config::builder()
+            .add_source(config::File::from_str(base, config::FileFormat::Toml))
             .add_source(config::File::from_str(text, config::FileFormat::Toml))
             .add_source(variables)
             .build()?

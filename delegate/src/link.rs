@@ -24,7 +24,7 @@ pub(crate) use connection::AcceptedStream;
 pub use connection::Link;
 pub use endpoint::{Endpoint, LinkError, OpenError};
 pub use frame::{FrameBuffer, FrameDecoder, FrameError};
-pub use identity::{NodeIdentity, prefix_uri};
+pub use identity::{NodeIdentity, member_line, prefix_uri};
 pub(crate) use peers::LinkSlots;
 pub use quota::QuotaExceeded;
 #[cfg(test)]

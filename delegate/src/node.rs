@@ -132,6 +132,11 @@ impl Node {
         &self.state.local.host
     }
 
+    /// Adds to [`NodeConfig::hubs`]. Known addresses are ignored.
+    pub async fn add_hubs(&self, addresses: Vec<String>) {
+        self.state.report(state::Report::Hubs(addresses)).await;
+    }
+
     /// The bound UDP address.
     pub fn local_addr(&self) -> SocketAddr {
         self.state.local.endpoint.local_addr()

@@ -167,6 +167,7 @@ impl Authority {
         };
         LinkConfig {
             crl: None,
+            members: None,
             ca: write("ca.crt", self.pem()),
             cert: write("crt", certificate.pem()),
             key: write("key", key.serialize_pem()),

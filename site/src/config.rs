@@ -1,6 +1,12 @@
 //! The settings of a site, and every timeout that affects who may serve.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::Deref,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use meridian_etcd_client::SEND_DELAY_MAX;
 use meridian_home::Durability;
@@ -58,7 +64,7 @@ impl SiteConfig {
     pub(crate) fn failover_timeout(&self) -> Duration {
         /// For the takeover and for the nodes to reconnect, on busy machines.
         const MARGIN: Duration = Duration::from_secs(8);
-        match self.failover.has_arbiter {
+        match self.failover.has_arbiter || self.failover.sites_can_change {
             true => with_drift(self.timeouts.home_lease) + self.timeouts.election_wait + MARGIN,
             false => Duration::ZERO,
         }
@@ -67,6 +73,34 @@ impl SiteConfig {
     /// The regions of the other sites.
     pub(crate) fn others(&self) -> impl Iterator<Item = &String> + Clone {
         self.sites.keys().filter(|site| **site != self.region)
+    }
+}
+
+/// The newest version of a site's configuration. It changes only while no driver runs.
+///
+/// Earlier versions are kept, so that readers need no lock. There is one for each hub that was added or removed.
+#[derive(Clone)]
+pub(crate) struct CurrentConfig(Arc<(SiteConfig, OnceLock<CurrentConfig>)>);
+
+impl CurrentConfig {
+    pub(crate) fn new(config: SiteConfig) -> Self {
+        Self(Arc::new((config, OnceLock::new())))
+    }
+
+    pub(crate) fn replace(&self, config: SiteConfig) {
+        self.newest().0.1.get_or_init(|| Self::new(config));
+    }
+
+    fn newest(&self) -> &Self {
+        self.0.1.get().map_or(self, Self::newest)
+    }
+}
+
+impl Deref for CurrentConfig {
+    type Target = SiteConfig;
+
+    fn deref(&self) -> &SiteConfig {
+        &self.newest().0.0
     }
 }
 
@@ -79,6 +113,9 @@ pub struct FailoverConfig {
     pub durability: Durability,
     /// Whether synchronous writes are acknowledged while no standby is in sync.
     pub continue_without_standby: bool,
+    /// Whether sites are added and removed while hubs run. The arbiter may then name a removed site as in sync,
+    /// so promises renew a hub's lease only after that hub has written the arbiter's record.
+    pub sites_can_change: bool,
 }
 
 impl FailoverConfig {

@@ -70,7 +70,7 @@ impl SiteHandle {
         peer_wait: Duration,
         tasks: &TaskGroup,
     ) -> Result<Self, StateError> {
-        let config = &parts.config;
+        let (config, arbiter) = (&parts.config, parts.arbiter.lock().clone());
         let state = state::StateFile::open(config.state_dir.as_deref())?;
         state.verify(&config.trust);
         // The driver's own writes stop with the tenure, as those of clients do.
@@ -85,11 +85,7 @@ impl SiteHandle {
             });
         let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
         let cx = Arc::new(Context {
-            arbiter: arbiter::ArbiterClient::new(
-                config,
-                parts.clusters.arbiter.clone(),
-                tenure.clone(),
-            ),
+            arbiter: arbiter::ArbiterClient::new(config, arbiter, tenure.clone()),
             failover_problem: Mutex::default(),
             tasks: tasks.clone(),
             copy_tasks: tasks.child_beside("copy", &parts.threads.replication),

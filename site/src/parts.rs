@@ -12,10 +12,11 @@ use meridian_home::{
 use meridian_mirror::{Source, Standby};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
+use parking_lot::Mutex;
 
 use crate::{
     authority::Publisher,
-    config::SiteConfig,
+    config::{CurrentConfig, SiteConfig},
     gate::{Gate, Uplink, users::UserLayer},
     log::ClusterLog,
     standbys::Standbys,
@@ -71,7 +72,11 @@ pub struct Clusters {
 }
 
 pub(crate) struct Parts {
-    pub(crate) config: SiteConfig,
+    pub(crate) config: CurrentConfig,
+    /// The configuration and the arbiter's members that apply when the driver has stopped.
+    pub(crate) next_config: Mutex<Option<(SiteConfig, Vec<Cluster>)>>,
+    /// The current members of the arbiter. `clusters` has those at the start.
+    pub(crate) arbiter: Mutex<Vec<Cluster>>,
     pub(crate) clusters: Clusters,
     pub(crate) threads: Threads,
     pub(crate) host: Arc<Host>,
@@ -94,13 +99,14 @@ impl Parts {
         clusters: Clusters,
         threads: Threads,
     ) -> Result<Arc<Self>, OpenError> {
+        let config = CurrentConfig::new(config);
         let (clients, log) = (
             clusters.clients.clone(),
             clusters.replication.cluster.home().clone(),
         );
         let authority = Publisher::new(move || clients.connections() + log.connections());
         let (standbys, audit) = (
-            Standbys::new(&config, authority.clone()),
+            Standbys::new(config.clone(), authority.clone()),
             Arc::<WriteAudit>::default(),
         );
         let host = Host::new(config.trust.clone(), &threads.clients);
@@ -124,7 +130,7 @@ impl Parts {
             UserState::new(&clusters.replication.cluster),
             clusters.clients.clone(),
         );
-        if standbys.exist() {
+        if !config.is_alone() {
             let (users, authority) = (users.clone(), authority.clone());
             etcd = Arc::new(UserLayer {
                 etcd,
@@ -148,6 +154,8 @@ impl Parts {
         );
         Ok(Arc::new(Self {
             config,
+            next_config: Mutex::default(),
+            arbiter: Mutex::new(clusters.arbiter.clone()),
             clusters,
             threads,
             host,

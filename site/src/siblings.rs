@@ -68,7 +68,6 @@ enum AddressState {
 /// This hub among the hubs of its site.
 pub(crate) struct Siblings {
     parts: Arc<Parts>,
-    configured: Vec<String>,
     addresses: watch::Sender<BTreeMap<String, AddressState>>,
     /// Why this process must exit.
     conflict: watch::Sender<Option<String>>,
@@ -86,11 +85,6 @@ impl Siblings {
     pub(crate) fn new(parts: Arc<Parts>) -> Arc<Self> {
         let config = &parts.config;
         Arc::new(Self {
-            configured: config
-                .sites
-                .get(&config.region)
-                .cloned()
-                .unwrap_or_default(),
             addresses: Default::default(),
             conflict: Default::default(),
             own: Mutex::default(),
@@ -102,6 +96,22 @@ impl Siblings {
         })
     }
 
+    fn configured(&self) -> &[String] {
+        let config = &self.parts.config;
+        config.sites.get(&config.region).map_or(&[], Vec::as_slice)
+    }
+
+    /// Connects to the addresses that were added to the configuration.
+    pub(crate) fn connect_new(self: &Arc<Self>) {
+        for address in self.configured() {
+            if !self.addresses.borrow().contains_key(address) {
+                self.set_address_state(address, AddressState::Unreachable);
+                let tasks = &self.parts.threads.replication;
+                tasks.spawn_until_stopped("sibling", self.clone().monitor(address.clone()));
+            }
+        }
+    }
+
     /// Connects to the site's configured addresses, and to those `recorded` in its topology record. Fails if
     /// a running hub has the same name.
     pub(crate) async fn connect(self: &Arc<Self>, recorded: Vec<String>) -> Result<(), String> {
@@ -110,7 +120,7 @@ impl Siblings {
             recorded
                 .into_iter()
                 .take(RECORDED_ADDRESSES_MAX)
-                .chain(self.configured.clone()),
+                .chain(self.configured().to_vec()),
         );
         for address in &all {
             tasks.spawn_until_stopped("sibling", self.clone().monitor(address.clone()));
@@ -223,7 +233,7 @@ impl Siblings {
                 Some(AddressState::Unreachable | AddressState::Other(_, None))
             )
         };
-        let down: Vec<_> = self.configured.iter().filter(is_down).cloned().collect();
+        let down: Vec<_> = self.configured().iter().filter(is_down).cloned().collect();
         // Behind NAT, a hub may be unable to reach its own address.
         let has_own = addresses
             .values()
@@ -324,12 +334,12 @@ impl Siblings {
                 AddressState::Other(sibling, _) => Some(sibling.name().name.clone()),
                 AddressState::Own | AddressState::Unreachable => None,
             };
-            let listed: Vec<_> = self.configured.iter().filter_map(other).collect();
-            self.own.lock().is_unlisted = listed.len() == self.configured.len()
-                || all
-                    .keys()
-                    .filter_map(other)
-                    .any(|name| !listed.contains(&name));
+            let listed: Vec<_> = self.configured().iter().filter_map(other).collect();
+            let is_missing = |name| !listed.contains(&name);
+            // In an installation, a hub that is missing from the list has been removed.
+            self.own.lock().is_unlisted = !self.parts.config.failover.sites_can_change
+                && (listed.len() == self.configured().len()
+                    || all.keys().filter_map(other).any(is_missing));
         });
     }
 }

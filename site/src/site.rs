@@ -140,6 +140,16 @@ impl Site {
         &self.parts.config
     }
 
+    /// Replaces the list of sites and the arbiter's members. Calls wait while the elected hub restarts its driver.
+    pub fn reconfigure(&self, config: SiteConfig, arbiter: Vec<meridian_home::cluster::Cluster>) {
+        *self.parts.next_config.lock() = Some((config, arbiter));
+    }
+
+    /// The threads on which the arbiter's clients must run.
+    pub fn threads(&self) -> &Threads {
+        &self.parts.threads
+    }
+
     /// The home for this process's own calls. They pass the same gate as those of other nodes.
     pub fn home(&self) -> Arc<dyn Home> {
         self.parts.gate.clone()

@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::{
     authority::Publisher,
-    config::{SiteConfig, Timeouts},
+    config::{CurrentConfig, Timeouts},
     peers,
     trail::{Tail, Trail, checksum},
 };
@@ -69,7 +69,7 @@ pub(crate) enum Comparison {
 
 /// The standbys of the home, as its hub sees them.
 pub(crate) struct Standbys {
-    regions: BTreeSet<String>,
+    config: CurrentConfig,
     is_synchronous: bool,
     timeouts: Timeouts,
     authority: Arc<Publisher>,
@@ -124,11 +124,11 @@ impl Report {
 }
 
 impl Standbys {
-    pub(crate) fn new(config: &SiteConfig, authority: Arc<Publisher>) -> Arc<Self> {
+    pub(crate) fn new(config: CurrentConfig, authority: Arc<Publisher>) -> Arc<Self> {
         Arc::new(Self {
-            regions: config.others().cloned().collect(),
             is_synchronous: config.failover.is_synchronous(),
             timeouts: config.timeouts,
+            config,
             authority,
             hub: OnceLock::new(),
             state: Mutex::default(),
@@ -153,7 +153,7 @@ impl Standbys {
     }
 
     pub(crate) fn exist(&self) -> bool {
-        !self.regions.is_empty()
+        self.config.others().next().is_some()
     }
 
     pub(crate) fn is_synchronous(&self) -> bool {
@@ -166,7 +166,7 @@ impl Standbys {
 
     /// Notes commits of this hub's own cluster, before they enter the log.
     pub(crate) fn observe(&self, commits: &[Commit]) {
-        if self.exist() {
+        if !self.config.is_alone() {
             let checksums = Vec::from_iter(
                 commits
                     .iter()
@@ -216,9 +216,11 @@ impl Standbys {
     /// Records the position that the elected hub of `region` has reported.
     pub(crate) fn report(&self, region: &str, position: StandbyPosition) {
         let state = &mut *self.state.lock();
-        let (Some(epoch), Some(hub), true) =
-            (state.epoch, self.hub.get(), self.regions.contains(region))
-        else {
+        let (Some(epoch), Some(hub), true) = (
+            state.epoch,
+            self.hub.get(),
+            self.config.others().any(|other| other == region),
+        ) else {
             return;
         };
         let at = Position::from(position.at);
@@ -385,7 +387,7 @@ impl Standbys {
                     epoch,
                     revision: state.released,
                 },
-                self.regions.iter().filter(is_needed),
+                self.config.others().filter(is_needed),
             );
         }
         while let Some(first) = state.waiters.first_entry()
@@ -468,7 +470,7 @@ impl Standbys {
             sleep(CHECK_INTERVAL).await;
         };
         let (mut requests, mut stored) = (FuturesUnordered::new(), Vec::<String>::new());
-        for region in &self.regions {
+        for region in self.config.others() {
             requests.push(store(region));
         }
         while !self.include_required(&stored, needs_standby) {

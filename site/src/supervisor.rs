@@ -78,6 +78,7 @@ impl Supervisor {
     async fn take_part(&mut self) -> Result<(), StateError> {
         let (stop, mut last_read) = (self.tasks.token(), Instant::now());
         loop {
+            self.apply_next_config().await;
             let (listed, is_unlisted) = (
                 self.siblings.listed_instances(),
                 self.siblings.is_unlisted(),
@@ -141,6 +142,22 @@ impl Supervisor {
                 self.follow_other_hub().await;
             }
         }
+    }
+
+    /// Stops the driver if the sites have changed. This hub stays elected, and the next step starts a new driver.
+    async fn apply_next_config(&mut self) {
+        let Some((config, arbiter)) = self.parts.next_config.lock().take() else {
+            return;
+        };
+        self.drain_driver().await;
+        tracing::info!(
+            sites = config.sites.len(),
+            arbiter_members = arbiter.len(),
+            "sites changed"
+        );
+        self.parts.config.replace(config);
+        *self.parts.arbiter.lock() = arbiter;
+        self.siblings.connect_new();
     }
 
     /// Whether the home's elected hub reaches etcd, but fewer nodes reach it than are stranded at this one.
@@ -230,15 +247,23 @@ impl Supervisor {
     }
 
     async fn resign(&mut self) {
-        if self.driver.is_some() {
+        if self.drain_driver().await {
+            tracing::info!("hub resigned");
+        }
+        self.election.resign().await;
+    }
+
+    /// Waits for the writes in flight and stops the driver. Returns whether one was running.
+    async fn drain_driver(&mut self) -> bool {
+        let is_running = self.driver.is_some();
+        if is_running {
             let pause = self.parts.gate.pause_writes();
             pause
                 .drained(Instant::now() + self.timeouts.step_down)
                 .await;
             self.stop_driver().await;
-            tracing::info!("hub resigned");
         }
-        self.election.resign().await;
+        is_running
     }
 
     async fn stop_driver(&mut self) {

@@ -191,6 +191,7 @@ impl Authority {
         let link = LinkConfig {
             ca: self.file(),
             crl: None,
+            members: None,
             cert,
             key,
             window_bytes: WINDOW_BYTES,

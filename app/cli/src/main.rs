@@ -9,6 +9,7 @@ mod mirror;
 mod moving;
 mod pki;
 mod run;
+mod setup;
 mod status;
 mod top;
 mod zookeeper;
@@ -47,11 +48,12 @@ const EXAMPLES: &str = "\
 Examples:
   # Try three regions on this machine
   meridian dev
-  # Check a configuration, then run it
+  # Set up and start the first machine, then invite two other regions
+  meridian init --region us && meridian run
+  meridian token --site eu --witness ap
+  # Check a configuration file, then run it
   meridian config check conf/examples/gateway.toml
   meridian run --config conf/examples/gateway.toml
-  # Create certificates for conf/examples/{home,region}.toml
-  meridian pki init
   # Show the status of a node and of its mirror
   meridian status --admin 127.0.0.1:19379
   meridian mirror status --watch
@@ -61,7 +63,9 @@ signal.";
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a node from a configuration file
+    #[command(flatten)]
+    Setup(setup::Command),
+    /// Run a node
     Run(run::Options),
     /// Run an embedded home and three regions in one process, to try things out
     Dev(dev::Options),
@@ -111,6 +115,7 @@ fn main() -> ExitCode {
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     }
     let exit = match command {
+        Command::Setup(command) => setup::execute(command),
         Command::Run(options) => run::execute(&options),
         Command::Dev(options) => dev::execute(options),
         Command::Doctor(options) => block_on(async |tasks| doctor::run(&options, tasks).await),

@@ -110,7 +110,7 @@ struct Revoke {
     certificate: PathBuf,
 }
 
-fn name(text: &str) -> Result<String, String> {
+pub(crate) fn name(text: &str) -> Result<String, String> {
     meridian_conf::check_name(text).map(|()| text.to_owned())
 }
 

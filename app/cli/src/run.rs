@@ -1,17 +1,22 @@
 //! `meridian run`: runs a node until a signal arrives or a task fails.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::Args;
 use meridian_conf::Conf;
-use meridian_node::{Ports, systemd};
+use meridian_node::{
+    Ports,
+    installation::{Agent, Directory},
+    systemd,
+};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 use crate::{
-    command::{Exit, Signals, with_config},
+    command::{Exit, Signals, read_config, show_error, with_config},
     logging,
     mirror::dry_run::show_startup_plan,
+    setup::DEFAULT_DIR,
 };
 
 #[derive(Args)]
@@ -21,32 +26,66 @@ MERIDIAN_LOG overrides the log level.
 
 SIGTERM or SIGINT drains and stops the node; a second signal stops it at once.")]
 pub(crate) struct Options {
-    /// The configuration file
+    /// The configuration file [default: /var/lib/meridian/meridian.toml if it exists, else /etc/meridian/meridian.toml]
     #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    config: Option<PathBuf>,
+    /// Run the node that `meridian init` or `join` has set up in this directory
+    #[arg(long, value_name = "DIR", conflicts_with = "config")]
+    dir: Option<PathBuf>,
     /// Show what the configured mirror would do at start; change nothing
     #[arg(long)]
     dry_run: bool,
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    with_config(&options.config, async |conf, tasks| {
+    let installed = options
+        .dir
+        .as_deref()
+        .unwrap_or(Path::new(DEFAULT_DIR))
+        .join(Directory::CONFIG);
+    let file = options.config.clone().unwrap_or_else(|| {
+        match options.dir.is_some() || installed.exists() {
+            true => installed,
+            false => "/etc/meridian/meridian.toml".into(),
+        }
+    });
+    with_config(&file, async |conf, tasks| {
         logging::install(conf.log.format, &conf.log.level)?;
-        match options.dry_run {
-            true => show_startup_plan(conf, tasks).await,
-            false => run(conf).await,
+        let dir = match &conf.node.installation {
+            _ if options.dry_run => return show_startup_plan(conf, tasks).await,
+            None => return run(conf, None).await,
+            Some(dir) => dir,
+        };
+        match Agent::open(dir, &file).await {
+            Ok(agent) => match read_config(&file) {
+                Some(conf) => run(&conf, Some(agent)).await,
+                None => Ok(Exit::InvalidConfig),
+            },
+            // A service manager must not restart a removed node.
+            Err(error) if error.is::<meridian_node::installation::Refusal>() => {
+                show_error(&error.to_string());
+                Ok(Exit::InvalidConfig)
+            }
+            Err(error) => Err(error),
         }
     })
 }
 
-async fn run(conf: &Conf) -> Result<Exit> {
+async fn run(conf: &Conf, agent: Option<Agent>) -> Result<Exit> {
     let mut signals = Signals::listen()?;
     let ports = Ports::open(conf)?;
     let metrics = Metrics::install(&conf.node.name, &conf.node.region)?;
     let root = TaskGroup::root(conf.node.name.clone());
     let node = meridian_node::Node::start(conf, ports, metrics, &root).await?;
 
+    let removed = async {
+        match &agent {
+            Some(agent) => agent.run(conf, &node, &root).await,
+            None => std::future::pending().await,
+        }
+    };
     let failed = tokio::select! {
+        result = removed => result.inspect_err(|error| tracing::error!("{error:#}")).is_err(),
         signal = signals.next() => {
             tracing::info!(signal, "shutting down; a second signal stops at once");
             false

@@ -141,6 +141,7 @@ pub(super) fn link_config(link: &Link) -> LinkConfig {
     let Link {
         ca,
         crl,
+        members,
         identity: FilePair { cert, key },
         congestion,
         failure_grace,
@@ -149,6 +150,7 @@ pub(super) fn link_config(link: &Link) -> LinkConfig {
     LinkConfig {
         ca: ca.clone(),
         crl: crl.clone(),
+        members: members.clone(),
         cert: cert.clone(),
         key: key.clone(),
         window_bytes: meridian_delegate::link::WINDOW_BYTES,

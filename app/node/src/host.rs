@@ -83,6 +83,11 @@ pub fn inspect(conf: &Conf) -> HostReport {
             ("move.sites".into(), regions),
             ("move.arbiter".into(), arbiter.into()),
         ]);
+        // The hubs of an installation follow its record, while `conf` has the values at their start.
+        let is_recorded = |key: &str| ["move.first", "move.sites", "move.arbiter"].contains(&key);
+        report
+            .shared_settings
+            .retain(|key, _| conf.node.installation.is_none() || !is_recorded(key));
     }
     report
 }
@@ -159,7 +164,8 @@ fn check_secret(key: &str, path: &Path) -> Result<Option<Finding>> {
     Ok(is_public.then(|| Check::Certificates.warning(message, "Run `chmod o= FILE`.")))
 }
 
-fn check_disk(key: &str, path: &Path) -> Result<Finding> {
+/// Checks that the directory `path`, which messages call `key`, is writable and has space.
+pub fn check_disk(key: &str, path: &Path) -> Result<Finding> {
     // The node creates missing directories.
     let existing = path.ancestors().find(|path| path.exists()).unwrap_or(path);
     if let Err(error) = access(existing, Access::WRITE_OK) {

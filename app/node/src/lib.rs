@@ -9,6 +9,7 @@ mod frontends;
 mod history;
 mod home_client;
 pub mod host;
+pub mod installation;
 mod listener;
 pub mod metrics;
 mod mirror;

@@ -67,6 +67,26 @@ pub(super) async fn start(
         .context("cannot start the hub")
 }
 
+/// Applies the sites and the arbiter in `moving` to a running hub.
+pub(super) fn reconfigure(site: &Site, conf: &Conf, moving: &Move) -> Result<()> {
+    let arbiter = moving
+        .arbiter
+        .as_ref()
+        .map(|arbiter| connect_cluster(arbiter, &site.threads().authority));
+    let members = arbiter
+        .transpose()
+        .context("cannot use [move.arbiter]")?
+        .map(|arbiter| arbiter.members);
+    let (mut config, new) = (
+        site.config().clone(),
+        site_config(conf, moving, Trust::without_ca()),
+    );
+    (config.sites, config.first_home) = (new.sites, new.first_home);
+    config.failover.has_arbiter = members.is_some();
+    site.reconfigure(config, members.unwrap_or_default());
+    Ok(())
+}
+
 /// The configuration of a site that is listed in `[move]`.
 pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
     SiteConfig {
@@ -81,6 +101,7 @@ pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
             has_arbiter: moving.arbiter.is_some(),
             durability: durability(moving),
             continue_without_standby: moving.continues_without_standby(),
+            sites_can_change: conf.node.installation.is_some(),
         },
         timeouts: Timeouts {
             home_lease: moving.home_lease,

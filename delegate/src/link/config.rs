@@ -14,6 +14,8 @@ pub struct LinkConfig {
     pub ca: PathBuf,
     /// PEM file with certificate revocation lists.
     pub crl: Option<PathBuf>,
+    /// File that lists the only accepted peers, with one line of [`member_line`](super::member_line) for each.
+    pub members: Option<PathBuf>,
     /// PEM file with this node's certificate chain.
     pub cert: PathBuf,
     /// PEM file with this node's private key.

@@ -1,5 +1,6 @@
 //! Reads a node's name and rights from the subject alternative names of its certificate.
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use meridian_keyspace::KeyScope;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use rustls_pki_types::CertificateDer;
@@ -66,6 +67,19 @@ pub fn prefix_uri(prefix: &[u8]) -> String {
         .remove(b'_')
         .remove(b'.');
     format!("{PREFIX_SCHEME}{}", percent_encode(prefix, ESCAPED))
+}
+
+/// Returns the line of `LinkConfig::members` for the node with this DER-encoded `SubjectPublicKeyInfo`.
+pub fn member_line(name: &NodeName, public_key: &[u8]) -> String {
+    format!("{name} {}", STANDARD.encode(public_key))
+}
+
+/// Returns the line of `LinkConfig::members` that admits a certificate.
+pub(super) fn member_line_of(certificate: &CertificateDer<'_>) -> Option<String> {
+    let key = EndEntityCert::try_from(certificate)
+        .ok()?
+        .subject_public_key_info();
+    Some(member_line(&node_name(certificate).ok()?, &key))
 }
 
 /// Whether a certificate has the hub right. Does not verify the certificate.

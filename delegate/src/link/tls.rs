@@ -20,7 +20,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use super::{
     config::{LinkConfig, transport_config},
     identity::NodeIdentity,
-    verify::{ClientVerifier, ServerVerifier, verifiers},
+    verify::{ClientVerifier, Members, ServerVerifier, verifiers},
 };
 use crate::name::NodeName;
 
@@ -45,7 +45,7 @@ pub(super) fn reloading(
 ) -> Result<Reloading<TlsConfig>, TlsError> {
     let transport = transport_config(config.window_bytes, config.congestion);
     let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
-    files.extend(config.crl.clone());
+    files.extend(config.crl.iter().chain(&config.members).cloned());
     let (config, me) = (config.clone(), me.clone());
     // A reloaded certificate must allow the same key prefixes, because the replica contains only those keys.
     let first_scope = OnceLock::new();
@@ -79,8 +79,14 @@ fn read(
     let identity = check_name(cert, &chain, me)?;
     let private = pem::private_key(key)?;
     let crls = crl.as_deref().map(pem::revocation_lists).transpose()?;
-    let (server_verifier, client_verifier) = verifiers(authorities(ca)?, crls.unwrap_or_default())
-        .map_err(|error| {
+    let members = config
+        .members
+        .as_deref()
+        .map(Members::read)
+        .transpose()?
+        .unwrap_or_default();
+    let (server_verifier, client_verifier) =
+        verifiers(authorities(ca)?, crls.unwrap_or_default(), members).map_err(|error| {
             TlsError::new(
                 crl.as_ref().unwrap_or(ca),
                 error,

@@ -1,6 +1,8 @@
 //! Wraps webpki's certificate verifiers to require a node name and to log each rejection.
 
-use std::{sync::Arc, time::SystemTime};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::SystemTime};
+
+use meridian_runtime::tls::TlsError;
 
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
@@ -16,24 +18,43 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 
-use super::identity::{node_name, subject};
+use super::identity::{member_line_of, node_name, subject};
 use crate::metrics;
 
-#[derive(Debug)]
-pub(super) struct ServerVerifier(Arc<WebPkiServerVerifier>);
+/// The lines of `LinkConfig::members`. Without that file, every valid certificate is accepted.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Members(Option<BTreeSet<String>>);
+
+impl Members {
+    pub(super) fn read(path: &Path) -> Result<Self, TlsError> {
+        let text = std::fs::read_to_string(path)
+            .map_err(|error| TlsError::new(path, error, "make the file readable"))?;
+        Ok(Self(Some(text.lines().map(str::to_owned).collect())))
+    }
+
+    fn admit(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.0.as_ref().is_none_or(|lines| {
+            member_line_of(certificate).is_some_and(|line| lines.contains(&line))
+        })
+    }
+}
 
 #[derive(Debug)]
-pub(super) struct ClientVerifier(Arc<dyn ClientCertVerifier>);
+pub(super) struct ServerVerifier(Arc<WebPkiServerVerifier>, Members);
+
+#[derive(Debug)]
+pub(super) struct ClientVerifier(Arc<dyn ClientCertVerifier>, Members);
 
 impl ClientVerifier {
     /// Whether a certificate in `chain` is revoked. `time` must be a time at which the chain was valid.
     pub(super) fn is_revoked(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
         chain.split_first().is_some_and(|(certificate, issuers)| {
             let verdict = self.0.verify_client_cert(certificate, issuers, time);
-            matches!(
-                verdict,
-                Err(Error::InvalidCertificate(CertificateError::Revoked))
-            )
+            !self.1.admit(certificate)
+                || matches!(
+                    verdict,
+                    Err(Error::InvalidCertificate(CertificateError::Revoked))
+                )
         })
     }
 }
@@ -42,6 +63,7 @@ impl ClientVerifier {
 pub(super) fn verifiers(
     roots: RootCertStore,
     crls: Vec<CertificateRevocationListDer<'static>>,
+    members: Members,
 ) -> Result<(Arc<ServerVerifier>, Arc<ClientVerifier>), VerifierBuilderError> {
     let roots = Arc::new(roots);
     let provider = meridian_runtime::tls::provider();
@@ -54,20 +76,25 @@ pub(super) fn verifiers(
         .allow_unknown_revocation_status()
         .build()?;
     Ok((
-        Arc::new(ServerVerifier(server)),
-        Arc::new(ClientVerifier(client)),
+        Arc::new(ServerVerifier(server, members.clone())),
+        Arc::new(ClientVerifier(client, members)),
     ))
 }
 
 fn check_and_log<T>(
     side: &'static str,
+    members: &Members,
     certificate: &CertificateDer<'_>,
     verdict: Result<T, Error>,
 ) -> Result<T, Error> {
     let (reason, error) = match verdict {
         Err(error) => (explain(&error), error),
         Ok(verified) => match node_name(certificate) {
-            Ok(_) => return Ok(verified),
+            Ok(_) if members.admit(certificate) => return Ok(verified),
+            Ok(_) => (
+                "its node is not part of this installation (`meridian nodes`)".to_owned(),
+                CertificateError::Revoked.into(),
+            ),
             Err(nameless) => (
                 nameless.to_string(),
                 CertificateError::ApplicationVerificationFailure.into(),
@@ -129,7 +156,7 @@ impl ServerCertVerifier for ServerVerifier {
         let verdict = self
             .0
             .verify_server_cert(certificate, issuers, server_name, ocsp, now);
-        check_and_log("server", certificate, verdict)
+        check_and_log("server", &self.1, certificate, verdict)
     }
 
     fn verify_tls12_signature(
@@ -169,7 +196,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verdict = self.0.verify_client_cert(certificate, issuers, now);
-        check_and_log("client", certificate, verdict)
+        check_and_log("client", &self.1, certificate, verdict)
     }
 
     fn verify_tls12_signature(

@@ -55,6 +55,8 @@ pub(crate) enum Event {
     Recovered(HubIndex),
     /// The home's hubs, in order of preference. May include new hubs.
     Leaders(Vec<HubIndex>),
+    /// This many hubs are now known.
+    Known(usize),
     /// The hubs that are about to lead. They are dialled at once.
     NextLeaders(Vec<HubIndex>),
     Tick,
@@ -150,6 +152,7 @@ impl HubChooser {
                     *has_moved &= *hub != recovered;
                 }
             }
+            Event::Known(count) => self.extend(now, count),
             Event::Leaders(leaders) => self.set_leaders(now, leaders),
             Event::NextLeaders(leaders) => {
                 self.set_leaders(now, leaders);
@@ -249,12 +252,15 @@ impl HubChooser {
         }
     }
 
-    fn set_leaders(&mut self, now: Duration, leaders: Vec<HubIndex>) {
-        let known = leaders.iter().map(|hub| hub.0 + 1).max().unwrap_or(0);
-        for index in self.dials.len()..known {
+    fn extend(&mut self, now: Duration, count: usize) {
+        for index in self.dials.len()..count {
             self.dials.push(Dial::Idle { until: now });
             self.order.push(HubIndex(index));
         }
+    }
+
+    fn set_leaders(&mut self, now: Duration, leaders: Vec<HubIndex>) {
+        self.extend(now, leaders.iter().map(|hub| hub.0 + 1).max().unwrap_or(0));
         let mut order = leaders;
         self.leaders = order.len();
         let mut rest: Vec<HubIndex> = (0..self.dials.len()).map(HubIndex).collect();

@@ -149,6 +149,7 @@ impl Driver {
                     Report::Delegate(id, event) => self.on_delegate(id, event),
                     Report::Stream(id, event) => self.on_stream(id, event),
                     Report::Gossip(assignment) => self.step_source(source::Event::Gossip(assignment)),
+                    Report::Hubs(addresses) => self.add_hubs(addresses),
                 },
                 Ok(()) = topology.changed() => self.on_topology(),
                 Some(()) = election_changed(&mut own_hub, &mut is_elected) => self.on_topology(),
@@ -226,6 +227,12 @@ impl Driver {
         };
         self.step_hubs(event);
         self.check_current_hub();
+    }
+
+    fn add_hubs(&mut self, mut addresses: Vec<String>) {
+        addresses.retain(|address| !self.addresses.contains(address));
+        self.addresses.extend(addresses);
+        self.step_hubs(hubs::Event::Known(self.addresses.len()));
     }
 
     /// Returns the hubs of a site, adding new addresses to the known ones.

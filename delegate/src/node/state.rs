@@ -79,6 +79,8 @@ pub(super) enum Report {
     Stream(TaskId, StreamEvent),
     /// Another node of the region has sent its assignment.
     Gossip(Assignment),
+    /// The addresses of hubs, some of which may be new.
+    Hubs(Vec<String>),
 }
 
 pub(super) enum HubEvent {

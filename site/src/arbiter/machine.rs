@@ -264,7 +264,8 @@ impl Machine {
             .values()
             .map(|standby| standby.promise)
             .min()
-            .flatten();
+            .flatten()
+            .filter(|_| !self.config.sites_can_change || leadership.renewed.is_some());
         promised.max(leadership.renewed.map(|sent| sent + self.lease()))
     }
 

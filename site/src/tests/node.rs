@@ -69,6 +69,7 @@ impl Installer {
         let link = LinkConfig {
             ca: write("ca", self.issuer.pem()),
             crl: None,
+            members: None,
             cert: write("cert", certificate.pem()),
             key: write("key", key.serialize_pem()),
             window_bytes: WINDOW_BYTES,

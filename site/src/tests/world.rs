@@ -420,6 +420,7 @@ impl Environment for World {
             lockout: false,
             failover: FailoverConfig {
                 has_arbiter: setup.has_arbiter,
+                sites_can_change: false,
                 durability: match setup.mode {
                     Mode::Asynchronous => Durability::Home,
                     Mode::Wait | Mode::Continue => Durability::Standby,

@@ -114,6 +114,7 @@ impl Links {
         let NodeFiles { ca, cert, key } = self.authority.issue(&subject, IfExists::Replace)?;
         let link = LinkConfig {
             crl: None,
+            members: None,
             ca,
             cert,
             key,

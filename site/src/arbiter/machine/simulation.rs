@@ -78,6 +78,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
         has_arbiter: true,
         durability: Durability::Standby,
         continue_without_standby: random.bool(),
+        sites_can_change: false,
     };
     let timeouts = Timeouts {
         home_lease: Duration::from_secs(2),

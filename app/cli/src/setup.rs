@@ -1,0 +1,347 @@
+//! The commands that create and change an installation: `init`, `token`, `join`, `nodes`, `credentials`, `leave` and
+//! `remove`.
+
+mod machine;
+
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use clap::{ArgGroup, Args, Subcommand};
+use meridian_node::installation::{Directory, Key, Machine, Refusal, Request, Role, Token};
+use serde_json::json;
+
+use crate::{
+    command::{Exit, block_on, report, show_warning},
+    pki::name,
+};
+
+pub(crate) const DEFAULT_DIR: &str = "/var/lib/meridian";
+
+/// How long a command waits for a hub. That includes the start of the first one.
+const HUB_TIMEOUT: Duration = Duration::from_secs(20);
+
+const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(86_400);
+
+#[derive(Args)]
+pub(crate) struct Dir {
+    /// The node's directory
+    #[arg(long, value_name = "DIR", env = "MERIDIAN_DIR", default_value = DEFAULT_DIR)]
+    dir: PathBuf,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// Set up the first machine of an installation, with a new etcd cluster or an existing one
+    Init {
+        #[command(flatten)]
+        dir: Dir,
+        #[command(flatten)]
+        options: machine::Init,
+    },
+    /// Create tokens with which other machines join
+    #[command(group(ArgGroup::new("roles").required(true).multiple(true)))]
+    Token {
+        #[command(flatten)]
+        dir: Dir,
+        /// A machine of a site: it stores the data, serves clients and can become the home (repeatable)
+        #[arg(long, value_name = "REGION", value_parser = name, group = "roles")]
+        site: Vec<String>,
+        /// A machine that only votes in automatic failovers (repeatable)
+        #[arg(long, value_name = "REGION", value_parser = name, group = "roles")]
+        witness: Vec<String>,
+        /// A machine that only serves clients (repeatable)
+        #[arg(long, value_name = "REGION", value_parser = name, group = "roles")]
+        gateway: Vec<String>,
+        /// How long the tokens are valid, at most 24h
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
+        ttl: Duration,
+    },
+    /// Add this machine to an installation
+    Join {
+        #[command(flatten)]
+        dir: Dir,
+        #[command(flatten)]
+        options: machine::Join,
+    },
+    /// List the machines of the installation
+    Nodes(Dir),
+    /// Create a client's certificate and key, and list the endpoints to use
+    Credentials {
+        #[command(flatten)]
+        dir: Dir,
+        /// The client's name, which becomes the certificate's common name
+        #[arg(value_parser = name)]
+        name: String,
+        /// The new directory for the files [default: the client's name]
+        #[arg(long, value_name = "DIR")]
+        out: Option<PathBuf>,
+        /// A region whose gateways the client uses (repeatable) [default: this machine's]
+        #[arg(long)]
+        region: Vec<String>,
+        /// Validity period
+        #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
+        days: u32,
+    },
+    /// Remove this machine from the installation and stop its node. Its data stays on disk
+    Leave(Dir),
+    /// Remove a dead or stolen machine from the installation, and revoke its certificate
+    Remove {
+        #[command(flatten)]
+        dir: Dir,
+        /// The machine
+        #[arg(value_name = "REGION/NAME")]
+        id: String,
+        /// Also revoke all client certificates that the machine has issued
+        #[arg(long)]
+        revoke_clients: bool,
+    },
+}
+
+pub(crate) fn execute(command: Command) -> Result<Exit> {
+    let open = |Dir { dir }: &Dir| Directory::new(dir);
+    match command {
+        Command::Init { dir, options } => {
+            machine::init(&open(&dir)?, &options, || become_owner(&dir.dir))?
+        }
+        Command::Join { dir, options } => {
+            machine::join(&open(&dir)?, &options, || become_owner(&dir.dir))?
+        }
+        Command::Token {
+            dir,
+            site,
+            witness,
+            gateway,
+            ttl,
+        } => {
+            let roles = [
+                (Role::Site, site),
+                (Role::Witness, witness),
+                (Role::Gateway, gateway),
+            ];
+            block_on(async |_| token(&open(&dir)?, &roles, ttl).await)?;
+        }
+        Command::Nodes(dir) => nodes(&open(&dir)?)?,
+        Command::Credentials {
+            dir,
+            name,
+            out,
+            region,
+            days,
+        } => {
+            let out = Directory::new(out.as_deref().unwrap_or(name.as_ref()))?;
+            credentials(&open(&dir)?, (&name, days), region, &out)?;
+        }
+        Command::Leave(dir) => {
+            become_owner(&dir.dir)?;
+            block_on(async |_| leave(&open(&dir)?).await)?;
+        }
+        Command::Remove {
+            dir,
+            id,
+            revoke_clients,
+        } => {
+            let request = Request::Remove {
+                id: id.clone(),
+                revokes_clients: revoke_clients,
+            };
+            let reply = block_on(async |_| Ok(open(&dir)?.call(&request, HUB_TIMEOUT).await?))?;
+            show_removed(&id, reply.record);
+        }
+    }
+    Ok(Exit::Success)
+}
+
+/// Makes root continue as the owner of `dir`, so that the service can use the new files. No thread may have started.
+fn become_owner(dir: &Path) -> Result<()> {
+    use rustix::{
+        process::{Gid, Uid, geteuid},
+        thread,
+    };
+    if let Ok(owner) = fs::metadata(dir)
+        && geteuid().is_root()
+        && owner.uid() != 0
+    {
+        thread::set_thread_groups(&[])?;
+        thread::set_thread_gid(Gid::from_raw(owner.gid()))?;
+        thread::set_thread_uid(Uid::from_raw(owner.uid()))?;
+    }
+    Ok(())
+}
+
+async fn token(dir: &Directory, roles: &[(Role, Vec<String>)], ttl: Duration) -> Result<()> {
+    ensure!(
+        ttl <= TOKEN_LIFETIME_MAX,
+        "--ttl is longer than 24h. Create tokens shortly before you use them"
+    );
+    let (record, mut all) = (dir.record()?.0, Vec::new());
+    for (role, regions) in roles {
+        for region in regions {
+            all.push(Token::new(&record, dir.root()?, (*role, region), ttl)?);
+        }
+    }
+    let (tokens, invitations): (Vec<_>, _) = all.into_iter().unzip();
+    dir.call(&Request::Invite(invitations), HUB_TIMEOUT).await?;
+    let commands = String::from_iter(
+        tokens
+            .iter()
+            .map(|token| format!("\nmeridian join {token}")),
+    );
+    let tokens = Vec::from_iter(tokens.iter().map(
+        |token| json!({ "role": token.role, "region": token.region, "token": token.to_string() }),
+    ));
+    report(
+        &format!(
+            "# Run each command on one new machine within {}. Keep the tokens secret.{commands}",
+            humantime::format_duration(ttl)
+        ),
+        json!({ "tokens": tokens, "ttl_seconds": ttl.as_secs() }),
+    );
+    Ok(())
+}
+
+fn nodes(dir: &Directory) -> Result<()> {
+    let (record, _) = dir.record()?;
+    let mut text = format!("{:<28} {:<8} {:<28} RUNS", "MACHINE", "ROLE", "ADDRESS");
+    for machine in &record.machines {
+        let runs = [
+            (machine.role == Role::Site, "hub"),
+            (machine.role != Role::Witness, "gateway"),
+            (machine.in_site_cluster(), "etcd"),
+            (machine.state.in_arbiter, "arbiter"),
+            (!machine.state.has_started, "(never started)"),
+        ];
+        let runs = Vec::from_iter(
+            runs.iter()
+                .filter(|(is_true, _)| *is_true)
+                .map(|(_, what)| *what),
+        )
+        .join(" ");
+        text += &format!(
+            "\n{:<28} {:<8} {:<28} {runs}",
+            machine.id().to_string(),
+            machine.role,
+            machine.address(machine.port)
+        );
+    }
+    text += match record.has_arbiter {
+        true => {
+            "\n\nAutomatic failover is configured. `meridian status` shows whether it is ready."
+        }
+        false => "\n\nAutomatic failover starts when two sites and a third region are running.",
+    };
+    report(
+        &text,
+        json!({ "machines": record.machines, "automatic_failover": record.has_arbiter }),
+    );
+    Ok(())
+}
+
+fn credentials(
+    dir: &Directory,
+    (name, days): (&str, u32),
+    mut regions: Vec<String>,
+    out: &Directory,
+) -> Result<()> {
+    let (record, me) = dir.record()?;
+    ensure!(
+        me.role == Role::Site,
+        "only a machine with the role site has a CA. Run the command there"
+    );
+    if regions.is_empty() {
+        regions.push(me.region);
+    }
+    let mut endpoints = Vec::new();
+    for region in &regions {
+        let serves =
+            |machine: &&Machine| machine.region == *region && machine.role != Role::Witness;
+        let gateways = Vec::from_iter(record.machines.iter().filter(serves));
+        ensure!(
+            !gateways.is_empty(),
+            "--region {region} has no gateway. `meridian nodes` lists the machines"
+        );
+        endpoints.extend(
+            gateways
+                .iter()
+                .map(|one| format!("https://{}", one.address(one.client_port))),
+        );
+    }
+    let [ca, cert, key, env] =
+        ["ca.crt", "client.crt", "client.key", "env"].map(|file| out.path(file));
+    ensure!(
+        !key.exists() && !ca.exists(),
+        "{} has credentials already. Choose another --out",
+        out.path("").display()
+    );
+    let (issuer, private) = (dir.key(Directory::CA_KEY)?, Key::generate()?);
+    fs::create_dir_all(out.path("")).context("cannot create the directory of --out")?;
+    let files = [("CACERT", &ca), ("CERT", &cert), ("KEY", &key)];
+    let files = files.map(|(name, path)| {
+        format!(
+            "export ETCDCTL_{name}='{}'\n",
+            path.display().to_string().replace('\'', "'\\''")
+        )
+    });
+    out.write(
+        "env",
+        format!(
+            "export ETCDCTL_ENDPOINTS='{}'\n{}",
+            endpoints.join(","),
+            files.concat()
+        ),
+    )?;
+    out.write(
+        "client.crt",
+        issuer.certify_client(&private.public(), name, days)?,
+    )?;
+    out.write("client.key", private.to_pem())?;
+    out.write("ca.crt", dir.read(Directory::ROOT)?)?;
+    report(
+        &format!(
+            "Wrote ca.crt, client.crt and client.key to {}. They are valid for {days} days.\nEndpoints: {}\nFor etcdctl, run: . {}",
+            out.path("").display(),
+            endpoints.join(","),
+            env.display()
+        ),
+        json!({ "endpoints": endpoints, "ca": ca, "cert": cert, "key": key, "env": env }),
+    );
+    Ok(())
+}
+
+async fn leave(dir: &Directory) -> Result<()> {
+    let id = dir.record()?.1.id().to_string();
+    let request = Request::Remove {
+        id: id.clone(),
+        revokes_clients: false,
+    };
+    let remove = async {
+        ensure!(!dir.path(Directory::REMOVED).exists(), Refusal::Removed);
+        Ok(dir.call(&request, HUB_TIMEOUT).await?.record)
+    };
+    let record = match remove.await {
+        Err(error) if matches!(error.downcast_ref(), Some(Refusal::Removed)) => None,
+        result => result?,
+    };
+    dir.write(Directory::REMOVED, "")?;
+    show_removed(&id, record);
+    Ok(())
+}
+
+fn show_removed(id: &str, record: Option<meridian_node::installation::Record>) {
+    if let Some(record) = record
+        && record.has_arbiter
+        && record.started().filter(|one| one.state.in_arbiter).count() < 3
+    {
+        show_warning(
+            "the arbiter has fewer than three members, so automatic failover does not survive the loss of a region. Join a site or a witness in a third region",
+        );
+    }
+    report(
+        &format!("Removed {id}. Its certificate is revoked, and its node stops if it is running."),
+        json!({ "removed": id }),
+    );
+}

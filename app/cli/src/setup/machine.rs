@@ -1,0 +1,540 @@
+//! `meridian init` and `meridian join`: check this machine, and fill its directory.
+//!
+//! The keys are written first and the configuration file last. An interrupted command therefore continues with the same
+//! identity, and a finished one changes nothing.
+
+use std::{
+    fs::{self, File},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket},
+    path::{Path, PathBuf, absolute},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use meridian_admin::Level;
+use meridian_node::{
+    etcd, host,
+    installation::{ClientCa, Directory, Key, Machine, Record, Request, Role, Token, call_any},
+};
+use meridian_runtime::{TaskGroup, unix_ms};
+use serde_json::{Value, json};
+
+use crate::{
+    command::{block_on, report, show_warning},
+    pki::name,
+};
+
+const HUB_TIMEOUT: Duration = Duration::from_secs(20);
+const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Tokens and certificates depend on the clocks. The decision who may serve does not.
+const CLOCK_SKEW_MAX_MS: i64 = 60_000;
+
+#[derive(Args)]
+pub(crate) struct Init {
+    /// This machine's region
+    #[arg(long, value_parser = name)]
+    region: String,
+    #[command(flatten)]
+    machine: Options,
+    /// An etcd user with the role root. Hubs log in as this user while authentication is enabled
+    #[arg(long, requires = "password_file", help_heading = EXTERNAL)]
+    user: Option<String>,
+    /// File with the password of --user
+    #[arg(long, value_name = "FILE", requires = "user", help_heading = EXTERNAL)]
+    password_file: Option<PathBuf>,
+    /// The CA of existing client certificates, which the gateways then accept too
+    #[arg(long, value_name = "FILE", help_heading = EXTERNAL)]
+    client_ca: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(crate) struct Join {
+    /// A token from `meridian token`, or - to read it from standard input
+    #[arg(env = "MERIDIAN_TOKEN", hide_env_values = true)]
+    token: String,
+    #[command(flatten)]
+    machine: Options,
+}
+
+const EXTERNAL: &str = "Existing etcd cluster";
+
+#[derive(Args)]
+struct Options {
+    /// This machine's name, unique in its region [default: the host name]
+    #[arg(long, value_parser = name)]
+    name: Option<String>,
+    /// The IP address or DNS name at which other machines and clients reach this one [default: the address of the default route]
+    #[arg(long, value_name = "HOST")]
+    address: Option<String>,
+    /// The first of six ports for other machines
+    #[arg(long, default_value_t = 7379)]
+    port: u16,
+    /// The port for etcd clients
+    #[arg(long, value_name = "PORT", default_value_t = 2379)]
+    client_port: u16,
+    /// The port for status, metrics and commands, on the loopback address
+    #[arg(long, value_name = "PORT", default_value_t = 19379)]
+    admin_port: u16,
+    /// The etcd program [default: etcd in PATH]
+    #[arg(long, value_name = "FILE")]
+    etcd: Option<PathBuf>,
+    /// Run the checks only; change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Use the cluster with these client URLs as this site's etcd, instead of running one
+    #[arg(long, value_name = "URLS", value_delimiter = ',', help_heading = EXTERNAL)]
+    endpoints: Vec<String>,
+    /// The CA of the cluster's server certificates
+    #[arg(long, value_name = "FILE", requires = "endpoints", help_heading = EXTERNAL)]
+    cacert: Option<PathBuf>,
+    /// A client certificate without a common name
+    #[arg(long, value_name = "FILE", requires_all = ["endpoints", "key"], help_heading = EXTERNAL)]
+    cert: Option<PathBuf>,
+    /// The key of --cert
+    #[arg(long, value_name = "FILE", requires = "cert", help_heading = EXTERNAL)]
+    key: Option<PathBuf>,
+}
+
+/// What a command is about to write.
+struct Plan {
+    machine: Machine,
+    node_key: Key,
+    ca_key: Key,
+    config: Value,
+    /// The names and contents of copies of the operator's files.
+    files: Vec<(&'static str, Vec<u8>)>,
+}
+
+/// Runs `meridian init`. `become_owner` is called when the operator's files have been read.
+pub(super) fn init(
+    dir: &Directory,
+    init: &Init,
+    become_owner: impl Fn() -> Result<()>,
+) -> Result<()> {
+    let options = &init.machine;
+    if let Some(done) = finished(dir, (Role::Site, &init.region), options)? {
+        return show_result(dir, &done, "unchanged");
+    }
+    let mut plan = Plan::new(dir, (Role::Site, &init.region), options)?;
+    let mut client_cas = vec![ClientCa {
+        hub: Some(plan.machine.key.clone()),
+        pem: plan.ca_key.client_ca()?,
+    }];
+    if let Some(file) = &init.client_ca {
+        meridian_runtime::tls::authorities(file)?;
+        // The record goes to all machines, and the file may also contain a key.
+        let text = fs::read_to_string(file)?;
+        let blocks = text.split_inclusive("-----END CERTIFICATE-----");
+        let blocks = blocks.filter_map(|block| {
+            Some(format!(
+                "{}\n",
+                &block[block.find("-----BEGIN CERTIFICATE-----")?..]
+            ))
+        });
+        client_cas.push(ClientCa {
+            hub: None,
+            pem: blocks.collect(),
+        });
+    }
+    let mut login = json!({});
+    if let (Some(user), Some(file)) = (&init.user, &init.password_file) {
+        plan.files
+            .push((Directory::PASSWORD, read("--password-file", file)?));
+        login = json!({ "user": user, "password_file": absolute(file)? });
+    }
+    let has_auth = options.check_external(&plan.machine, login)?;
+    become_owner()?;
+    block_on(async |_| plan.check(dir, options).await)?;
+    if options.dry_run {
+        return show_result(dir, &plan.machine, "dry_run");
+    }
+    (
+        plan.machine.state.has_started,
+        plan.machine.state.founds_site,
+    ) = (true, true);
+    let _lock = plan.write_keys(dir)?;
+    dir.create(Record {
+        first: init.region.clone(),
+        machines: vec![plan.machine.clone()],
+        client_cas,
+        allows_password_clients: has_auth && options.cert.is_none(),
+        user: init.user.clone(),
+        ..Record::default()
+    })?;
+    plan.finish(dir)
+}
+
+/// Runs `meridian join`. `become_owner` is called when the operator's files have been read.
+pub(super) fn join(
+    dir: &Directory,
+    join: &Join,
+    become_owner: impl Fn() -> Result<()>,
+) -> Result<()> {
+    let token: Token = match join.token.as_str() {
+        "-" => std::io::read_to_string(std::io::stdin())?.parse()?,
+        text => text.parse()?,
+    };
+    let (options, place) = (&join.machine, (token.role, token.region.as_str()));
+    if let Some(done) = finished(dir, place, options)? {
+        ensure!(
+            dir.root()? == token.root,
+            "{} belongs to another installation. Choose another --dir",
+            dir.path("").display()
+        );
+        return show_result(dir, &done, "unchanged");
+    }
+    ensure!(
+        token.role == Role::Site || options.endpoints.is_empty(),
+        "--endpoints needs a token for a site"
+    );
+    let plan = Plan::new(dir, place, options)?;
+    become_owner()?;
+    let hubs = Vec::from_iter(token.hubs.iter().map(|hub| (hub.clone(), None)));
+    let request = Request::Join {
+        secret: token.secret.clone(),
+        machine: plan.machine.clone(),
+        client_ca: plan.ca_key.client_ca()?,
+    };
+    block_on(async |_| {
+        plan.check(dir, options).await?;
+        let call = async |request| {
+            call_any(&plan.node_key, &token.root, &hubs, &request, HUB_TIMEOUT).await
+        };
+        let skew = call(Request::DryRun(Box::new(request.clone()))).await?.time - unix_ms();
+        ensure!(
+            skew.abs() <= CLOCK_SKEW_MAX_MS,
+            "this machine's clock differs from the hub's by {} s. Synchronize the clocks, for example with NTP",
+            skew.abs() / 1000
+        );
+        if options.dry_run {
+            return show_result(dir, &plan.machine, "dry_run");
+        }
+        let _lock = plan.write_keys(dir)?;
+        dir.install(call(request).await?)?;
+        plan.finish(dir)
+    })
+}
+
+/// Returns the machine, if an earlier command has set the directory up in the same way.
+fn finished(dir: &Directory, place: (Role, &str), options: &Options) -> Result<Option<Machine>> {
+    let path = dir.path("");
+    ensure!(
+        !dir.path(Directory::REMOVED).exists(),
+        "{} belongs to a removed machine. Move it away, or choose another --dir",
+        path.display()
+    );
+    if !dir.path(Directory::CONFIG).exists() {
+        // Only an interrupted command leaves these without a configuration, and it writes the key first.
+        for data in ["etcd", "site"].map(|name| dir.path(name)) {
+            ensure!(
+                !data.exists() || dir.path(Directory::NODE_KEY).exists(),
+                "{} exists. Move it away, or choose another --dir",
+                data.display()
+            );
+        }
+        let has_run = dir
+            .record()
+            .is_ok_and(|(record, me)| record.version > 0 && me.state.has_started)
+            || dir.path("site").exists();
+        ensure!(
+            !has_run,
+            "{} has a node's data but no {}. Restore that file, or choose another --dir",
+            path.display(),
+            Directory::CONFIG
+        );
+        return Ok(None);
+    }
+    let (_, me) = dir.record().with_context(|| {
+        format!(
+            "{} exists, and is not overwritten",
+            dir.path(Directory::CONFIG).display()
+        )
+    })?;
+    let is_same = (me.role, me.region.as_str()) == place
+        && (me.port, me.client_port, me.is_external)
+            == (
+                options.port,
+                options.client_port,
+                !options.endpoints.is_empty(),
+            )
+        && options.name.as_ref().is_none_or(|name| *name == me.name)
+        && options
+            .address
+            .as_ref()
+            .is_none_or(|host| host.eq_ignore_ascii_case(&me.host));
+    ensure!(
+        is_same,
+        "{} is already set up as {} {} at {}, with other options. Run `meridian leave`, or choose another --dir",
+        path.display(),
+        me.role,
+        me.id(),
+        me.address(me.port)
+    );
+    Ok(Some(me))
+}
+
+impl Options {
+    /// Returns `[home]` for the external cluster. `path` maps an option's file and the name of its copy to a path.
+    fn home(
+        &self,
+        mut path: impl FnMut(&PathBuf, &'static str) -> Result<PathBuf>,
+    ) -> Result<Value> {
+        let mut home = json!({ "endpoints": self.endpoints });
+        for (key, file, copy) in [
+            ("ca", &self.cacert, "external-ca.crt"),
+            ("cert", &self.cert, "external.crt"),
+            ("key", &self.key, "external.key"),
+        ] {
+            if let Some(file) = file {
+                home["tls"][key] = json!(path(file, copy)?);
+            }
+        }
+        Ok(home)
+    }
+
+    /// Checks that a hub could use the external cluster, if there is one. Returns whether it has authentication enabled.
+    fn check_external(&self, machine: &Machine, login: Value) -> Result<bool> {
+        if self.endpoints.is_empty() {
+            return Ok(false);
+        }
+        let mut home = self.home(|file, _| Ok(absolute(file)?))?;
+        login
+            .as_object()
+            .into_iter()
+            .flatten()
+            .for_each(|(key, value)| home[key] = value.clone());
+        let conf = json!({ "node": { "name": machine.name, "region": machine.region }, "home": home, "gateway": { "etcd": {} } });
+        let conf = meridian_conf::parse(
+            &toml::to_string(&conf)?,
+            "--endpoints".as_ref(),
+            Default::default(),
+        )?;
+        if let Some(problem) = meridian_node::file_problems(&conf).first() {
+            bail!("cannot use --cacert, --cert, --key or --password-file: {problem}");
+        }
+        let check = async |tasks: &TaskGroup| {
+            let cluster = meridian_node::HomeClient::open(&conf, tasks)?.home;
+            let users = tokio::time::timeout(ETCD_TIMEOUT, cluster.auth_inventory()).await;
+            anyhow::Ok(users.context("it does not respond")??.enabled)
+        };
+        block_on(check).context("cannot use the cluster at --endpoints. Check the URLs, the TLS options, and that --user has the role root")
+    }
+}
+
+impl Plan {
+    fn new(dir: &Directory, (role, region): (Role, &str), options: &Options) -> Result<Self> {
+        let key = |file| {
+            if dir.path(file).exists() {
+                dir.key(file)
+            } else {
+                Key::generate()
+            }
+        };
+        let (node_key, ca_key) = (key(Directory::NODE_KEY)?, key(Directory::CA_KEY)?);
+        let host = match &options.address {
+            Some(host) => host.to_ascii_lowercase(),
+            None => default_address()
+                .context("cannot find this machine's address. Pass --address")?
+                .to_string(),
+        };
+        // Behind NAT or a DNS name, the node listens on all addresses.
+        let listen = match host.parse::<IpAddr>() {
+            Ok(ip) if UdpSocket::bind((ip, 0)).is_ok() => ip,
+            Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+            _ => Ipv4Addr::UNSPECIFIED.into(),
+        };
+        let host_name = || {
+            fs::read_to_string("/proc/sys/kernel/hostname")
+                .context("cannot read the host name. Pass --name")
+        };
+        let machine = Machine {
+            region: region.to_owned(),
+            name: options
+                .name
+                .clone()
+                .map_or_else(host_name, Ok)?
+                .trim()
+                .to_owned(),
+            role,
+            host,
+            listen,
+            port: options.port,
+            client_port: options.client_port,
+            is_external: !options.endpoints.is_empty(),
+            key: node_key.public(),
+            state: Default::default(),
+        };
+        machine.check()?;
+        let mut config = json!({ "node": { "installation": dir.path("") }, "admin": { "listen": admin_address(&machine, options) } });
+        let mut files = Vec::new();
+        if machine.is_external {
+            config["home"] = options.home(|file, copy| {
+                files.push((copy, read("a TLS file", file)?));
+                Ok(dir.path(copy))
+            })?;
+        }
+        if let Some(binary) = options.etcd.as_ref().filter(|_| role != Role::Gateway) {
+            config["etcd"]["binary"] = json!(absolute(binary)?);
+        }
+        Ok(Self {
+            machine,
+            node_key,
+            ca_key,
+            config,
+            files,
+        })
+    }
+
+    /// Checks the ports, the disk and the etcd program, and reports all problems.
+    async fn check(&self, dir: &Directory, options: &Options) -> Result<()> {
+        let Machine {
+            role,
+            listen,
+            port,
+            client_port,
+            ..
+        } = self.machine;
+        let at = |port| SocketAddr::new(listen, port);
+        let (mut tcp, mut udp) = (
+            vec![("--admin-port", admin_address(&self.machine, options))],
+            vec![at(port + 1)],
+        );
+        tcp.extend((role != Role::Witness).then_some(("--client-port", at(client_port))));
+        udp.extend((role == Role::Site).then_some(at(port)));
+        let offsets: &[u16] = match role {
+            Role::Site => &[0, 2, 3, 4, 5],
+            Role::Witness => &[4, 5],
+            Role::Gateway => &[],
+        };
+        tcp.extend(offsets.iter().map(|offset| ("--port", at(port + offset))));
+        // The listeners stay open, so that options which overlap fail too.
+        let tcp = Vec::from_iter(
+            tcp.into_iter()
+                .map(|(option, address)| (option, address, TcpListener::bind(address))),
+        );
+        let errors = tcp
+            .into_iter()
+            .map(|(option, address, bound)| (option, address, bound.err()));
+        let errors = errors.chain(
+            udp.into_iter()
+                .map(|address| ("--port", address, UdpSocket::bind(address).err())),
+        );
+        let mut problems = Vec::from_iter(errors.filter_map(|(option, address, error)| {
+            Some(format!("cannot bind {address}: {}. Stop the process that uses it, or choose another {option}", error?))
+        }));
+        let disk = host::check_disk(&format!("--dir {}", dir.path("").display()), &dir.path(""))?;
+        match disk.level {
+            Level::Critical => {
+                problems.push(format!("{}. Fix that, or choose another --dir", disk.text))
+            }
+            Level::Warning => show_warning(&disk.text),
+            _ => {}
+        }
+        if role != Role::Gateway {
+            problems.extend(
+                etcd::find_etcd(options.etcd.as_deref())
+                    .await
+                    .err()
+                    .map(|error| error.to_string()),
+            );
+        }
+        ensure!(problems.is_empty(), "{}", problems.join("\nerror: "));
+        Ok(())
+    }
+
+    /// Creates the directory and writes the keys. Other commands are locked out while the result exists.
+    fn write_keys(&self, dir: &Directory) -> Result<File> {
+        let path = dir.path("");
+        fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
+        let lock = File::open(&path)?;
+        let is_locked = matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock));
+        let is_taken = dir
+            .key(Directory::NODE_KEY)
+            .is_ok_and(|key| key.public() != self.machine.key);
+        ensure!(
+            !is_locked && !is_taken,
+            "another command is setting up {}. Repeat this one afterwards",
+            path.display()
+        );
+        dir.write(Directory::NODE_KEY, self.node_key.to_pem())?;
+        if self.machine.role == Role::Site {
+            dir.write(Directory::CA_KEY, self.ca_key.to_pem())?;
+        }
+        self.files
+            .iter()
+            .try_for_each(|(name, contents)| dir.write(name, contents))?;
+        Ok(lock)
+    }
+
+    fn finish(&self, dir: &Directory) -> Result<()> {
+        let header =
+            "# Your settings. They override generated.toml, which follows the installation.\n\n";
+        dir.write(
+            Directory::CONFIG,
+            header.to_owned() + &toml::to_string(&self.config)?,
+        )?;
+        show_result(dir, &self.machine, "created")
+    }
+}
+
+fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
+    fs::read(file).with_context(|| format!("cannot read {what}, {}", file.display()))
+}
+
+/// Nodes on different loopback addresses can all use the default port.
+fn admin_address(machine: &Machine, options: &Options) -> SocketAddr {
+    let ip = Some(machine.listen).filter(IpAddr::is_loopback);
+    SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), options.admin_port)
+}
+
+/// Returns the source address of the default route. Connecting a UDP socket sends nothing.
+fn default_address() -> std::io::Result<IpAddr> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
+    Ok(socket.local_addr()?.ip())
+}
+
+fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> {
+    let (path, id, role) = (
+        dir.path("").components().as_path().to_owned(),
+        machine.id(),
+        machine.role,
+    );
+    let (start, option) = match path == Path::new("/var/lib/meridian") {
+        true => ("systemctl enable --now meridian".to_owned(), String::new()),
+        false => (
+            format!("meridian run --dir {}", path.display()),
+            format!(" --dir {}", path.display()),
+        ),
+    };
+    let what = format!("{role} {id} at {} in {}", machine.host, path.display());
+    let mut text = match outcome {
+        "dry_run" => format!("All checks passed. Without --dry-run, this sets up {what}."),
+        "unchanged" => format!("Nothing changed: {what} is set up."),
+        _ => format!("Set up {what}."),
+    };
+    if outcome != "dry_run" {
+        text += &format!(
+            "\nOther machines need TCP and UDP ports {} to {}.\n\nStart the node:\n  {start}",
+            machine.port,
+            machine.port + 5
+        );
+        if role == Role::Site {
+            text += &format!(
+                "\nThen add machines, or connect a client:\n  meridian token{option} --site REGION --witness REGION\n  meridian credentials{option} NAME"
+            );
+        }
+    }
+    let endpoint = (role != Role::Witness)
+        .then(|| format!("https://{}", machine.address(machine.client_port)));
+    report(
+        &text,
+        json!({
+            "outcome": outcome, "region": machine.region, "name": machine.name, "role": role, "address": machine.host,
+            "dir": path, "config": dir.path(Directory::CONFIG), "endpoint": endpoint, "next": start,
+        }),
+    );
+    Ok(())
+}
