@@ -18,6 +18,7 @@ Summary: Multi-region gateway and mirror for etcd
 License: Apache-2.0
 AutoReqProv: no
 Requires(pre): /usr/sbin/useradd
+Recommends: etcd >= 3.5
 Provides: user(meridian), group(meridian)
 
 %description
@@ -37,7 +38,7 @@ getent passwd meridian >/dev/null ||
 # Does not start or restart the service: the operator restarts one node at a time.
 [ ! -d /run/systemd/system ] || systemctl daemon-reload || true
 if [ "$1" = 1 ]; then
-    echo "Edit /etc/meridian/meridian.toml, then run: systemctl enable --now meridian"
+    echo "Run 'meridian init' or 'meridian join', then: systemctl enable --now meridian"
 else
     echo "Meridian was not restarted. See /usr/share/doc/meridian/docs/upgrade.md."
 fi

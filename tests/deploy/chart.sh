@@ -9,7 +9,7 @@ render() { helm template meridian "$chart" --namespace "$1" --values "$examples/
 
 step "schemas"
 helm lint --strict --quiet "$chart" --values "$examples/site.yaml" --set image.repository=meridian
-for example in gateways hubs site; do
+for example in gateways hubs site managed; do
     render default $example >$example.yaml
 done
 render default site --values "$repo/tests/deploy/all-values.yaml" >all.yaml

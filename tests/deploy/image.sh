@@ -20,6 +20,9 @@ for platform in $platforms; do
         command=(/qemu "${command[@]}")
     fi
 
+    [ "$platform" != "$arch" ] || prints 'All checks passed' \
+        chroot --userspec="$user" $root /usr/bin/meridian init --region us --name a --address 127.0.0.2 --dry-run
+
     mkdir -p $root/etc/meridian
     printf 'nameserver 127.0.0.1\nsearch example.test\n' >$root/etc/resolv.conf
     meridian pki init --dir $root/etc/meridian >/dev/null

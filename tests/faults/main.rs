@@ -14,6 +14,7 @@ mod callers;
 mod fault;
 mod injector;
 mod sites;
+mod unattended;
 
 use std::{
     sync::Arc,

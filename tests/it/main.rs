@@ -15,6 +15,7 @@ mod quotas;
 mod region;
 mod reserved;
 mod restarted;
+mod setup;
 mod survey;
 mod tls;
 mod watchers;

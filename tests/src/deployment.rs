@@ -2,7 +2,7 @@
 //!
 //! Regions are indexes into [`REGIONS`].
 
-mod network;
+pub mod network;
 
 use std::{
     collections::BTreeMap,

@@ -29,6 +29,15 @@ pub(crate) enum Campaign {
         #[arg(long, default_value = "standby", value_parser = ["standby", "home"])]
         durability: String,
     },
+    /// Set up two sites and a witness with `init` and `join`, and lose the home repeatedly without an operator.
+    Unattended {
+        /// How often the home is killed or cut off.
+        #[arg(long, default_value_t = 30)]
+        losses: u32,
+        /// Seed of the random choices.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+    },
     /// Kill, freeze, partition and restart the hubs, gateways and etcd members of a home without standbys.
     RelayFaults(Options),
     /// Kill, freeze and partition a mirror and both its clusters, then compare the clusters.
@@ -103,6 +112,7 @@ pub(crate) struct Options {
 // Arguments of `cargo test`. Selecting the whole workspace reuses the build of `cargo xtask test`.
 const SOAK: &str = "--workspace --test differential --test histories";
 const FAULTS: &str = "--workspace --test faults sites::";
+const UNATTENDED: &str = "--workspace --test faults unattended::";
 const RELAY_FAULTS: &str = "--workspace --test faults faults_leave_every_replica";
 const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
 const MIRROR_LIMITS: &str = "--workspace --test it parity::limits::largest_revisions";
@@ -131,6 +141,9 @@ impl Campaign {
                 FAULTS,
                 format!("SEED={seed} MINUTES={minutes} DURABILITY={durability}"),
             ),
+            Self::Unattended { losses, seed } => {
+                once(UNATTENDED, format!("SEED={seed} LOSSES={losses}"))
+            }
             Self::RelayFaults(options) => {
                 let networks = [
                     "RTT_MS=80 LOSS=0",

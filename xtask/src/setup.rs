@@ -67,7 +67,7 @@ const ETCD_RELEASES: [Tool; 2] = [
     Tool {
         name: "etcd (built with Go)",
         is_installed: has_built_etcd,
-        install: build_etcd,
+        install: |tools| etcd_for(tools, None).map(drop),
     },
 ];
 
@@ -162,13 +162,24 @@ fn has_built_etcd(tools: &Path) -> bool {
         .all(|(name, _)| dir.join(name).is_file())
 }
 
-fn build_etcd(tools: &Path) -> Result<()> {
+/// Returns the directory with etcd's static programs, and builds them if necessary. `arch` is Go's name of a foreign architecture.
+pub(crate) fn etcd_for(tools: &Path, arch: Option<&str>) -> Result<std::path::PathBuf> {
+    let name = arch.map_or(format!("etcd-{ETCD_VERSION}"), |arch| {
+        format!("{arch}-etcd-{ETCD_VERSION}")
+    });
+    if arch.map_or(has_built_etcd(tools), |_| tools.join(&name).is_dir()) {
+        return Ok(tools.join(name));
+    }
+    std::fs::create_dir_all(tools)?;
     let program = process::on_path("go").unwrap_or_else(|| "/usr/local/go/bin/go".into());
     ensure!(program.is_file(), "Go is not installed");
     let module = TempDir::with_prefix_in(".go-module-", tools)?;
     let go = || {
         let mut command = Command::new(&program);
-        command.current_dir(&module).env("CGO_ENABLED", "0");
+        command
+            .current_dir(&module)
+            .env("CGO_ENABLED", "0")
+            .envs(arch.map(|arch| ("GOARCH", arch)));
         command
     };
     let package = |module| format!("go.etcd.io/etcd/{module}/v3");
@@ -177,7 +188,7 @@ fn build_etcd(tools: &Path) -> Result<()> {
         go().arg("get")
             .args(ETCD_PROGRAMS.map(|(_, module)| format!("{}@v{ETCD_VERSION}", package(module)))),
     )?;
-    create_atomically(tools, &format!("etcd-{ETCD_VERSION}"), |dir| {
+    create_atomically(tools, &name, |dir| {
         for (name, module) in ETCD_PROGRAMS {
             let flags = [
                 "build",
@@ -190,7 +201,8 @@ fn build_etcd(tools: &Path) -> Result<()> {
             execute(go().args(flags).arg(dir.join(name)).arg(package(module)))?;
         }
         Ok(())
-    })
+    })?;
+    Ok(tools.join(name))
 }
 
 /// Creates a virtual environment. Use only its `bin/python`: the other scripts in `bin` refer to the temporary

@@ -29,8 +29,8 @@ pub(crate) struct Options {
     /// The configuration file [default: /var/lib/meridian/meridian.toml if it exists, else /etc/meridian/meridian.toml]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Run the node that `meridian init` or `join` has set up in this directory
-    #[arg(long, value_name = "DIR", conflicts_with = "config")]
+    /// Run the node that `meridian init` or `join` has set up in this directory, unless --config is given
+    #[arg(long, value_name = "DIR", env = "MERIDIAN_DIR")]
     dir: Option<PathBuf>,
     /// Show what the configured mirror would do at start; change nothing
     #[arg(long)]
@@ -80,7 +80,16 @@ async fn run(conf: &Conf, agent: Option<Agent>) -> Result<Exit> {
 
     let removed = async {
         match &agent {
-            Some(agent) => agent.run(conf, &node, &root).await,
+            Some(agent) => {
+                agent
+                    .run(
+                        conf,
+                        Some(&node),
+                        &std::sync::Arc::new(meridian_node::etcd::ManagedEtcd),
+                        &root,
+                    )
+                    .await
+            }
             None => std::future::pending().await,
         }
     };

@@ -307,7 +307,10 @@ fn credentials(
             endpoints.join(","),
             env.display()
         ),
-        json!({ "endpoints": endpoints, "ca": ca, "cert": cert, "key": key, "env": env }),
+        json!({
+            "endpoints": endpoints, "ca": ca, "cert": cert, "key": key, "env": env,
+            "pem": { "ca": out.read("ca.crt")?, "cert": out.read("client.crt")?, "key": private.to_pem() },
+        }),
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-# One release runs the nodes of one region. It does not run etcd. See docs/kubernetes.md.
+# One release runs the nodes of one region. See docs/kubernetes.md.
 
 # Required.
 region: ""
@@ -10,7 +10,16 @@ image:
   tag: ""
   pullSecrets: []
 
-# The region's etcd cluster. Hubs connect to it. If no hubs are configured, gateways do.
+# Pods that set themselves up with `meridian init` or `join`, and run etcd. Set gateway.replicas to 0 with this. Of the
+# values below, only hub.service, hub.storage, hub.resources, hub.podSpec and networkPolicy apply to them.
+managed:
+  # Each is {name: ..., address: HOST, annotations: {...}}; the annotations are for its Service. The first machine of the
+  # installation also has `init: true`. Use one or three for a site.
+  machines: []
+  # A Secret with the token of each machine that joins, under the machine's name.
+  tokenSecret: meridian-tokens
+
+# The region's own etcd cluster. Hubs connect to it. If no hubs are configured, gateways do.
 etcd:
   endpoints: []
   # A Secret with ca.crt, tls.crt and tls.key. The certificate must have no common name.

@@ -32,12 +32,12 @@ const UDP: u8 = 17;
 const IN_FLIGHT_PACKETS_MAX: usize = 10_000;
 
 /// Returns a region's address. Loopback addresses need no TLS, and also work without namespaces.
-pub(super) fn address(region: usize) -> IpAddr {
+pub fn address(region: usize) -> IpAddr {
     Ipv4Addr::new(127, 100 + region as u8, 0, 1).into()
 }
 
 /// Returns `command`, changed to run in the region's namespace.
-pub(super) fn in_namespace(region: usize, command: &Command) -> Command {
+pub fn in_namespace(region: usize, command: &Command) -> Command {
     let mut wrapped = crate::process::clean_command("nsenter".as_ref());
     wrapped.arg(format!("--net=/run/netns/{}", REGIONS[region]));
     wrapped.arg(command.get_program()).args(command.get_args());

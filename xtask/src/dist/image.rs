@@ -33,7 +33,7 @@ pub(super) fn build(release: &Release<'_>, binaries: &[(Arch, PathBuf)]) -> Resu
                 "User": format!("{USER}:{USER}"),
                 "Env": ["PATH=/usr/bin"],
                 "Entrypoint": ["/usr/bin/meridian"],
-                "Cmd": ["run", "--config", "/etc/meridian/meridian.toml"],
+                "Cmd": ["run"],
                 "WorkingDir": "/var/lib/meridian",
                 "Labels": {
                     "org.opencontainers.image.title": "Meridian",
@@ -76,6 +76,13 @@ pub(super) fn build(release: &Release<'_>, binaries: &[(Arch, PathBuf)]) -> Resu
 fn layer(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<PathBuf> {
     let root = release.scratch(&format!("layer-{}", arch.name()))?;
     copy(binary, &root.join("usr/bin/meridian"))?;
+    let etcd = crate::setup::etcd_for(
+        &release.workspace.tools(),
+        (!arch.is_native()).then(|| arch.name()),
+    )?;
+    for program in ["etcd", "etcdutl"] {
+        copy(&etcd.join(program), &root.join("usr/bin").join(program))?;
+    }
     copy(
         &release.source("LICENSE"),
         &root.join("usr/share/doc/meridian/LICENSE"),

@@ -15,7 +15,9 @@ use clap::Args;
 use meridian_admin::Level;
 use meridian_node::{
     etcd, host,
-    installation::{ClientCa, Directory, Key, Machine, Record, Request, Role, Token, call_any},
+    installation::{
+        ClientCa, Directory, Key, Machine, PublicKey, Record, Request, Role, Token, call_any,
+    },
 };
 use meridian_runtime::{TaskGroup, unix_ms};
 use serde_json::{Value, json};
@@ -118,6 +120,7 @@ pub(super) fn init(
         return show_result(dir, &done, "unchanged");
     }
     let mut plan = Plan::new(dir, (Role::Site, &init.region), options)?;
+    check_root(dir, &plan.ca_key.public())?;
     let mut client_cas = vec![ClientCa {
         hub: Some(plan.machine.key.clone()),
         pem: plan.ca_key.client_ca()?,
@@ -177,12 +180,8 @@ pub(super) fn join(
         text => text.parse()?,
     };
     let (options, place) = (&join.machine, (token.role, token.region.as_str()));
+    check_root(dir, &token.root)?;
     if let Some(done) = finished(dir, place, options)? {
-        ensure!(
-            dir.root()? == token.root,
-            "{} belongs to another installation. Choose another --dir",
-            dir.path("").display()
-        );
         return show_result(dir, &done, "unchanged");
     }
     ensure!(
@@ -215,6 +214,16 @@ pub(super) fn join(
         dir.install(call(request).await?)?;
         plan.finish(dir)
     })
+}
+
+fn check_root(dir: &Directory, root: &PublicKey) -> Result<()> {
+    let is_foreign = dir.root().is_ok_and(|found| found != *root);
+    ensure!(
+        !is_foreign,
+        "{} belongs to another installation. Choose another --dir",
+        dir.path("").display()
+    );
+    Ok(())
 }
 
 /// Returns the machine, if an earlier command has set the directory up in the same way.

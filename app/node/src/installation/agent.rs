@@ -144,21 +144,32 @@ impl Agent {
         }
         self.local.dir.write(Directory::REMOVED, "")?;
         tracing::warn!("this machine was removed from the installation");
-        // A cluster of two members needs both to remove one. A member that is no longer configured removes itself.
-        let mut without = conf.clone();
-        without
+        Ok(())
+    }
+
+    /// Takes a removed node's members out of clusters of two, which need both members for that. Call it after the
+    /// node has stopped serving.
+    pub async fn leave_clusters(&self, etcd: &Arc<ManagedEtcd>) {
+        let conf = meridian_conf::load(&self.config);
+        let Some(mut conf) = conf
+            .ok()
+            .filter(|_| self.local.dir.path(Directory::REMOVED).exists())
+        else {
+            return;
+        };
+        for member in conf
             .etcd
             .iter_mut()
-            .for_each(|members| (members.site, members.arbiter) = (None, None));
+            .flat_map(|etcd| [&mut etcd.site, &mut etcd.arbiter])
+        {
+            member.take_if(|member| member.others.len() == 1);
+        }
         if !matches!(
-            timeout(REMOVAL_TIMEOUT, etcd::update(etcd, &without)).await,
+            timeout(REMOVAL_TIMEOUT, etcd::update(etcd, &conf)).await,
             Ok(Ok(()))
         ) {
-            tracing::warn!(
-                "this machine's etcd members could not leave their clusters; the other members remove them"
-            );
+            tracing::warn!("this machine's etcd member could not leave its cluster");
         }
-        Ok(())
     }
 
     async fn renew(&self, me: &Machine) -> Result<()> {
@@ -212,7 +223,7 @@ impl Agent {
             .into_iter()
             .filter(|hub| hub.key != local.key.public());
         let fetches = async {
-            join_all(others.map(|hub| fetch(hub))).await;
+            join_all(others.map(&fetch)).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {

@@ -167,7 +167,9 @@ impl Directory {
     pub(super) fn store(&self, record: &Record) -> Result<()> {
         let me = self.own_entry(record)?;
         let before = self.record().map(|(_, me)| me.state).unwrap_or_default();
-        if me.state.founds_site && !before.founds_site && me.in_site_cluster() {
+        let is_new =
+            !before.founds_site || !self.path(Self::CONFIG).exists() && record.version == 0;
+        if me.state.founds_site && is_new && me.in_site_cluster() {
             let origin = if record.version == 0 {
                 Origin::Empty
             } else {

@@ -1,0 +1,44 @@
+//! Runs the commands on the pages that set up an installation, and further checks: see `setup.sh`.
+
+use std::{env, path::Path, process::Command};
+
+use anyhow::Result;
+use meridian_tests::{
+    deployment::Network,
+    gateway::binary,
+    prerequisite::require,
+    process::{clean_command, stdout_of},
+    release::Release,
+};
+
+fn run(scenario: &str) -> Result<()> {
+    if require("network namespaces", Network::check_support())?.is_none() {
+        return Ok(());
+    }
+    let first = [&binary(), &Release::newest()?.etcd].map(|program| program.with_file_name(""));
+    let path = env::join_paths(
+        first
+            .into_iter()
+            .chain(env::split_paths(&env::var_os("PATH").unwrap_or_default())),
+    )?;
+    let (mut command, dir): (Command, _) = (clean_command("bash".as_ref()), tempfile::tempdir()?);
+    command
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("it/setup.sh"))
+        .arg(scenario);
+    stdout_of(command.env("PATH", path).current_dir(&dir)).map(drop)
+}
+
+#[test]
+fn quickstart_works_as_written() -> Result<()> {
+    run("quickstart")
+}
+
+#[test]
+fn install_guide_works_as_written_and_machines_come_and_go() -> Result<()> {
+    run("install")
+}
+
+#[test]
+fn secured_cluster_is_adopted_without_a_failed_write() -> Result<()> {
+    run("adopt")
+}
