@@ -8,6 +8,7 @@
 
 mod cluster;
 mod consul;
+mod etcd;
 mod gateway;
 mod link;
 mod listener;
@@ -20,6 +21,7 @@ mod zookeeper;
 
 pub use cluster::*;
 pub use consul::*;
+pub use etcd::*;
 pub use gateway::*;
 pub use link::*;
 pub use listener::*;

@@ -72,6 +72,9 @@ tables! {
         /// How long the home may serve without renewing its lease. To renew it, the home must reach the arbiter or all other sites.
         /// An automatic failover starts after this time plus 10 %, and 4 s later if a hub of the home is still running. Only used with an arbiter.
         home_lease: Duration = or("2s", duration("2s", "1m")),
+        /// A program and its arguments that replace the data of an external etcd cluster with the snapshot in
+        /// `$MERIDIAN_SNAPSHOT`. It enables automatic repair, which managed etcd has without it.
+        repair_command: Vec<String> = or_empty(list(string_if("a program or an argument", |_| true))),
         /// Enables automatic failover: a small etcd cluster with members in three locations. Use the same
         /// cluster at every site.
         arbiter: Option<Cluster> = optional_table(Cluster::read),

@@ -9,6 +9,7 @@ use std::{
 use crate::{
     address::{Endpoint, Scheme, is_word},
     cluster::{ClientTls, Cluster},
+    etcd::EtcdMembers,
     gateway::Gateway,
     link::{Hub, Link, Uplink, read_link},
     listener::{Admin, check_listeners},
@@ -27,6 +28,8 @@ pub struct Conf {
     pub node: Node,
     /// What the node does, and how it reaches the home.
     pub roles: Roles,
+    /// The etcd members that the node runs.
+    pub etcd: Option<EtcdMembers>,
     /// The quotas, by name.
     pub quotas: std::collections::BTreeMap<String, Quota>,
     /// The admin port.
@@ -114,6 +117,8 @@ pub enum Roles {
         gateway: Option<Gateway>,
         mirror: Option<Mirror>,
     },
+    /// Only a member of the arbiter.
+    Witness,
 }
 
 impl Roles {
@@ -121,7 +126,7 @@ impl Roles {
     pub fn home(&self) -> Option<&Cluster> {
         match self {
             Self::Direct { home, .. } | Self::Hub { home, .. } => Some(home),
-            Self::Region { .. } => None,
+            Self::Region { .. } | Self::Witness => None,
         }
     }
 
@@ -129,7 +134,7 @@ impl Roles {
     pub fn hub(&self) -> Option<&Hub> {
         match self {
             Self::Hub { hub, .. } => Some(hub),
-            Self::Direct { .. } | Self::Region { .. } => None,
+            Self::Direct { .. } | Self::Region { .. } | Self::Witness => None,
         }
     }
 
@@ -137,7 +142,7 @@ impl Roles {
     pub fn moving(&self) -> Option<&Move> {
         match self {
             Self::Hub { moving, .. } => moving.as_ref(),
-            Self::Direct { .. } | Self::Region { .. } => None,
+            Self::Direct { .. } | Self::Region { .. } | Self::Witness => None,
         }
     }
 
@@ -145,7 +150,7 @@ impl Roles {
     pub fn link(&self) -> Option<&Link> {
         match self {
             Self::Hub { link, .. } | Self::Region { link, .. } => Some(link),
-            Self::Direct { .. } => None,
+            Self::Direct { .. } | Self::Witness => None,
         }
     }
 
@@ -153,23 +158,25 @@ impl Roles {
     pub fn uplink(&self) -> Option<&Uplink> {
         match self {
             Self::Region { uplink, .. } => Some(uplink),
-            Self::Direct { .. } | Self::Hub { .. } => None,
+            Self::Direct { .. } | Self::Hub { .. } | Self::Witness => None,
         }
     }
 
     /// Returns `[gateway]`.
     pub fn gateway(&self) -> Option<&Gateway> {
-        let (Self::Direct { gateway, .. }
-        | Self::Hub { gateway, .. }
-        | Self::Region { gateway, .. }) = self;
-        gateway.as_ref()
+        match self {
+            Self::Direct { gateway, .. }
+            | Self::Hub { gateway, .. }
+            | Self::Region { gateway, .. } => gateway.as_ref(),
+            Self::Witness => None,
+        }
     }
 
     /// Returns `[mirror]`.
     pub fn mirror(&self) -> Option<&Mirror> {
         match self {
             Self::Direct { mirror, .. } | Self::Region { mirror, .. } => mirror.as_ref(),
-            Self::Hub { .. } => None,
+            Self::Hub { .. } | Self::Witness => None,
         }
     }
 }
@@ -291,6 +298,9 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     let doc = "Makes this hub's region a site, which can become the home by switchover or failover. A site \
                runs its own mirror and needs no `[mirror]`. If it has several hubs, they elect one.";
     let moving = root.key("move", doc).optional_table(Move::read);
+    let doc = "Runs stock etcd as child processes of this node, and repairs them. A node that has only \
+               `[etcd.arbiter]` is a witness.";
+    let etcd = root.key("etcd", doc).optional_table(EtcdMembers::read);
     let doc = "Limits on what tenants store and write. Use the same ones on all hubs and gateways.";
     let quotas = root.key("quotas", doc).table(read_quotas);
     let doc = "The port for health probes, metrics, status and operator commands.";
@@ -309,6 +319,21 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
                 node.region
             ),
         );
+    }
+    if let (Some(Some(etcd)), Some(Some(home))) = (&etcd, &home)
+        && let Some(member) = &etcd.site
+    {
+        let own = format!("https://{}", member.client);
+        if !matches!(&home.endpoints[..], [only] if only.to_string() == own) {
+            let problem = format!("must name only this node's member; set it to [\"{own}\"]");
+            root.report("home.endpoints", problem);
+        }
+        if matches!(&moving, Some(Some(moving)) if !moving.repair_command.is_empty()) {
+            root.report(
+                "move.repair_command",
+                "has no effect with [etcd.site]; remove it",
+            );
+        }
     }
     let mut listeners = Vec::from_iter(gateway.iter().flatten().flat_map(Gateway::listeners));
     if let Some(Admin { listen, tls, .. }) = &admin {
@@ -337,12 +362,14 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
             gateway,
             mirror,
         },
+        (None, None, None) => Roles::Witness,
         // Reported by `check_combination`.
         _ => return None,
     };
     Some(Conf {
         node: node?,
         roles,
+        etcd: etcd?,
         quotas: quotas?,
         admin: admin?,
         log: log?,
@@ -356,7 +383,15 @@ fn check_combination(root: &mut Section<'_>) {
         ["home", "hub", "link", "gateway", "mirror", "move"].map(|key| root.peek(key).is_some());
     let has = |table, key: &str| root.peek(table).and_then(|table| table.get(key)).is_some();
     let (hubs, peers) = (has("link", "hubs"), has("home", "peers"));
-    if !home && (hub || !link) {
+    let (member, etcd) = (has("etcd", "site"), root.peek("etcd").is_some());
+    if member && !hub {
+        root.report(
+            "etcd.site",
+            "requires a hub; add [hub], or remove [etcd.site]",
+        );
+    }
+    let is_witness = etcd && !home && !hub && !gateway && !mirror;
+    if !home && (hub || !link) && !is_witness {
         root.report(
             "home",
             "is missing; add [home] with the endpoints of the etcd cluster",
@@ -371,7 +406,7 @@ fn check_combination(root: &mut Section<'_>) {
             "is missing; a hub needs [link] with ca, cert and key (see `meridian pki init`)",
         );
     }
-    if !hub && !gateway && !mirror {
+    if !hub && !gateway && !mirror && !is_witness {
         root.report(
             "gateway",
             "is missing, so this node has no role; add [gateway.etcd], [mirror] or [hub]",

@@ -59,7 +59,7 @@ pub enum MoveRequest {
 /// The driver of a site, on its elected hub.
 #[derive(Clone)]
 pub struct SiteHandle {
-    cx: Arc<Context>,
+    pub(crate) cx: Arc<Context>,
 }
 
 impl SiteHandle {

@@ -5,6 +5,8 @@
 
 pub(crate) mod history;
 
+use std::path::{Path, PathBuf};
+
 use futures_util::{StreamExt, stream};
 use history::{Cursor, FILE_BYTES_MAX, FileReader, History, LostRevision, LostTailError};
 use meridian_home::{
@@ -12,6 +14,9 @@ use meridian_home::{
     cluster::{Cluster, RangeRead},
 };
 use meridian_keyspace::{KeyRange, Revision};
+
+use meridian_revlog::Epoch;
+use tokio::fs;
 
 use crate::{
     context::{Context, Divergence},
@@ -41,10 +46,70 @@ pub(crate) async fn save(
         .await
 }
 
+/// Copies the saved tail of a cluster that is about to be replaced to `lost-writes-EPOCH-BASE.jsonl`. Fails unless the
+/// copy has every lost revision.
+pub(crate) async fn preserve(
+    dir: &Path,
+    divergence: &Divergence,
+    epoch: Epoch,
+) -> Result<(), LostTailError> {
+    let (base, mut next) = (Revision::new(divergence.base), divergence.base);
+    let (saved, copy) = (Cursor::start(dir, base).path, dir.join("lost-writes.new"));
+    let failed = |error| LostTailError::Disk(copy.clone(), error);
+    if !saved.exists() {
+        return Err(LostTailError::NotSaved(next));
+    }
+    fs::copy(&saved, &copy).await.map_err(failed)?;
+    let sync = async |path| fs::File::open(path).await?.sync_all().await;
+    sync(&*copy).await.map_err(failed)?;
+    if let Some(mut reader) = FileReader::open(Cursor::start_of(copy.clone(), base)).await? {
+        while let Some(page) = reader.next().await? {
+            next = page
+                .iter()
+                .fold(next, |next, lost| next + i64::from(lost.revision == next));
+        }
+    }
+    if next <= divergence.last {
+        return Err(LostTailError::NotSaved(next));
+    }
+    fs::rename(&copy, dir.join(format!("lost-writes-{epoch}-{base}.jsonl")))
+        .await
+        .map_err(failed)?;
+    sync(dir).await.map_err(failed)
+}
+
+/// Keeps the file of a repaired divergence until the next repair.
+pub(crate) async fn archive(dir: &Path, divergence: &Divergence) {
+    let saved = Cursor::start(dir, Revision::new(divergence.base)).path;
+    let _ = fs::rename(saved, dir.join("lost-tail.previous.jsonl")).await;
+}
+
+/// The files of [`preserve`] that no operator has acknowledged. Blocks.
+pub(crate) fn unacknowledged(dir: &Path) -> Vec<PathBuf> {
+    let all = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut paths = Vec::from_iter(
+        all.map(|file| file.path())
+            .filter(|path| preserved_base(path).is_some()),
+    );
+    paths.sort_by_key(|path| preserved_base(path));
+    paths
+}
+
+fn preserved_base(path: &Path) -> Option<Revision> {
+    let numbers = path
+        .file_name()?
+        .to_str()?
+        .strip_prefix("lost-writes-")?
+        .strip_suffix(".jsonl")?;
+    numbers.split_once('-')?.1.parse().ok().map(Revision::new)
+}
+
 /// Reads a lost tail in pages.
 pub struct LostTail {
     home: Cluster,
     cluster: Cluster,
+    /// The file of a cluster that has been replaced. Then nothing else is read.
+    preserved: Option<PathBuf>,
     file: Option<FileReader>,
     history: Option<History>,
     /// The cluster's revision, or why it cannot be read.
@@ -54,6 +119,20 @@ pub struct LostTail {
 }
 
 impl LostTail {
+    /// Returns `None` unless `path` is a file of [`preserve`].
+    pub(crate) fn saved(home: &Cluster, path: PathBuf) -> Option<Self> {
+        Some(Self {
+            base: preserved_base(&path)?,
+            home: home.clone(),
+            cluster: home.clone(),
+            preserved: Some(path),
+            file: None,
+            history: None,
+            last: Ok(Revision::ZERO),
+            listed: 0,
+        })
+    }
+
     pub(crate) async fn open(cx: &Context) -> Result<Self, LostTailError> {
         let cluster = &cx.copy.cluster;
         let known = cx.parts.host.topology().clone();
@@ -79,6 +158,7 @@ impl LostTail {
         Ok(Self {
             home: cx.parts.source().home,
             cluster: cluster.clone(),
+            preserved: None,
             file,
             history,
             last,
@@ -102,11 +182,17 @@ impl LostTail {
     }
 
     async fn read_page(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
+        if let (Some(path), None) = (&self.preserved, &self.file) {
+            self.file = FileReader::open(Cursor::start_of(path.clone(), self.base)).await?;
+        }
         if let Some(file) = &mut self.file
             && let Some(page) = file.next().await?
         {
             self.listed += page.len() as i64;
             return Ok(Some(page));
+        }
+        if self.preserved.is_some() {
+            return Ok(None);
         }
         let last = self.last.clone().map_err(LostTailError::Cluster)?;
         let history = match &mut self.history {

@@ -59,7 +59,7 @@ pub enum StartError {
 
 /// A running hub of a site.
 pub struct Site {
-    parts: Arc<Parts>,
+    pub(crate) parts: Arc<Parts>,
     siblings: Arc<Siblings>,
     commands: OnceLock<CommandHandler>,
     /// The tasks of the election and the driver. Stopping them makes the hub resign.

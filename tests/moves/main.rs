@@ -16,6 +16,7 @@ mod hubs;
 mod kubernetes;
 mod leases;
 mod load;
+mod managed;
 mod monitoring;
 mod overview;
 mod safety;

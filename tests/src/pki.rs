@@ -130,7 +130,13 @@ impl Authority {
 
     /// Issues a certificate for 127.0.0.1.
     pub fn issue(&self, name: &str) -> Result<Identity> {
-        let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()])?;
+        self.issue_for(name, &["127.0.0.1"])
+    }
+
+    /// Issues a certificate for these addresses and DNS names.
+    pub fn issue_for(&self, name: &str, hosts: &[&str]) -> Result<Identity> {
+        let mut params =
+            CertificateParams::new(Vec::from_iter(hosts.iter().map(|host| host.to_string())))?;
         // etcd would treat a common name as a user name.
         params.distinguished_name = DistinguishedName::new();
         self.sign(name, params)

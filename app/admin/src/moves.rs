@@ -1,13 +1,14 @@
 //! `POST /move` on the admin port: the query, and the JSON lines of the response.
 #![allow(missing_docs, reason = "documented only where the name is not enough")]
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
 use meridian_runtime::TaskGroup;
 use meridian_site::{
-    AcceptedLoss, Blob, LostRevision, LostTailError, MoveRequest, Progress, SiteHandle,
+    AcceptedLoss, Blob, LostRevision, LostTail, LostTailError, MoveRequest, Progress, Rebuilder,
+    SiteHandle,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -56,6 +57,7 @@ pub struct Failover {
 pub enum Query {
     Switchover(Switchover),
     Failover(Failover),
+    Acknowledge,
     LostTail,
 }
 
@@ -86,6 +88,7 @@ impl FromStr for Query {
             "switchover" | "failover" if failover.to.is_empty() => Err("to= is missing".into()),
             "switchover" => Ok(Self::Switchover(switchover)),
             "failover" => Ok(Self::Failover(failover)),
+            "acknowledge" if !failover.dry_run => Ok(Self::Acknowledge),
             "lost-tail" => Ok(Self::LostTail),
             other => Err(format!(
                 "{other:?} is not switchover, failover or lost-tail"
@@ -114,6 +117,7 @@ impl fmt::Display for Query {
                 }
                 [("force", args.force), ("dry_run", args.dry_run)]
             }
+            Self::Acknowledge => return f.write_str("acknowledge"),
             Self::LostTail => return f.write_str("lost-tail"),
         };
         let mut set = flags.iter().filter(|(_, is_set)| *is_set);
@@ -163,6 +167,10 @@ pub enum Line {
         revisions: u64,
         keys: u64,
     },
+    /// The number of files and directories that the status no longer reports.
+    Acknowledged {
+        acknowledged: usize,
+    },
     #[serde(untagged)]
     Progress(Progress),
 }
@@ -199,6 +207,10 @@ impl fmt::Display for Line {
             Self::Progress(Progress::Failed {
                 why, what_to_do, ..
             }) => write!(f, "{why}. {what_to_do}"),
+            Self::Acknowledged { acknowledged } => write!(
+                f,
+                "saved tails and data directories acknowledged on this node: {acknowledged}"
+            ),
             Self::End { revisions, keys } => {
                 let verb = if *revisions == 1 {
                     "revision is"
@@ -258,12 +270,16 @@ pub fn serve(
             site.start_move(MoveRequest::Failover { accept_loss, force }, args.dry_run)
         }
         Query::LostTail => {
-            let (task, stop) = (send_lost_tail(site.clone(), output), tasks.token());
+            let (task, stop) = (
+                send_lost_tail(Some(site.clone()), Vec::new(), output),
+                tasks.token(),
+            );
             tasks.spawn("lost-tail", async move {
                 stop.run_until_cancelled(task).await;
             });
             return Ok(lines);
         }
+        Query::Acknowledge => return Err("this node does not repair its site".to_owned()),
     };
     tasks.spawn("move-lines", async move {
         while let Some(line) = progress.recv().await.map(Line::Progress) {
@@ -275,17 +291,58 @@ pub fn serve(
     Ok(lines)
 }
 
-async fn send_lost_tail(site: SiteHandle, output: mpsc::Sender<String>) {
+/// Handles a query about what repairs on this node have saved. Returns `None` for any other query.
+pub fn serve_saved(
+    query: &str,
+    rebuilder: &Arc<Rebuilder>,
+    tasks: &TaskGroup,
+) -> Option<mpsc::Receiver<String>> {
+    let ((output, lines), stop, rebuilder) =
+        (mpsc::channel(LINES_MAX), tasks.token(), rebuilder.clone());
+    let (query, saved) = (query.parse::<Query>().ok()?, rebuilder.saved_tails());
+    if query == Query::LostTail && !saved.is_empty() {
+        tasks.spawn("lost-tail", async move {
+            stop.run_until_cancelled(send_lost_tail(None, saved, output))
+                .await;
+        });
+        return Some(lines);
+    }
+    (query == Query::Acknowledge).then(|| {
+        tasks.spawn("acknowledge", async move {
+            let line = match rebuilder.acknowledge().await {
+                Ok(acknowledged) => Line::Acknowledged { acknowledged },
+                Err(error) => Line::Progress(Progress::Failed {
+                    why: error.to_string(),
+                    what_to_do: "Fix that and retry".to_owned(),
+                    elapsed_ms: 0,
+                }),
+            };
+            let _ = output.send(line.to_json()).await;
+        });
+        lines
+    })
+}
+
+/// Lists the `tails`, and the one in the cluster of `site`.
+async fn send_lost_tail(
+    site: Option<SiteHandle>,
+    mut tails: Vec<LostTail>,
+    output: mpsc::Sender<String>,
+) {
     let (mut revisions, mut keys) = (0, 0);
     let list = async {
-        let mut tail = site.lost_tail().await?;
-        while !output.is_closed()
-            && let Some(page) = tail.next().await?
-        {
-            for lost in page {
-                revisions += 1;
-                keys += lost.keys.len() as u64;
-                let _ = output.send(Line::Lost(lost).to_json()).await;
+        if let Some(site) = site {
+            tails.push(site.lost_tail().await?);
+        }
+        for mut tail in tails {
+            while !output.is_closed()
+                && let Some(page) = tail.next().await?
+            {
+                for lost in page {
+                    revisions += 1;
+                    keys += lost.keys.len() as u64;
+                    let _ = output.send(Line::Lost(lost).to_json()).await;
+                }
             }
         }
         Ok(())

@@ -59,6 +59,8 @@ pub struct NodeStatus {
     pub last_drill: Option<Record>,
     /// One message for each of the node's logins that etcd rejects.
     pub rejected_logins: Vec<String>,
+    /// The problems of the node's managed etcd members, a repair in progress, and lost writes to acknowledge.
+    pub repairs: Vec<String>,
     /// Topology records that this node has ignored.
     pub rejected_topology_records: Option<RejectedRecords>,
     /// The checks of the node's machine.
@@ -171,7 +173,7 @@ impl NodeStatus {
 
     /// The other problems, apart from those of the machine.
     pub(crate) fn own_problems(&self) -> Vec<String> {
-        let mut all = self.rejected_logins.clone();
+        let mut all = [&self.rejected_logins[..], &self.repairs].concat();
         if self.engine.home_has_leader {
             all.extend(member_problems("home", &self.engine.home));
         }

@@ -98,6 +98,10 @@ enum ConfigCommand {
 }
 
 fn main() -> ExitCode {
+    if let Err(error) = meridian_node::etcd::exec_if_child() {
+        show_error(&format!("cannot run etcd: {error}"));
+        return ExitCode::FAILURE;
+    }
     meridian_runtime::tls::install_provider();
     let Arguments {
         command,

@@ -20,6 +20,7 @@ use meridian_admin::{
     moves::{Failover, Line, Query, Switchover},
 };
 use meridian_conf::Conf;
+use meridian_node::etcd::{Kind, Origin};
 use meridian_runtime::TaskGroup;
 
 use crate::{
@@ -115,6 +116,9 @@ struct LostTail {
     /// Also write the list to this new file, one revision per line
     #[arg(long, value_name = "FILE")]
     export: Option<PathBuf>,
+    /// Take the writes that a repair has saved on this node out of its status, instead of listing them
+    #[arg(long, conflicts_with = "export")]
+    acknowledge: bool,
 }
 
 #[derive(Args)]
@@ -124,12 +128,16 @@ running, so that the count is exact. With --discard, it then fetches a new snaps
 and restores it, or prints the commands to do so. Restart etcd on the new data directory \
 afterwards. The old directory is never changed.
 
+With managed etcd, run it on one machine of the site, with only --config and --discard. The node there \
+replaces the data of all members. That is needed only if `meridian status` asks for it.
+
 Examples:
   # Show what would be discarded
   meridian move rebuild --config us.toml --member default=http://10.0.0.1:2380
   # Discard it and rebuild
   meridian move rebuild --config us.toml --member default=http://10.0.0.1:2380 \\
       --data-dir /var/lib/etcd-new --discard")]
+#[command(mut_arg("member", |member| member.required(false)))]
 struct Rebuild {
     #[command(flatten)]
     bootstrap: bootstrap::Options,
@@ -189,6 +197,15 @@ fn start_move(remote: &Remote<impl Args + Sync>, query: Query) -> Result<Exit> {
 }
 
 async fn lost_tail(Remote { args, admin }: &Remote<LostTail>) -> Result<Exit> {
+    if args.acknowledge {
+        let print = |line: &Line| {
+            if !line.is_failure() {
+                report(&line.to_string(), line);
+            }
+            Ok(())
+        };
+        return request(admin, &Query::Acknowledge, print).await;
+    }
     const EXPORT: &str = "cannot write the --export file";
     let file = args.export.as_deref().map(create_private).transpose();
     let mut file = file.context(EXPORT)?.map(BufWriter::new);
@@ -270,5 +287,14 @@ async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Ex
         show_note("Nothing was changed. Add --discard to continue.");
         return Ok(Exit::Failure);
     }
-    bootstrap::run(&options.bootstrap, conf, &target, tasks).await
+    let Some(etcd) = conf.etcd.as_ref().filter(|etcd| etcd.site.is_some()) else {
+        return bootstrap::run(&options.bootstrap, conf, &target, tasks).await;
+    };
+    if !options.bootstrap.dry_run {
+        meridian_node::etcd::found(&etcd.dir, Kind::Site, Origin::Rebuild)?;
+        show_note(
+            "The node replaces the site's data, unless it is the home or a working standby. Watch `meridian status`.",
+        );
+    }
+    Ok(Exit::Success)
 }

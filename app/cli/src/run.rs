@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
-use meridian_conf::Conf;
-use meridian_node::{Ports, systemd};
+use futures_util::future::OptionFuture;
+use meridian_conf::{Conf, Roles};
+use meridian_node::{Node, Ports, systemd};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 use crate::{
@@ -41,25 +42,33 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
 
 async fn run(conf: &Conf) -> Result<Exit> {
     let mut signals = Signals::listen()?;
-    let ports = Ports::open(conf)?;
+    let ports = (conf.roles != Roles::Witness).then(|| Ports::open(conf));
+    let ports = ports.transpose()?;
     let metrics = Metrics::install(&conf.node.name, &conf.node.region)?;
     let root = TaskGroup::root(conf.node.name.clone());
-    let node = meridian_node::Node::start(conf, ports, metrics, &root).await?;
+    let etcd = meridian_node::etcd::start(conf).await?;
+    let node = ports.map(|ports| Node::start(conf, ports, metrics, &root, &etcd));
+    let node = OptionFuture::from(node).await.transpose()?;
 
     let failed = tokio::select! {
         signal = signals.next() => {
             tracing::info!(signal, "shutting down; a second signal stops at once");
             false
         }
-        failure = root.failed() => {
+        failure = async { tokio::select! { one = root.failed() => one, one = etcd.failed() => one } } => {
             tracing::error!(%failure, "shutting down after a failure");
             true
         }
-        never = systemd::report_readiness(|| node.not_ready()) => match never {},
+        never = systemd::report_readiness(|| node.as_ref()?.not_ready()) => match never {},
     };
     systemd::report_stopping();
+    let stop = async {
+        let is_clean = OptionFuture::from(node.map(Node::stop)).await;
+        etcd.stop().await;
+        is_clean.unwrap_or(true)
+    };
     tokio::select! {
-        is_clean = node.stop() => {
+        is_clean = stop => {
             Ok(if failed || !is_clean { Exit::Failure } else { Exit::Success })
         }
         signal = signals.next() => {

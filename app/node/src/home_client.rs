@@ -61,6 +61,7 @@ impl HomeClient {
                     home,
                 })
             }
+            Roles::Witness => anyhow::bail!(crate::WITNESS),
             Roles::Region { link, uplink, .. } => {
                 let hubs = uplink.hubs.iter().map(ToString::to_string).collect();
                 Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open [link]")

@@ -5,6 +5,7 @@
 
 mod config;
 pub mod drill;
+pub mod etcd;
 mod frontends;
 mod history;
 mod home_client;
@@ -65,6 +66,8 @@ pub const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum staleness at which a node without `[gateway]` is ready.
 const READY_STALENESS: Duration = Duration::from_secs(10);
+
+const WITNESS: &str = "a witness has no connection to the home. Use another node's configuration";
 
 /// A node's bound listeners.
 pub struct Ports {
@@ -184,6 +187,7 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<Upstream> {
             };
             Upstream::from_site(site::start(conf, config, home, tasks).await?)
         }
+        Roles::Witness => anyhow::bail!(WITNESS),
         Roles::Region { link, uplink, .. } => {
             let config = NodeConfig {
                 me,
@@ -208,6 +212,7 @@ impl Node {
         ports: Ports,
         metrics: Metrics,
         root: &TaskGroup,
+        etcd: &Arc<etcd::ManagedEtcd>,
     ) -> Result<Self> {
         metrics::describe_metrics();
         let tasks = root.child("upstream");
@@ -216,14 +221,15 @@ impl Node {
             .roles
             .mirror()
             .map(|mirror| MirrorPlan::new(conf, mirror, &upstream, &tasks));
-        Self::start_with(conf, ports, (upstream, mirror.transpose()?), metrics, root)
+        let parts = (upstream, mirror.transpose()?, Some(etcd.clone()));
+        Self::start_with(conf, ports, parts, metrics, root)
     }
 
     /// Like [`Self::start`], but the caller provides the connection to the home and the mirror.
     pub fn start_with(
         conf: &Conf,
         ports: Ports,
-        (upstream, mirror): (Upstream, Option<MirrorPlan>),
+        (upstream, mirror, etcd): (Upstream, Option<MirrorPlan>, Option<Arc<etcd::ManagedEtcd>>),
         metrics: Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
@@ -269,6 +275,9 @@ impl Node {
             name: node_name(conf),
             frontends: frontends.collect::<Result<_>>()?,
             mirror: mirror.map(|plan| plan.start(&mirror_tasks)),
+            rebuilder: (etcd.as_ref())
+                .and_then(|etcd| etcd::start_repairs(conf, upstream.site(), etcd, &mirror_tasks)),
+            etcd,
             engine,
             limiter,
             upstream,
@@ -395,7 +404,7 @@ fn start_admin(
     actions.extend(
         site.and(node.upstream.site())
             .into_iter()
-            .flat_map(|site| moves::actions(site, tasks)),
+            .flat_map(|site| moves::actions(site, node.rebuilder.clone(), tasks)),
     );
     actions.extend(
         drill_file

@@ -11,7 +11,7 @@ use meridian_admin::{
     verification as lines,
 };
 use meridian_runtime::TaskGroup;
-use meridian_site::{Progress, Site, SiteHandle};
+use meridian_site::{Progress, Rebuilder, Site, SiteHandle};
 use tokio::sync::mpsc;
 
 use super::verification::{Verification, VerifyRequest};
@@ -24,9 +24,14 @@ const MOVE: &str = "move?";
 const VERIFY: &str = "verify?";
 
 /// Returns the actions behind `POST /move` and `POST /mirror/verify`, and lets the site's other hubs run them here.
-pub(crate) fn actions(site: &Arc<Site>, tasks: &TaskGroup) -> [(&'static str, Action); 2] {
+pub(crate) fn actions(
+    site: &Arc<Site>,
+    rebuilder: Option<Arc<Rebuilder>>,
+    tasks: &TaskGroup,
+) -> [(&'static str, Action); 2] {
     let commands = Commands {
         site: site.clone(),
+        rebuilder,
         tasks: tasks.clone(),
     };
     let server = commands.clone();
@@ -43,6 +48,7 @@ pub(crate) fn actions(site: &Arc<Site>, tasks: &TaskGroup) -> [(&'static str, Ac
 #[derive(Clone)]
 struct Commands {
     site: Arc<Site>,
+    rebuilder: Option<Arc<Rebuilder>>,
     tasks: TaskGroup,
 }
 
@@ -78,6 +84,11 @@ impl Commands {
     /// Runs a command on the elected hub. If the link fails, the output ends without its result line,
     /// which the client reports as an error.
     fn dispatch(&self, request: String) -> Result<Lines, String> {
+        if let Some((query, rebuilder)) = request.strip_prefix(MOVE).zip(self.rebuilder.as_ref())
+            && let Some(lines) = protocol::serve_saved(query, rebuilder, &self.tasks)
+        {
+            return Ok(lines);
+        }
         let Some(mut relayed) = self.site.relay_command(&request) else {
             return self.run_here(&request);
         };

@@ -18,7 +18,7 @@ use meridian_admin::{
 use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName};
 use meridian_engine::{Engine, Frontend};
 use meridian_runtime::{limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
-use meridian_site::{RecordStatus, Takeover};
+use meridian_site::{Rebuilder, RecordStatus, Takeover, managed::ManagedEtcd};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -35,6 +35,8 @@ pub(crate) struct Components {
     pub(crate) upstream: Upstream,
     pub(crate) frontends: Vec<(&'static str, Arc<dyn Frontend>)>,
     pub(crate) mirror: Option<RunningMirror>,
+    pub(crate) etcd: Option<Arc<ManagedEtcd>>,
+    pub(crate) rebuilder: Option<Arc<Rebuilder>>,
     /// The maximum staleness at which the node is ready.
     pub(crate) ready_staleness: Duration,
     pub(crate) started: Instant,
@@ -105,6 +107,9 @@ impl Components {
             mirror,
             takeover,
             rejected_logins: crate::config::rejected_logins(),
+            repairs: (self.etcd.iter().flat_map(|etcd| etcd.problems()))
+                .chain(self.rebuilder.iter().flat_map(|site| site.problems()))
+                .collect(),
             rejected_topology_records: self.engine.trust().rejected(),
             ..stored
         };

@@ -239,6 +239,63 @@ impl<'a, F: FileExt> Database<'a, F> {
 impl Database<'_> {
     /// Atomically creates or replaces a top-level bucket.
     pub(crate) fn put_bucket(mut self, name: &[u8], entries: Vec<Entry>) -> Result<()> {
+        let root = self.append_tree(LEAF_PAGE, entries)?;
+        self.set_bucket(name, root)
+    }
+
+    /// Atomically removes a top-level bucket's entries from the key `limit` on. Only the last leaf and the branches
+    /// are written again.
+    pub(crate) fn truncate_bucket(mut self, name: &[u8], limit: &[u8]) -> Result<()> {
+        let mut leaves = Vec::new();
+        let last = match self.bucket(name)?.ok_or(DAMAGED)? {
+            Bucket::Root(root) => {
+                self.find_leaves(child(Vec::new(), root), limit, DEPTH_MAX, &mut leaves)?;
+                Bucket::Root(number(&leaves.pop().ok_or(DAMAGED)?.value, 0, 8)?)
+            }
+            inline @ Bucket::Inline(_) => inline,
+        };
+        let mut entries = Vec::new();
+        self.for_each(&last, |entry| {
+            entries.extend((entry.key[..] < *limit).then_some(entry));
+            Ok(())
+        })?;
+        if leaves.is_empty() {
+            return self.put_bucket(name, entries);
+        }
+        let key = entries.first().ok_or(DAMAGED)?.key.clone();
+        leaves.push(child(key, self.append_page(LEAF_PAGE, &entries)?));
+        let root = self.append_tree(BRANCH_PAGE, leaves)?;
+        self.set_bucket(name, root)
+    }
+
+    /// Collects the leaves under a branch's `entry` whose first key is below `limit`.
+    fn find_leaves(
+        &self,
+        entry: Entry,
+        limit: &[u8],
+        depth: usize,
+        leaves: &mut Vec<Entry>,
+    ) -> Result<()> {
+        if depth == 0 || leaves.len() as u64 > self.meta.pages {
+            return Err(CYCLE);
+        }
+        let id = number(&entry.value, 0, 8)?;
+        if page_kind(&self.read(id, 0, Some(PAGE_HEADER_BYTES as u64))?)? == LEAF_PAGE {
+            leaves.push(entry);
+            return Ok(());
+        }
+        let page = self.read(id, 0, None)?;
+        for at in (0..element_count(&page)?).map(element_offset) {
+            let key = slice(&page, at + number(&page, at, 4)?, number(&page, at + 4, 4)?)?;
+            if key < limit {
+                let entry = child(key.to_vec(), number(&page, at + 8, 8)?);
+                self.find_leaves(entry, limit, depth - 1, leaves)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn set_bucket(mut self, name: &[u8], root: u64) -> Result<()> {
         let (mut buckets, mut sequence) = (Vec::new(), 0);
         self.for_each(&Bucket::Root(self.meta.root), |entry| {
             if entry.key == name {
@@ -248,13 +305,12 @@ impl Database<'_> {
             }
             Ok(())
         })?;
-        let root = self.append_tree(entries)?;
         buckets.push(Entry {
             is_bucket: true,
             key: name.to_vec(),
             value: [root, sequence].map(u64::to_le_bytes).concat(),
         });
-        self.meta.root = self.append_tree(buckets)?;
+        self.meta.root = self.append_tree(LEAF_PAGE, buckets)?;
         self.commit()
     }
 
@@ -268,34 +324,36 @@ impl Database<'_> {
         Ok(self.file.sync_data()?)
     }
 
-    /// Writes a tree from the leaves up, and returns its root page.
-    fn append_tree(&mut self, mut level: Vec<Entry>) -> Result<u64> {
+    /// Writes a tree from a level with pages of `kind` up, and returns its root page.
+    fn append_tree(&mut self, mut kind: u16, mut level: Vec<Entry>) -> Result<u64> {
         level.sort_by(|a, b| a.key.cmp(&b.key));
-        let mut kind = LEAF_PAGE;
         while self.count_fitting(&level) < level.len() {
             let (mut rest, mut parents) = (&level[..], Vec::new());
             while !rest.is_empty() {
                 let entries;
                 (entries, rest) = rest.split_at(self.count_fitting(rest));
-                parents.push(Entry {
-                    is_bucket: false,
-                    key: entries[0].key.clone(),
-                    value: self.append_page(kind, entries)?.to_le_bytes().to_vec(),
-                });
+                parents.push(child(
+                    entries[0].key.clone(),
+                    self.append_page(kind, entries)?,
+                ));
             }
             (level, kind) = (parents, BRANCH_PAGE);
         }
         self.append_page(kind, &level)
     }
 
-    /// Returns how many entries go into the next page: at least two, so that each level shrinks.
+    /// Returns how many entries go into the next page: at least two, and never all but one. bbolt panics when it
+    /// deletes from under a branch that has a single child.
     fn count_fitting(&self, entries: &[Entry]) -> usize {
         let mut bytes = PAGE_HEADER_BYTES;
         let fitting = entries.iter().take(ELEMENTS_MAX).take_while(|entry| {
             bytes += ELEMENT_BYTES + entry.key.len() + entry.value.len();
             bytes as u64 <= self.meta.page_bytes
         });
-        fitting.count().max(2).min(entries.len())
+        match fitting.count().max(2) {
+            count if count + 1 >= entries.len() => entries.len(),
+            count => count,
+        }
     }
 
     /// Returns the new page's id. The values of a branch's entries are the ids of its children.
@@ -409,6 +467,15 @@ impl FileExt for PagesWithoutKeys {
     }
 }
 
+/// The entry of a branch for the page `id`, which starts with `key`.
+fn child(key: Vec<u8>, id: u64) -> Entry {
+    Entry {
+        is_bucket: false,
+        key,
+        value: id.to_le_bytes().to_vec(),
+    }
+}
+
 fn slice(bytes: &[u8], at: u64, len: u64) -> Result<&[u8]> {
     bytes.get(at as usize..(at + len) as usize).ok_or(DAMAGED)
 }
@@ -459,7 +526,7 @@ mod tests {
                 ..Meta::default()
             };
             let mut database = Database { file: &file, meta };
-            database.meta.root = database.append_tree(Vec::new()).unwrap();
+            database.meta.root = database.append_tree(LEAF_PAGE, Vec::new()).unwrap();
             database
                 .put_bucket(b"key", entries(count).collect())
                 .unwrap();
@@ -485,6 +552,23 @@ mod tests {
             Ok(())
         })?;
         Ok(entries(count).eq(actual) && last? == entries(count).last().map(|entry| entry.key))
+    }
+
+    #[test]
+    fn truncated_bucket_has_exactly_the_earlier_entries() {
+        for (count, kept) in [
+            (9, 0),
+            (9, 4),
+            (900, 1),
+            (900, 118),
+            (900, 900),
+            (60_000, 41_234),
+        ] {
+            let (file, limit) = (Database::temporary(count), (kept as u64 * 7).to_be_bytes());
+            let database = Database::open(&file).unwrap();
+            database.truncate_bucket(b"key", &limit).unwrap();
+            assert!(is_intact(&file, kept).unwrap(), "{kept} of {count}");
+        }
     }
 
     #[test]
@@ -536,7 +620,9 @@ mod tests {
     fn uncommitted_pages_change_nothing() {
         let file = Database::temporary(3);
         let mut database = Database::open(&file).unwrap();
-        database.append_tree(entries(500).collect()).unwrap();
+        database
+            .append_tree(LEAF_PAGE, entries(500).collect())
+            .unwrap();
         assert!(is_intact(&file, 3).unwrap());
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The hold and the marker lease are written in one atomic edit, so the hold is never added twice.
 
-use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
+use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, path::Path};
 
 use aws_lc_rs::digest::{self, SHA256};
 use meridian_keyspace::{LeaseId, Revision};
@@ -48,6 +48,36 @@ pub(super) struct Contents {
 
 pub(super) fn inspect(path: &Path) -> Result<Contents> {
     Ok(read_contents(&File::open(path).map_err(io_error(path))?)?)
+}
+
+/// Returns the revision of the database file of a stopped member.
+pub fn database_revision(path: &Path) -> Result<Revision, BootstrapError> {
+    Ok(inspect(path)?.revision)
+}
+
+/// Removes the revisions from `base` on and the alarms, and adds the `revoked` leases with their TTLs.
+pub(super) fn cut(path: &Path, base: Revision, revoked: &[(LeaseId, i64)]) -> Result<()> {
+    let file = File::options().read(true).write(true).open(path);
+    let (file, limit) = (file.map_err(io_error(path))?, base.get().to_be_bytes());
+    Database::open(&file)?.truncate_bucket(b"key", &limit)?;
+    Database::open(&file)?.put_bucket(b"alarm", Vec::new())?;
+    let database = Database::open(&file)?;
+    let meta = database.bucket(b"meta")?;
+    let compaction = meta.map(|meta| database.get(&meta, b"scheduledCompactRev"));
+    let compaction = compaction.transpose()?.flatten();
+    if read_revision(&database)? != base.previous()
+        || compaction.is_some_and(|at| at.value[..] >= limit[..])
+    {
+        return Err(DatabaseError::Invalid("it has compacted the last common revision").into());
+    }
+    let mut leases = BTreeMap::new();
+    for (id, ttl) in revoked {
+        leases.insert(*id, standby_ttl(*ttl, Hold::EXTENDED));
+    }
+    for_each_lease(&database, |id, ttl| _ = leases.insert(id, ttl))?;
+    leases.retain(|id, _| !id.is_hub_election());
+    let entries = leases.into_iter().map(|(id, ttl)| lease_entry(id, ttl));
+    Ok(database.put_bucket(LEASE_BUCKET, entries.collect())?)
 }
 
 /// Reads an etcd database file, for `fuzz/`.

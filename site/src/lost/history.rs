@@ -103,6 +103,8 @@ pub enum LostTailError {
     TooLarge(PathBuf),
     #[error("{0} revisions are lost, but etcd compacted {1} of them before they were saved")]
     Incomplete(i64, i64),
+    #[error("lost revision {0} is not saved")]
+    NotSaved(i64),
     #[error("this site has not determined yet which region is the home")]
     NoTopology,
     #[error("the home has compacted this cluster's revision, so the two cannot be compared")]
@@ -114,7 +116,7 @@ impl LostTailError {
     pub fn fix(&self) -> &'static str {
         match self {
             Self::NotDiverged => "Run this against the hub of the former home",
-            Self::Foreign(_) | Self::Compacted(_) | Self::Incomplete(..) => {
+            Self::Foreign(_) | Self::Compacted(_) | Self::Incomplete(..) | Self::NotSaved(_) => {
                 "Read the current values with etcdctl, or take a snapshot, before `meridian move rebuild`"
             }
             Self::TooLarge(_) => "Run `meridian move lost-tail --export` before etcd compacts",
@@ -231,8 +233,12 @@ pub(crate) struct Cursor {
 impl Cursor {
     /// The start of the file for the tail from `base` on.
     pub(super) fn start(dir: &Path, base: Revision) -> Self {
+        Self::start_of(dir.join(format!("lost-tail-{base}.jsonl")), base)
+    }
+
+    pub(super) fn start_of(path: PathBuf, base: Revision) -> Self {
         Self {
-            path: dir.join(format!("lost-tail-{base}.jsonl")),
+            path,
             bytes: 0,
             next: base,
         }

@@ -175,11 +175,17 @@ pub(super) struct Region {
 impl Region {
     pub(super) fn start(
         RegionPorts { conf, ports }: RegionPorts,
-        home: (Upstream, Option<MirrorPlan>),
+        (upstream, mirror): (Upstream, Option<MirrorPlan>),
         metrics: &Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
-        let node = Node::start_with(&conf, ports, home, metrics.clone(), &root.child("region"))?;
+        let node = Node::start_with(
+            &conf,
+            ports,
+            (upstream, mirror, None),
+            metrics.clone(),
+            &root.child("region"),
+        )?;
         let admin = node
             .admin_address()
             .context("the admin port has no address")?;

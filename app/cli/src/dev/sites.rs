@@ -149,7 +149,8 @@ impl Demo {
         let conf = site.conf(hub)?;
         let ports = Ports::open(&conf)?;
         let root = TaskGroup::root(format!("tour-{}", site.region));
-        let node = Node::start(&conf, ports, self.metrics.clone(), &root).await?;
+        let etcd = meridian_node::etcd::start(&conf).await?;
+        let node = Node::start(&conf, ports, self.metrics.clone(), &root, &etcd).await?;
         site.hub = Some(node);
         Ok(())
     }
