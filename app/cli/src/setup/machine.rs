@@ -407,11 +407,16 @@ impl Plan {
         } = self.machine;
         let at = |port| SocketAddr::new(listen, port);
         let (mut tcp, mut udp) = (
-            vec![("--admin-port", admin_address(&self.machine, options))],
-            vec![at(port + 1)],
+            Vec::new(),
+            Vec::from_iter((role == Role::Site).then_some(at(port))),
         );
-        tcp.extend((role != Role::Witness).then_some(("--client-port", at(client_port))));
-        udp.extend((role == Role::Site).then_some(at(port)));
+        if role != Role::Witness {
+            tcp = vec![
+                ("--admin-port", admin_address(&self.machine, options)),
+                ("--client-port", at(client_port)),
+            ];
+            udp.push(at(port + 1));
+        }
         let offsets: &[u16] = match role {
             Role::Site => &[0, 2, 3, 4, 5],
             Role::Witness => &[4, 5],
