@@ -41,7 +41,7 @@ page() {
 
 # A machine is a directory and a loopback address. These functions stand in for its host name, its address, its
 # service manager, and for pasting the next token.
-declare -A address pid
+declare -A address=() pid=()
 on() {
     machine=$1
     : "${address[$1]:=127.0.$((${#address[@]} + 1)).1}"
@@ -141,6 +141,7 @@ adopt() {
 
     # A client writes from the start of the first gateway until just before it leaves.
     write() {
+        local count=0
         eventually prints data client https://127.0.1.1:2379 us-1/ca.crt --user root:secret get old
         until [ -e stop ]; do
             client https://127.0.1.1:2379 us-1/ca.crt --user root:secret put "new/$((++count))" x >/dev/null

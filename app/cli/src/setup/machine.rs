@@ -34,6 +34,7 @@ const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOCK_SKEW_MAX_MS: i64 = 60_000;
 
 #[derive(Args)]
+#[group(skip)]
 pub(crate) struct Init {
     /// This machine's region
     #[arg(long, value_parser = name)]
@@ -52,6 +53,7 @@ pub(crate) struct Init {
 }
 
 #[derive(Args)]
+#[group(skip)]
 pub(crate) struct Join {
     /// A token from `meridian token`, or - to read it from standard input
     #[arg(env = "MERIDIAN_TOKEN", hide_env_values = true)]

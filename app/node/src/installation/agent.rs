@@ -9,6 +9,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use futures_util::future::join_all;
 use meridian_conf::{ClientTls, Cluster, Conf, Link};
+use meridian_etcd_client::{RemoteConfig, RemoteHome};
 use meridian_runtime::{TaskGroup, unix_secs};
 use tokio::{
     sync::watch,
@@ -25,9 +26,9 @@ use super::{
 };
 use crate::{
     Node, Upstream,
+    config::remote_config,
     etcd::{self, ManagedEtcd},
     site,
-    standby::connect_cluster,
 };
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -290,14 +291,24 @@ async fn enable_arbiter(server: Option<&Server>, conf: &Conf, record: &Record, t
         tls,
         peers: None,
     };
+    // Dropping the guard closes the connections.
+    let tasks = tasks.child("new-arbiter");
+    let _stop = tasks.token().drop_guard();
+    let connect = || {
+        anyhow::Ok(RemoteHome::connect(
+            RemoteConfig {
+                connections: 1,
+                ..remote_config(&arbiter)?
+            },
+            &tasks,
+        )?)
+    };
+    let arbiter = match connect() {
+        Ok(arbiter) => meridian_home::cluster::Cluster::new(arbiter, None),
+        Err(error) => return tracing::error!("cannot connect to the arbiter: {error:#}"),
+    };
     let attempt = async || {
-        let tasks = tasks.child("new-arbiter");
-        let _stop = tasks.token().drop_guard();
-        let members = timeout(
-            CHECK_INTERVAL,
-            connect_cluster(&arbiter, &tasks)?.cluster.members(),
-        )
-        .await??;
+        let members = timeout(CHECK_INTERVAL, arbiter.members()).await??;
         let voters = members.iter().filter(|member| !member.is_learner).count();
         anyhow::ensure!(voters >= 3, "it has {voters} of 3 members");
         let enable = |record: &mut Record| {

@@ -328,6 +328,11 @@ impl Record {
                 }
             }
             self.fill_arbiter(&old.key);
+            if old.state.founds_arbiter && !self.has_arbiter {
+                let next = self.machines.iter_mut().find(|next| next.state.in_arbiter);
+                next.into_iter()
+                    .for_each(|next| next.state.founds_arbiter = true);
+            }
             self.removed.push(old);
             self.removed
                 .drain(..self.removed.len().saturating_sub(REMOVED_MAX));
@@ -487,6 +492,7 @@ mod tests {
             join(record, "ap", "a", Role::Witness),
             ["us/a", "eu/a", "ap/a"]
         );
+        record.has_arbiter = true;
         record.remove("us/a", Some("us"), false).unwrap();
         assert_eq!(
             join(record, "af", "a", Role::Site),
