@@ -57,6 +57,9 @@ tables! {
         /// Locks out clients that connect directly to etcd while this cluster is not the home. The hub grants and
         /// revokes the permissions of their etcd role, `meridian-direct`.
         lockout: bool = or(false, boolean()),
+        /// Lets the elected hub compact and defragment this site's etcd and clear its NOSPACE alarm, so that history
+        /// never fills the quota.
+        maintenance: bool = or(false, boolean()),
         /// How long a switchover may pause writes before it is rolled back.
         max_pause: Duration = or("5s", duration("500ms", "1m")),
         /// How long the home's hub waits at start for the other sites to report whether the home has moved.

@@ -131,6 +131,15 @@ groups:
           summary: "No standby may take over from {{ $labels.region }} automatically"
           runbook_url: docs/runbook.md#meridiannostandbyinsync
 
+      - alert: MeridianFailoverPaused
+        expr: max by (installation) (meridian_failover_paused_seconds) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Automatic failover and repair are still paused"
+          runbook_url: docs/runbook.md#meridianfailoverpaused
+
       - alert: MeridianSynchronousModeSuspended
         expr: meridian_synchronous_mode_active == 0
         for: 1m

@@ -12,7 +12,7 @@ pub(crate) use self::machine::{Claim, Heartbeat};
 use self::machine::{Machine, Record, Request, Response};
 use crate::{
     authority::{Policy, TenureHandle},
-    config::{FailoverConfig, SiteConfig, Timeouts, with_drift},
+    config::{ARBITER_PREFIX, FailoverConfig, SiteConfig, Timeouts, with_drift},
     gate::load::ClusterLoad,
     peers::encode,
 };
@@ -29,9 +29,6 @@ use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
-
-/// The prefix of the arbiter's key. The cluster id follows, so that installations can share an arbiter.
-const KEY_PREFIX: &str = "meridian/v1/arbiter/";
 
 /// How long one member of a cluster may take before the others get the same request. It may be frozen.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
@@ -187,7 +184,7 @@ impl ArbiterClient {
                 continue;
             };
             let was_read = matches!(request, Request::Read);
-            let key = format!("{KEY_PREFIX}{cluster_id:x}");
+            let key = format!("{ARBITER_PREFIX}{cluster_id:x}");
             let result = timeout(self.request_timeout(), self.send(&key, &request, member)).await;
             let result = result.unwrap_or_else(|_| Err("the request timed out".to_owned()));
             member = result.as_ref().ok().map(|(member, _)| *member);
@@ -354,14 +351,14 @@ impl ArbiterClient {
         position: impl Fn(&str) -> Revision,
         is_intact: impl Fn() -> bool,
     ) {
-        let key = Bytes::from_static(KEY_PREFIX.as_bytes());
+        let key = Bytes::from_static(ARBITER_PREFIX.as_bytes());
         let probe = guarded_step(
             key.clone(),
             Revision::new(i64::MAX),
             WriteOp::Delete { key },
         );
         let (probe, mut member, mut shedding) = (&probe, None::<usize>, None);
-        let is_busy = || self.update(|machine, now| machine.handle_busy(now));
+        let is_busy = || self.note_busy();
         loop {
             sleep(self.timeouts.arbiter_interval).await;
             if self.state.lock().machine.home_epoch().is_none() || !is_intact() {
@@ -384,6 +381,11 @@ impl ArbiterClient {
                 });
             }
         }
+    }
+
+    /// Counts the site's etcd as healthy, although work that is expected to end blocks it.
+    pub(crate) fn note_busy(&self) {
+        self.update(Machine::handle_busy);
     }
 
     pub(crate) fn should_take_over(&self) -> bool {

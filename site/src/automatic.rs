@@ -10,7 +10,7 @@ use crate::{
     arbiter::Claim,
     context::{Context, Input},
     machine::Event,
-    peers,
+    pausing, peers,
     progress::{Move, MoveKind, Refusal, refuse},
 };
 
@@ -65,7 +65,8 @@ async fn has_running_hub(cx: &Context, region: String) -> bool {
 async fn fail_over_when_due(cx: &Context) {
     loop {
         sleep(cx.parts.config.timeouts.arbiter_retry).await;
-        if !cx.arbiter.should_take_over() || cx.arbiter.is_claiming() {
+        if !cx.arbiter.should_take_over() || cx.arbiter.is_claiming() || cx.parts.pause.is_paused()
+        {
             *cx.failover_problem.lock() = None;
             continue;
         }
@@ -81,7 +82,21 @@ async fn fail_over_when_due(cx: &Context) {
 
 async fn fail_over(cx: &Context) -> Result<(), Refusal> {
     let (mut report, _) = Move::new(MoveKind::Failover, &cx.parts.config.region);
-    let revision = crate::takeover::check_automatic(cx).await?;
+    let (revision, exchanged) = tokio::join!(
+        crate::takeover::check_automatic(cx),
+        pausing::exchange_with_arbiter(&cx.parts)
+    );
+    let revision = revision?;
+    if let Err(error) = exchanged {
+        return refuse(
+            format!("cannot read from the arbiter whether failover is paused: {error}"),
+            "Check the cluster in move.arbiter",
+        );
+    }
+    // An operator's command may have started during the checks.
+    if cx.parts.pause.is_paused() || cx.arbiter.is_claiming() {
+        return Ok(());
+    }
     report.report_claim("automatic failover: the home's lease has expired");
     claim(cx, &mut report, Claim::Automatic(revision)).await?;
     report.start_timers(Duration::ZERO);

@@ -6,6 +6,9 @@ use meridian_etcd_client::SEND_DELAY_MAX;
 use meridian_home::Durability;
 use meridian_revlog::topology::Trust;
 
+/// The prefix of the keys at the arbiter. The cluster id follows, so that installations can share an arbiter.
+pub(crate) const ARBITER_PREFIX: &str = "meridian/v1/arbiter/";
+
 /// The configuration of a site.
 #[derive(Clone, Debug)]
 pub struct SiteConfig {
@@ -23,6 +26,8 @@ pub struct SiteConfig {
 
     /// Whether to lock direct clients out while the site is not the home.
     pub lockout: bool,
+    /// Whether the elected hub compacts and defragments the site's etcd, and clears its NOSPACE alarm.
+    pub maintenance: bool,
     /// Automatic failover and synchronous mode.
     pub failover: FailoverConfig,
     /// The timeouts.
@@ -42,6 +47,7 @@ impl SiteConfig {
             state_dir: None,
 
             lockout: false,
+            maintenance: false,
             failover: FailoverConfig::default(),
             timeouts: Timeouts::default(),
             trust,

@@ -127,8 +127,8 @@ impl Findings {
         self.ahead.iter().map(|region| match self.blocking.as_ref() == Some(region) {
             true => format!(
                 "this site's etcd has lost revisions that {region} has stored, so it does not serve. Let {region} take over, \
-                 with `meridian move failover` unless it does so by itself. To keep this site's data instead, empty {region}'s \
-                 etcd and restart its hubs"
+                 with `meridian move failover` unless it does so by itself. To keep this site's data instead, run \
+                 `meridian move adopt`"
             ),
             false => format!(
                 "this site's etcd has lost revisions that only {region} has, and has continued without them. Save a snapshot \

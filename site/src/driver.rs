@@ -252,9 +252,13 @@ impl Driver {
             MoveKind::Switchover => (Stage::Leading, Event::Switchover { to, id }),
             MoveKind::Failover => (
                 Stage::Following,
-                checked.claimed_epoch.map_or(Event::Failover, |epoch| {
-                    Event::Claimed(epoch, self.cx.arbiter.is_synchronous_claim(epoch))
-                }),
+                match (checked.shared_revision, checked.claimed_epoch) {
+                    (Some(shared), claimed) => Event::Adopt(shared, claimed),
+                    (None, None) => Event::Failover,
+                    (None, Some(epoch)) => {
+                        Event::Claimed(epoch, self.cx.arbiter.is_synchronous_claim(epoch))
+                    }
+                },
             ),
         };
         if self.active_move().is_some() || self.machine.stage() != required {
@@ -305,7 +309,7 @@ impl Driver {
         let (state, epoch) = (self.cx.state.clone(), record.epoch);
         self.cx.tasks.spawn("persist", async move {
             if let Err(error) = state
-                .update(move |state| state.promoted_epoch = epoch)
+                .update(move |state| (state.promoted_epoch, state.mismatch) = (epoch, None))
                 .await
             {
                 tracing::warn!(%error, "cannot update the state file");

@@ -15,6 +15,7 @@ use tokio::{
 };
 
 use crate::{
+    adopt,
     arbiter::{self},
     authority::TenureHandle,
     automatic, checks,
@@ -23,7 +24,7 @@ use crate::{
     loss::AcceptedLoss,
     lost::{LostTail, history::LostTailError},
     machine::Stage,
-    monitor,
+    maintenance, monitor,
     parts::Parts,
     peers::{self, Request},
     progress::{Move, MoveKind, Progress, Refusal},
@@ -54,6 +55,8 @@ pub enum MoveRequest {
         /// Proceed although the home responds, or a verification has found differences.
         force: bool,
     },
+    /// Make this site's cluster, which was restored from a backup, the home.
+    Adopt,
 }
 
 /// The driver of a site, on its elected hub.
@@ -146,6 +149,11 @@ impl SiteHandle {
                 checks::count_direct_writes(cx.clone()).boxed(),
             ),
             ("users", &cx.copy_tasks, users::run(cx.clone()).boxed()),
+            (
+                "maintenance",
+                &cx.copy_tasks,
+                maintenance::run(cx.clone()).boxed(),
+            ),
             ("driver", &cx.tasks, driver.run(receiver).boxed()),
             ("history", &cx.copy_tasks, history::run(cx.clone()).boxed()),
             (
@@ -181,7 +189,9 @@ impl SiteHandle {
         let cx = self.cx.clone();
         let (mut report, progress) = match &request {
             MoveRequest::Switchover { to, .. } => Move::new(MoveKind::Switchover, to),
-            MoveRequest::Failover { .. } => Move::new(MoveKind::Failover, &cx.parts.config.region),
+            MoveRequest::Failover { .. } | MoveRequest::Adopt => {
+                Move::new(MoveKind::Failover, &cx.parts.config.region)
+            }
         };
         self.cx.spawn("move", async move {
             let (mut pause, epoch) = (None, cx.arbiter.highest_epoch());
@@ -198,6 +208,7 @@ impl SiteHandle {
                 MoveRequest::Failover { accept_loss, force } => {
                     checks::failover(&cx, &mut report, accept_loss, force, dry_run).await
                 }
+                MoveRequest::Adopt => adopt::check(&cx, &mut report).await,
             };
             if let Err(Refusal { reason, fix }) = checked {
                 return report.fail(format!("refused: {reason}"), fix);
@@ -211,6 +222,10 @@ impl SiteHandle {
                 // An error is ignored here: if etcd does not respond, writing the fence fails too.
                 let _ = record::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
                 cx.parts.gate.expect_pause(pause);
+            } else if report.shared_revision.is_some() {
+                if let Err(Refusal { reason, fix }) = adopt::prepare(&cx, &mut report).await {
+                    return report.fail(reason, fix);
+                }
             } else if cx.parts.config.failover.has_arbiter {
                 report.report_claim("waiting for the arbiter, and for the home's lease to expire");
                 if let Err(Refusal { reason, fix }) =
@@ -253,6 +268,12 @@ impl SiteHandle {
                 cx.role().record().filter(|record| record.home == region)?;
                 cx.arbiter.expect_restart();
                 Some(peers::encode(&()))
+            }
+            Request::Pause(setting) => {
+                cx.parts.config.sites.get(region)?;
+                let later = cx.parts.pause.merge(setting);
+                cx.parts.pause.save().await.ok()?;
+                Some(peers::encode(&later))
             }
             Request::Health => Some(peers::encode(&cx.health())),
             Request::Users(update) if users::is_from_home(cx, region, update.epoch) => {

@@ -22,6 +22,7 @@ macro_rules! planted {
     };
 }
 
+mod adopt;
 mod arbiter;
 mod authority;
 mod automatic;
@@ -42,9 +43,12 @@ mod logins;
 mod loss;
 mod lost;
 mod machine;
+mod maintenance;
 mod metrics;
 mod monitor;
 mod parts;
+mod pause;
+mod pausing;
 mod peers;
 mod progress;
 mod record;

@@ -93,7 +93,11 @@ pub(crate) enum Event {
     Failover,
     /// A failover to which the arbiter has granted this epoch, and whether it keeps all that clients have seen.
     Claimed(Epoch, bool),
-    /// The arbiter has recorded another home with this epoch, whose topology record has not arrived.
+    /// The cluster was restored, and has the original history up to this revision. With an arbiter, it has been
+    /// granted this epoch.
+    Adopt(Revision, Option<Epoch>),
+    /// The arbiter has recorded another home with this epoch, whose topology record has not arrived. A home also
+    /// steps down this way before it adopts its restored cluster.
     Superseded(Epoch),
 }
 
@@ -180,6 +184,8 @@ enum Takeover {
     Failover,
     /// See [`Event::Claimed`].
     Claimed(Epoch, bool),
+    /// See [`Event::Adopt`].
+    Adopt(Revision, Option<Epoch>),
 }
 
 #[derive(Clone, Debug)]
@@ -208,6 +214,9 @@ pub(crate) struct Machine {
 
 /// The revision of a new cluster.
 const EMPTY_REVISION: Revision = Revision::new(1);
+
+/// Without an arbiter, an adopted cluster skips the epochs of about nine failovers that its site may have missed.
+const UNSEEN_EPOCHS: u64 = 90_000;
 
 impl Machine {
     pub(crate) fn new(config: MachineConfig) -> Self {
@@ -348,6 +357,9 @@ impl Machine {
             (State::Following, Event::Failover) => self.start_takeover(Takeover::Failover),
             (State::Following, Event::Claimed(epoch, synchronous)) => {
                 self.start_takeover(Takeover::Claimed(epoch, synchronous))
+            }
+            (State::Following, Event::Adopt(shared, claimed)) => {
+                self.start_takeover(Takeover::Adopt(shared, claimed))
             }
             (State::Leading, Event::Superseded(epoch)) if epoch > self.epoch => {
                 self.epoch = epoch;
@@ -693,7 +705,7 @@ impl Machine {
         };
         let (region, is_current) = (&self.config.region, record.epoch >= self.epoch);
         // An earlier attempt with an unknown outcome was applied after all.
-        if is_current && record.leads(region) {
+        if is_current && record.leads(region) && !matches!(cause, Takeover::Adopt(..)) {
             return self.decide();
         }
         let is_lossless = is_current
@@ -708,12 +720,19 @@ impl Machine {
         let base = self.revision.next();
         let next = match cause {
             // Another site has since claimed a later epoch, or the claimed epoch is already in use.
-            Takeover::Claimed(epoch, _) if epoch < above || epoch == record.epoch => {
+            Takeover::Claimed(epoch, _) | Takeover::Adopt(_, Some(epoch))
+                if epoch < above || epoch == record.epoch =>
+            {
                 return self.follow();
             }
             Takeover::Claimed(epoch, synchronous) => record
                 .successor_at(epoch, region, base, true)
                 .with_synchronous(synchronous),
+            Takeover::Adopt(shared, claimed) => {
+                let unseen = Epoch::new(above.get() + UNSEEN_EPOCHS);
+                let epoch = claimed.unwrap_or(record.claimable_epoch(unseen, region));
+                record.restored_at(epoch, region, shared, base)
+            }
             Takeover::ByRecord | Takeover::Failover => {
                 record.successor_above(above, region, base, !is_lossless)
             }

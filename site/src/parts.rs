@@ -18,6 +18,7 @@ use crate::{
     config::SiteConfig,
     gate::{Gate, Uplink, users::UserLayer},
     log::ClusterLog,
+    pause::Pause,
     standbys::Standbys,
     user_state::UserState,
 };
@@ -84,6 +85,7 @@ pub(crate) struct Parts {
     pub(crate) audit: Arc<WriteAudit>,
     pub(crate) users: Arc<UserState>,
     pub(crate) gate: Arc<Gate>,
+    pub(crate) pause: Pause,
 }
 
 impl Parts {
@@ -147,6 +149,7 @@ impl Parts {
             threads.clients.clone(),
         );
         Ok(Arc::new(Self {
+            pause: Pause::open(config.state_dir.as_deref()),
             config,
             clusters,
             threads,

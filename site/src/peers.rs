@@ -13,6 +13,7 @@ use crate::{
     arbiter::Heartbeat,
     health::SiteHealth,
     logins::{Batch, Cursor},
+    pause::Setting,
     user_state::Update,
 };
 
@@ -31,6 +32,8 @@ pub(crate) enum Request {
     },
     /// The home's hub is shutting down, and is probably being restarted. The response is empty.
     Stopping,
+    /// The response is the later of this setting and the site's.
+    Pause(Setting),
     /// The response is a [`SiteHealth`].
     Health,
     /// The response is whether the site's cluster has these users.

@@ -152,6 +152,8 @@ pub(crate) struct Move {
     pub(crate) failure: Option<String>,
     /// The epoch that the arbiter has granted to a failover.
     pub(crate) claimed_epoch: Option<Epoch>,
+    /// If a restored cluster is being adopted, the revision up to which it has the original history.
+    pub(crate) shared_revision: Option<Revision>,
     requested: Instant,
     paused_since: Option<Instant>,
     output: mpsc::Sender<Progress>,
@@ -175,6 +177,7 @@ impl Move {
             deadline: now,
             failure: None,
             claimed_epoch: None,
+            shared_revision: None,
             requested: now,
             paused_since: None,
             output,

@@ -19,6 +19,7 @@ use tokio::{
 use crate::{
     handle::SiteHandle,
     parts::Parts,
+    pause::Setting,
     shared_state::{StateCopy, StateDir},
     status::{ElectionRole, ElectionStatus, SiteStatus},
 };
@@ -53,6 +54,8 @@ struct Report {
     /// Present while the hub is elected.
     site: Option<SiteStatus>,
     reach: Reach,
+    #[serde(default)]
+    pause: Setting,
     /// A copy of the elected hub's state directory, sent when the directory has changed.
     state: Option<StateCopy>,
 }
@@ -294,6 +297,7 @@ impl Siblings {
                 let name = sibling.name();
                 self.conflict.send_replace(Some(format!("site {} already has a hub {} at {address}. Give each hub its own node.name and certificate", name.region, name.name)));
             }
+            self.parts.pause.merge(report.pause);
             unsaved = report
                 .state
                 .take()
@@ -374,6 +378,7 @@ impl Reporter {
                     hub,
                     site: driver.map(|driver| driver.status()),
                     reach: parts.hub.reach(),
+                    pause: parts.pause.get(),
                     state,
                 };
                 return serde_json::to_string(&report).unwrap_or_default();

@@ -26,7 +26,9 @@ use crate::{
     handle::SiteHandle,
     log::SiteLog,
     parts::{Clusters, Parts, Threads},
+    pausing,
     peers::{self, Request},
+    progress::Progress,
     shared_state::StateDir,
     siblings::{self, Siblings},
     state::StateError,
@@ -36,6 +38,8 @@ use crate::{
 
 /// Time for the driver to stop, and for the hub to leave its release token.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
+
+const PAUSED: &str = "automatic failover and repair are paused. Run `meridian move resume` when the maintenance is over";
 
 /// Runs an operator's command on this hub, and returns the lines of its output.
 pub type CommandHandler = Box<dyn Fn(&str) -> mpsc::Receiver<String> + Send + Sync>;
@@ -123,6 +127,8 @@ impl Site {
                 .connect(recorded.unwrap_or_default())
                 .await
                 .map_err(StartError::Duplicate)?;
+            // The connections to the arbiter belong to these threads.
+            (threads.authority).spawn_until_stopped("pause", pausing::run(parts.clone()));
         }
         tracing::info!(listen = %parts.hub.local_addr(), "hub started");
         let supervisor = Supervisor::new(
@@ -224,9 +230,22 @@ impl Site {
                 }
             });
         status.problems.extend(self.siblings.problems());
+        status.paused_seconds = self.parts.pause.seconds();
+        (status.problems).extend(status.paused_seconds.map(|_| PAUSED.to_owned()));
         status.election = self.siblings.status();
         status.etcd = self.parts.clusters.clients.describe();
         status
+    }
+
+    /// Whether an operator has paused automatic failover and repair.
+    pub fn is_paused(&self) -> bool {
+        self.parts.pause.is_paused()
+    }
+
+    /// Pauses or resumes automatic failover and repair at all sites. This hub need not be elected, and no site's etcd
+    /// needs to run.
+    pub async fn set_paused(&self, is_paused: bool) -> Progress {
+        pausing::command(&self.parts, is_paused).await
     }
 
     /// Why no driver may be running.
@@ -301,9 +320,8 @@ impl SiteService for Site {
     }
 
     async fn respond(&self, region: &str, request: Bytes) -> Option<Bytes> {
-        self.driver()?
-            .respond(region, serde_json::from_slice(&request).ok()?)
-            .await
+        let request = serde_json::from_slice(&request).ok()?;
+        self.driver()?.respond(region, request).await
     }
 
     fn respond_to_sibling(self: Arc<Self>, request: &str) -> BoxStream<'static, String> {

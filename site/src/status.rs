@@ -54,6 +54,8 @@ pub struct SiteStatus {
     pub direct_writes: usize,
     /// On the home, the standby that has revisions which the home has lost. The home then does not serve.
     pub behind_standby: Option<String>,
+    /// For how long an operator has paused automatic failover and repair.
+    pub paused_seconds: Option<u64>,
     /// What currently blocks the site.
     pub problem: Option<String>,
     /// What is wrong with the site, including `problem` but not what the fields above show.
@@ -158,6 +160,7 @@ impl SiteStatus {
                 direct_writes
             },
             behind_standby,
+            paused_seconds: cx.parts.pause.seconds(),
             problem: problem.or(cx.lockout.problem()),
             ..Self::default()
         };
@@ -199,8 +202,8 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
             .is_none_or(|record| record.epoch < site.epoch);
         if is_outdated && site.home.as_ref() == Some(&site.region) {
             problems.push(
-                "this site should be the home, but its etcd is older than its last move. Restore a newer backup, or \
-                 run `meridian move failover` at another site".to_owned(),
+                "this site should be the home, but its etcd is older than its last move. To keep this data, run \
+                 `meridian move adopt`. Otherwise run `meridian move failover` at another site".to_owned(),
             );
         }
     }

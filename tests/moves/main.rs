@@ -18,6 +18,7 @@ mod leases;
 mod load;
 mod monitoring;
 mod overview;
+mod restore;
 mod safety;
 mod switchover;
 mod synchronous;

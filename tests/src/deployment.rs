@@ -571,6 +571,35 @@ impl Deployment {
         }))
     }
 
+    /// Saves a snapshot of a site's etcd, in place of the previous one.
+    pub fn back_up(&self, region: usize) -> Result<()> {
+        let mut command = clean_command(&Release::newest()?.etcd.with_file_name("etcdctl"));
+        command.args([
+            "snapshot",
+            "save",
+            "--endpoints",
+            &self.url(region, Component::Etcd),
+        ]);
+        let output = command.arg(self.dir().join("backup.db")).output()?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(())
+    }
+
+    /// Restarts a site's etcd from that snapshot, which is restored with `flags`.
+    pub fn restore(&mut self, region: usize, flags: &[&str]) -> Result<()> {
+        let member = self.clusters[region].clone();
+        self.server(region, Component::Etcd).kill();
+        fs::remove_dir_all(&member.data_dir)?;
+        let output = clean_command(&Release::newest()?.restore_tool())
+            .args(["snapshot", "restore"])
+            .arg(self.dir().join("backup.db"))
+            .args(member.bootstrap_flags(std::slice::from_ref(&member)))
+            .args(flags)
+            .output()?;
+        ensure!(output.status.success(), "{output:?}");
+        self.server(region, Component::Etcd).start()
+    }
+
     /// Rebuilds a site as the runbook describes. Its hubs keep running.
     async fn rebuild(&mut self, region: usize) -> Result<()> {
         let (member, scratch) = (

@@ -1,13 +1,13 @@
 //! `POST /move` on the admin port: the query, and the JSON lines of the response.
 #![allow(missing_docs, reason = "documented only where the name is not enough")]
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
 use meridian_runtime::TaskGroup;
 use meridian_site::{
-    AcceptedLoss, Blob, LostRevision, LostTailError, MoveRequest, Progress, SiteHandle,
+    AcceptedLoss, Blob, LostRevision, LostTailError, MoveRequest, Progress, Site, SiteHandle,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -57,6 +57,11 @@ pub enum Query {
     Switchover(Switchover),
     Failover(Failover),
     LostTail,
+    /// `pause` if true, and otherwise `resume`.
+    Pause(bool),
+    Adopt {
+        dry_run: bool,
+    },
 }
 
 impl FromStr for Query {
@@ -87,8 +92,12 @@ impl FromStr for Query {
             "switchover" => Ok(Self::Switchover(switchover)),
             "failover" => Ok(Self::Failover(failover)),
             "lost-tail" => Ok(Self::LostTail),
+            "pause" | "resume" if !failover.dry_run => Ok(Self::Pause(command == "pause")),
+            "adopt" => Ok(Self::Adopt {
+                dry_run: failover.dry_run,
+            }),
             other => Err(format!(
-                "{other:?} is not switchover, failover or lost-tail"
+                "{other:?} is not switchover, failover, adopt, pause, resume or lost-tail"
             )),
         }
     }
@@ -115,6 +124,10 @@ impl fmt::Display for Query {
                 [("force", args.force), ("dry_run", args.dry_run)]
             }
             Self::LostTail => return f.write_str("lost-tail"),
+            Self::Pause(true) => return f.write_str("pause"),
+            Self::Pause(false) => return f.write_str("resume"),
+            Self::Adopt { dry_run: true } => return f.write_str("adopt&dry_run"),
+            Self::Adopt { dry_run: false } => return f.write_str("adopt"),
         };
         let mut set = flags.iter().filter(|(_, is_set)| *is_set);
         set.try_for_each(|(name, _)| write!(f, "&{name}"))
@@ -231,34 +244,54 @@ fn quoted(Blob(bytes): &Blob) -> String {
     }
 }
 
+/// Returns the driver of an elected hub, or why there is none.
+pub fn driver(hub: &Site) -> Result<SiteHandle, String> {
+    hub.driver().ok_or_else(|| {
+        let problem = hub.why_undetermined();
+        format!("this site's role is not determined yet: {problem}")
+    })
+}
+
 /// Handles a query at a site's hub, and returns the lines of the response.
 pub fn serve(
     query: &str,
-    site: &SiteHandle,
+    hub: &Arc<Site>,
     tasks: &TaskGroup,
 ) -> Result<mpsc::Receiver<String>, String> {
     let (output, lines) = mpsc::channel(LINES_MAX);
     let mut progress = match query.parse()? {
+        Query::Pause(_) if hub.config().is_alone() => {
+            return Err("this hub has no [move], so nothing is automatic".to_owned());
+        }
+        Query::Pause(is_paused) => {
+            let hub = hub.clone();
+            tasks.spawn("pause", async move {
+                let outcome = Line::Progress(hub.set_paused(is_paused).await);
+                let _ = output.send(outcome.to_json()).await;
+            });
+            return Ok(lines);
+        }
+        Query::Adopt { dry_run } => driver(hub)?.start_move(MoveRequest::Adopt, dry_run),
         Query::Switchover(args) => {
             let request = MoveRequest::Switchover {
                 to: args.to,
                 max_pause: args.max_pause,
                 allow_direct_writes: args.allow_direct_writes,
             };
-            site.start_move(request, args.dry_run)
+            driver(hub)?.start_move(request, args.dry_run)
         }
         Query::Failover(args) => {
-            let (here, to) = (site.status().region, args.to);
-            if to != here {
+            let (here, to) = (&hub.config().region, args.to);
+            if to != *here {
                 return Err(format!(
                     "this hub is in {here}. Point --admin at {to}'s hub"
                 ));
             }
             let (accept_loss, force) = (args.accept_loss, args.force);
-            site.start_move(MoveRequest::Failover { accept_loss, force }, args.dry_run)
+            driver(hub)?.start_move(MoveRequest::Failover { accept_loss, force }, args.dry_run)
         }
         Query::LostTail => {
-            let (task, stop) = (send_lost_tail(site.clone(), output), tasks.token());
+            let (task, stop) = (send_lost_tail(driver(hub)?, output), tasks.token());
             tasks.spawn("lost-tail", async move {
                 stop.run_until_cancelled(task).await;
             });

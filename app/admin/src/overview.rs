@@ -76,6 +76,10 @@ fn judge(
     local: Option<(&str, &HostReport)>,
 ) -> (Verdict, Vec<Finding>) {
     let (mut verdict, advice) = verdict::decide(installation);
+    if installation.is_paused() {
+        verdict.level = verdict.level.max(Level::Warning);
+        verdict.detail += " Automatic failover and repair are paused.";
+    }
     let hides_outage = verdict.is_transient || verdict.answer == Survivability::HomeDown;
     let findings = findings::of_nodes(installation, local, hides_outage);
     // The verdict is not green while a node that a failover depends on has a problem.

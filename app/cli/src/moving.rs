@@ -81,6 +81,27 @@ Examples:
   meridian move failover --to eu --accept-loss 1000revs,10m \\
       --admin hub-1.eu.example.org:19379 --admin-token-file token")]
     Failover(Remote<Failover>),
+    /// Suspend automatic failover and repair at all sites
+    #[command(after_help = "\
+Run this against any hub, also while the home or its etcd is down. The pause lasts until `meridian \
+move resume`, even if hubs restart. A failover that has already begun continues, and operators can \
+still move the home.")]
+    Pause(AdminClient),
+    /// Allow automatic failover and repair again
+    Resume(AdminClient),
+    /// Make a cluster that was restored from a backup the home
+    #[command(after_help = "\
+Run this against a hub of the site whose etcd you have restored. The cluster becomes the home in a \
+new epoch, even if the other sites are down. All writes since the backup are lost, as in a failover. \
+The other sites keep them as a lost tail, and must be rebuilt. Without an arbiter, make sure that no \
+other site still serves clients as the home.
+
+Examples:
+  meridian move pause
+  # Restore each member with `etcdutl snapshot restore --bump-revision 1000000000 --mark-compacted`
+  meridian move adopt --yes
+  meridian move resume")]
+    Adopt(Remote<Adopt>),
     /// List writes that exist only on the former home after a failover
     #[command(after_help = "\
 Run this against the hub of the former home. It lists each revision that exists only there: the \
@@ -108,6 +129,13 @@ struct Remote<T: Args> {
     args: T,
     #[command(flatten)]
     admin: AdminClient,
+}
+
+#[derive(Args)]
+struct Adopt {
+    /// Adopt the cluster instead of only running the checks
+    #[arg(long)]
+    yes: bool,
 }
 
 #[derive(Args)]
@@ -142,8 +170,18 @@ struct Rebuild {
 
 pub(crate) fn execute(options: Options) -> Result<Exit> {
     match &options.command {
-        Command::Switchover(remote) => start_move(remote, Query::Switchover(remote.args.clone())),
-        Command::Failover(remote) => start_move(remote, Query::Failover(remote.args.clone())),
+        Command::Switchover(Remote { args, admin }) => run(admin, Query::Switchover(args.clone())),
+        Command::Failover(Remote { args, admin }) => run(admin, Query::Failover(args.clone())),
+        Command::Pause(admin) => run(admin, Query::Pause(true)),
+        Command::Resume(admin) => run(admin, Query::Pause(false)),
+        Command::Adopt(Remote { args, admin }) => {
+            let exit = run(admin, Query::Adopt { dry_run: !args.yes })?;
+            show_note(match args.yes {
+                true => "If you have paused automatic failover, run `meridian move resume`.",
+                false => "Add --yes to adopt the cluster.",
+            });
+            Ok(exit)
+        }
         Command::LostTail(remote) => block_on(async |_| lost_tail(remote).await),
         Command::Survey(options) => block_on(async |tasks| survey::run(options, tasks).await),
         Command::Rebuild(options) => with_config(&options.bootstrap.config, async |conf, tasks| {
@@ -178,14 +216,14 @@ pub(crate) async fn request(
     }
 }
 
-fn start_move(remote: &Remote<impl Args + Sync>, query: Query) -> Result<Exit> {
+fn run(admin: &AdminClient, query: Query) -> Result<Exit> {
     let print = |line: &Line| {
         if is_json() || !line.is_failure() {
             report(&line.to_string(), line);
         }
         Ok(())
     };
-    block_on(async |_| request(&remote.admin, &query, print).await)
+    block_on(async |_| request(admin, &query, print).await)
 }
 
 async fn lost_tail(Remote { args, admin }: &Remote<LostTail>) -> Result<Exit> {

@@ -64,13 +64,9 @@ impl Commands {
     }
 
     fn run_here(&self, request: &str) -> Result<Lines, String> {
-        let site = self.site.driver().ok_or_else(|| {
-            let problem = self.site.why_undetermined();
-            format!("this site's role is not determined yet: {problem}")
-        })?;
         match (request.strip_prefix(MOVE), request.strip_prefix(VERIFY)) {
-            (Some(query), _) => protocol::serve(query, &site, &self.tasks),
-            (_, Some(query)) => self.verify(&site, query.parse()?),
+            (Some(query), _) => protocol::serve(query, &self.site, &self.tasks),
+            (_, Some(query)) => self.verify(&protocol::driver(&self.site)?, query.parse()?),
             _ => Err("the elected hub does not support this command".to_owned()),
         }
     }

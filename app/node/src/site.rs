@@ -77,6 +77,7 @@ pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
         state_dir: Some(moving.state_dir.clone()),
 
         lockout: moving.lockout,
+        maintenance: moving.maintenance,
         failover: FailoverConfig {
             has_arbiter: moving.arbiter.is_some(),
             durability: durability(moving),

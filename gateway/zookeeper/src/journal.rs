@@ -32,6 +32,10 @@ const EPOCH_STEP_MAX: i64 = 1 << 20;
 const AMPLIFICATION_MAX: usize = 16;
 const EXCESS_BYTES_MAX: i64 = 4 << 20;
 
+/// If the replica is this many revisions past the last write to the tree, etcd was probably restored with
+/// `--bump-revision`. This shows a restore to a gateway that has started since.
+const RESTORE_REVISIONS: i64 = 500_000_000;
+
 records! {
     /// The start of a journal entry. Commands follow until the end of the value.
     #[derive(Default)]
@@ -99,6 +103,8 @@ pub(crate) struct Journal {
     pub(crate) checkpoint_revision: Revision,
     /// The size of the entries and writes that wait for a checkpoint.
     pub(crate) backlog_bytes: usize,
+    /// The lowest epoch of this gateway's entries, since it has seen the home lose commands. See [`Journal::replace`].
+    pub(crate) restored_epoch: i64,
     steps: VecDeque<Step>,
     /// The built-in nodes, which are stored with the first entry. An unused tree has no keys.
     initial: Writes,
@@ -121,6 +127,7 @@ impl Journal {
             position: store.load(CHECKPOINT).unwrap_or_default(),
             checkpoint_revision: store.stored_revision(CHECKPOINT),
             backlog_bytes: 0,
+            restored_epoch: 0,
             steps: VecDeque::new(),
             initial,
             store,
@@ -129,6 +136,28 @@ impl Journal {
             journal.execute(entry, &mut drop);
         }
         journal
+    }
+
+    /// Continues with the journal of a new or rolled-back replica.
+    ///
+    /// A restore of etcd loses commands, but need not start an epoch. The gateway's next entry then starts one in the
+    /// tree, which skips the lost zxids and begins a grace period like a failover.
+    pub(crate) fn replace(&mut self, loaded: Self) {
+        let last_entry = loaded.steps.back().map(|step| step.entry_revision);
+        let written = loaded
+            .checkpoint_revision
+            .max(last_entry.unwrap_or_default());
+        let idle = loaded.store.replica.revision().get() - written.get();
+        let is_restored = loaded.position.zxid < self.position.zxid
+            || (written > Revision::ZERO && idle >= RESTORE_REVISIONS);
+        let restored_epoch = match is_restored {
+            true => (self.position.epoch.max(loaded.position.epoch)).saturating_add(1),
+            false => 0,
+        };
+        *self = Self {
+            restored_epoch: restored_epoch.max(self.restored_epoch),
+            ..loaded
+        };
     }
 
     /// Applies a change of the replica. Returns false if it was neither a new entry nor the
@@ -150,7 +179,10 @@ impl Journal {
             }
             _ if self.accept_checkpoint(&records) => {}
             _ => {
-                *self = Self::load(self.store.prefix.clone(), Arc::clone(&self.store.replica));
+                *self = Self {
+                    restored_epoch: self.restored_epoch,
+                    ..Self::load(self.store.prefix.clone(), Arc::clone(&self.store.replica))
+                };
                 return false;
             }
         }
@@ -235,8 +267,8 @@ impl Journal {
         });
     }
 
-    /// Returns the epoch of the last failover that may have lost acknowledged writes, or `None` once a gateway has
-    /// recorded the end of that failover's grace period.
+    /// Returns the epoch of the last failover or restore that may have lost acknowledged writes, or `None` once a
+    /// gateway has recorded the end of its grace period.
     ///
     /// In that period a client of the former home may still rely on an ephemeral node that was
     /// lost. So no client may create an ephemeral node, or resume a session that owns one.
@@ -244,15 +276,21 @@ impl Journal {
         let record = self
             .store
             .replica
-            .read(|keys| keys.get(topology::KEY).cloned())?;
+            .read(|keys| keys.get(topology::KEY).cloned());
         // Not verified: whoever can forge the record can also write the tree's keys.
-        let epochs = Topology::parse(record.fields().value).ok()?.succession;
-        let epoch = epochs
-            .iter()
-            .rfind(|entry| entry.lossy && !entry.synchronous)?
-            .epoch
-            .get() as i64;
-        (self.store.load(FAILOVER) != Some(epoch)).then_some(epoch)
+        let record = record.and_then(|record| Topology::parse(record.fields().value).ok());
+        let own = self.position.epoch.max(self.restored_epoch);
+        let epoch = match record {
+            Some(record) if record.epoch.get() as i64 >= own => {
+                let mut epochs = record.succession.iter();
+                let last = epochs.rfind(|entry| entry.lossy && !entry.synchronous);
+                let failover = last.map_or(0, |entry| entry.epoch.get() as i64);
+                failover.max(self.restored_epoch)
+            }
+            // Only a restore puts the tree ahead of the home's epoch.
+            _ => own,
+        };
+        (self.store.load(FAILOVER).unwrap_or(0) < epoch).then_some(epoch)
     }
 
     /// Returns the oldest position that no checkpoint covers.

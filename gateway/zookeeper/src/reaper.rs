@@ -93,7 +93,7 @@ impl<'a> Reaper<'a> {
         loop {
             ticks.tick().await;
             let available = writer.is_ready() && !writer.is_staler_than(CUT_OFF_TIMEOUT);
-            let epoch = writer.engine.epoch().get() as i64;
+            let epoch = writer.entry_epoch();
             let has_moved = std::mem::replace(&mut reaper.epoch, epoch) != epoch;
             if !available || has_moved || last_tick.elapsed() > STALL_TIMEOUT {
                 reaper.available_since = Instant::now();
@@ -184,8 +184,8 @@ impl<'a> Reaper<'a> {
         work.unused_gateway = idle
             .map(|(id, _)| *id)
             .find(|id| records.values().all(|session| session.gateway != *id));
-        if journal.position.zxid > 0
-            && journal.position.epoch < self.writer.engine.epoch().get() as i64
+        if (journal.position.zxid > 0 || journal.restored_epoch > 0)
+            && journal.position.epoch < self.epoch
         {
             // An empty entry moves the zxid past those of the former home.
             work.commands.entry(None).or_default();

@@ -158,7 +158,7 @@ impl DerivedState for State {
                 .for_each(|conn| conn.close(Phase::Aborted));
             self.watches.lock().clear_history();
         }
-        *journal = loaded;
+        journal.replace(loaded);
     }
 
     fn apply(&self, change: &Arc<Change>) {

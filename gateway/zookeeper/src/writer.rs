@@ -30,7 +30,7 @@ use crate::{
     metrics::{APPEND_SECONDS, BACKLOG, HOME_ERRORS},
     sessions::random_id,
     state::{EXPIRY_DELAY, State},
-    store::{FAILOVER, GATEWAYS, JOURNAL, Writes, id_key},
+    store::{CHECKPOINT, FAILOVER, GATEWAYS, JOURNAL, Writes, id_key},
 };
 
 /// Commands are combined into entries of up to this size.
@@ -201,7 +201,12 @@ impl Writer {
         }
     }
 
-    /// Returns the home's epoch, and a guard that fails if the write reaches the home of a later epoch.
+    /// Returns the epoch for new entries: the home's, or a later one after a restore.
+    pub(crate) fn entry_epoch(&self) -> i64 {
+        (self.engine.epoch().get() as i64).max(self.state.journal.read().restored_epoch)
+    }
+
+    /// Returns the epoch for new entries, and a guard that fails if the write reaches the home of a later epoch.
     pub(crate) fn epoch(&self) -> Result<(i64, Option<Guard>), WriteError> {
         let replica = self
             .engine
@@ -216,10 +221,9 @@ impl Writer {
             // The engine has not read the record yet.
             return Err(WriteError::Retryable);
         }
-        let epoch = self.engine.epoch().get() as i64;
         Ok((
-            epoch,
-            (epoch > 0).then(|| Guard::ModifiedAt {
+            self.entry_epoch(),
+            (self.engine.epoch().get() > 0).then(|| Guard::ModifiedAt {
                 key: TOPOLOGY_KEY.into(),
                 revision,
             }),
@@ -246,7 +250,19 @@ impl Writer {
                 Raw(commands),
             ),
         );
-        let guards = Vec::from_iter(epoch_guard.into_iter().chain(guard));
+        // The entry must not reach a restored cluster before this gateway has noticed the restore.
+        let (revision, restored_epoch) = {
+            let journal = self.state.journal.read();
+            (journal.checkpoint_revision, journal.restored_epoch)
+        };
+        if epoch < restored_epoch {
+            return Err(WriteError::Retryable);
+        }
+        let not_restored = (revision > Revision::ZERO).then(|| Guard::ModifiedSince {
+            key: self.etcd_key(CHECKPOINT),
+            revision,
+        });
+        let guards = Vec::from_iter([epoch_guard, guard, not_restored].into_iter().flatten());
         let mut span = Span::root("append ZooKeeper writes", SpanKind::Internal);
         let result = span
             .scope(std::pin::pin!(self.commit(&guards, writes)))

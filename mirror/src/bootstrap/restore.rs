@@ -32,6 +32,8 @@ const PEER_TLS: &[&str] = &[
 ];
 const CLIENT_TLS: &[&str] = &["--cert-file=SERVER.crt", "--key-file=SERVER.key"];
 
+const CLIENT_AUTH: &[&str] = &["--client-cert-auth", "--trusted-ca-file=CLIENT-CA.crt"];
+
 /// Options for a bootstrap.
 #[derive(Clone, Debug)]
 pub struct BootstrapOptions {
@@ -45,8 +47,10 @@ pub struct BootstrapOptions {
     pub local: Option<LocalMembers>,
     /// The start of the standby's `--initial-cluster-token`; the snapshot's checksum is appended.
     pub token: String,
-    /// The members' client URLs, in the same order. Ignored unless there is one per member.
+    /// The members' client URLs, in the same order. Unless there is one per member, only their scheme is used.
     pub client_urls: Vec<String>,
+    /// Whether the members admit only clients with a certificate.
+    pub requires_client_certificates: bool,
     /// The path of etcdutl or etcdctl. By default, `PATH` is searched.
     pub tool: Option<PathBuf>,
     /// Whether to download a snapshot.
@@ -197,8 +201,10 @@ impl BootstrapOptions {
         let client = if self.client_urls.len() == self.members.len() {
             self.client_urls[index].clone()
         } else {
-            let default =
-                |url: Endpoint| format!("{}://{}", url.scheme(), url.address().with_port(2379));
+            let mut urls = self.client_urls.iter().chain([peer]);
+            let is_encrypted = urls.any(|url| url.starts_with("https:"));
+            let scheme = if is_encrypted { "https" } else { "http" };
+            let default = |url: Endpoint| format!("{scheme}://{}", url.address().with_port(2379));
             peer.parse().map(default).unwrap_or_default()
         };
         let mut words = vec!["etcd".to_owned()];
@@ -220,6 +226,9 @@ impl BootstrapOptions {
             if url.starts_with("https:") {
                 words.extend(flags.iter().map(ToString::to_string));
             }
+        }
+        if self.requires_client_certificates && client.starts_with("https:") {
+            words.extend(CLIENT_AUTH.iter().map(ToString::to_string));
         }
         words
     }
@@ -353,6 +362,7 @@ mod tests {
             }),
             token: "t".to_owned(),
             client_urls: Vec::new(),
+            requires_client_certificates: true,
             tool: None,
             fetch: Fetch::Fresh,
         }
@@ -388,6 +398,16 @@ mod tests {
             start.contains("--listen-client-urls=http://10.0.0.1:2379"),
             "{start}"
         );
+    }
+
+    #[test]
+    fn every_member_keeps_tls_and_client_certificates() {
+        let mut options = options(&["a=http://10.0.0.1:2380", "b=http://10.0.0.2:2380"], "a");
+        options.client_urls = vec!["https://etcd.example.org:2379".to_owned()];
+        for Commands { start, .. } in options.commands(Path::new("etcdutl"), "ff", &[], 7) {
+            assert!(start.contains("--listen-client-urls=https:"), "{start}");
+            assert!(start.ends_with(&CLIENT_AUTH.join(" ")), "{start}");
+        }
     }
 
     #[test]

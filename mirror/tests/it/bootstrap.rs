@@ -65,6 +65,7 @@ fn options(release: &'static Release, dir: &Path, members: Vec<Member>) -> Boots
         }),
         token: "standby".to_owned(),
         client_urls: Vec::new(),
+        requires_client_certificates: false,
         tool: Some(release.restore_tool()),
         fetch: Fetch::IfNeeded,
     }

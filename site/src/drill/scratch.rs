@@ -1,21 +1,24 @@
-//! The drill's temporary cluster: one etcd process on loopback.
+//! The drill's temporary cluster: one etcd process on loopback. Its ports admit only a certificate that is made for
+//! the drill, so that other users of the machine cannot read the copy.
 
 use std::{
-    fs, io,
+    fs,
+    io::{self, Write},
     net::{Ipv4Addr, TcpListener},
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
 };
 
-use meridian_etcd_client::{RemoteConfig, RemoteHome};
+use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
 use meridian_home::{CallError, cluster::Cluster};
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     bootstrap::{BootstrapError, Tool, drill_restore_arguments},
     promote::PromoteError,
 };
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{TaskGroup, tls::Identity};
 use tokio::{
     process::{Child, Command},
     time::{Instant, sleep},
@@ -113,10 +116,17 @@ impl Scratch {
         standby: &Cluster,
     ) -> Result<(Etcd, Cluster), DrillError> {
         let log = self.dir.join("etcd.log");
-        let mut child = self.spawn(etcd, &log)?;
+        let identity = self.create_identity().map_err(disk_error(&self.dir))?;
+        let mut child = self.spawn(etcd, &log, &identity)?;
         let tasks = TaskGroup::root("drill");
-        let url = self.client_url.clone();
-        let home = RemoteHome::connect(RemoteConfig::of([url]), &tasks)
+        let config = RemoteConfig {
+            tls: Some(RemoteTls {
+                ca: Some(identity.cert.clone()),
+                identity: Some(identity),
+            }),
+            ..RemoteConfig::of([&self.client_url])
+        };
+        let home = RemoteHome::connect(config, &tasks)
             .map_err(|error| DrillError::Scratch(error.to_string()))?;
         let cluster = standby.with_home(home);
         let until = Instant::now() + START_TIMEOUT;
@@ -134,7 +144,19 @@ impl Scratch {
         }
     }
 
-    fn spawn(&self, etcd: &Path, log: &Path) -> Result<Child, DrillError> {
+    /// Creates a self-signed certificate for both ends of the connection.
+    fn create_identity(&self) -> io::Result<Identity> {
+        let names = [Ipv4Addr::LOCALHOST.to_string()];
+        let made = rcgen::generate_simple_self_signed(names).map_err(io::Error::other)?;
+        let [cert, key] = ["drill.crt", "drill.key"].map(|name| self.dir.join(name));
+        fs::write(&cert, made.cert.pem())?;
+        let mut file = fs::File::options();
+        (file.write(true).create_new(true).mode(0o600).open(&key)?)
+            .write_all(made.signing_key.serialize_pem().as_bytes())?;
+        Ok(Identity { cert, key })
+    }
+
+    fn spawn(&self, etcd: &Path, log: &Path, identity: &Identity) -> Result<Child, DrillError> {
         let out = fs::File::create(log).map_err(disk_error(log))?;
         let err = out.try_clone().map_err(disk_error(log))?;
         let (client, peer) = (self.client_url.clone(), self.peer_url.clone());
@@ -153,6 +175,15 @@ impl Scratch {
             ("quota-backend-bytes", "-1"),
         ] {
             command.arg(format!("--{flag}={value}"));
+        }
+        let (cert, key) = (identity.cert.display(), identity.key.display());
+        for port in ["", "peer-"] {
+            command.args([
+                format!("--{port}cert-file={cert}"),
+                format!("--{port}key-file={key}"),
+                format!("--{port}trusted-ca-file={cert}"),
+                format!("--{port}client-cert-auth"),
+            ]);
         }
         // etcd rejects a setting that is both a flag and a variable.
         for (name, _) in std::env::vars_os() {
@@ -191,7 +222,7 @@ impl Etcd {
 fn free_urls() -> io::Result<[String; 2]> {
     let bind = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
     let (one, other) = (bind()?, bind()?);
-    Ok([one.local_addr()?, other.local_addr()?].map(|address| format!("http://{address}")))
+    Ok([one.local_addr()?, other.local_addr()?].map(|address| format!("https://{address}")))
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use super::{
     scenario, simulate,
     world::{AP, ARBITER, EU, Mode, REGIONS, SA, Setup, US, World, assert_refused, switchover},
 };
-use crate::{AcceptedLoss, Blob, LostTailError, MoveRequest, Stage};
+use crate::{AcceptedLoss, Blob, LostTailError, MoveRequest, Progress, Stage};
 
 /// Writes to a cluster without its hub.
 async fn write_directly(world: &World, site: usize, op: WriteOp) {
@@ -797,6 +797,47 @@ fn home_replaces_a_standby_in_sync_that_cannot_take_over() {
             .await?;
         std::fs::rename(dir.with_extension("gone"), dir).unwrap();
         drop(down);
+        *world.rebuilds.lock() = true;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_pause_works_without_the_home_and_outlasts_restarts() {
+    let setup = Setup {
+        sites: 3,
+        hubs: 2,
+        mode: Mode::Continue,
+        has_arbiter: true,
+        ..SMALL
+    };
+    scenario(setup, async |world| {
+        let set_paused = async |site, is_paused| {
+            let outcome = world.hub(site).site().unwrap().set_paused(is_paused).await;
+            assert!(matches!(outcome, Progress::Done { .. }), "{outcome:?}");
+        };
+        // The hubs that get the command are not elected, and have no link to another site.
+        let _etcd = world.etcd[US].crash();
+        drop(Vec::from_iter(world.hubs_of(US).map(|hub| hub.crash())));
+        let has_started = || world.hub(US).site().is_some();
+        world.until("the hub starts", has_started).await?;
+        set_paused(US, true).await;
+        let _hubs = Vec::from_iter(world.hubs_of(US).map(|hub| hub.crash()));
+        sleep(ms(15_000)).await;
+        assert_eq!(world.home(), None);
+
+        let standbys = || world.hubs_of(EU).chain(world.hubs_of(AP));
+        let arbiter = world.arbiter.crash();
+        drop(Vec::from_iter(standbys().map(|hub| hub.crash())));
+        sleep(ms(3_000)).await;
+        assert!(standbys().all(|hub| hub.site().unwrap().is_paused()));
+        drop(arbiter);
+        sleep(ms(15_000)).await;
+        assert_eq!(world.home(), None);
+
+        set_paused(AP, false).await;
+        let has_home = || world.home().is_some();
+        world.until("a standby takes over", has_home).await?;
         *world.rebuilds.lock() = true;
         Ok(())
     });

@@ -278,7 +278,7 @@ impl World {
     ) -> Checked {
         let (hub, is_failover) = (
             self.hub(site),
-            matches!(request, MoveRequest::Failover { .. }),
+            !matches!(request, MoveRequest::Switchover { .. }),
         );
         let driver = hub
             .driver()
@@ -418,6 +418,7 @@ impl Environment for World {
             state_dir: Some(node.state_dir().to_owned()),
 
             lockout: false,
+            maintenance: false,
             failover: FailoverConfig {
                 has_arbiter: setup.has_arbiter,
                 durability: match setup.mode {

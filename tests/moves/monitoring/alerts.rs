@@ -183,6 +183,10 @@ async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_da
     let prometheus = Prometheus::start(nodes.collect()).await?;
     let home = deployment.settle().await?.home;
 
+    deployment.run_move(home, &["pause"]).await?;
+    prometheus.expect(&["FailoverPaused"]).await?;
+    deployment.run_move(home, &["resume"]).await?;
+
     for standby in (0..REGIONS.len()).filter(|region| *region != home) {
         deployment.server(standby, Component::Etcd).kill();
         prometheus

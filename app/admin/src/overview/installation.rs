@@ -254,9 +254,16 @@ impl<'a> Installation<'a> {
             .site
             .is_some_and(|site| site.failover.in_sync.as_deref() == Some(next.region()));
         next.in_sync
+            && !self.is_paused()
             && agrees
             && !self.lacks_arbiter(next)
             && next.takeover.needs_operator.is_none()
+    }
+
+    /// Whether an operator has paused automatic failover and repair.
+    pub(super) fn is_paused(&self) -> bool {
+        let mut sites = self.observation.responding().filter_map(|node| node.site());
+        sites.any(|site| site.paused_seconds.is_some())
     }
 
     /// Whether `next` has every write that Meridian has acknowledged.

@@ -260,12 +260,17 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
         .to_owned()
     };
     let mut moves = Vec::new();
-    for pair in observation
-        .newest_record()
-        .into_iter()
-        .flat_map(|record| record.succession.windows(2))
-        .rev()
-    {
+    let record = observation.newest_record();
+    let mut epochs = Vec::from_iter(record.iter().flat_map(|record| &record.succession));
+    // The epoch before that of an adopted cluster only marks where the histories diverge.
+    epochs.dedup_by(|new, old| {
+        let is_marker = new.lossy && new.home == old.home && new.epoch == old.epoch.next();
+        if is_marker {
+            *old = *new;
+        }
+        is_marker
+    });
+    for pair in epochs.windows(2).rev() {
         let (old, new) = (&pair[0], &pair[1]);
         let mut at_unix = journals
             .clone()

@@ -89,6 +89,10 @@ pub(crate) struct TargetCluster {
     token: String,
     hold: Duration,
     client_urls: Vec<String>,
+    /// Whether this node presents a certificate to the home's etcd or to this cluster.
+    has_client_certificate: bool,
+    /// Whether this node connects to either of them with TLS.
+    has_tls: bool,
     /// The configuration key that lists the client URLs.
     endpoints_key: &'static str,
 }
@@ -98,7 +102,19 @@ impl TargetCluster {
     pub(crate) fn from_conf(conf: &Conf) -> Option<Self> {
         let urls = |cluster: &Cluster| cluster.endpoints.iter().map(ToString::to_string).collect();
         let (roles, region) = (&conf.roles, &conf.node.region);
+        let standby = roles.mirror().map(|mirror| &mirror.standby);
+        let clusters = || roles.home().into_iter().chain(standby);
+        let has_client_certificate = clusters().any(|cluster| {
+            cluster
+                .tls
+                .as_ref()
+                .is_some_and(|tls| tls.identity.is_some())
+        });
+        let has_tls = (clusters().flat_map(|cluster| &cluster.endpoints))
+            .any(|url| url.to_string().starts_with("https:"));
         let mirror = roles.mirror().map(|mirror| Self {
+            has_client_certificate,
+            has_tls,
             name: mirror.name.clone(),
             token: format!("meridian-{region}-{}", mirror.name),
             hold: mirror.lease_hold,
@@ -108,6 +124,8 @@ impl TargetCluster {
         mirror.or_else(|| {
             roles.moving()?;
             Some(Self {
+                has_client_certificate,
+                has_tls,
                 name: region.clone(),
                 token: format!("meridian-{region}"),
                 hold: meridian_mirror::leases::Hold::EXTENDED.duration(),
@@ -126,6 +144,15 @@ pub(crate) async fn run(
 ) -> Result<Exit> {
     let client = HomeClient::open(conf, tasks)?;
     let bootstrap = bootstrap_options(options, target);
+    let peers = options.member.iter().map(|member| &member.peer_url);
+    let mut urls = peers.chain(&target.client_urls);
+    if let Some(url) = urls.find(|url| target.has_tls && !url.starts_with("https:")) {
+        show_note(&format!(
+            "warning: this node uses TLS for etcd, but {url} has none, so anyone who reaches it can read the \
+             standby. Use https:// in --member and {}",
+            target.endpoints_key
+        ));
+    }
     let plan = bootstrap.clone().plan(&client.home).await?;
     if options.dry_run {
         let result = json!({
@@ -191,6 +218,7 @@ fn bootstrap_options(options: &Options, target: &TargetCluster) -> BootstrapOpti
             .clone()
             .unwrap_or_else(|| target.token.clone()),
         client_urls: target.client_urls.clone(),
+        requires_client_certificates: target.has_client_certificate,
         tool: options.tool.clone(),
         fetch: match (&options.snapshot, options.fresh) {
             (Some(_), _) => Fetch::Copied,
@@ -283,6 +311,11 @@ fn member_commands(commands: &[Commands]) -> Vec<String> {
     {
         lines.push("replace the .crt and .key placeholders with each member's files".to_owned());
     }
+    lines.push(
+        "add the home's other security flags, which etcd does not report, such as --auth-token, \
+         --client-crl-file and --tls-min-version"
+            .to_owned(),
+    );
     lines
 }
 

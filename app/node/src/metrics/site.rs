@@ -35,6 +35,8 @@ meridian_runtime::declare_metrics! {
     /// Time since this standby last had all of the home's writes: the most that a failover to it would lose.
     /// +Inf if that is unknown or the standby cannot take over; NaN on the home. A logical mirror does not export it.
     Gauge LOSS = "meridian_failover_loss_seconds";
+    /// For how long automatic failover and repair have been paused; 0 if they are not.
+    Gauge PAUSED = "meridian_failover_paused_seconds";
     /// 1 if the arbiter responded to the last request; NaN without an arbiter.
     Gauge ARBITER_REACHABLE = "meridian_arbiter_reachable";
     /// On the home, 1 if the arbiter records a standby that may take over. On a standby, 1 if it is that one.
@@ -93,6 +95,7 @@ pub(crate) fn count_failovers(count: usize) {
 pub(super) fn publish(status: &NodeStatus) {
     if let Some(site) = &status.site {
         publish_site(status.is_elected().then_some(site), &site.election);
+        gauge!(PAUSED).set(site.paused_seconds.map_or(0, |seconds| seconds.max(1)) as f64);
     }
     if status.mirror.is_some() || status.site.as_ref().is_some_and(|site| !site.is_alone) {
         publish_standby(status);

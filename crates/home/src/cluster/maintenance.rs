@@ -7,9 +7,11 @@ use futures_util::StreamExt;
 use meridian_etcd_api::{
     Method,
     etcdserverpb::{
-        CompactionRequest, CompactionResponse, HashKvRequest, HashKvResponse, Member,
-        MemberListRequest, MemberListResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
-        StatusResponse,
+        AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse,
+        DefragmentRequest, DefragmentResponse, HashKvRequest, HashKvResponse, Member,
+        MemberListRequest, MemberListResponse, MoveLeaderRequest, MoveLeaderResponse,
+        SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+        alarm_request::AlarmAction,
     },
 };
 use meridian_keyspace::Revision;
@@ -171,6 +173,34 @@ impl Cluster {
         };
         let response: CompactionResponse = self.call(Method::KvCompact, &request).await?;
         Ok(ResponseHeader::from_etcd(response.header))
+    }
+
+    /// Defragments each member that this client is connected to. A member is blocked meanwhile.
+    pub async fn defragment(&self) -> Result<(), CallError> {
+        let result = self.call(Method::MaintenanceDefragment, &DefragmentRequest {});
+        result.await.map(|_: DefragmentResponse| ())
+    }
+
+    /// Makes another member the leader. This client must be connected to the leader.
+    pub async fn move_leader(&self, target_id: u64) -> Result<(), CallError> {
+        let request = MoveLeaderRequest { target_id };
+        let result = self.call(Method::MaintenanceMoveLeader, &request);
+        result.await.map(|_: MoveLeaderResponse| ())
+    }
+
+    /// Clears the NOSPACE alarms of all members, and no other alarm.
+    pub async fn clear_space_alarms(&self) -> Result<(), CallError> {
+        let (method, alarm) = (Method::MaintenanceAlarm, AlarmType::Nospace.into());
+        let raised: AlarmResponse = self.call(method, &AlarmRequest::default()).await?;
+        for raised in raised.alarms.iter().filter(|raised| raised.alarm == alarm) {
+            let request = AlarmRequest {
+                action: AlarmAction::Deactivate.into(),
+                member_id: raised.member_id,
+                alarm,
+            };
+            self.call::<AlarmResponse>(method, &request).await?;
+        }
+        Ok(())
     }
 
     /// Lists the members. Linearizable.

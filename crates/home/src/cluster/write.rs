@@ -293,6 +293,13 @@ pub enum Guard {
         /// Its mod_revision.
         revision: Revision,
     },
+    /// The key exists, and was written at this revision or later.
+    ModifiedSince {
+        /// The key.
+        key: Bytes,
+        /// Its lowest mod_revision.
+        revision: Revision,
+    },
     /// No key in the range was written after this revision. Deletions are not detected.
     NotModifiedAfter {
         /// The first key.
@@ -341,6 +348,10 @@ impl Cluster {
 fn compare(guard: &Guard) -> Compare {
     match guard {
         Guard::ModifiedAt { key, revision } => modified_at(key, *revision),
+        Guard::ModifiedSince { key, revision } => Compare {
+            result: CompareResult::Greater.into(),
+            ..modified_at(key, revision.previous())
+        },
         Guard::NotModifiedAfter { key, end, revision } => Compare {
             result: CompareResult::Less.into(),
             range_end: end.clone(),

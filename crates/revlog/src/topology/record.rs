@@ -228,6 +228,16 @@ impl Topology {
         next
     }
 
+    /// Returns the first record of a cluster that was restored from a backup with this record. Its history is the
+    /// original one up to revision `shared`, which can be far below `base`.
+    ///
+    /// The preceding epoch number is listed as beginning after `shared`, although no home ever serves it. Every other
+    /// cluster and replica therefore diverges there.
+    pub fn restored_at(&self, epoch: Epoch, home: &str, shared: Revision, base: Revision) -> Self {
+        self.successor_at(epoch.previous(), home, shared.next().min(base), false)
+            .successor_at(epoch, home, base, true)
+    }
+
     /// Sets [`EpochEntry::synchronous`] for this epoch.
     #[must_use]
     pub fn with_synchronous(mut self, synchronous: bool) -> Self {
