@@ -22,6 +22,7 @@ macro_rules! planted {
     };
 }
 
+mod adopt;
 mod arbiter;
 mod authority;
 mod automatic;
@@ -42,10 +43,13 @@ mod logins;
 mod loss;
 mod lost;
 mod machine;
+mod maintenance;
 pub mod managed;
 mod metrics;
 mod monitor;
 mod parts;
+mod pause;
+mod pausing;
 mod peers;
 mod progress;
 mod rebuild;

@@ -19,6 +19,7 @@ mod load;
 mod managed;
 mod monitoring;
 mod overview;
+mod restore;
 mod safety;
 mod switchover;
 mod synchronous;

@@ -60,7 +60,10 @@ pub(super) async fn start(
             uplink.advertise = moving.advertise.as_ref().map(ToString::to_string);
             site_config(conf, moving, trust)
         }
-        None => SiteConfig::alone(&conf.node.region, &conf.node.name, trust),
+        None => SiteConfig {
+            maintenance: has_member(conf),
+            ..SiteConfig::alone(&conf.node.region, &conf.node.name, trust)
+        },
     };
     Site::start(config, (hub, uplink), clusters, threads)
         .await
@@ -77,6 +80,7 @@ pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
         state_dir: Some(moving.state_dir.clone()),
 
         lockout: moving.lockout,
+        maintenance: moving.maintenance || has_member(conf),
         failover: FailoverConfig {
             has_arbiter: moving.arbiter.is_some(),
             durability: durability(moving),
@@ -96,6 +100,10 @@ pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
         },
         trust,
     }
+}
+
+fn has_member(conf: &Conf) -> bool {
+    conf.etcd.as_ref().is_some_and(|etcd| etcd.site.is_some())
 }
 
 fn durability(moving: &Move) -> Durability {

@@ -6,7 +6,7 @@
 use std::{fs::File, path::PathBuf, time::Duration};
 
 use futures_util::future::{OptionFuture, join_all};
-use meridian_home::cluster::MemberInfo;
+use meridian_home::cluster::{Cluster, MemberInfo};
 use meridian_keyspace::Revision;
 use meridian_mirror::bootstrap::database_revision;
 use meridian_runtime::{Backoff, TaskGroup, address::HostPort};
@@ -63,6 +63,8 @@ pub(crate) struct MemberState {
     /// Whether the member has no usable data, and may found a cluster from the home's snapshot.
     pub(crate) needs_snapshot: bool,
     pub(super) is_running: bool,
+    /// One client for each voting member, including this one.
+    pub(crate) voters: Vec<Cluster>,
 }
 
 type Request = (Replacement, oneshot::Sender<Result>);
@@ -84,6 +86,7 @@ impl Member {
             state: state.clone(),
             lock: None,
             running: None,
+            voters: Vec::new(),
             last_seen: None,
             damaged_exits: 0,
             unstarted: None,
@@ -141,6 +144,7 @@ struct Supervisor {
     /// The member's directory and its lock.
     lock: Option<(PathBuf, File)>,
     running: Option<(Process, Client)>,
+    voters: Vec<(HostPort, Client)>,
     /// The cluster in which this member last had a quorum, and when.
     last_seen: Option<(u64, Instant)>,
     damaged_exits: u32,
@@ -367,6 +371,18 @@ impl Supervisor {
         let (view, id) = (own.view().await?, status.header.member_id);
         self.last_seen = Some((view.cluster_id, Instant::now()));
         save_others(config, &view)?;
+        let voters = view.members.iter().filter(|member| !member.is_learner);
+        let voters = Vec::from_iter(voters.filter_map(client_address));
+        if launch.kind == Kind::Site && !self.voters.iter().map(|(address, _)| address).eq(&voters)
+        {
+            let connect = |address: HostPort| {
+                Client::connect(config, &address, &self.tasks).map(|client| (address, client))
+            };
+            self.voters = voters.into_iter().map(connect).collect::<Result<_>>()?;
+            let clients = self.voters.iter().map(|(_, client)| client.cluster.clone());
+            self.state
+                .send_modify(|state| state.voters = clients.collect());
+        }
         if view.find(launch).is_none() {
             own.set_peer_url(id, launch.peer_url()).await?;
         }
@@ -526,12 +542,8 @@ async fn may_upgrade(
         });
         (!is_ready).then_some(member.name)
     };
-    match join_all(view.members.iter().cloned().map(check))
-        .await
-        .into_iter()
-        .flatten()
-        .next()
-    {
+    let unready = join_all(view.members.iter().cloned().map(check)).await;
+    match unready.into_iter().flatten().next() {
         Some(name) => waiting(format!(
             "the upgrade to etcd {to} waits for member {name}, which is down or comes first"
         )),
