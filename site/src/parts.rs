@@ -1,6 +1,6 @@
 //! The parts of a hub that exist whether or not it is elected.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use meridian_delegate::{Host, Hub, HubConfig, HubSource, Node, NodeConfig, OpenError};
 use meridian_home::{
@@ -19,6 +19,8 @@ use crate::{
     config::{CurrentConfig, SiteConfig},
     gate::{Gate, Uplink, users::UserLayer},
     log::ClusterLog,
+    managed::ManagedEtcd,
+    pause::Pause,
     standbys::Standbys,
     user_state::UserState,
 };
@@ -89,6 +91,8 @@ pub(crate) struct Parts {
     pub(crate) audit: Arc<WriteAudit>,
     pub(crate) users: Arc<UserState>,
     pub(crate) gate: Arc<Gate>,
+    pub(crate) managed: OnceLock<Arc<ManagedEtcd>>,
+    pub(crate) pause: Pause,
 }
 
 impl Parts {
@@ -153,6 +157,7 @@ impl Parts {
             threads.clients.clone(),
         );
         Ok(Arc::new(Self {
+            pause: Pause::open(config.state_dir.as_deref()),
             config,
             next_config: Mutex::default(),
             arbiter: Mutex::new(clusters.arbiter.clone()),
@@ -166,7 +171,19 @@ impl Parts {
             audit,
             users,
             gate,
+            managed: OnceLock::new(),
         }))
+    }
+
+    /// One client for each member of the site's cluster. With managed etcd, `configured` has only this node's member.
+    pub(crate) fn members(&self, configured: &Standby) -> Vec<Cluster> {
+        let managed = self
+            .managed
+            .get()
+            .map(|etcd| etcd.site.state.borrow().voters.clone());
+        managed
+            .filter(|all| all.len() > 1)
+            .unwrap_or_else(|| configured.members.clone())
     }
 
     /// The connection to the home, for when another site is the home.

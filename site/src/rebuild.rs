@@ -114,6 +114,7 @@ impl Rebuilder {
         connect: HomeConnector,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
+        let _ = site.parts.managed.set(etcd.clone());
         let (activity, unacknowledged) = Default::default();
         let this = Arc::new(Self {
             site,
@@ -257,7 +258,12 @@ impl Rebuilder {
             false if self.etcd.site.state.borrow().needs_snapshot => Some(Need::Unusable),
             false => self.compare().await?,
         };
-        Ok(need)
+        match need {
+            Some(need) if need != Need::Requested && self.site.is_paused() => {
+                doubt("repairs are paused")
+            }
+            need => Ok(need),
+        }
     }
 
     /// The home and a working standby may have confirmed writes that a snapshot from a moment ago lacks.

@@ -26,7 +26,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A connection to one member. It is closed when this is dropped.
 pub(super) struct Client {
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     _tasks: tokio_util::sync::DropGuard,
 }
 
