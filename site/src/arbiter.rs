@@ -2,10 +2,17 @@
 
 mod machine;
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, future::select_ok, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt,
+    future::{join_all, select_ok},
+    stream::FuturesUnordered,
+};
 use meridian_revlog::Epoch;
 
 pub(crate) use self::machine::{Claim, Heartbeat};
@@ -46,6 +53,9 @@ pub struct FailoverStatus {
     pub durability: Durability,
     /// Whether the arbiter answered the last request.
     pub arbiter_reachable: bool,
+    /// Whether an installation's arbiter has fewer than three working members. It would then fail with a region.
+    #[serde(default)]
+    pub arbiter_lacks_member: bool,
     /// The standby that may take over automatically, as last read from the arbiter.
     pub in_sync: Option<String>,
     /// On a standby, whether the home has renewed its lease at the arbiter within one lease. It is then running,
@@ -75,6 +85,7 @@ struct State {
 pub(crate) struct ArbiterClient {
     config: FailoverConfig,
     members: Vec<Cluster>,
+    lacks_member: AtomicBool,
     state: Mutex<State>,
     timeouts: Timeouts,
     tenure: TenureHandle,
@@ -99,6 +110,7 @@ impl ArbiterClient {
         Self {
             config,
             members,
+            lacks_member: AtomicBool::new(false),
             timeouts,
             tenure,
             state: Mutex::new(State {
@@ -203,6 +215,28 @@ impl ArbiterClient {
                 let _ = timeout(pause, wake.changed()).await;
             }
         }
+    }
+
+    /// Counts the working members of an installation's arbiter, each of which is in a region of its own. Never returns.
+    pub(crate) async fn watch_members(&self) {
+        let mut was_complete = false;
+        while self.config.sites_can_change {
+            let checks = self
+                .members
+                .iter()
+                .map(|member| timeout(self.lease(), member.status()));
+            let statuses = join_all(checks).await.into_iter().flatten().flatten();
+            let is_complete = statuses
+                .filter(|status| status.leader.is_some() && !status.is_learner)
+                .count()
+                >= 3;
+            // One failed check may be an election.
+            self.lacks_member
+                .store(!is_complete && !was_complete, Ordering::Relaxed);
+            was_complete = is_complete;
+            sleep(self.lease() / 2).await;
+        }
+        std::future::pending().await
     }
 
     /// Sends a request to the member that responded last, or to all. A write is conditional, so at most one copy applies.
@@ -460,6 +494,7 @@ impl ArbiterClient {
             automatic,
             durability: self.config.durability,
             arbiter_reachable: automatic && error.is_none(),
+            arbiter_lacks_member: self.lacks_member.load(Ordering::Relaxed),
             in_sync: machine.record().and_then(|record| record.in_sync.clone()),
             home_renews: automatic && machine.home_renews(Instant::now()),
             lease_seconds: (automatic && machine.home_epoch().is_some())
@@ -477,6 +512,9 @@ impl ArbiterClient {
         let unavailable = self.error().map(|error| {
             format!("the arbiter is unavailable ({error}), so writes stop if a site fails. Check the cluster in move.arbiter")
         });
+        let unavailable = unavailable.or(status.arbiter_lacks_member.then(|| {
+            "the arbiter has fewer than three working members, so it would fail with a region. Start the machines that `meridian nodes` lists for it, or replace them".to_owned()
+        }));
         let has_record = self.state.lock().machine.record().is_some();
         let home = match status.lease_seconds {
             Some(0.0) => Some(

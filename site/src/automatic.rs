@@ -48,6 +48,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
         probes,
         join_all(heartbeats),
         cx.arbiter.run_requests(|| cx.tenure.is_exclusive()),
+        cx.arbiter.watch_members(),
         cx.arbiter.watch_home(|home| has_running_hub(cx, home)),
         fail_over_when_due(cx),
         step_down_when_superseded(cx),

@@ -82,6 +82,12 @@ install() {
     refuses 'only a machine with the role site' meridian token --site ap
     refuses 'only a machine with the role site' meridian remove eu/eu-1
 
+    echo "$SECONDS s: the verdict depends on the witness"
+    kill -9 "${pid[ap-1]}"
+    on eu-1 && eventually prints 'the arbiter lacks a member' meridian status
+    on ap-1 && systemctl
+    on eu-1 && eventually is_protected
+
     echo "$SECONDS s: the first machine is lost for good, and a witness renews its certificate without it"
     kill -9 "${pid[us-1]}"
     rm ap-1/node.crt

@@ -148,6 +148,22 @@ fn while_up(installation: &Installation<'_>) -> Decision {
             restore_arbiter(next),
         );
     }
+    if next
+        .site
+        .is_some_and(|site| site.failover.arbiter_lacks_member)
+    {
+        let detail = format!(
+            "If region {home} is lost, the arbiter may lose its quorum, and {region} cannot take over without it."
+        );
+        return (
+            with_loss(
+                no("the arbiter lacks a member", &detail),
+                installation,
+                next,
+            ),
+            restore_arbiter(next),
+        );
+    }
     let dependence = installation
         .sites
         .iter()
