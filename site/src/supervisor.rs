@@ -14,6 +14,7 @@ use crate::{
     authority::{Election as Elected, TenureHandle},
     config::Timeouts,
     election::{Candidacy, Election, ElectionRole},
+    gate::WritePause,
     handle::SiteHandle,
     machine::Stage,
     parts::Parts,
@@ -38,6 +39,8 @@ pub(crate) struct Supervisor {
     epoch: Epoch,
     /// When this hub last replaced one that nodes could not reach.
     deposed: Option<Instant>,
+    /// Holds back new writes before the sites change, at most until this time.
+    pause: Option<(WritePause, Instant)>,
 }
 
 impl Supervisor {
@@ -53,6 +56,7 @@ impl Supervisor {
             driver: None,
             epoch: Epoch::ZERO,
             deposed: None,
+            pause: None,
         }
     }
 
@@ -146,6 +150,19 @@ impl Supervisor {
 
     /// Stops the driver if the sites have changed. This hub stays elected, and the next step starts a new driver.
     async fn apply_next_config(&mut self) {
+        if self.parts.next_config.lock().is_none() {
+            return;
+        }
+        // Writes in flight may wait for a standby that restarts its own driver. The election continues meanwhile.
+        let limit = Instant::now() + self.timeouts.standby_timeout * 2;
+        let (pause, limit) = self
+            .pause
+            .take()
+            .unwrap_or_else(|| (self.parts.gate.pause_writes(), limit));
+        if pause.in_flight() > 0 && Instant::now() < limit {
+            self.pause = Some((pause, limit));
+            return;
+        }
         let Some((config, arbiter)) = self.parts.next_config.lock().take() else {
             return;
         };

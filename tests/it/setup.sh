@@ -70,7 +70,7 @@ install() {
     eventually has_ended sa-1
     refuses 'was removed' meridian run
     local first=${pid[eu-1]} hub=(--cacert eu-1/ca.crt --cert eu-1/node.crt --key eu-1/node.key)
-    anonymous() { env -u ETCDCTL_{ENDPOINTS,CACERT,CERT,KEY} etcdctl --command-timeout 1s --dial-timeout 1s "$@"; }
+    anonymous() { env --unset=ETCDCTL_{ENDPOINTS,CACERT,CERT,KEY} etcdctl --command-timeout 1s --dial-timeout 1s "$@"; }
 
     echo "$SECONDS s: only clients reach a gateway, and only hubs reach etcd"
     prints hello anonymous --endpoints "https://${address[eu-1]}:7381" "${hub[@]}" get greeting
@@ -145,26 +145,31 @@ adopt() {
     done
     echo secret >root.password
 
-    # A client writes from the start of the first gateway until just before it leaves.
+    # write MACHINE ADDRESS: writes from the start of that gateway until just before us-1 leaves. No write may fail.
     write() {
-        local count=0
-        eventually prints data client https://127.0.1.1:2379 us-1/ca.crt --user root:secret get old
-        until [ -e stop ]; do
-            client https://127.0.1.1:2379 us-1/ca.crt --user root:secret put "new/$((++count))" x >/dev/null
-            echo $count >count
+        local count=0 gateway=(client "https://$2:2379" "$1/ca.crt" --user root:secret)
+        mkdir "writer-$1" && cd "writer-$1" && ln -s ../app.* "../$1" .
+        eventually prints data "${gateway[@]}" get old
+        until [ -e ../stop ]; do
+            "${gateway[@]}" put "$1/$((++count))" x >/dev/null
             sleep 0.1
         done
+        echo $count >count
     }
-    (mkdir writer && cd writer && ln -s ../app.* ../us-1 . && write) &>writer.log &
-    local writer=$!
+    write us-1 127.0.1.1 &>writer-us.log &
+    local writers=$!
+    write eu-1 127.0.2.1 &>writer-eu.log &
+    writers+=" $!"
     meridian() {
-        [ "$1" != leave ] || { touch writer/stop && wait $writer; }
+        [ "$1" != leave ] || for writer in $writers; do touch stop && wait "$writer"; done
         command meridian "$@"
     }
     page adopt.md
     eventually has_ended us-1
     local eu=(client "https://${address[eu-1]}:2379" eu-1/ca.crt)
-    prints "\"count\":$(<writer/count)" "${eu[@]}" --user root:secret get new/ --prefix --limit 1 -w json
+    for name in us-1 eu-1; do
+        prints "\"count\":$(<writer-$name/count)}" "${eu[@]}" --user root:secret get $name/ --prefix --limit 1 -w json
+    done
     prints OK "${eu[@]}" --user root:secret put old changed
     refuses 'user name is empty' "${eu[@]}" get old
 }

@@ -532,11 +532,13 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> 
         _ => format!("Set up {what}."),
     };
     if outcome != "dry_run" {
-        text += &format!(
-            "\nOther machines need TCP and UDP ports {} to {}.\n\nStart the node:\n  {start}",
-            machine.port,
-            machine.port + 5
-        );
+        let port = |offset| machine.port + offset;
+        let ports = match role {
+            Role::Site => format!("TCP and UDP ports {} to {}", port(0), port(5)),
+            Role::Witness => format!("TCP ports {} and {}", port(4), port(5)),
+            Role::Gateway => format!("UDP port {}", port(1)),
+        };
+        text += &format!("\nOther machines must reach its {ports}.\n\nStart the node:\n  {start}");
         if role == Role::Site {
             text += &format!(
                 "\nThen add machines, or connect a client:\n  meridian token{option} --site REGION --witness REGION\n  meridian credentials{option} NAME"
