@@ -44,7 +44,7 @@ impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "revisions {} to {} exist only in this site's cluster. Save them with `meridian move lost-tail`, \
+            "revisions {} to {} exist only in this site's cluster. Unless it repairs itself, save them with `meridian move lost-tail`, \
              then run `meridian move rebuild`",
             self.base, self.last
         )

@@ -491,6 +491,7 @@ impl Rebuilder {
             local: None,
             token: cluster_token(),
             client_urls: Vec::new(),
+            requires_client_certificates: true,
             tool: None,
             fetch,
         };

@@ -66,7 +66,7 @@ fn start(dir: &TempDir, regions: &[&str], arbiter: bool) -> Result<(Authority, V
              [gateway.etcd]\nlisten = '{gateway}'\n[link]\nca = {ca:?}\ncert = {:?}\nkey = {:?}\n\
              [home]\nendpoints = ['https://{client}']\n[home.tls]\n{tls}\n\
              [etcd]\ndir = 'etcd'\nbinary = {:?}\n{tls}\n[etcd.site]\nclient = '{client}'\npeer = '{peer}'\n{}\n\
-             [move.sites]\nus = {:?}\neu = {:?}\n[move]\nfirst = 'us'\nstate_dir = 'state'\nlisten = '{relay}'\n",
+             [move.sites]\nus = {:?}\neu = {:?}\n[move]\nfirst = 'us'\npeer_wait = '1s'\nstate_dir = 'state'\nlisten = '{relay}'\n",
             link.cert,
             link.key,
             Release::newest()?.etcd,
@@ -225,6 +225,10 @@ async fn former_home_saves_its_lost_writes_and_rewinds_although_it_is_killed() -
     eu.take_over("eu").await?;
     eu.write("new").await?;
 
+    eu.run_move(&["pause"]).await?;
+    us.node.launch()?;
+    us.reports("waits: repairs are paused").await?;
+    eu.run_move(&["resume"]).await?;
     for step in ["work/rewind/snapshot.db", "previous"] {
         us.node.launch()?;
         let is_reached = || us.member(step).exists() || us.member("previous").exists();

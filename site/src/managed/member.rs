@@ -19,7 +19,7 @@ use super::{
     config::{EtcdError, Kind, MemberConfig},
     directory::{Directory, Origin},
     membership::{Client, View, client_address, survey},
-    process::{Binary, Process, find_etcd, minor},
+    process::{Binary, Process, STOP_TIMEOUT, find_etcd, minor},
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,6 +29,8 @@ const REJOIN_DELAY: Duration = Duration::from_secs(60);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A learner that never starts blocks all others. Enough to receive 8 GiB at 15 MB/s.
 const LEARNER_TIMEOUT: Duration = Duration::from_secs(600);
+/// Enough to hand over the leadership. etcd would then wait 7 s for the hub's watches, and the home would fail over.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many times in a row etcd must report damaged files.
 const DAMAGED_EXITS: u32 = 2;
 
@@ -95,7 +97,7 @@ impl Member {
             let stop = supervisor.tasks.token();
             stop.run_until_cancelled(supervisor.run(configs, receiver))
                 .await;
-            supervisor.stop().await;
+            supervisor.stop(STOP_TIMEOUT).await;
         });
         Self {
             config,
@@ -209,8 +211,8 @@ impl Supervisor {
         self.state.send_modify(|state| state.problem = problem);
     }
 
-    async fn stop(&mut self) -> bool {
-        let stopped = self.running.take().map(|(process, _)| process.stop());
+    async fn stop(&mut self, limit: Duration) -> bool {
+        let stopped = self.running.take().map(|(process, _)| process.stop(limit));
         OptionFuture::from(stopped).await.unwrap_or(false)
     }
 
@@ -230,7 +232,7 @@ impl Supervisor {
             return waiting(exit.message);
         }
         if process.launch != config.launch || self.maintain(config).await? {
-            self.stop().await;
+            self.stop(RESTART_TIMEOUT).await;
         }
         Ok(())
     }
@@ -247,6 +249,9 @@ impl Supervisor {
             .1
             .try_clone()
             .map_err(|error| dir.error(error))?;
+        // The tokens of these clients are useless in a new cluster.
+        self.state.send_modify(|state| state.voters.clear());
+        self.voters.clear();
         let binary = find_etcd(launch.binary.as_deref()).await?;
         // After a crash it is not known whether the replaced data has to be kept.
         dir.finish_replacement(true)?;
@@ -432,7 +437,7 @@ impl Supervisor {
                 own.remove(entry).await?;
             }
         }
-        self.stop().await;
+        self.stop(STOP_TIMEOUT).await;
         (self.lock, self.last_seen) = (None, None);
         self.state.send_modify(|state| state.needs_snapshot = false);
         Ok(())
@@ -474,7 +479,7 @@ impl Supervisor {
             }
             (None, _) => {}
         }
-        let is_orderly = self.stop().await;
+        let is_orderly = self.stop(STOP_TIMEOUT).await;
         // Only the stopped member's file proves that nothing was written after the lost revisions were saved.
         if let Replaces::Revision(saved) = replaces
             && !(is_orderly && database_revision(&dir.database()).is_ok_and(|last| last == saved))

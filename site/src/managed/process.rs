@@ -199,8 +199,8 @@ impl Process {
         let _ = self.child.wait().await;
     }
 
-    /// Stops etcd. Returns whether it has ended in order, and so has written everything to its database file.
-    pub(super) async fn stop(mut self) -> bool {
+    /// Stops etcd, and kills it after `limit`. Returns whether it has ended in order, and so has written everything to its database file.
+    pub(super) async fn stop(mut self, limit: Duration) -> bool {
         let Some(pid) = self
             .child
             .id()
@@ -209,7 +209,7 @@ impl Process {
             return false;
         };
         let _ = kill_process(pid, Signal::TERM);
-        let ended = timeout(STOP_TIMEOUT, self.child.wait()).await;
+        let ended = timeout(limit, self.child.wait()).await;
         let _ = self.child.kill().await;
         // etcd raises the signal again after its shutdown.
         let is_orderly = |status: std::process::ExitStatus| {
