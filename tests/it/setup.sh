@@ -171,7 +171,7 @@ adopt() {
         prints "\"count\":$(<writer-$name/count)}" "${eu[@]}" --user root:secret get $name/ --prefix --limit 1 -w json
     done
     prints OK "${eu[@]}" --user root:secret put old changed
-    refuses 'user name is empty' "${eu[@]}" get old
+    refuses 'permission denied' "${eu[@]}" get old
 }
 
 "$1"
