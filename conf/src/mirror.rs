@@ -57,6 +57,9 @@ tables! {
         /// Locks out clients that connect directly to etcd while this cluster is not the home. The hub grants and
         /// revokes the permissions of their etcd role, `meridian-direct`.
         lockout: bool = or(false, boolean()),
+        /// Lets the elected hub compact and defragment this site's etcd and clear its NOSPACE alarm, so that history
+        /// never fills the quota. With `[etcd.site]` it always does.
+        maintenance: bool = or(false, boolean()),
         /// How long a switchover may pause writes before it is rolled back.
         max_pause: Duration = or("5s", duration("500ms", "1m")),
         /// How long the home's hub waits at start for the other sites to report whether the home has moved.
@@ -72,6 +75,9 @@ tables! {
         /// How long the home may serve without renewing its lease. To renew it, the home must reach the arbiter or all other sites.
         /// An automatic failover starts after this time plus 10 %, and 4 s later if a hub of the home is still running. Only used with an arbiter.
         home_lease: Duration = or("2s", duration("2s", "1m")),
+        /// A program and its arguments that replace the data of an external etcd cluster with the snapshot in
+        /// `$MERIDIAN_SNAPSHOT`. It enables automatic repair, which managed etcd has without it.
+        repair_command: Vec<String> = or_empty(list(string_if("a program or an argument", |_| true))),
         /// Enables automatic failover: a small etcd cluster with members in three locations. Use the same
         /// cluster at every site.
         arbiter: Option<Cluster> = optional_table(Cluster::read),
@@ -182,12 +188,6 @@ impl Move {
     }
 
     fn check(&self, section: &mut Section<'_>) {
-        if self.sites.len() < 2 {
-            section.report(
-                "sites",
-                "has fewer than two sites; list each as REGION = [\"HOST:PORT\"]",
-            );
-        }
         if !self.sites.contains_key(&self.first) {
             section.report("first", "is not a site; use a region from [move.sites]");
         }

@@ -44,7 +44,7 @@ impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "revisions {} to {} exist only in this site's cluster. Save them with `meridian move lost-tail`, \
+            "revisions {} to {} exist only in this site's cluster. Unless it repairs itself, save them with `meridian move lost-tail`, \
              then run `meridian move rebuild`",
             self.base, self.last
         )
@@ -127,8 +127,8 @@ impl Findings {
         self.ahead.iter().map(|region| match self.blocking.as_ref() == Some(region) {
             true => format!(
                 "this site's etcd has lost revisions that {region} has stored, so it does not serve. Let {region} take over, \
-                 with `meridian move failover` unless it does so by itself. To keep this site's data instead, empty {region}'s \
-                 etcd and restart its hubs"
+                 with `meridian move failover` unless it does so by itself. To keep this site's data instead, run \
+                 `meridian move adopt`"
             ),
             false => format!(
                 "this site's etcd has lost revisions that only {region} has, and has continued without them. Save a snapshot \

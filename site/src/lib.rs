@@ -22,6 +22,7 @@ macro_rules! planted {
     };
 }
 
+mod adopt;
 mod arbiter;
 mod authority;
 mod automatic;
@@ -42,11 +43,16 @@ mod logins;
 mod loss;
 mod lost;
 mod machine;
+mod maintenance;
+pub mod managed;
 mod metrics;
 mod monitor;
 mod parts;
+mod pause;
+mod pausing;
 mod peers;
 mod progress;
+mod rebuild;
 mod record;
 mod repair;
 mod shared_state;
@@ -80,6 +86,7 @@ pub use meridian_home::cluster::DIRECT_ROLE;
 pub use metrics::METRICS;
 pub use parts::{Clusters, Threads};
 pub use progress::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord, TAKEOVER_TIMEOUT};
+pub use rebuild::{HomeConnector, Rebuilder};
 pub use repair::{Repair, RepairError};
 pub use site::{CommandHandler, Site, StartError};
 pub use state::StateError;

@@ -124,7 +124,8 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
         let error = check_disk(&dir).err()?;
         Some(format!("{} (move.state_dir): {error}", dir.display()))
     });
-    let members = join_all(cx.local.members.iter().map(member_health));
+    let members = cx.parts.members(&cx.local);
+    let members = join_all(members.iter().map(member_health));
     let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
     check_certificate(cx);
     let mut health = cx.health.lock();

@@ -1,6 +1,6 @@
 //! The parts of a hub that exist whether or not it is elected.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use meridian_delegate::{Host, Hub, HubConfig, HubSource, Node, NodeConfig, OpenError};
 use meridian_home::{
@@ -12,12 +12,15 @@ use meridian_home::{
 use meridian_mirror::{Source, Standby};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
+use parking_lot::Mutex;
 
 use crate::{
     authority::Publisher,
-    config::SiteConfig,
+    config::{CurrentConfig, SiteConfig},
     gate::{Gate, Uplink, users::UserLayer},
     log::ClusterLog,
+    managed::ManagedEtcd,
+    pause::Pause,
     standbys::Standbys,
     user_state::UserState,
 };
@@ -71,7 +74,11 @@ pub struct Clusters {
 }
 
 pub(crate) struct Parts {
-    pub(crate) config: SiteConfig,
+    pub(crate) config: CurrentConfig,
+    /// The configuration and the arbiter's members that apply when the driver has stopped.
+    pub(crate) next_config: Mutex<Option<(SiteConfig, Vec<Cluster>)>>,
+    /// The current members of the arbiter. `clusters` has those at the start.
+    pub(crate) arbiter: Mutex<Vec<Cluster>>,
     pub(crate) clusters: Clusters,
     pub(crate) threads: Threads,
     pub(crate) host: Arc<Host>,
@@ -84,6 +91,8 @@ pub(crate) struct Parts {
     pub(crate) audit: Arc<WriteAudit>,
     pub(crate) users: Arc<UserState>,
     pub(crate) gate: Arc<Gate>,
+    pub(crate) managed: OnceLock<Arc<ManagedEtcd>>,
+    pub(crate) pause: Pause,
 }
 
 impl Parts {
@@ -94,13 +103,14 @@ impl Parts {
         clusters: Clusters,
         threads: Threads,
     ) -> Result<Arc<Self>, OpenError> {
+        let config = CurrentConfig::new(config);
         let (clients, log) = (
             clusters.clients.clone(),
             clusters.replication.cluster.home().clone(),
         );
         let authority = Publisher::new(move || clients.connections() + log.connections());
         let (standbys, audit) = (
-            Standbys::new(&config, authority.clone()),
+            Standbys::new(config.clone(), authority.clone()),
             Arc::<WriteAudit>::default(),
         );
         let host = Host::new(config.trust.clone(), &threads.clients);
@@ -124,7 +134,7 @@ impl Parts {
             UserState::new(&clusters.replication.cluster),
             clusters.clients.clone(),
         );
-        if standbys.exist() {
+        if !config.is_alone() {
             let (users, authority) = (users.clone(), authority.clone());
             etcd = Arc::new(UserLayer {
                 etcd,
@@ -147,7 +157,10 @@ impl Parts {
             threads.clients.clone(),
         );
         Ok(Arc::new(Self {
+            pause: Pause::open(config.state_dir.as_deref()),
             config,
+            next_config: Mutex::default(),
+            arbiter: Mutex::new(clusters.arbiter.clone()),
             clusters,
             threads,
             host,
@@ -158,7 +171,19 @@ impl Parts {
             audit,
             users,
             gate,
+            managed: OnceLock::new(),
         }))
+    }
+
+    /// One client for each member of the site's cluster. With managed etcd, `configured` has only this node's member.
+    pub(crate) fn members(&self, configured: &Standby) -> Vec<Cluster> {
+        let managed = self
+            .managed
+            .get()
+            .map(|etcd| etcd.site.state.borrow().voters.clone());
+        managed
+            .filter(|all| all.len() > 1)
+            .unwrap_or_else(|| configured.members.clone())
     }
 
     /// The connection to the home, for when another site is the home.

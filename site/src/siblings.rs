@@ -19,6 +19,7 @@ use tokio::{
 use crate::{
     handle::SiteHandle,
     parts::Parts,
+    pause::Setting,
     shared_state::{StateCopy, StateDir},
     status::{ElectionRole, ElectionStatus, SiteStatus},
 };
@@ -53,6 +54,8 @@ struct Report {
     /// Present while the hub is elected.
     site: Option<SiteStatus>,
     reach: Reach,
+    #[serde(default)]
+    pause: Setting,
     /// A copy of the elected hub's state directory, sent when the directory has changed.
     state: Option<StateCopy>,
 }
@@ -68,7 +71,6 @@ enum AddressState {
 /// This hub among the hubs of its site.
 pub(crate) struct Siblings {
     parts: Arc<Parts>,
-    configured: Vec<String>,
     addresses: watch::Sender<BTreeMap<String, AddressState>>,
     /// Why this process must exit.
     conflict: watch::Sender<Option<String>>,
@@ -86,11 +88,6 @@ impl Siblings {
     pub(crate) fn new(parts: Arc<Parts>) -> Arc<Self> {
         let config = &parts.config;
         Arc::new(Self {
-            configured: config
-                .sites
-                .get(&config.region)
-                .cloned()
-                .unwrap_or_default(),
             addresses: Default::default(),
             conflict: Default::default(),
             own: Mutex::default(),
@@ -102,6 +99,22 @@ impl Siblings {
         })
     }
 
+    fn configured(&self) -> &[String] {
+        let config = &self.parts.config;
+        config.sites.get(&config.region).map_or(&[], Vec::as_slice)
+    }
+
+    /// Connects to the addresses that were added to the configuration.
+    pub(crate) fn connect_new(self: &Arc<Self>) {
+        for address in self.configured() {
+            if !self.addresses.borrow().contains_key(address) {
+                self.set_address_state(address, AddressState::Unreachable);
+                let tasks = &self.parts.threads.replication;
+                tasks.spawn_until_stopped("sibling", self.clone().monitor(address.clone()));
+            }
+        }
+    }
+
     /// Connects to the site's configured addresses, and to those `recorded` in its topology record. Fails if
     /// a running hub has the same name.
     pub(crate) async fn connect(self: &Arc<Self>, recorded: Vec<String>) -> Result<(), String> {
@@ -110,7 +123,7 @@ impl Siblings {
             recorded
                 .into_iter()
                 .take(RECORDED_ADDRESSES_MAX)
-                .chain(self.configured.clone()),
+                .chain(self.configured().to_vec()),
         );
         for address in &all {
             tasks.spawn_until_stopped("sibling", self.clone().monitor(address.clone()));
@@ -223,7 +236,7 @@ impl Siblings {
                 Some(AddressState::Unreachable | AddressState::Other(_, None))
             )
         };
-        let down: Vec<_> = self.configured.iter().filter(is_down).cloned().collect();
+        let down: Vec<_> = self.configured().iter().filter(is_down).cloned().collect();
         // Behind NAT, a hub may be unable to reach its own address.
         let has_own = addresses
             .values()
@@ -294,6 +307,7 @@ impl Siblings {
                 let name = sibling.name();
                 self.conflict.send_replace(Some(format!("site {} already has a hub {} at {address}. Give each hub its own node.name and certificate", name.region, name.name)));
             }
+            self.parts.pause.merge(report.pause);
             unsaved = report
                 .state
                 .take()
@@ -324,12 +338,12 @@ impl Siblings {
                 AddressState::Other(sibling, _) => Some(sibling.name().name.clone()),
                 AddressState::Own | AddressState::Unreachable => None,
             };
-            let listed: Vec<_> = self.configured.iter().filter_map(other).collect();
-            self.own.lock().is_unlisted = listed.len() == self.configured.len()
-                || all
-                    .keys()
-                    .filter_map(other)
-                    .any(|name| !listed.contains(&name));
+            let listed: Vec<_> = self.configured().iter().filter_map(other).collect();
+            let is_missing = |name| !listed.contains(&name);
+            // In an installation, a hub that is missing from the list has been removed.
+            self.own.lock().is_unlisted = !self.parts.config.failover.sites_can_change
+                && (listed.len() == self.configured().len()
+                    || all.keys().filter_map(other).any(is_missing));
         });
     }
 }
@@ -374,6 +388,7 @@ impl Reporter {
                     hub,
                     site: driver.map(|driver| driver.status()),
                     reach: parts.hub.reach(),
+                    pause: parts.pause.get(),
                     state,
                 };
                 return serde_json::to_string(&report).unwrap_or_default();

@@ -14,6 +14,7 @@ use crate::{
     authority::{Election as Elected, TenureHandle},
     config::Timeouts,
     election::{Candidacy, Election, ElectionRole},
+    gate::WritePause,
     handle::SiteHandle,
     machine::Stage,
     parts::Parts,
@@ -38,6 +39,8 @@ pub(crate) struct Supervisor {
     epoch: Epoch,
     /// When this hub last replaced one that nodes could not reach.
     deposed: Option<Instant>,
+    /// Holds back new writes before the sites change, at most until this time.
+    pause: Option<(WritePause, Instant)>,
 }
 
 impl Supervisor {
@@ -53,6 +56,7 @@ impl Supervisor {
             driver: None,
             epoch: Epoch::ZERO,
             deposed: None,
+            pause: None,
         }
     }
 
@@ -78,6 +82,7 @@ impl Supervisor {
     async fn take_part(&mut self) -> Result<(), StateError> {
         let (stop, mut last_read) = (self.tasks.token(), Instant::now());
         loop {
+            self.apply_next_config().await;
             let (listed, is_unlisted) = (
                 self.siblings.listed_instances(),
                 self.siblings.is_unlisted(),
@@ -141,6 +146,35 @@ impl Supervisor {
                 self.follow_other_hub().await;
             }
         }
+    }
+
+    /// Stops the driver if the sites have changed. This hub stays elected, and the next step starts a new driver.
+    async fn apply_next_config(&mut self) {
+        if self.parts.next_config.lock().is_none() {
+            return;
+        }
+        // Writes in flight may wait for a standby that restarts its own driver. The election continues meanwhile.
+        let limit = Instant::now() + self.timeouts.standby_timeout * 2;
+        let (pause, limit) = self
+            .pause
+            .take()
+            .unwrap_or_else(|| (self.parts.gate.pause_writes(), limit));
+        if pause.in_flight() > 0 && Instant::now() < limit {
+            self.pause = Some((pause, limit));
+            return;
+        }
+        let Some((config, arbiter)) = self.parts.next_config.lock().take() else {
+            return;
+        };
+        self.drain_driver().await;
+        tracing::info!(
+            sites = config.sites.len(),
+            arbiter_members = arbiter.len(),
+            "sites changed"
+        );
+        self.parts.config.replace(config);
+        *self.parts.arbiter.lock() = arbiter;
+        self.siblings.connect_new();
     }
 
     /// Whether the home's elected hub reaches etcd, but fewer nodes reach it than are stranded at this one.
@@ -230,15 +264,23 @@ impl Supervisor {
     }
 
     async fn resign(&mut self) {
-        if self.driver.is_some() {
+        if self.drain_driver().await {
+            tracing::info!("hub resigned");
+        }
+        self.election.resign().await;
+    }
+
+    /// Waits for the writes in flight and stops the driver. Returns whether one was running.
+    async fn drain_driver(&mut self) -> bool {
+        let is_running = self.driver.is_some();
+        if is_running {
             let pause = self.parts.gate.pause_writes();
             pause
                 .drained(Instant::now() + self.timeouts.step_down)
                 .await;
             self.stop_driver().await;
-            tracing::info!("hub resigned");
         }
-        self.election.resign().await;
+        is_running
     }
 
     async fn stop_driver(&mut self) {

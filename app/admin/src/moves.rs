@@ -1,13 +1,14 @@
 //! `POST /move` on the admin port: the query, and the JSON lines of the response.
 #![allow(missing_docs, reason = "documented only where the name is not enough")]
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
 use meridian_runtime::TaskGroup;
 use meridian_site::{
-    AcceptedLoss, Blob, LostRevision, LostTailError, MoveRequest, Progress, SiteHandle,
+    AcceptedLoss, Blob, LostRevision, LostTail, LostTailError, MoveRequest, Progress, Rebuilder,
+    Site, SiteHandle,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -56,7 +57,13 @@ pub struct Failover {
 pub enum Query {
     Switchover(Switchover),
     Failover(Failover),
+    Acknowledge,
     LostTail,
+    /// `pause` if true, and otherwise `resume`.
+    Pause(bool),
+    Adopt {
+        dry_run: bool,
+    },
 }
 
 impl FromStr for Query {
@@ -86,9 +93,14 @@ impl FromStr for Query {
             "switchover" | "failover" if failover.to.is_empty() => Err("to= is missing".into()),
             "switchover" => Ok(Self::Switchover(switchover)),
             "failover" => Ok(Self::Failover(failover)),
+            "acknowledge" if !failover.dry_run => Ok(Self::Acknowledge),
             "lost-tail" => Ok(Self::LostTail),
+            "pause" | "resume" if !failover.dry_run => Ok(Self::Pause(command == "pause")),
+            "adopt" => Ok(Self::Adopt {
+                dry_run: failover.dry_run,
+            }),
             other => Err(format!(
-                "{other:?} is not switchover, failover or lost-tail"
+                "{other:?} is not switchover, failover, adopt, pause, resume or lost-tail"
             )),
         }
     }
@@ -114,7 +126,12 @@ impl fmt::Display for Query {
                 }
                 [("force", args.force), ("dry_run", args.dry_run)]
             }
+            Self::Acknowledge => return f.write_str("acknowledge"),
             Self::LostTail => return f.write_str("lost-tail"),
+            Self::Pause(true) => return f.write_str("pause"),
+            Self::Pause(false) => return f.write_str("resume"),
+            Self::Adopt { dry_run: true } => return f.write_str("adopt&dry_run"),
+            Self::Adopt { dry_run: false } => return f.write_str("adopt"),
         };
         let mut set = flags.iter().filter(|(_, is_set)| *is_set);
         set.try_for_each(|(name, _)| write!(f, "&{name}"))
@@ -163,6 +180,10 @@ pub enum Line {
         revisions: u64,
         keys: u64,
     },
+    /// The number of files and directories that the status no longer reports.
+    Acknowledged {
+        acknowledged: usize,
+    },
     #[serde(untagged)]
     Progress(Progress),
 }
@@ -199,6 +220,10 @@ impl fmt::Display for Line {
             Self::Progress(Progress::Failed {
                 why, what_to_do, ..
             }) => write!(f, "{why}. {what_to_do}"),
+            Self::Acknowledged { acknowledged } => write!(
+                f,
+                "saved tails and data directories acknowledged on this node: {acknowledged}"
+            ),
             Self::End { revisions, keys } => {
                 let verb = if *revisions == 1 {
                     "revision is"
@@ -231,39 +256,61 @@ fn quoted(Blob(bytes): &Blob) -> String {
     }
 }
 
+/// Returns the driver of an elected hub, or why there is none.
+pub fn driver(hub: &Site) -> Result<SiteHandle, String> {
+    hub.driver().ok_or_else(|| {
+        let problem = hub.why_undetermined();
+        format!("this site's role is not determined yet: {problem}")
+    })
+}
+
 /// Handles a query at a site's hub, and returns the lines of the response.
 pub fn serve(
     query: &str,
-    site: &SiteHandle,
+    hub: &Arc<Site>,
     tasks: &TaskGroup,
 ) -> Result<mpsc::Receiver<String>, String> {
     let (output, lines) = mpsc::channel(LINES_MAX);
     let mut progress = match query.parse()? {
+        Query::Pause(_) if hub.config().is_alone() => {
+            return Err("this hub has no [move], so nothing is automatic".to_owned());
+        }
+        Query::Pause(is_paused) => {
+            let hub = hub.clone();
+            tasks.spawn("pause", async move {
+                let outcome = Line::Progress(hub.set_paused(is_paused).await);
+                let _ = output.send(outcome.to_json()).await;
+            });
+            return Ok(lines);
+        }
+        Query::Adopt { dry_run } => driver(hub)?.start_move(MoveRequest::Adopt, dry_run),
         Query::Switchover(args) => {
             let request = MoveRequest::Switchover {
                 to: args.to,
                 max_pause: args.max_pause,
                 allow_direct_writes: args.allow_direct_writes,
             };
-            site.start_move(request, args.dry_run)
+            driver(hub)?.start_move(request, args.dry_run)
         }
         Query::Failover(args) => {
-            let (here, to) = (site.status().region, args.to);
-            if to != here {
+            let (here, to) = (&hub.config().region, args.to);
+            if to != *here {
                 return Err(format!(
                     "this hub is in {here}. Point --admin at {to}'s hub"
                 ));
             }
             let (accept_loss, force) = (args.accept_loss, args.force);
-            site.start_move(MoveRequest::Failover { accept_loss, force }, args.dry_run)
+            driver(hub)?.start_move(MoveRequest::Failover { accept_loss, force }, args.dry_run)
         }
         Query::LostTail => {
-            let (task, stop) = (send_lost_tail(site.clone(), output), tasks.token());
+            let task = send_lost_tail(Some(driver(hub)?), Vec::new(), output);
+            let stop = tasks.token();
             tasks.spawn("lost-tail", async move {
                 stop.run_until_cancelled(task).await;
             });
             return Ok(lines);
         }
+        Query::Acknowledge => return Err("this node does not repair its site".to_owned()),
     };
     tasks.spawn("move-lines", async move {
         while let Some(line) = progress.recv().await.map(Line::Progress) {
@@ -275,17 +322,58 @@ pub fn serve(
     Ok(lines)
 }
 
-async fn send_lost_tail(site: SiteHandle, output: mpsc::Sender<String>) {
+/// Handles a query about what repairs on this node have saved. Returns `None` for any other query.
+pub fn serve_saved(
+    query: &str,
+    rebuilder: &Arc<Rebuilder>,
+    tasks: &TaskGroup,
+) -> Option<mpsc::Receiver<String>> {
+    let ((output, lines), stop, rebuilder) =
+        (mpsc::channel(LINES_MAX), tasks.token(), rebuilder.clone());
+    let (query, saved) = (query.parse::<Query>().ok()?, rebuilder.saved_tails());
+    if query == Query::LostTail && !saved.is_empty() {
+        tasks.spawn("lost-tail", async move {
+            stop.run_until_cancelled(send_lost_tail(None, saved, output))
+                .await;
+        });
+        return Some(lines);
+    }
+    (query == Query::Acknowledge).then(|| {
+        tasks.spawn("acknowledge", async move {
+            let line = match rebuilder.acknowledge().await {
+                Ok(acknowledged) => Line::Acknowledged { acknowledged },
+                Err(error) => Line::Progress(Progress::Failed {
+                    why: error.to_string(),
+                    what_to_do: "Fix that and retry".to_owned(),
+                    elapsed_ms: 0,
+                }),
+            };
+            let _ = output.send(line.to_json()).await;
+        });
+        lines
+    })
+}
+
+/// Lists the `tails`, and the one in the cluster of `site`.
+async fn send_lost_tail(
+    site: Option<SiteHandle>,
+    mut tails: Vec<LostTail>,
+    output: mpsc::Sender<String>,
+) {
     let (mut revisions, mut keys) = (0, 0);
     let list = async {
-        let mut tail = site.lost_tail().await?;
-        while !output.is_closed()
-            && let Some(page) = tail.next().await?
-        {
-            for lost in page {
-                revisions += 1;
-                keys += lost.keys.len() as u64;
-                let _ = output.send(Line::Lost(lost).to_json()).await;
+        if let Some(site) = site {
+            tails.push(site.lost_tail().await?);
+        }
+        for mut tail in tails {
+            while !output.is_closed()
+                && let Some(page) = tail.next().await?
+            {
+                for lost in page {
+                    revisions += 1;
+                    keys += lost.keys.len() as u64;
+                    let _ = output.send(Line::Lost(lost).to_json()).await;
+                }
             }
         }
         Ok(())

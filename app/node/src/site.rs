@@ -60,11 +60,34 @@ pub(super) async fn start(
             uplink.advertise = moving.advertise.as_ref().map(ToString::to_string);
             site_config(conf, moving, trust)
         }
-        None => SiteConfig::alone(&conf.node.region, &conf.node.name, trust),
+        None => SiteConfig {
+            maintenance: has_member(conf),
+            ..SiteConfig::alone(&conf.node.region, &conf.node.name, trust)
+        },
     };
     Site::start(config, (hub, uplink), clusters, threads)
         .await
         .context("cannot start the hub")
+}
+
+/// Applies the sites and the arbiter in `moving` to a running hub.
+pub(super) fn reconfigure(site: &Site, conf: &Conf, moving: &Move) -> Result<()> {
+    let arbiter = moving
+        .arbiter
+        .as_ref()
+        .map(|arbiter| connect_cluster(arbiter, &site.threads().authority));
+    let members = arbiter
+        .transpose()
+        .context("cannot use [move.arbiter]")?
+        .map(|arbiter| arbiter.members);
+    let (mut config, new) = (
+        site.config().clone(),
+        site_config(conf, moving, Trust::without_ca()),
+    );
+    (config.sites, config.first_home) = (new.sites, new.first_home);
+    config.failover.has_arbiter = members.is_some();
+    site.reconfigure(config, members.unwrap_or_default());
+    Ok(())
 }
 
 /// The configuration of a site that is listed in `[move]`.
@@ -77,10 +100,12 @@ pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
         state_dir: Some(moving.state_dir.clone()),
 
         lockout: moving.lockout,
+        maintenance: moving.maintenance || has_member(conf),
         failover: FailoverConfig {
             has_arbiter: moving.arbiter.is_some(),
             durability: durability(moving),
             continue_without_standby: moving.continues_without_standby(),
+            sites_can_change: conf.node.installation.is_some(),
         },
         timeouts: Timeouts {
             home_lease: moving.home_lease,
@@ -96,6 +121,10 @@ pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
         },
         trust,
     }
+}
+
+fn has_member(conf: &Conf) -> bool {
+    conf.etcd.as_ref().is_some_and(|etcd| etcd.site.is_some())
 }
 
 fn durability(moving: &Move) -> Durability {
