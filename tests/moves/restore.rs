@@ -28,17 +28,10 @@ async fn run(
 }
 
 #[tokio::test]
-async fn a_restored_cluster_is_adopted_although_the_operator_forgot_to_pause() -> Result<()> {
+async fn a_restored_cluster_is_adopted_with_or_without_a_pause_and_new_revisions() -> Result<()> {
     run("durability = \"standby\"", async |sites, roles| {
-        restore_and_adopt(sites, roles, false, BUMP).await
-    })
-    .await
-}
-
-#[tokio::test]
-async fn a_cluster_that_reuses_revisions_is_adopted_during_a_pause() -> Result<()> {
-    run("durability = \"standby\"", async |sites, roles| {
-        restore_and_adopt(sites, roles, true, &[]).await
+        let roles = restore_and_adopt(sites, roles, true, &[]).await?;
+        restore_and_adopt(sites, roles, false, BUMP).await.map(drop)
     })
     .await
 }
@@ -48,7 +41,7 @@ async fn restore_and_adopt(
     Roles { home, in_sync, .. }: Roles,
     pauses: bool,
     flags: &[&str],
-) -> Result<()> {
+) -> Result<Roles> {
     sites.write(home, "k", "kept").await?;
     sites.back_up(home)?;
     let mut watches = Vec::new();
@@ -95,8 +88,9 @@ async fn restore_and_adopt(
             ensure!(tail.contains("after the backup"), "{tail}");
         }
     }
-    ensure!(sites.settle().await?.home == home, "the home has moved");
-    Ok(())
+    let roles = sites.settle().await?;
+    ensure!(roles.home == home, "the home has moved");
+    Ok(roles)
 }
 
 #[tokio::test]

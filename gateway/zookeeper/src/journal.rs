@@ -103,7 +103,7 @@ pub(crate) struct Journal {
     pub(crate) checkpoint_revision: Revision,
     /// The size of the entries and writes that wait for a checkpoint.
     pub(crate) backlog_bytes: usize,
-    /// The lowest epoch of this gateway's entries, since it has seen the home lose commands. See [`Journal::replace`].
+    /// The lowest epoch of this gateway's entries after a restore. See [`Journal::replace`].
     pub(crate) restored_epoch: i64,
     steps: VecDeque<Step>,
     /// The built-in nodes, which are stored with the first entry. An unused tree has no keys.

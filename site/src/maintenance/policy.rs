@@ -12,7 +12,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// After someone else's compaction, only a lack of space causes one for this long.
 const DEFERENCE: Duration = Duration::from_secs(48 * 3600);
 
-/// The least time between two attempts, unless space is running out.
+/// The delay after a compaction by size was not possible.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// etcd reports its quota since 3.6. Older members are assumed to have the default, or else the advised maximum.
@@ -103,7 +103,8 @@ impl Compactor {
         // A mirror repeats only a compaction below its position.
         let needed_after = needed_after.min(revision).previous();
         let due = if space.has_alarm && !space.has_room() {
-            Due::Quota(revision.previous())
+            // This must include the last revision, which may be the delete that makes room.
+            Due::Quota(previous.min(revision))
         } else if used >= room / 4 * 3 {
             // Connected readers are less than one interval behind.
             Due::Quota(previous.min(revision.previous()).max(needed_after))
@@ -154,7 +155,7 @@ impl Compactor {
         if !matches!(due, Due::Age(_)) {
             self.floor = self.in_use;
         }
-        self.compacted = Some(target);
+        (self.compacted, self.next_attempt) = (Some(target), None);
         Some(target)
     }
 }
