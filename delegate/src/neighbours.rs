@@ -1,4 +1,4 @@
-//! Links between the nodes of a region, which depend on no hub (decision 0023).
+//! Links between the nodes of a region, which depend on no hub (decision 0025).
 //!
 //! Both ends of a link send their [`NeighbourState`] twice a second, with the addresses that are new to the peer.
 //! A link also carries a [`NeighbourChannel`], snapshots for a node that starts, and tunnels to a hub.

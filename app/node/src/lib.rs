@@ -294,7 +294,7 @@ impl Node {
         if let Some(links) = &node.upstream.links {
             let seeds = match &conf.roles {
                 Roles::Region { uplink, .. } => &uplink.neighbours[..],
-                Roles::Direct { .. } | Roles::Hub { .. } => &[],
+                Roles::Direct { .. } | Roles::Hub { .. } | Roles::Witness => &[],
             };
             (links.node()).link_neighbours(seeds.iter().map(ToString::to_string).collect());
             let mirror = node.mirror.as_ref().map(|running| running.mirror.clone());

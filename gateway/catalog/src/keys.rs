@@ -184,7 +184,8 @@ pub fn coordinate(region: &str, node: &str) -> Vec<u8> {
     path("coordinate", &[region, node])
 }
 
-pub(crate) fn gateway(region: &str, name: &str) -> Vec<u8> {
+/// The key of a live gateway.
+pub fn gateway(region: &str, name: &str) -> Vec<u8> {
     path("gateway", &[region, name])
 }
 

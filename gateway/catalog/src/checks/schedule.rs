@@ -417,6 +417,7 @@ mod tests {
                 region: "us".into(),
                 record,
                 indexes: Indexes::default(),
+                stamp: Default::default(),
             };
             (("n".into(), (*id).into()), CheckState::new(&check, now))
         });

@@ -398,7 +398,7 @@ mod tests {
         let fixture = Fixture::new();
         let old = fixture.query(json!({"Service": "web"}));
         let new = fixture.query(json!({"Service": "db"}));
-        assert!(subscribe(&fixture.catalog, "q", &old, Vec::new()).is_none());
-        assert!(subscribe(&fixture.catalog, "q", &new, Vec::new()).is_some());
+        assert!(subscribe(&fixture.catalog, "us", "q", &old, Vec::new()).is_none());
+        assert!(subscribe(&fixture.catalog, "us", "q", &new, Vec::new()).is_some());
     }
 }
