@@ -219,8 +219,11 @@ impl ArbiterClient {
 
     /// Counts the working members of an installation's arbiter, each of which is in a region of its own. Never returns.
     pub(crate) async fn watch_members(&self) {
+        if !self.config.sites_can_change {
+            return std::future::pending().await;
+        }
         let mut was_complete = false;
-        while self.config.sites_can_change {
+        loop {
             let checks = self
                 .members
                 .iter()
@@ -236,7 +239,6 @@ impl ArbiterClient {
             was_complete = is_complete;
             sleep(self.lease() / 2).await;
         }
-        std::future::pending().await
     }
 
     /// Sends a request to the member that responded last, or to all. A write is conditional, so at most one copy applies.

@@ -119,6 +119,8 @@ async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec
         Ok(admin) => match client::get_json::<Observation>(&admin, "/status-all.json").await {
             Ok(found) if found.observer == name => observation = found,
             Err(error) if client::is_inconclusive(&error) => findings.push(inconclusive(error)),
+            // A witness has no admin port. The hubs report whether its member works.
+            Ok(_) | Err(_) if conf.roles == meridian_conf::Roles::Witness => {}
             Ok(_) | Err(_) => {
                 is_stopped = true;
                 findings.push(Check::Health.warning(
