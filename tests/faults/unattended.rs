@@ -2,6 +2,7 @@
 //! protects itself again after each. Only the set-up runs commands.
 //!
 //! `MERIDIAN_LOSSES` sets the number of losses. The first is a partition, because only that leaves a diverged site.
+//! The second is a kill.
 
 use std::{
     collections::BTreeMap,
@@ -157,7 +158,8 @@ async fn run(dir: &Path, network: &Network, seed: u64) -> Result<()> {
     );
     let losses = async {
         for loss in 0..env_number("MERIDIAN_LOSSES").unwrap_or(1_usize) {
-            let (home, standby, is_cut) = (loss % 2, 1 - loss % 2, loss == 0 || rng.bool());
+            let (home, standby, is_cut) =
+                (loss % 2, 1 - loss % 2, loss == 0 || loss > 1 && rng.bool());
             for site in SITES {
                 wait_for_write(&acknowledged, site).await?;
             }
