@@ -21,7 +21,7 @@ use crate::{
         wire::{Complaint, ControlBody, GatewayAddress, Hello, PROTOCOL, Welcome, WireAssignment},
     },
     machine::{
-        Term,
+        HEARTBEAT_INTERVAL, Term,
         hubs::{DIAL_TIMEOUT, STANDBY_REDIAL_DELAY},
     },
     name::NodeName,
@@ -36,6 +36,9 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum time between extra heartbeats for mirror progress, except in synchronous mode. Limits them to
 /// about 6 KB/s.
 const MIRROR_REPORT_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A path that carries only the hub's packets is left after so many heartbeats (2 s), if a neighbour has a better one.
+const UNACKNOWLEDGED_MAX: u32 = 10;
 
 /// Connects to a hub and runs the session until it fails.
 pub(super) async fn connect_to_hub(
@@ -126,6 +129,8 @@ async fn run_hub_session(
     let mut mirror_advanced = node.mirror_advanced.subscribe();
     let mut next_mirror_report = None;
     let (mut advertised, mut gateways) = (false, None);
+    // Counts at most one heartbeat per tick, because they arrive in a burst after either process has stalled.
+    let (mut acknowledged, mut unacknowledged, mut has_ticked) = (0, 0, false);
     loop {
         tokio::select! {
             event = control.next() => match event? {
@@ -142,11 +147,19 @@ async fn run_hub_session(
                 }
                 ControlEvent::Message(_) => {}
                 ControlEvent::Heartbeat(beat) => {
+                    unacknowledged += u32::from(std::mem::take(&mut has_ticked));
+                    if std::mem::replace(&mut acknowledged, beat.acknowledged) != beat.acknowledged {
+                        unacknowledged = 0;
+                    }
+                    if unacknowledged > UNACKNOWLEDGED_MAX && node.links.own_hub.is_none() && node.neighbours.with_hub().is_some() {
+                        return Err(StreamError::Timeout(HEARTBEAT_INTERVAL * UNACKNOWLEDGED_MAX));
+                    }
                     report(HubEvent::Heartbeat { head: beat.revision(), lacks_lease: beat.lacks_lease }).await;
                 }
                 ControlEvent::PeerEpoch(epoch) => report(HubEvent::Epoch(epoch)).await,
                 ControlEvent::Outgoing(body) => control.send(body).await?,
                 ControlEvent::Tick => {
+                    has_ticked = true;
                     control.send_heartbeat(node.term(), true);
                     if !advertised && let Some(urls) = node.local.host.components().and_then(|all| all.gateway_urls.clone()) {
                         advertised = true;
