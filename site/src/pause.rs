@@ -18,6 +18,9 @@ use crate::config::ARBITER_PREFIX;
 
 const FILE: &str = "pause.json";
 
+/// How far a serial may be ahead of the clock. Without a limit, a forged one could outrank every later command.
+const AHEAD_MAX_MS: i64 = 86_400_000;
+
 /// The result of one `move pause` or `move resume`. The greater of two settings is the later one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Setting {
@@ -25,6 +28,12 @@ pub(crate) struct Setting {
     serial: i64,
     /// The start of the pause in Unix seconds.
     paused_since: Option<u64>,
+}
+
+impl Setting {
+    fn is_plausible(&self) -> bool {
+        self.serial <= unix_ms() + AHEAD_MAX_MS
+    }
 }
 
 /// One hub's copy of the setting.
@@ -68,17 +77,23 @@ impl Pause {
 
     /// Applies an operator's command.
     pub(crate) fn set(&self, is_paused: bool) {
-        let old = self.get();
-        self.merge(Setting {
-            serial: old.serial.saturating_add(1).max(unix_ms()),
-            paused_since: is_paused.then(|| old.paused_since.unwrap_or_else(unix_secs)),
-        });
+        let own = &mut *self.setting.lock();
+        let next = if own.is_plausible() {
+            own.serial + 1
+        } else {
+            0
+        };
+        tracing::info!(paused = is_paused, "pause changed");
+        *own = Setting {
+            serial: next.max(unix_ms()),
+            paused_since: is_paused.then(|| own.paused_since.unwrap_or_else(unix_secs)),
+        };
     }
 
     /// Keeps the later of the two settings, and returns it.
     pub(crate) fn merge(&self, other: Setting) -> Setting {
         let own = &mut *self.setting.lock();
-        if other > *own {
+        if other.is_plausible() && (other > *own || !own.is_plausible()) {
             tracing::info!(paused = other.paused_since.is_some(), "pause changed");
             *own = other;
         }
@@ -124,6 +139,27 @@ impl Pause {
             if written.map_err(|error| error.to_string())?.succeeded {
                 return Ok(());
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_serial_outranks_a_later_command() {
+        for serial in [unix_ms() + 60_000, i64::MAX] {
+            let (pause, paused_since) = (Pause::open(None), Some(1));
+            let forged = Setting {
+                serial,
+                paused_since,
+            };
+            pause.merge(forged);
+            assert_eq!(pause.is_paused(), serial < i64::MAX);
+            pause.set(false);
+            pause.merge(forged);
+            assert!(!pause.is_paused());
         }
     }
 }

@@ -30,7 +30,7 @@ pub(crate) async fn run(parts: Arc<Parts>) {
 
 /// Does nothing without an arbiter.
 pub(crate) async fn exchange_with_arbiter(parts: &Parts) -> Result<(), String> {
-    let members = &parts.clusters.arbiter;
+    let members = parts.arbiter.lock().clone();
     if members.is_empty() {
         return Ok(());
     }
@@ -59,6 +59,7 @@ async fn exchange_with_sites(parts: &Parts) -> Vec<&str> {
 }
 
 /// Pauses or resumes. Succeeds only if every standby has the setting, or reads it before an automatic failover.
+/// Without an arbiter there is no such failover, and the result names the sites that may still repair themselves.
 pub(crate) async fn command(parts: &Parts, is_paused: bool) -> Progress {
     let started = Instant::now();
     // The new setting must follow the arbiter's, whatever the clocks say.
@@ -74,6 +75,13 @@ pub(crate) async fn command(parts: &Parts, is_paused: bool) -> Progress {
         why,
         what_to_do: fix.to_owned(),
         elapsed_ms,
+    };
+    let warning = match parts.arbiter.lock().is_empty() && !silent.is_empty() {
+        true => format!(
+            ". Warning: {} did not confirm this. Check `meridian status` there, or repeat the command there",
+            silent.join(", ")
+        ),
+        false => String::new(),
     };
     match (saved, arbiter) {
         (Err(error), _) => failed(
@@ -92,7 +100,8 @@ pub(crate) async fn command(parts: &Parts, is_paused: bool) -> Progress {
                 true => "automatic failover and repair are paused until `meridian move resume`",
                 false => "automatic failover and repair are resumed",
             }
-            .to_owned(),
+            .to_owned()
+                + &warning,
             epoch: None,
             base: None,
             pause_ms: None,

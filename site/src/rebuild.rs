@@ -11,8 +11,11 @@ use std::{
     time::Duration,
 };
 
-use meridian_home::{CallError, cluster::Cluster};
-use meridian_keyspace::Revision;
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, RangeRead},
+};
+use meridian_keyspace::{KeyRange, Revision};
 use meridian_mirror::{
     bootstrap::{self, BootstrapError, BootstrapOptions, Fetch, LocalMembers, SnapshotSource},
     leases::Hold,
@@ -44,6 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1800);
 /// A mirror replays this many revisions in about a minute. Beyond that, a download is faster than a rewind.
 const REPLAY_MAX: i64 = 500_000;
+/// A write this many revisions after a copy's end may follow a restore. The documented restore skips ten times as many.
+const GAP_MAX: i64 = 100_000_000;
 
 /// Opens a connection to the home that ends with the tasks.
 pub type HomeConnector =
@@ -333,6 +338,7 @@ impl Rebuilder {
     async fn repair(&self, need: Need, tasks: &TaskGroup) -> Result<(), Obstacle> {
         let (home, snapshots) = (self.connect)(tasks).map_err(Obstacle::Doubt)?;
         self.check_home(&home).await?;
+        self.check_restores(need, &home).await?;
         if let Need::Diverged {
             divergence,
             epoch,
@@ -357,6 +363,7 @@ impl Rebuilder {
             }
         };
         self.check_home(&home).await?;
+        self.check_restores(need, &home).await?;
         if self.diagnose().await? != Some(need) {
             return doubt("the site's state changed while its new data was prepared");
         }
@@ -404,6 +411,30 @@ impl Rebuilder {
             ),
             Ok(_) => doubt("no other site is the home"),
             Err(error) => doubt(format!("the home does not respond: {error}")),
+        }
+    }
+
+    /// Until `move adopt`, the record does not show that a cluster was restored from a backup.
+    async fn check_restores(&self, need: Need, home: &Cluster) -> Result<(), Obstacle> {
+        match need {
+            Need::Outdated(last) if !has_write_after(home, last).await? => doubt(
+                "the home may have been restored from a backup, and this site may have the last copy of later writes. \
+                 If so, run `meridian move adopt` at the home. Otherwise run `meridian move rebuild --discard` here",
+            ),
+            Need::Diverged { divergence, .. } => {
+                let local = &self.site.parts.clusters.replication.cluster;
+                let compacted = local.compacted_revision().await?;
+                if compacted.get() >= divergence.base
+                    && compacted > with_timeout(home.read_index()).await?.revision
+                {
+                    return doubt(
+                        "its etcd seems to have been restored from a backup. Run `meridian move adopt` here to make it \
+                         the home, or `meridian move rebuild --discard` to drop it",
+                    );
+                }
+                Ok(())
+            }
+            _ => Ok(()),
         }
     }
 
@@ -530,6 +561,30 @@ impl Rebuilder {
                 "cannot run {program} (move.repair_command): {error}"
             )),
             Err(_) => doubt("move.repair_command has not ended after 30 minutes"),
+        }
+    }
+}
+
+/// Whether the revisions that `home` has compacted include a write soon after `last`. Those that a restore skips
+/// include none.
+async fn has_write_after(home: &Cluster, last: Revision) -> Result<bool, CallError> {
+    let (at, mut from) = (Some(home.compacted_revision().await?), vec![0]);
+    loop {
+        let read = RangeRead {
+            at,
+            limit: 2_000,
+            keys_only: true,
+            ..RangeRead::of(KeyRange::from_wire(&from, &[0]))
+        };
+        let page = with_timeout(home.range(read)).await?;
+        let mut gaps = page
+            .records
+            .iter()
+            .map(|record| record.mod_revision().get() - last.get());
+        let is_found = gaps.any(|gap| (1..=GAP_MAX).contains(&gap));
+        match page.records.last() {
+            Some(record) if page.more && !is_found => from = [record.fields().key, &[0]].concat(),
+            _ => return Ok(is_found),
         }
     }
 }

@@ -192,16 +192,38 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
         }
         Command::LostTail(remote) => block_on(async |_| lost_tail(remote).await),
         Command::Survey(options) => block_on(async |tasks| survey::run(options, tasks).await),
-        Command::Rebuild(options) => with_config(&options.bootstrap.config, async |conf, tasks| {
-            rebuild(options, conf, tasks).await
-        }),
-        Command::Repair(options) => with_config(&options.config, async |conf, tasks| {
-            repair::run(options, conf, tasks).await
-        }),
+        Command::Rebuild(options) => as_node_user(
+            &options.bootstrap.config,
+            |conf| Some(&conf.etcd.as_ref().filter(|etcd| etcd.site.is_some())?.dir),
+            async |conf, tasks| rebuild(options, conf, tasks).await,
+        ),
+        Command::Repair(options) => as_node_user(
+            &options.config,
+            |conf| Some(&conf.roles.moving()?.state_dir),
+            async |conf, tasks| repair::run(options, conf, tasks).await,
+        ),
         Command::Drill(options) => with_config(&options.config, async |conf, tasks| {
             drill::run(options, conf, tasks).await
         }),
     }
+}
+
+/// Like [`with_config`], for a command that writes to the node's directory `dir`. Root must not follow links that the
+/// node's user has put there. That user may also be able to replace `dir` or edit the configuration.
+fn as_node_user(
+    config: &Path,
+    dir: impl FnOnce(&Conf) -> Option<&PathBuf>,
+    command: impl AsyncFnOnce(&Conf, &TaskGroup) -> Result<Exit>,
+) -> Result<Exit> {
+    let Some(conf) = crate::command::read_config(config) else {
+        return Ok(Exit::InvalidConfig);
+    };
+    if let Some(dir) = dir(&conf) {
+        let config = std::path::absolute(config)?;
+        let mut paths = dir.ancestors().take(2).chain(config.parent());
+        paths.try_for_each(crate::setup::become_owner)?;
+    }
+    block_on(async |tasks| command(&conf, tasks).await)
 }
 
 /// Sends `query` to a hub and passes each line to `each`. A failure line is also returned as an error.

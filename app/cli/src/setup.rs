@@ -25,8 +25,6 @@ pub(crate) const DEFAULT_DIR: &str = "/var/lib/meridian";
 /// How long a command waits for a hub. That includes the start of the first one.
 const HUB_TIMEOUT: Duration = Duration::from_secs(20);
 
-const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(86_400);
-
 #[derive(Args)]
 pub(crate) struct Dir {
     /// The node's directory
@@ -157,7 +155,7 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
 }
 
 /// Makes root continue as the owner of `dir`, so that the service can use the new files. No thread may have started.
-fn become_owner(dir: &Path) -> Result<()> {
+pub(crate) fn become_owner(dir: &Path) -> Result<()> {
     use rustix::{
         process::{Gid, Uid, geteuid},
         thread,
@@ -175,7 +173,7 @@ fn become_owner(dir: &Path) -> Result<()> {
 
 async fn token(dir: &Directory, roles: &[(Role, Vec<String>)], ttl: Duration) -> Result<()> {
     ensure!(
-        ttl <= TOKEN_LIFETIME_MAX,
+        ttl <= Token::LIFETIME_MAX,
         "--ttl is longer than 24h. Create tokens shortly before you use them"
     );
     let (record, mut all) = (dir.record()?.0, Vec::new());

@@ -1,10 +1,11 @@
 //! Signs and verifies topology records with the link's certificate files.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, path::PathBuf, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use meridian_revlog::topology::{KeyVersion, Keyring, Signature, Trust, Validity};
 use meridian_runtime::tls::{Reloading, TlsError, authorities, pem, provider};
+use parking_lot::Mutex;
 use rustls::{
     SignatureScheme,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier},
@@ -16,11 +17,14 @@ use webpki::EndEntityCert;
 use super::{
     config::LinkConfig,
     identity::{HUB_NAME, node_name},
-    verify::explain,
+    verify::{Members, explain},
 };
 
 /// The longest certificate chain in a record.
 const CHAIN_MAX: usize = 8;
+
+/// How many accepted records stay valid when their signer is removed.
+const ACCEPTED_MAX: usize = 16;
 
 impl LinkConfig {
     /// Returns the signer and verifier of topology records. It reloads the files when they change.
@@ -32,9 +36,15 @@ impl LinkConfig {
     }
 }
 
-struct LinkKeyring(Reloading<Keys>);
+struct LinkKeyring {
+    keys: Reloading<Keys>,
+    members: Option<PathBuf>,
+    /// The messages that were accepted last.
+    accepted: Mutex<VecDeque<Vec<u8>>>,
+}
 
 struct Keys {
+    members: Members,
     own: CertifiedKey,
     /// This node's chain as it appears in a signature.
     certificates: Vec<String>,
@@ -45,8 +55,32 @@ struct Keys {
 impl LinkKeyring {
     fn open(config: LinkConfig) -> Result<Self, TlsError> {
         let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
-        files.extend(config.crl.clone());
-        Reloading::new(files, move || Keys::read(&config)).map(Self)
+        files.extend(config.crl.iter().chain(&config.members).cloned());
+        Ok(Self {
+            members: config.members.clone(),
+            keys: Reloading::new(files, move || Keys::read(&config))?,
+            accepted: Mutex::default(),
+        })
+    }
+
+    /// Whether `signer` may have signed `message`. A removed hub can sign nothing new, but its last record stays
+    /// in force until the home has signed it again.
+    fn admit(&self, signer: &CertificateDer<'_>, message: &[u8], validity: Validity) -> bool {
+        let Some(file) = &self.members else {
+            return true;
+        };
+        let is_known = self.accepted.lock().iter().any(|old| old == message);
+        let is_admitted = is_known
+            || matches!(validity, Validity::WhenSigned)
+            || self.keys.current().members.admit(signer)
+            // A hub may have joined since the last reload.
+            || Members::read(file).is_ok_and(|members| members.admit(signer));
+        if is_admitted && !is_known {
+            let mut accepted = self.accepted.lock();
+            accepted.truncate(ACCEPTED_MAX - 1);
+            accepted.push_front(message.to_vec());
+        }
+        is_admitted
     }
 }
 
@@ -66,7 +100,9 @@ impl Keys {
         };
         let crls = crl.as_deref().map(pem::revocation_lists).transpose()?;
         let chain = pem::certificates(cert)?;
+        let members = config.members.as_deref().map(Members::read).transpose()?;
         Ok(Self {
+            members: members.unwrap_or_default(),
             certificates: chain.iter().map(|der| STANDARD.encode(der)).collect(),
             own: CertifiedKey::from_der(chain, pem::private_key(key)?, &provider())
                 .map_err(|error| super::tls::mismatch(key, cert, error))?,
@@ -78,7 +114,7 @@ impl Keys {
 
 impl Keyring for LinkKeyring {
     fn sign(&self, message: &[u8], key: KeyVersion) -> Result<Signature, String> {
-        let keys = self.0.current();
+        let keys = self.keys.current();
         let schemes = keys.with_crls.supported_verify_schemes();
         let signer = keys.own.key.choose_scheme(&schemes);
         let signer = signer.ok_or("link.key has an unsupported type")?;
@@ -106,7 +142,7 @@ impl Keyring for LinkKeyring {
         let (certificate, issuers) = chain.split_first().ok_or(MALFORMED)?;
         let signer = node_name(certificate).map_err(|_| MALFORMED)?;
 
-        let keys = self.0.current();
+        let keys = self.keys.current();
         let signed_at = UnixTime::since_unix_epoch(Duration::from_secs(signature.time));
         let (verifier, time) = match validity {
             Validity::Now => (&keys.with_crls, UnixTime::now()),
@@ -128,13 +164,14 @@ impl Keyring for LinkKeyring {
             .flat_map(|(_, algorithms)| algorithms.iter())
             .any(|with| certificate.verify_signature(*with, message, &value).is_ok());
         match is_valid {
-            true => Ok(signer.region),
+            true if self.admit(&chain[0], message, validity) => Ok(signer.region),
+            true => Err(format!("{signer} is not part of this installation")),
             false => Err("its signature does not match its contents".to_owned()),
         }
     }
 
     fn is_own(&self, signature: &Signature) -> bool {
-        self.0.current().certificates == signature.certificates
+        self.keys.current().certificates == signature.certificates
     }
 }
 
@@ -247,6 +284,23 @@ mod tests {
         }
         assert!(gateway.trust().unwrap().sign(first(), WRITE).is_err());
         assert_eq!(verdicts(&Trust::without_ca(), &genuine), [false; 3]);
+    }
+
+    #[test]
+    fn removed_hub_signs_nothing_new_but_its_record_stays_in_force() {
+        let (authority, dir) = (Authority::new(), tempfile::tempdir().unwrap());
+        let [us, mut eu] =
+            ["us", "eu"].map(|region| authority.issue(&node(region, "hub"), CertKind::Hub));
+        let members = eu.members.insert(dir.path().join("members")).clone();
+        std::fs::write(&members, "").unwrap();
+        let (trust, record) = (eu.trust().unwrap(), sign(&us, first()));
+        assert_eq!(verdicts(&trust, &record), [false, false, true]);
+        assert_eq!(verdicts(&trust, &record), [true; 3]);
+        let new = sign(&us, Topology { turn: 9, ..first() });
+        assert!(trust.check(&new, Validity::Now).is_err());
+        let line = crate::link::identity::member_line_of(&pem::certificates(&us.cert).unwrap()[0]);
+        std::fs::write(&members, line.unwrap()).unwrap();
+        assert!(trust.check(&new, Validity::Now).is_ok());
     }
 
     #[test]

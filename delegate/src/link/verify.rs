@@ -32,7 +32,7 @@ impl Members {
         Ok(Self(Some(text.lines().map(str::to_owned).collect())))
     }
 
-    fn admit(&self, certificate: &CertificateDer<'_>) -> bool {
+    pub(super) fn admit(&self, certificate: &CertificateDer<'_>) -> bool {
         self.0.as_ref().is_none_or(|lines| {
             member_line_of(certificate).is_some_and(|line| lines.contains(&line))
         })

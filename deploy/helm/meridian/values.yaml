@@ -14,7 +14,7 @@ image:
 # values below, only hub.service, hub.storage, hub.resources, hub.podSpec and networkPolicy apply to them.
 managed:
   # Each is {name: ..., address: HOST, annotations: {...}}; the annotations are for its Service. The first machine of the
-  # installation also has `init: true`. Use one or three for a site.
+  # installation also has `init: true`, which applies until the first `helm upgrade`. Use one or three for a site.
   machines: []
   # A Secret with the token of each machine that joins, under the machine's name.
   tokenSecret: meridian-tokens

@@ -68,7 +68,7 @@ pub struct Launch {
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum EtcdError {
     #[error(
-        "{0}. Install etcd 3.4 or later with its tools (Debian: apt install etcd-server etcd-client; others: \
+        "{0}. Install etcd 3.5 or later with its tools (Debian 13: apt install etcd-server etcd-client; others: \
          https://etcd.io/docs/latest/install/), or set etcd.binary"
     )]
     Binary(String),

@@ -13,7 +13,7 @@
 use std::{
     fs::{self, File},
     io,
-    os::unix::fs::{DirBuilderExt, MetadataExt},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -35,18 +35,14 @@ pub enum Origin {
 }
 
 /// Allows the member in `dir` (`etcd.dir`) to found a cluster once. Only [`Origin::Rebuild`] has an effect on a
-/// member that has data.
+/// member that has data. Call it as the node's user.
 pub fn found(dir: &Path, kind: Kind, origin: Origin) -> Result<(), EtcdError> {
     let dir = Directory::of(dir, kind);
     dir.create()?;
     if origin != Origin::Rebuild && !dir.is_empty() {
         return Ok(());
     }
-    dir.write("permit", &format!("{origin:?}"))?;
-    // An operator may run this as root.
-    let owner = fs::metadata(&dir.0).map_err(|error| dir.error(error))?;
-    std::os::unix::fs::chown(dir.path("permit"), Some(owner.uid()), None)
-        .map_err(|error| dir.error(error))
+    dir.write("permit", &format!("{origin:?}"))
 }
 
 #[derive(Clone)]

@@ -95,7 +95,7 @@ pub async fn find_etcd(binary: Option<&Path>) -> Result<Binary, EtcdError> {
         .lines()
         .find_map(|line| line.strip_prefix("etcd Version: "));
     let version = version.unwrap_or("unknown").to_owned();
-    if minor(&version).is_none_or(|minor| minor < 4) {
+    if minor(&version).is_none_or(|minor| minor < 5) {
         return Err(problem(format!("has version {version}")));
     }
     Ok(Binary {

@@ -149,7 +149,7 @@ pub(super) fn init(
             .push((Directory::PASSWORD, read("--password-file", file)?));
         login = json!({ "user": user, "password_file": absolute(file)? });
     }
-    let has_auth = options.check_external(&plan.machine, login)?;
+    let has_auth = options.check_external(&plan.machine, Some(login))?;
     become_owner()?;
     block_on(async |_| plan.check(dir, options).await)?;
     if options.dry_run {
@@ -191,6 +191,7 @@ pub(super) fn join(
         "--endpoints needs a token for a site"
     );
     let plan = Plan::new(dir, place, options)?;
+    options.check_external(&plan.machine, None)?;
     become_owner()?;
     let hubs = Vec::from_iter(token.hubs.iter().map(|hub| (hub.clone(), None)));
     let request = Request::Join {
@@ -306,14 +307,15 @@ impl Options {
     }
 
     /// Checks that a hub could use the external cluster, if there is one. Returns whether it has authentication enabled.
-    fn check_external(&self, machine: &Machine, login: Value) -> Result<bool> {
+    /// A machine that joins has no `login` yet, so only its connection is checked.
+    fn check_external(&self, machine: &Machine, login: Option<Value>) -> Result<bool> {
         if self.endpoints.is_empty() {
             return Ok(false);
         }
         let mut home = self.home(|file, _| Ok(absolute(file)?))?;
         login
-            .as_object()
-            .into_iter()
+            .iter()
+            .filter_map(Value::as_object)
             .flatten()
             .for_each(|(key, value)| home[key] = value.clone());
         let conf = json!({ "node": { "name": machine.name, "region": machine.region }, "home": home, "gateway": { "etcd": {} } });
@@ -327,8 +329,14 @@ impl Options {
         }
         let check = async |tasks: &TaskGroup| {
             let cluster = meridian_node::HomeClient::open(&conf, tasks)?.home;
-            let users = tokio::time::timeout(ETCD_TIMEOUT, cluster.auth_inventory()).await;
-            anyhow::Ok(users.context("it does not respond")??.enabled)
+            let has_auth = async {
+                match login {
+                    Some(_) => cluster.auth_inventory().await.map(|users| users.enabled),
+                    None => cluster.home().auth_enabled().await,
+                }
+            };
+            let has_auth = tokio::time::timeout(ETCD_TIMEOUT, has_auth).await;
+            anyhow::Ok(has_auth.context("it does not respond")??)
         };
         block_on(check).context("cannot use the cluster at --endpoints. Check the URLs, the TLS options, and that --user has the role root")
     }

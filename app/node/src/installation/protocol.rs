@@ -20,7 +20,7 @@ use tokio_rustls::TlsConnector;
 
 use super::{
     keys::{HUB_NAME, Key, PUBLIC_KEY_BYTES, PublicKey},
-    record::{Invitation, Machine, Record, Role},
+    record::{INVITATION_MS_MAX, Invitation, Machine, Record, Role},
 };
 
 /// How long a hub may take to respond, and how long it holds a [`Request::Fetch`].
@@ -48,6 +48,9 @@ pub struct Token {
 }
 
 impl Token {
+    /// Hubs shorten a longer lifetime to this.
+    pub const LIFETIME_MAX: Duration = Duration::from_millis(INVITATION_MS_MAX.unsigned_abs());
+
     /// Creates a token. It is valid for `lifetime` once a hub has stored the invitation.
     pub fn new(
         record: &Record,

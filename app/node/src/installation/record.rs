@@ -15,6 +15,9 @@ const REMOVED_MAX: usize = 1_000;
 const INVITATIONS_MAX: usize = 100;
 const CLIENT_CAS_MAX: usize = 200;
 
+/// The longest lifetime of a token.
+pub(super) const INVITATION_MS_MAX: i64 = 86_400_000;
+
 /// TLS libraries accept six intermediate CAs.
 const DEPTH_MAX: u8 = 6;
 
@@ -192,8 +195,11 @@ impl Record {
 
     pub(super) fn invite(&mut self, new: &[Invitation], now: i64) -> Result<()> {
         self.invitations
-            .retain(|old| old.expires > now && !new.contains(old));
-        self.invitations.extend_from_slice(new);
+            .retain(|old| old.expires > now && new.iter().all(|new| new.hash != old.hash));
+        self.invitations.extend(new.iter().map(|new| Invitation {
+            expires: new.expires.min(now + INVITATION_MS_MAX),
+            ..new.clone()
+        }));
         ensure!(
             self.invitations.len() <= INVITATIONS_MAX,
             "there are {INVITATIONS_MAX} unused tokens. Wait until some have expired"
@@ -326,6 +332,10 @@ impl Record {
                 if self.first == old.region {
                     self.first.clone_from(&sites[0]);
                 }
+            }
+            // It may have created tokens with which it could return.
+            if old.role == Role::Site {
+                self.invitations.clear();
             }
             self.fill_arbiter(&old.key);
             if old.state.founds_arbiter && !self.has_arbiter {
@@ -507,6 +517,27 @@ mod tests {
             1
         );
         record.remove("us/b", Some("us"), false).unwrap_err();
+    }
+
+    #[test]
+    fn token_outlives_neither_a_day_nor_a_removed_hub() {
+        let record = &mut Record::default();
+        join(record, "us", "a", Role::Site);
+        join(record, "eu", "a", Role::Site);
+        let token = Invitation {
+            hash: vec![2],
+            region: "eu".into(),
+            role: Role::Gateway,
+            expires: i64::MAX,
+        };
+        record.invite(&[token], 0).unwrap();
+        let new = machine("eu", "b", Role::Gateway);
+        record.clone().admit(&new, &[2], "", 0, 1).unwrap();
+        record
+            .admit(&new, &[2], "", 0, INVITATION_MS_MAX)
+            .unwrap_err();
+        record.remove("eu/a", Some("us"), false).unwrap();
+        record.admit(&new, &[2], "", 0, 1).unwrap_err();
     }
 
     #[test]

@@ -236,8 +236,11 @@ impl Server {
                 self.change(is_dry, start).await?
             }
             (Request::Invite(new), Some(caller)) if caller.role == Role::Site => {
-                self.change(is_dry, |record| record.invite(new, unix_ms()))
-                    .await?
+                let invite = |record: &mut Record| {
+                    ensure!(record.machine(key).is_some(), "this machine was removed");
+                    record.invite(new, unix_ms())
+                };
+                self.change(is_dry, invite).await?
             }
             (
                 Request::Remove {
@@ -246,6 +249,7 @@ impl Server {
                 },
                 Some(caller),
             ) if caller.role == Role::Site || caller.id().to_string() == *id => {
+                self.check_other_copy(&known, id, home.as_deref()).await?;
                 self.change(is_dry, |record| {
                     record.remove(id, home.as_deref(), *revokes_clients)
                 })
@@ -261,6 +265,40 @@ impl Server {
             record: Some(record),
             ..reply
         })
+    }
+
+    /// Refuses to remove the home's only voting member: a machine that has started may not have the data yet.
+    async fn check_other_copy(
+        &self,
+        record: &Record,
+        id: &str,
+        home: Option<&str>,
+    ) -> Result<(), Refusal> {
+        let (leaving, others): (Vec<_>, Vec<_>) = record
+            .started()
+            .filter(|one| one.in_site_cluster() && home == Some(one.region.as_str()))
+            .partition(|one| one.id().to_string() == id);
+        if leaving.is_empty() || others.is_empty() {
+            return Ok(());
+        }
+        let Ok(Ok(members)) = timeout(REQUEST_TIMEOUT, self.home.members()).await else {
+            return Err(Refusal::Unavailable(
+                "the home does not list its members".into(),
+            ));
+        };
+        let mut names = others
+            .iter()
+            .map(|one| format!("{}@{}", one.name, one.region));
+        match names.any(|name| {
+            members
+                .iter()
+                .any(|member| member.name == name && !member.is_learner)
+        }) {
+            true => Ok(()),
+            false => Err(Refusal::Rejected(format!(
+                "{id} has the home's only copy of the data. Wait until the etcd of another machine there has caught up"
+            ))),
+        }
     }
 
     /// Adopts the record in etcd if it is newer and a hub has signed it. Returns the key's mod revision.

@@ -4,6 +4,11 @@
 {{- $selector := include "meridian.selector" (list $ "managed") | fromYaml }}
 {{- $security := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
 {{- range .Values.managed.machines }}
+{{- /* `init` on a lost volume would found another installation, so it ends with the first upgrade or with a token. */}}
+{{- $joins := not .init }}
+{{- if .init }}
+{{- $joins = hasKey ((lookup "v1" "Secret" $.Release.Namespace $.Values.managed.tokenSecret).data | default dict) .name }}
+{{- end }}
 {{- $name := printf "%s-%s" $.Release.Name .name }}
 {{- $metadata := include "meridian.metadata" (list $ "managed" $name) }}
 {{- $labels := merge (dict "meridian/machine" .name) $selector }}
@@ -21,11 +26,12 @@ spec:
       labels: {{ toJson $labels }}
     spec:
       {{- mergeOverwrite (include "meridian.podDefaults" (list $ "managed") | fromYaml) $hub.podSpec | toYaml | nindent 6 }}
+      {{- if or $joins $.Release.IsInstall }}
       initContainers:
         - name: setup
           image: {{ $image }}
           {{- $options := list "--name" .name "--address" (required "each of managed.machines needs an address" .address) }}
-          {{- if .init }}
+          {{- if not $joins }}
           args: {{ concat (list "init" "--region" (required "region is required" $.Values.region)) $options | toJson }}
           {{- else }}
           args: {{ prepend $options "join" | toJson }}
@@ -36,6 +42,7 @@ spec:
           securityContext: {{ toJson $security }}
           volumeMounts:
             - {name: state, mountPath: /var/lib/meridian}
+      {{- end }}
       containers:
         - name: meridian
           image: {{ $image }}
