@@ -127,7 +127,7 @@ async fn localhost_is_the_clients_machine_whichever_gateway_runs_the_check() -> 
     passing_on(second, &["ip-127-0-0-2"]).await?;
     regions.wan.set(Network::Cut);
     drop(service);
-    passing_on(second, &[]).await?;
+    passing_on(first, &[]).await?;
     regions.us[0].gateway.process().kill();
     regions.wan.set(Network::Normal);
     let _service = TcpListener::bind(("127.0.0.3", port)).await?;
