@@ -133,7 +133,9 @@ async fn concurrent_cas_on_two_gateways_loses_no_updates() -> Result<()> {
     }
     let sum = regions
         .eu
-        .consul.request(Method::GET, "/v1/kv/counter?raw&dc=us", "").await?;
+        .consul
+        .request(Method::GET, "/v1/kv/counter?raw&dc=us", "")
+        .await?;
     expect::same("sum", &sum.body[..], &b"40"[..])
 }
 

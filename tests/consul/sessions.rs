@@ -154,14 +154,16 @@ async fn lock_all(consul: Consul, session: &str, keys: usize) -> Result<()> {
                           "Session": session}})
         };
         let locks: Vec<_> = (first..keys.min(first + 100)).map(lock).collect();
-        consul.put("/v1/txn", &json!(locks).to_string()).await?;
+        consul
+            .put("/v1/txn?dc=us", &json!(locks).to_string())
+            .await?;
     }
     Ok(())
 }
 
 /// Counts the locked keys.
 async fn held(consul: Consul) -> Result<usize> {
-    let all = consul.get("/v1/kv/many/?recurse&stale").await?;
+    let all = consul.get("/v1/kv/many/?recurse&stale&dc=us").await?;
     let pairs = all.as_array().into_iter().flatten();
     Ok(pairs.filter(|pair| !pair["Session"].is_null()).count())
 }
@@ -195,7 +197,7 @@ async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()>
     let info = eu.get(&format!("/v1/session/info/{id}?dc=us")).await?;
     expect::same("session info", info, json!([]))?;
     let more = eu
-        .request(Method::PUT, &format!("/v1/kv/more?acquire={id}"), "")
+        .request(Method::PUT, &format!("/v1/kv/more?dc=us&acquire={id}"), "")
         .await?;
     ensure!(more.body.starts_with(b"invalid session"), "{:?}", more.body);
     regions.wan.set(Network::Normal);
@@ -209,7 +211,7 @@ async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()>
         },
     )
     .await?;
-    let next = create_session(eu, &json!({"LockDelay": "0s"})).await?;
+    let next = create_session(regions.us[1].consul, &json!({"LockDelay": "0s"})).await?;
     lock_all(eu, &next, KEYS).await?;
     eventually(TIMEOUT, "all are locked again", || async {
         expect::same("held", held(eu).await?, KEYS)

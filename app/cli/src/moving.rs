@@ -99,7 +99,8 @@ other site still serves clients as the home.
 
 Examples:
   meridian move pause
-  # Restore each member with `etcdutl snapshot restore --bump-revision 1000000000 --mark-compacted`
+  # Restore each member with `etcdutl snapshot restore`, and the options
+  # `--bump-revision 1000000000 --mark-compacted`
   meridian move adopt --yes
   meridian move resume")]
     Adopt(Remote<Adopt>),
