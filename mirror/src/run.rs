@@ -31,8 +31,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Clients wait for the final copy of the leases in a switchover, so it must be short.
-const FINAL_LEASES_TIMEOUT: Duration = Duration::from_secs(1);
+/// Clients wait for the final copy of the leases in a switchover. Giving up loses the newest ones, so only a former
+/// home that has failed may take this long, not one that is busy.
+const FINAL_LEASES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The configuration of a mirror.
 #[derive(Clone, Debug)]
