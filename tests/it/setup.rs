@@ -1,6 +1,6 @@
 //! Runs the commands on the pages that set up an installation, and further checks: see `setup.sh`.
 
-use std::{env, path::Path, process::Command};
+use std::{env, path::Path, process::Command, sync::Mutex};
 
 use anyhow::Result;
 use meridian_tests::{
@@ -12,6 +12,9 @@ use meridian_tests::{
 };
 
 fn run(scenario: &str) -> Result<()> {
+    // Each scenario has about ten processes, and the default timeouts of an installation.
+    static RUNNING: Mutex<()> = Mutex::new(());
+    let _running = RUNNING.lock();
     if require("network namespaces", Network::check_support())?.is_none() {
         return Ok(());
     }

@@ -11,7 +11,7 @@ prints() { "${@:2}" >out 2>&1 && grep -qF -- "$1" out || { echo "expected '$1' f
 # refuses TEXT COMMAND...: the command fails and prints TEXT.
 refuses() { ! "${@:2}" >out 2>&1 && grep -qF -- "$1" out || { echo "expected the error '$1' from ${*:2}, got: $(<out)"; return 1; }; }
 eventually() {
-    local end=$((SECONDS + 60))
+    local end=$((SECONDS + 180))
     until "$@" >last; do
         ((SECONDS < end)) || { cat last; return 1; }
         sleep 0.2
