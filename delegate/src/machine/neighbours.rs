@@ -179,7 +179,9 @@ impl Directory {
 /// The same at both nodes, so that they tend to choose each other.
 fn pair_hash(one: &str, other: &str) -> u64 {
     let sum = fnv1a(one.as_bytes()).wrapping_add(fnv1a(other.as_bytes()));
-    fastrand::Rng::with_seed(sum).u64(..)
+    // The sum alone would order the other nodes alike for every node.
+    let product = u128::from(sum) * u128::from(sum ^ 0x9e37_79b9_7f4a_7c15);
+    (product >> 64) as u64 ^ product as u64
 }
 
 #[cfg(test)]
