@@ -78,7 +78,10 @@ enum Lane {
     /// The poll may be long, judging by one earlier poll or by other connections. A page fault is enough for that, so
     /// it must not wait for work that is known to be long. From here on, polls run outside the runtime's threads.
     Suspected,
+    /// Several of the connection's recent polls were long.
     Long,
+    /// See [`expect_long_work`]. A round of this lane can take seconds, so no estimate ever leads here.
+    Announced,
 }
 
 /// The CPU of a gateway.
@@ -87,7 +90,7 @@ pub(super) struct Cpu {
     started: Instant,
     /// In nanoseconds since `started`.
     contended_until: AtomicU64,
-    lanes: [Arc<FairQueue>; 4],
+    lanes: [Arc<FairQueue>; 5],
 }
 
 /// What the polls of one connection have cost under contention.
@@ -162,7 +165,7 @@ impl Cpu {
         Self {
             started: Instant::now(),
             contended_until: AtomicU64::new(0),
-            lanes: [4 * threads, threads, threads, threads]
+            lanes: [4 * threads, threads, threads, threads, threads]
                 .map(|polls| FairQueue::new("cpu", polls)),
         }
     }
@@ -289,9 +292,8 @@ impl<F: Future> Metered<F> {
         let lane = match cost {
             ..SLICED_NANOS => Lane::Short,
             SLICED_NANOS..LONG_NANOS => Lane::Sliced,
-            _ if *this.is_announced || account.polls.long_score.load(Relaxed) > LONG_POLL_SCORE => {
-                Lane::Long
-            }
+            _ if *this.is_announced => Lane::Announced,
+            _ if account.polls.long_score.load(Relaxed) > LONG_POLL_SCORE => Lane::Long,
             _ => Lane::Suspected,
         };
         // The connection's other tasks may have turned out to be expensive while this one was waiting.
@@ -345,16 +347,17 @@ mod tests {
     use super::{super::Limiter, *};
 
     /// Counts polls instead of time, so the result does not depend on the machine. The cheap task's connection has
-    /// had cheap polls, or also one slow poll, or it is new and the last one from its address was slow.
+    /// had cheap polls, or also some slow polls, or it is new and the last one from its address was slow.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_cheap_task_passes_thousands_of_expensive_ones_from_its_address() {
         const TASKS: u64 = 4000;
-        for (connections, is_announced, cheap_polls, has_outlier) in [
-            (1, false, FIRST_POLLS, false),
-            (TASKS, false, FIRST_POLLS, false),
-            (TASKS, true, FIRST_POLLS, false),
-            (TASKS, true, FIRST_POLLS, true),
-            (TASKS, true, 0, true),
+        for (connections, is_announced, cheap_polls, slow_polls) in [
+            (1, false, FIRST_POLLS, 0),
+            (TASKS, false, FIRST_POLLS, 0),
+            (TASKS, true, FIRST_POLLS, 0),
+            (TASKS, true, FIRST_POLLS, 1),
+            (TASKS, true, FIRST_POLLS, 4),
+            (TASKS, true, 0, 1),
         ] {
             let (limiter, done) = (
                 Limiter::new(Default::default()),
@@ -378,7 +381,7 @@ mod tests {
                 }));
             }
             (0..cheap_polls).for_each(|_| good.record_poll(1000));
-            if has_outlier {
+            if slow_polls > 0 {
                 while done.load(Relaxed) < TASKS / 8 {
                     yield_now().await;
                 }
@@ -387,14 +390,14 @@ mod tests {
                 } else {
                     Arc::clone(&good)
                 };
-                slow.record_poll(ESTIMATE_NANOS_MAX);
+                (0..slow_polls).for_each(|_| slow.record_poll(ESTIMATE_NANOS_MAX));
             }
             let passed = tokio::spawn(good.meter(async move { done.load(Relaxed) }))
                 .await
                 .unwrap();
             assert!(
                 passed < TASKS / 2,
-                "{connections} connections, {is_announced}, {cheap_polls}, {has_outlier}: {passed}"
+                "{connections} connections, {is_announced}, {cheap_polls}, {slow_polls}: {passed}"
             );
         }
     }
