@@ -77,7 +77,7 @@ tokio::task_local! {
 
 /// A gateway's access to the catalog.
 pub struct Store {
-    /// The replica and the way to the home.
+    /// The replica and the connection to the home.
     pub engine: Arc<Engine>,
     /// The index of all regions' records.
     pub catalog: Arc<Catalog>,
